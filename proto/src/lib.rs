@@ -18,7 +18,7 @@ pub use wire::{DecodeError, Message};
 /// of others have, quotas and bounds of namespaces, preemption, containers for a look, Leases, kinds that people define, endpoints
 /// that they write, volumes held to their size, encryption between nodes. Which field came with which level stands behind the field
 /// (`since` in `schema/options.proto`).
-pub const SCHEMA_LEVEL: u32 = 11;
+pub const SCHEMA_LEVEL: u32 = 12;
 /// What members and agents know that do not say more, and what a cluster is at before its members agree on more. Versions
 /// below it do not work together with this one.
 pub const SCHEMA_LEVEL_MIN: u32 = 3;
