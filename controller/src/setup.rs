@@ -17,7 +17,9 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::{fmt, fs};
 
-use proto::state::v1::{ClusterSettings, Command, RaiseLevel, command, command_reply};
+use proto::state::v1::{
+    ClusterSettings, Command, Operation, RaiseLevel, Transaction, command, command_reply,
+};
 use rpc::tls::TlsError;
 use rpc::token::{JoinToken, TokenError};
 use rpc::v1::JoinMemberRequest;
@@ -418,11 +420,26 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
     let level = SCHEMA_LEVEL;
     node.propose(command(command::Kind::RaiseLevel(RaiseLevel { level })))
         .await?;
-    let reply = node.propose(command(command::Kind::Settings(settings))).await;
+    let encryption = Transaction {
+        operations: vec![Operation {
+            operation: Some(state::offer_encryption(crate::clock::now_ms())),
+        }],
+        ..Default::default()
+    };
+    let settled = async {
+        for kind in [
+            command::Kind::Settings(settings),
+            command::Kind::Transaction(encryption),
+        ] {
+            if let Some(command_reply::Reply::Refused(refused)) = node.propose(command(kind)).await?.reply {
+                return Err(SetupError::Settings(refused.message));
+            }
+        }
+        Ok(())
+    };
+    let settled = settled.await;
     node.shutdown().await;
-    if let Some(command_reply::Reply::Refused(refused)) = reply?.reply {
-        return Err(SetupError::Settings(refused.message));
-    }
+    settled?;
     let file = places.admin_file();
     write_admin(&authorities, &identity.address, "admin", &file)?;
     places.write_identity(&identity)?;

@@ -56,7 +56,7 @@ pub use board::{Batch, Board, World};
 pub use budgets::{Kept, Standing};
 pub use change::{Began, Change, Happened};
 pub use history::{ALL_BYTES_MAX, ALL_FORMS_MAX, FORMS_MAX};
-pub use loops::Lease;
+pub use loops::{Lease, offer_encryption};
 pub use quantity::show_bytes;
 pub use said::{MANAGER_BYTES_MAX, MANAGERS_MAX};
 pub use snapshot::{CHUNK_BYTES_MAX, DecodeError};

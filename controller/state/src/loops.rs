@@ -32,6 +32,7 @@ mod victims;
 pub(crate) use default_objects::keys as default_keys;
 pub(crate) use deployment::share;
 pub(crate) use encryption::counts as counts_for_encryption;
+pub use encryption::offer as offer_encryption;
 pub(crate) use ingress::ingress_entrance;
 pub(crate) use node::{Replacement, SILENT, is_lost, replacement};
 pub(crate) use service::entrance;

@@ -10,15 +10,15 @@ pub const ANNOTATION: &str = "bulkhead.io/encryption";
 pub const KEYS: &str = "bulkhead.io/encryption-keys";
 /// The namespace that has both. Every cluster has this one, and it never goes.
 pub const NAMESPACE: &str = "kube-system";
-/// What asks for it, once every node is able to; `none` says the same as no annotation.
+/// What asks for it, once every node is able to; `none` switches it off.
 pub const ASKED: &str = "wireguard";
 
 /// Longest text of `KEYS`: it is noted when it is done.
 const KEYS_BYTES_MAX: usize = 64;
 
-/// Whether the annotations of the namespace ask for it.
-pub fn is_asked(annotations: &BTreeMap<String, String>) -> bool {
-    annotations.get(ANNOTATION).is_some_and(|value| value == ASKED)
+/// Whether the annotations of the namespace ask for it; none where they leave it as it is.
+pub fn is_asked(annotations: &BTreeMap<String, String>) -> Option<bool> {
+    annotations.get(ANNOTATION).map(|value| value == ASKED)
 }
 
 /// Whether one of the two annotations can have this value.

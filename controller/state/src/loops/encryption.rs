@@ -7,10 +7,14 @@
 //! | Switching | send encrypted and take both | all know it | all know it |
 //! | Closed | take nothing else | | |
 //!
-//! So the way never turns back by itself: a node that has no WireGuard later is without pods, and not without encryption.
+//! So the way never turns back by itself: a node that has no WireGuard later is without pods, and not without encryption. Nor does
+//! it when the annotation is lost, as with a manifest that replaces the namespace: only `none` leads back.
+//!
+//! A new cluster begins with the condition [`offer`]: it encrypts if its first node is able to.
 
 use model::encryption::{self, NAMESPACE, is_asked};
 use model::object;
+use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, Namespace, NamespaceStatus, Node, ObjectMeta};
 
 use super::{Look, View, set_status};
@@ -97,6 +101,27 @@ fn named(nodes: &[&str]) -> String {
     }
 }
 
+/// What a new cluster is told before it has a node, so that it encrypts from its first pod on where the first node has WireGuard.
+pub fn offer(now: i64) -> Op {
+    let meta = ObjectMeta {
+        name: NAMESPACE.to_owned(),
+        ..Default::default()
+    };
+    let waiting = condition(Phase::Plain, "no node has joined yet".to_owned(), now);
+    set_status(object::from(told(&meta, vec![waiting])), Vec::new())
+}
+
+fn condition(phase: Phase, message: String, now: i64) -> Condition {
+    Condition {
+        r#type: ENCRYPTED.to_owned(),
+        status: if phase == Phase::Closed { "True" } else { "False" }.to_owned(),
+        reason: phase.word().to_owned(),
+        message,
+        last_update_time: Some(timestamp(now)),
+        ..Condition::default()
+    }
+}
+
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();
     if key.name() != NAMESPACE || view.state.level() < ENCRYPTION {
@@ -113,10 +138,11 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let standing = Standing::of(there);
     let said = conditions::get(there, ENCRYPTED);
     let is_asked = is_asked(&meta.annotations);
-    if said.is_none() && !is_asked {
+    if said.is_none() && is_asked != Some(true) {
         return look;
     }
     let nodes = Nodes::of(view);
+    let is_asked = is_asked.unwrap_or(standing.phase > Phase::Plain || nodes.unable.is_empty());
     let (phase, message) = match next(standing.phase, is_asked, &nodes) {
         Next::Stay if standing.phase == Phase::Closed => {
             renew_keys(&mut look, view, &meta, there, &nodes);
@@ -150,15 +176,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     if said.is_some_and(|said| (said.reason.as_str(), &said.message) == (phase.word(), &message)) {
         return look;
     }
-    let condition = Condition {
-        r#type: ENCRYPTED.to_owned(),
-        status: if phase == Phase::Closed { "True" } else { "False" }.to_owned(),
-        reason: phase.word().to_owned(),
-        message,
-        last_update_time: Some(timestamp(view.now)),
-        ..Condition::default()
-    };
-    let object = object::from(told(&meta, vec![condition]));
+    let object = object::from(told(&meta, vec![condition(phase, message, view.now)]));
     look.alone(set_status(object, Vec::new()), Vec::new());
     look
 }

@@ -159,3 +159,40 @@ fn a_node_without_wireguard_holds_it_up_and_gets_no_pods_where_it_is_on() {
         ["0 of 2 nodes fit: 2 without a network for pods (`ctl why node/NAME`)"]
     );
 }
+
+/// A cluster as `init` leaves it, and its first node.
+fn begun_with(wireguard: bool) -> State {
+    let mut state = cluster();
+    raise(&mut state, SCHEMA_LEVEL);
+    settle(&mut state);
+    run(&mut state, 1, vec![state::offer_encryption(NOW)]);
+    settle(&mut state);
+    applied(&state.apply(&join(0, "n1")));
+    applied(&state.apply(&says("n1", wireguard, 0)));
+    look(&mut state, 0);
+    state
+}
+
+#[test]
+fn a_new_cluster_encrypts_if_its_first_node_can_and_goes_on_until_it_is_told_not_to() {
+    let mut state = begun_with(true);
+    assert_eq!(told(&state).0, Some((true, true, 0)));
+    applied(&state.apply(&join(0, "n2")));
+    applied(&state.apply(&says("n2", false, 0)));
+    let revision = state.revision();
+    look(&mut state, revision);
+    assert_eq!(told(&state).0, Some((true, true, 0)), "n2 is left without pods");
+    annotate(&mut state, ANNOTATION, "none");
+    let revision = state.revision();
+    look(&mut state, revision);
+    assert_eq!(told(&state).0, Some((true, false, 0)));
+}
+
+#[test]
+fn a_new_cluster_whose_first_node_can_not_encrypt_does_not_begin_to_later() {
+    let mut state = begun_with(false);
+    assert_eq!(object::conditions(&get(&state, "Namespace", "kube-system")), []);
+    applied(&state.apply(&says("n1", true, 0)));
+    look(&mut state, 0);
+    assert_eq!(told(&state).0, None);
+}
