@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use protox::prost_reflect::{FieldDescriptor, Value};
+use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Value};
 use tonic_prost_build::Builder;
 
 /// Compiles files of the schema into types, descriptors and debug prints. `modules`: where the types of which package are; `list`: the
@@ -24,8 +24,12 @@ pub(crate) fn compile(
         .include_source_info(true)
         .include_imports(true)
         .open_files(files)?;
-    // Encoded by protox: the types of prost know no options of others and would drop them.
-    std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
+    let commented = compiler.file_descriptor_set();
+    std::fs::write(out.join("comments.txt"), comments(&compiler.descriptor_pool())?)?;
+    // Encoded by protox: the types of prost know no options of others and would drop them. Without where each word stands in its file,
+    // which is most of what descriptors take in memory.
+    let descriptors = compiler.include_source_info(false).encode_file_descriptor_set();
+    std::fs::write(out.join("descriptors.bin"), descriptors)?;
 
     let pool = compiler.descriptor_pool();
     let secret = pool
@@ -71,8 +75,33 @@ pub(crate) fn compile(
     builder
         .btree_map(".")
         .skip_debug(without_debug)
-        .compile_fds(compiler.file_descriptor_set())?;
+        .compile_fds(commented)?;
     Ok(())
+}
+
+/// A line for each of our messages and fields that has a comment above it: its full name, a space, the comment.
+fn comments(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
+    let mut lines = String::new();
+    for message in pool
+        .all_messages()
+        .filter(|it| it.package_name().starts_with("bulkhead."))
+    {
+        let (file, fields): (_, Vec<_>) = (message.parent_file(), message.fields().collect());
+        let places = file
+            .file_descriptor_proto()
+            .source_code_info
+            .iter()
+            .flat_map(|info| &info.location);
+        let named = fields.iter().map(|field| (field.full_name(), field.path()));
+        for (name, path) in named.chain([(message.full_name(), message.path())]) {
+            let place = places.clone().find(|place| place.path == path);
+            if let Some(comment) = place.and_then(|place| place.leading_comments.as_deref()) {
+                let words: Vec<&str> = comment.split_whitespace().collect();
+                writeln!(lines, "{name} {}", words.join(" "))?;
+            }
+        }
+    }
+    Ok(lines)
 }
 
 /// What prost calls a message.

@@ -52,3 +52,5 @@ pub mod state {
 
 /// The compiled schema, an encoded `google.protobuf.FileDescriptorSet`, for readers that walk it.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+/// What is said above messages and fields, a line for each: its full name, a space, the comment.
+pub const COMMENTS: &str = include_str!(concat!(env!("OUT_DIR"), "/comments.txt"));

@@ -1,6 +1,9 @@
 //! What kinds and fields are for, told from the schema: the comments there, types, allowed values and what has to be written.
 
-use prost_reflect::{Cardinality, FieldDescriptor, FileDescriptor, Kind as Type, MessageDescriptor};
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use prost_reflect::{Cardinality, FieldDescriptor, Kind as Type, MessageDescriptor};
 
 use crate::Kind;
 use crate::schema::{self, facts, hint, nearest};
@@ -109,9 +112,9 @@ impl Explained {
     /// What it is for, a paragraph each: the comment above the field, or above its type where the field has none.
     pub fn about(&self) -> Vec<String> {
         let field = self.field.as_ref();
-        let own = field.and_then(|field| comment(&field.parent_message().parent_file(), field.path()));
+        let own = field.and_then(|field| comment(field.full_name()));
         let message = self.message.as_ref();
-        let of_type = || message.and_then(|message| comment(&message.parent_file(), message.path()));
+        let of_type = || message.and_then(|message| comment(message.full_name()));
         let of_every_kind = || field.and_then(of_every_kind).map(str::to_owned);
         let mut about = Vec::from_iter(own.or_else(of_type).or_else(of_every_kind));
         let parts = message.filter(|_| self.has_fields());
@@ -191,11 +194,14 @@ fn of_every_kind(field: &FieldDescriptor) -> Option<&'static str> {
 }
 
 /// The comment above a field or a message, in one line.
-fn comment(file: &FileDescriptor, path: &[i32]) -> Option<String> {
-    let info = file.file_descriptor_proto().source_code_info.as_ref()?;
-    let place = info.location.iter().find(|place| place.path == path)?;
-    let words: Vec<&str> = place.leading_comments.as_deref()?.split_whitespace().collect();
-    Some(words.join(" "))
+fn comment(full_name: &str) -> Option<String> {
+    static COMMENTS: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
+        proto::COMMENTS
+            .lines()
+            .filter_map(|line| line.split_once(' '))
+            .collect()
+    });
+    COMMENTS.get(full_name).map(|comment| (*comment).to_owned())
 }
 
 #[cfg(test)]
