@@ -24,7 +24,7 @@ use crate::events::Events;
 use crate::figures::Figures;
 use crate::leases::{self, Leases, Renewals};
 use crate::metrics::Sources;
-use crate::raft::{Member, MemberId, Node, NodeConfig, StartError, log};
+use crate::raft::{Member, MemberId, Node, NodeConfig, StartError, Thread, log};
 use crate::rest::{self, Rest};
 use crate::security::authorities::Authorities;
 use crate::security::join::{self, JoinService};
@@ -154,7 +154,10 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         election: options.election,
         ..NodeConfig::new(identity.id, keys.clone())
     };
-    let node = Node::start(config, log, snapshots, live.client_config(trust)).await?;
+    let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
+    let consensus = Thread::start().map_err(|cause| failed(&cause))?;
+    let starting = consensus.spawn(Node::start(config, log, snapshots, live.client_config(trust)));
+    let node = starting.await.map_err(|cause| failed(&cause))??;
     if identity.began && node.is_new().await? {
         return Err(RunError::LogLost { name: identity.name });
     }
@@ -166,7 +169,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let peers = {
         let (node, left) = (node.clone(), wait(left));
         let more = parts.relay(&node, &authorities);
-        tokio::spawn(async move { node.serve(peer_listener, peer_tls, more, left).await })
+        consensus.spawn(async move { node.serve(peer_listener, peer_tls, more, left).await })
     };
     node.recovered().await;
     if !identity.began {

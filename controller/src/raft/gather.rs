@@ -3,8 +3,6 @@
 
 use std::sync::Weak;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use proto::state::v1::CommandReply;
 use tokio::sync::{mpsc, oneshot};
 
@@ -19,8 +17,6 @@ const QUEUE_MAX: usize = 4096;
 const BATCH_COMMANDS_MAX: usize = 256;
 /// Bytes after which nothing more is added to an entry; a single command may be larger.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Entries of this member that are under way: the disks work on one while the next one is gathered.
-const BATCHES_MAX: usize = 2;
 
 /// A call that waits for its answer.
 pub(super) struct Asked<Q, A> {
@@ -90,29 +86,22 @@ impl Gathered {
     }
 }
 
+/// One entry at a time: with a second one beside it entries are half as large, and what each costs (a sync and three messages on every
+/// member) outweighs what is gained.
 async fn proposals<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<Proposed<CommandReply>>) {
-    let mut under_way = FuturesUnordered::new();
     // What had no room in the last entry.
     let mut held = None;
     loop {
-        let next = async {
-            match held.take() {
-                Some(held) => Some(held),
-                None => queue.recv().await,
-            }
+        let first = match held.take() {
+            Some(held) => Some(held),
+            None => queue.recv().await,
         };
-        tokio::select! {
-            biased;
-            Some(()) = under_way.next(), if !under_way.is_empty() => {}
-            first = next, if under_way.len() < BATCHES_MAX => {
-                let (Some(first), Some(inner)) = (first, member.upgrade()) else {
-                    return;
-                };
-                let (batch, rest) = batch(first, &mut queue);
-                held = rest;
-                under_way.push(propose(Node { inner }, batch));
-            }
-        }
+        let (Some(first), Some(inner)) = (first, member.upgrade()) else {
+            return;
+        };
+        let (batch, rest) = batch(first, &mut queue);
+        held = rest;
+        propose(Node { inner }, batch).await;
     }
 }
 

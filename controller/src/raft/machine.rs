@@ -19,9 +19,11 @@ use super::snapshot::{SnapshotFile, Snapshots};
 use super::types::{Answer, LogId, SnapshotMeta, StoredMembership, Types};
 use crate::store::Dir;
 
-/// Steps that are applied before readers see them together: bounds how long an answer waits for those behind it, and how long
-/// a reader waits for the state.
+/// Steps that are applied before readers see them together: bounds how long an answer waits for those behind it.
 const PUBLISH_STEPS_MAX: usize = 256;
+/// Steps that are applied in the very state that readers look at: bounds how long they wait for it, and heartbeats for the thread, to
+/// some ten milliseconds.
+const IN_PLACE_STEPS_MAX: usize = 1024;
 /// Change sets that a watch may lag behind; then it lists again.
 const CHANGES_KEPT: usize = 4096;
 
@@ -113,43 +115,31 @@ impl<D: Dir> StateMachine<D> {
     }
 
     /// Carries out what waits. Readers see it first, then the answers are given: who was answered finds their write.
-    fn publish(&mut self, pending: &mut Pending) {
-        let Some(last) = pending.last.take() else { return };
-        let (mut changes, mut answers) = (Vec::new(), Vec::new());
-        let entries = std::mem::take(&mut pending.entries);
-        let carry_out = |applied: &mut Applied| {
-            for (commands, responder) in entries {
-                let outcomes = applied.state.apply_all(&commands).into_iter();
-                let replies = outcomes.map(|outcome| {
-                    if outcome.replaced {
-                        changes.push(Changed::All);
-                    } else if !outcome.changes.is_empty() {
-                        changes.push(Changed::By(outcome.changes.into()));
-                    }
-                    outcome.reply
-                });
-                let answer = Answer(replies.collect());
-                answers.extend(responder.map(|responder| (responder, answer)));
-            }
-            applied.log_id = Some(last);
-        };
-        if std::mem::take(&mut pending.steps) <= PUBLISH_STEPS_MAX {
-            self.published.applied.send_modify(carry_out);
+    async fn publish(&mut self, pending: Pending) -> io::Result<()> {
+        if pending.last.is_none() {
+            return Ok(());
+        }
+        let mut done = Done::default();
+        if pending.steps <= IN_PLACE_STEPS_MAX {
+            let applied = &self.published.applied;
+            applied.send_modify(|applied| done = pending.carry_out(applied));
         } else {
             // It takes long: readers go on with what was before.
             let mut applied = self.published.applied.borrow().clone();
-            carry_out(&mut applied);
+            let work = move || Ok((pending.carry_out(&mut applied), applied));
+            (done, applied) = blocking(self.write_by, work).await?;
             self.published.applied.send_replace(applied);
         }
         self.tell_who_is_trusted();
-        for changes in changes {
+        for changes in done.changes {
             if self.published.changes.send(changes).is_err() {
                 tracing::trace!("nobody watches");
             }
         }
-        for (responder, answer) in answers {
+        for (responder, answer) in done.answers {
             responder.send(answer);
         }
+        Ok(())
     }
 
     /// What open connections hang on. It changes seldom.
@@ -221,6 +211,34 @@ struct Pending {
     steps: usize,
 }
 
+/// What came of them.
+#[derive(Default)]
+struct Done {
+    changes: Vec<Changed>,
+    answers: Vec<(ApplyResponder<Types>, Answer)>,
+}
+
+impl Pending {
+    fn carry_out(self, applied: &mut Applied) -> Done {
+        let mut done = Done::default();
+        for (commands, responder) in self.entries {
+            let mut replies = Vec::new();
+            for outcome in applied.state.apply_all(&commands) {
+                if outcome.replaced {
+                    done.changes.push(Changed::All);
+                } else if !outcome.changes.is_empty() {
+                    done.changes.push(Changed::By(outcome.changes.into()));
+                }
+                replies.extend(responder.is_some().then_some(outcome.reply));
+            }
+            done.answers
+                .extend(responder.map(|responder| (responder, Answer(replies))));
+        }
+        applied.log_id = self.last;
+        done
+    }
+}
+
 /// How long a command takes to carry out, as a number of single writes.
 fn steps(command: &Command) -> usize {
     match &command.kind {
@@ -236,7 +254,7 @@ fn steps(command: &Command) -> usize {
         }
         Some(command::Kind::Status(batch)) => batch.pods.len() + batch.nodes.len(),
         // Its end decodes a whole state.
-        Some(command::Kind::Restore(_)) => PUBLISH_STEPS_MAX + 1,
+        Some(command::Kind::Restore(_)) => IN_PLACE_STEPS_MAX + 1,
         _ => 1,
     }
 }
@@ -269,11 +287,11 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
             pending.last = Some(entry.log_id);
             pending.entries.push((commands, responder));
             if pending.steps >= PUBLISH_STEPS_MAX {
-                self.publish(&mut pending);
+                self.publish(std::mem::take(&mut pending)).await?;
+                tokio::task::yield_now().await; // heartbeats have this thread too
             }
         }
-        self.publish(&mut pending);
-        Ok(())
+        self.publish(pending).await
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder<D>> {

@@ -36,17 +36,26 @@ pub(crate) struct Figures {
     calls: u64,
     seconds: f64,
     latencies_us: Vec<u32>,
+    /// Calls with those before and after the measured time, and what all of them took of the members.
+    all_calls: u64,
+    pub(crate) processor: Duration,
 }
 
 impl Figures {
     pub(crate) fn add(&mut self, other: Figures) {
         self.calls += other.calls;
         self.seconds += other.seconds;
+        self.all_calls += other.all_calls;
+        self.processor += other.processor;
         self.latencies_us.extend(other.latencies_us);
     }
 
     pub(crate) fn per_second(&self) -> f64 {
         self.calls as f64 / self.seconds
+    }
+
+    pub(crate) fn processor_us(&self) -> f64 {
+        self.processor.as_secs_f64() * 1e6 / self.all_calls as f64
     }
 
     pub(crate) fn percentile_ms(&mut self, part: f64) -> f64 {
@@ -125,6 +134,7 @@ pub(crate) async fn run(
                     Load::Read => peer.read(&key(0, 0)).await?,
                 }
                 let now = Instant::now();
+                figures.all_calls += 1;
                 if started >= begin && now <= end {
                     figures.calls += 1;
                     figures.latencies_us.push((now - started).as_micros().try_into()?);
@@ -138,9 +148,7 @@ pub(crate) async fn run(
         ..Figures::default()
     };
     while let Some(ended) = tasks.join_next().await {
-        let figures = ended??;
-        all.calls += figures.calls;
-        all.latencies_us.extend(figures.latencies_us);
+        all.add(ended??);
     }
     Ok(all)
 }

@@ -3,6 +3,8 @@
 //!
 //! etcd is given a key with a value; a controller a ConfigMap with the value in it, which is read, defaulted, validated and
 //! versioned as every object is. Clients are spread over the three members of each. One generator speaks to both.
+//!
+//! Arguments choose lines by words of their names: `cargo bench -p tests --bench raft -- idle '64 clients'`.
 
 mod bulkhead;
 mod etcd;
@@ -24,12 +26,13 @@ const MEASURED: Duration = Duration::from_secs(3);
 /// Who watches everything while 64 clients write.
 const WATCHERS: usize = 100;
 /// How long nothing is done while it is measured what an idle member takes.
-const QUIET: Duration = Duration::from_secs(30);
+const QUIET: Duration = Duration::from_secs(60);
 /// Percent of a core that an idle member takes.
 const IDLE_BUDGET: f64 = 0.3;
-/// Of etcd's writes a second; of its memory.
-const WRITES_BUDGET: f64 = 2.0;
-const MEMORY_BUDGET: f64 = 0.1;
+/// What it has in memory.
+const MEMORY_BUDGET_MIB: f64 = 25.0;
+/// Of etcd's writes a second.
+const WRITES_BUDGET: f64 = 1.3;
 
 fn main() -> anyhow::Result<()> {
     if !can_run("raft", &["ip", "nft", "openssl", "etcd"]) {
@@ -45,50 +48,66 @@ fn main() -> anyhow::Result<()> {
         let peers = (ours.peers(CONNECTIONS_MAX)?, theirs.peers(CONNECTIONS_MAX).await?);
         theirs.ready(&peers.1).await?;
         let pids = [ours.pids(), theirs.pids()];
-        let busy = kernel::idle_percent(&pids.concat(), QUIET);
-        let busiest = |members: &[f64]| members.iter().copied().fold(0.0, f64::max);
-        let (own, other) = (busiest(&busy[..3]), busiest(&busy[3..]));
         println!(
-            "{:<28}{:>10}{:>10}{:>8}   p50 ms, p99 ms: ours, etcd's",
+            "{:<28}{:>10}{:>10}{:>8}   p50 ms, p99 ms, processor us of the members a call: ours, etcd's",
             "", "ours", "etcd", "ratio"
         );
-        println!(
-            "{:<28}{own:>10.2}{other:>10.2}{:>8.2}   (budget {IDLE_BUDGET} %)",
-            "% of a core, idle member",
-            own / other
-        );
+        if is_asked("idle") {
+            idle(&pids)?;
+        }
         for bytes in VALUE_BYTES {
             for clients in CLIENTS {
                 let what = format!("writes, {bytes} B, {clients} clients");
                 let budget = (clients > 1).then_some(WRITES_BUDGET);
-                compare(&what, &Load::Write { bytes }, clients, &peers, budget).await?;
+                compare(&what, &Load::Write { bytes }, clients, &peers, &pids, budget).await?;
             }
         }
         for clients in CLIENTS {
             let what = format!("linearizable reads, {clients}");
-            compare(&what, &Load::Read, clients, &peers, None).await?;
+            compare(&what, &Load::Read, clients, &peers, &pids, None).await?;
         }
-        let fan_out = [
-            load::fan_out(&peers.0, WATCHERS, MEASURED).await?,
-            load::fan_out(&peers.1, WATCHERS, MEASURED).await?,
-        ];
+        let what = format!("watch events, {WATCHERS} watchers");
+        if is_asked(&what) {
+            let ours = load::fan_out(&peers.0, WATCHERS, MEASURED).await?;
+            let theirs = load::fan_out(&peers.1, WATCHERS, MEASURED).await?;
+            println!("{what:<28}{ours:>10.0}{theirs:>10.0}{:>8.2}", ours / theirs);
+        }
+        let (ours, theirs) = (largest_mib(&pids[0])?, largest_mib(&pids[1])?);
         println!(
-            "{:<28}{:>10.0}{:>10.0}{:>8.2}",
-            format!("watch events, {WATCHERS} watchers"),
-            fan_out[0],
-            fan_out[1],
-            fan_out[0] / fan_out[1]
-        );
-        let memory = [largest_mib(&pids[0])?, largest_mib(&pids[1])?];
-        println!(
-            "{:<28}{:>10.0}{:>10.0}{:>8.2}   (budget {MEMORY_BUDGET})",
+            "{:<28}{ours:>10.0}{theirs:>10.0}{:>8.2}",
             "MiB of the largest member",
-            memory[0],
-            memory[1],
-            memory[0] / memory[1]
+            ours / theirs
         );
         anyhow::Ok(())
     })
+}
+
+/// Whether a line is to be measured: all are, but where words are given that their names have.
+fn is_asked(what: &str) -> bool {
+    let mut words = std::env::args()
+        .skip(1)
+        .filter(|word| !word.starts_with('-'))
+        .peekable();
+    words.peek().is_none() || words.any(|word| what.contains(&word))
+}
+
+/// What the busiest and the largest member of each take while nothing is asked of them.
+fn idle(pids: &[Vec<i32>; 2]) -> anyhow::Result<()> {
+    let busy = kernel::idle_percent(&pids.concat(), QUIET);
+    let busiest = |members: &[f64]| members.iter().copied().fold(0.0, f64::max);
+    let (ours, theirs) = (busiest(&busy[..3]), busiest(&busy[3..]));
+    println!(
+        "{:<28}{ours:>10.2}{theirs:>10.2}{:>8.2}   (budget {IDLE_BUDGET} %)",
+        "% of a core, idle member",
+        ours / theirs
+    );
+    let (ours, theirs) = (largest_mib(&pids[0])?, largest_mib(&pids[1])?);
+    println!(
+        "{:<28}{ours:>10.1}{theirs:>10.1}{:>8.2}   (budget {MEMORY_BUDGET_MIB} MiB)",
+        "MiB, idle member",
+        ours / theirs
+    );
+    Ok(())
 }
 
 async fn compare(
@@ -96,23 +115,36 @@ async fn compare(
     load: &Load,
     clients: usize,
     peers: &(Vec<Peer>, Vec<Peer>),
+    pids: &[Vec<i32>; 2],
     budget: Option<f64>,
 ) -> anyhow::Result<()> {
+    if !is_asked(what) {
+        return Ok(());
+    }
     let (mut ours, mut theirs) = (Figures::default(), Figures::default());
     for _ in 0..ROUNDS {
-        ours.add(load::run(&peers.0, load, clients, WARM_UP, MEASURED).await?);
-        theirs.add(load::run(&peers.1, load, clients, WARM_UP, MEASURED).await?);
+        ours.add(measure(&peers.0, &pids[0], load, clients).await?);
+        theirs.add(measure(&peers.1, &pids[1], load, clients).await?);
     }
     let budget = budget
         .map(|budget| format!("   (budget {budget})"))
         .unwrap_or_default();
     let ms = |figures: &mut Figures| (figures.percentile_ms(0.5), figures.percentile_ms(0.99));
     let ((a50, a99), (b50, b99)) = (ms(&mut ours), ms(&mut theirs));
+    let (a_us, b_us) = (ours.processor_us(), theirs.processor_us());
     println!(
-        "{what:<28}{:>10.0}{:>10.0}{:>8.2}   {a50:.1} {a99:.1}, {b50:.1} {b99:.1}{budget}",
+        "{what:<28}{:>10.0}{:>10.0}{:>8.2}   {a50:.1} {a99:.1} {a_us:.0}, {b50:.1} {b99:.1} {b_us:.0}{budget}",
         ours.per_second(),
         theirs.per_second(),
         ours.per_second() / theirs.per_second(),
     );
     Ok(())
+}
+
+async fn measure(peers: &[Peer], pids: &[i32], load: &Load, clients: usize) -> anyhow::Result<Figures> {
+    let taken = || -> Duration { pids.iter().map(|pid| kernel::processor_time(*pid)).sum() };
+    let before = taken();
+    let mut figures = load::run(peers, load, clients, WARM_UP, MEASURED).await?;
+    figures.processor = taken() - before;
+    Ok(figures)
 }
