@@ -1,8 +1,9 @@
 //! The examples that are applications of several Deployments, with policies on: what visitors do reaches the last of them.
 
+use std::process::Command;
 use std::time::Duration;
 
-use tests::cluster::text;
+use tests::cluster::{run, text};
 use tests::{Cluster, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -70,4 +71,67 @@ fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
     ] {
         assert_eq!(fetch(&cluster, pod, place), None, "{pod} reaches {place}");
     }
+}
+
+/// What the front of the store says when every part has reached those that it needs.
+const STORE: &str = "\
+storefront
+  catalog
+  cart
+    cart-store
+  currency
+  advice
+    catalog
+  checkout
+    cart
+      cart-store
+    catalog
+    currency
+    payment
+    shipping
+    mail
+";
+
+#[test]
+fn the_ten_parts_of_a_store_reach_those_that_they_need_and_no_others() {
+    let name = "the_ten_parts_of_a_store_reach_those_that_they_need_and_no_others";
+    if !can_run(name, &["ip", "nft", "curl"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 2);
+    cluster.apply_example("store.yaml");
+    for part in STORE.split_whitespace() {
+        cluster.ok(&[
+            "rollout",
+            "status",
+            "-n",
+            "store",
+            &format!("deployment/{part}"),
+            "--timeout",
+            "1m",
+        ]);
+    }
+    for node in NODES {
+        let page = run(Command::new("curl").args([
+            "-sS",
+            "--noproxy",
+            "*",
+            "-m",
+            "30",
+            &format!("http://{node}:30084/"),
+        ]));
+        assert_eq!(page.stdout, STORE, "{}", page.stderr);
+    }
+    let script = "timeout 1 wget -q -O - http://payment/ || echo nobody";
+    let stranger = cluster.ok(&[
+        "exec",
+        "-n",
+        "store",
+        "deployment/storefront",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]);
+    assert_eq!(stranger, "nobody\n");
 }
