@@ -22,6 +22,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     // Most items, and most operations, are small ones, and there are thousands.
     let large = [
+        // Of kilobytes else, whatever its kind, and copied whenever it is passed on.
+        ".bulkhead.v1.Object.object",
         ".bulkhead.node.v1.Item.item.object",
         ".bulkhead.state.v1.Operation.operation.put",
         ".bulkhead.state.v1.Operation.operation.apply",

@@ -26,6 +26,8 @@ pub(crate) use file::{FILE_BYTES_MAX, FILES_MAX};
 const QUEUE_MAX: usize = 4096;
 /// How long a call waits for room in it.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Lines that come within this time after others are written together: waking the writer for each costs more than writing it.
+const GATHER: Duration = Duration::from_millis(10);
 /// Objects named in one line; of the others only their number.
 const OBJECTS_MAX: usize = 100;
 /// Longest text of a line: names come from callers.
@@ -231,13 +233,13 @@ impl Audit {
 /// The writer's thread, until the last sender is gone.
 fn write(mut file: File, mut queue: mpsc::Receiver<Vec<u8>>, lost: &AtomicU64) {
     let mut lines = Vec::new();
-    // Few system calls when many lines come.
     while queue.blocking_recv_many(&mut lines, QUEUE_MAX) > 0 {
         if let Err(cause) = file.append(&lines) {
             let lost = lost.fetch_add(lines.len() as u64, Ordering::Relaxed) + lines.len() as u64;
             tracing::error!(error = %cause, lost, "the audit log can't be written: lines were lost");
         }
         lines.clear();
+        thread::sleep(GATHER);
     }
 }
 

@@ -14,7 +14,7 @@ mod tests {
             ..Secret::default()
         };
         let object = crate::v1::Object {
-            object: Some(crate::v1::object::Object::Secret(secret)),
+            object: Some(crate::v1::object::Object::Secret(Box::new(secret))),
         };
         let printed = format!("{object:?}");
         assert!(

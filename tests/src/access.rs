@@ -57,7 +57,7 @@ pub fn config_map(name: &str, value: String) -> ApplyItem {
     };
     ApplyItem {
         object: Some(Object {
-            object: Some(object::Object::ConfigMap(config_map)),
+            object: Some(object::Object::ConfigMap(Box::new(config_map))),
         }),
         ..Default::default()
     }

@@ -1,10 +1,11 @@
 //! The answer to an apply from what the state kept of it, and what makes that possible: uids and generated names that
 //! come from the request's id.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use model::{Kind, default, name, object};
 use proto::state::v1::Applied;
+use proto::v1::Object;
 use rpc::v1::{ApplyItem, ApplyResult};
 use sha2::{Digest, Sha256};
 use state::State;
@@ -40,43 +41,32 @@ pub(crate) fn results(
     state: &State,
     items: &[ApplyItem],
     request: &str,
-    applied: &Applied,
+    applied: Applied,
 ) -> Vec<ApplyResult> {
-    let mut by_uid = HashMap::new();
-    let mut by_key = HashMap::new();
-    let written = &applied.objects;
-    for (index, object) in written.iter().enumerate() {
-        let key = object::key(object);
-        by_uid.insert(object::meta(object).uid.clone(), index);
-        by_key.insert((key.kind, key.namespace, key.name), index);
+    let (mut by_uid, mut by_key) = (BTreeMap::new(), BTreeMap::new());
+    for (index, object) in applied.objects.iter().enumerate() {
+        let meta = object::meta(object);
+        by_uid.insert(meta.uid.as_str(), index);
+        by_key.insert(place(object), index);
     }
-    let result = |(item, given): (usize, &ApplyItem)| {
-        let made = by_uid
-            .get(&made_uid(request, item))
-            .and_then(|index| written.get(*index));
-        if let Some(made) = made {
-            return ApplyResult {
-                object: Some(made.clone()),
-                outcome: "created".to_owned(),
-            };
+    let find = |(item, given): (usize, &ApplyItem)| {
+        if let Some(made) = by_uid.get(made_uid(request, item).as_str()) {
+            return Some((*made, "created"));
         }
-        let mut object = given.object.clone().unwrap_or_default();
-        default::object(&mut object);
-        if object::try_kind(&object).is_none() {
-            return ApplyResult::default();
-        }
-        let key = object::key(&object);
-        let place = (key.kind.clone(), key.namespace.clone(), key.name.clone());
-        match by_key.get(&place).and_then(|index| written.get(*index)) {
-            Some(configured) => ApplyResult {
-                object: Some(configured.clone()),
-                outcome: "configured".to_owned(),
-            },
-            None => ApplyResult {
-                object: state.get(&key),
-                outcome: "unchanged".to_owned(),
-            },
-        }
+        Some((*by_key.get(&place(given.object.as_ref()?))?, "configured"))
+    };
+    let found: Vec<_> = items.iter().enumerate().map(find).collect();
+    let mut written: Vec<Option<Object>> = applied.objects.into_iter().map(Some).collect();
+    let result = |(given, found): (&ApplyItem, Option<(usize, &str)>)| {
+        let (object, outcome) = match (found, given.object.as_ref().and_then(place)) {
+            (Some((index, outcome)), _) => (written[index].take(), outcome),
+            (None, Some((kind, namespace, name))) => {
+                (state.get(&object::key_of(kind, namespace, name)), "unchanged")
+            }
+            (None, None) => (None, ""),
+        };
+        let outcome = outcome.to_owned();
+        ApplyResult { object, outcome }
     };
     let pruned = applied.deleted.iter().filter_map(|key| {
         let kind = Kind::parse(&key.kind).ok()?;
@@ -85,5 +75,16 @@ pub(crate) fn results(
             outcome: "pruned".to_owned(),
         })
     });
-    items.iter().enumerate().map(result).chain(pruned).collect()
+    items.iter().zip(found).map(result).chain(pruned).collect()
+}
+
+/// Where an object is, or would be.
+fn place(object: &Object) -> Option<(Kind, &str, &str)> {
+    let (kind, meta) = (object::try_kind(object)?, object::meta(object));
+    let namespace = match meta.namespace.as_str() {
+        _ if !kind.namespaced() => "",
+        "" => default::NAMESPACE,
+        namespace => namespace,
+    };
+    Some((kind, namespace, &meta.name))
 }

@@ -76,8 +76,9 @@ impl Service {
                 None => {
                     let state = self.state().await?;
                     if let Some(applied) = answered(&state, &id) {
-                        let results = admission::results(&state, &request.items, &id, &applied);
-                        return answer(state, who, results, applied.revision).await;
+                        let revision = applied.revision;
+                        let results = admission::results(&state, &request.items, &id, applied);
+                        return answer(state, who, results, revision).await;
                     }
                     let decision = decide(&state, &request, &id, false).await?.map_err(refused)?;
                     (state, decision)
@@ -97,8 +98,9 @@ impl Service {
             match self.propose(&by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => {
                     let state = self.node.stale();
-                    let results = admission::results(&state, &request.items, &id, &applied);
-                    return answer(state, who, results, applied.revision).await;
+                    let revision = applied.revision;
+                    let results = admission::results(&state, &request.items, &id, applied);
+                    return answer(state, who, results, revision).await;
                 }
                 // Something came between: the next look tells whether it matters.
                 Err(refusal) => tracing::debug!(attempt, ?refusal, "an apply is decided anew"),

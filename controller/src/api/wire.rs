@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
+use model::plain::Shapes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use tonic::Status;
 
@@ -25,10 +26,13 @@ pub(crate) struct Input {
     pub(crate) answered_by_many: bool,
 }
 
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(rpc::DESCRIPTORS).expect("the build compiled these descriptors"));
+static SHAPES: LazyLock<Shapes> = LazyLock::new(|| Shapes::of(&POOL));
+
 /// By path.
 static INPUTS: LazyLock<HashMap<String, Input>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(rpc::DESCRIPTORS).expect("the build compiled these descriptors");
-    let inputs = pool.services().flat_map(|service| {
+    let inputs = POOL.services().flat_map(|service| {
         let methods: Vec<_> = service.methods().collect();
         methods.into_iter().map(move |method| {
             let path = format!("/{}/{}", service.full_name(), method.name());
@@ -51,6 +55,9 @@ pub(crate) fn input(path: &str) -> Option<&'static Input> {
 /// Refuses a message of which a part would be dropped: fields that this version does not know, or the first of two cases that
 /// exclude each other.
 pub(crate) fn check(descriptor: &MessageDescriptor, bytes: &[u8]) -> Result<(), Status> {
+    if SHAPES.is_plain(descriptor, bytes) {
+        return Ok(());
+    }
     let message = DynamicMessage::decode(descriptor.clone(), bytes)
         .map_err(|cause| Status::invalid_argument(format!("not a valid {}: {cause}", descriptor.name())))?;
     let mut unknown = model::unknown::of(&message);

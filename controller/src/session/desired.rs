@@ -274,8 +274,8 @@ fn parts(
     for object in used {
         room(&mut part, object.encoded_len());
         match object.object {
-            Some(Any::ConfigMap(map)) => part.config_maps.push(map),
-            Some(Any::Secret(secret)) => part.secrets.push(secret),
+            Some(Any::ConfigMap(map)) => part.config_maps.push(*map),
+            Some(Any::Secret(secret)) => part.secrets.push(*secret),
             // `uses::of` names no other kind.
             _ => {}
         }

@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use model::{Kind, object};
 use proto::Message;
 use proto::v1::Object;
-use proto::v1::object::Object as Any;
 
 use crate::conditions;
 use crate::key::ObjectKey;
@@ -86,8 +85,7 @@ enum Form {
 struct Pod {
     key: ObjectKey,
     record: Arc<PodRecord>,
-    /// In a place of its own, as it is large.
-    whole: OnceLock<Box<Object>>,
+    whole: OnceLock<Object>,
 }
 
 impl Form {
@@ -105,11 +103,9 @@ impl Form {
     fn get(&self) -> &Object {
         match self {
             Form::Whole(object) => object,
-            Form::Pod(pod) => pod.whole.get_or_init(|| {
-                Box::new(Object {
-                    object: Some(Any::Pod(pod.record.assemble(&pod.key))),
-                })
-            }),
+            Form::Pod(pod) => pod
+                .whole
+                .get_or_init(|| object::from(pod.record.assemble(&pod.key))),
         }
     }
 

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use imbl::{OrdMap, Vector};
+use imbl::OrdMap;
 use model::object;
 use proto::Message;
 use proto::Timestamp;
@@ -12,7 +12,7 @@ use proto::state::v1::{LastApplies, Past};
 use proto::v1::{Object, ObjectMeta};
 
 use crate::REVISION_ANNOTATION;
-use crate::key::ObjectKey;
+use crate::key::{Lookup, ObjectKey};
 use crate::record::Record;
 use crate::said::{self, Words};
 
@@ -31,7 +31,7 @@ const ENTRY_BYTES: usize = 128;
 #[derive(Clone, Default)]
 pub(crate) struct History {
     entries: OrdMap<u64, Arc<Entry>>,
-    by_key: OrdMap<ObjectKey, Forms>,
+    by_key: Lookup<ObjectKey, Forms>,
     bytes: usize,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct History {
 #[derive(Clone, Default)]
 struct Forms {
     /// Oldest first.
-    revisions: Vector<u64>,
+    revisions: Vec<u64>,
     /// What they take together.
     bytes: usize,
 }
@@ -127,7 +127,7 @@ impl History {
     ) {
         let form = |record: &Record| -> Arc<[u8]> { form(record.object(key)).encode_to_vec().into() };
         let new = after.as_ref().map(form);
-        let last = self.by_key.get(key).and_then(|forms| forms.revisions.back());
+        let last = self.by_key.get(key).and_then(|forms| forms.revisions.last());
         let last = last.and_then(|revision| self.entries.get(revision));
         // Somebody deleted it, and the cluster made it again: what is known is of another one.
         let is_another = said.is_some() && before.is_some() && last.is_some_and(|last| last.form.is_none());
@@ -165,7 +165,7 @@ impl History {
         let Some(forms) = self.by_key.get_mut(key) else {
             return;
         };
-        let last = forms.revisions.back();
+        let last = forms.revisions.last();
         let Some(entry) = last.and_then(|revision| self.entries.get_mut(revision)) else {
             return;
         };
@@ -228,14 +228,14 @@ impl History {
         self.entries.insert(change.revision, Arc::new(entry));
         let forms = self.by_key.entry(key.clone()).or_default();
         forms.bytes += bytes;
-        forms.revisions.push_back(change.revision);
+        forms.revisions.push(change.revision);
         self.keep_bounds(key);
     }
 
     /// Lets go what is too much, of one object and in all.
     fn keep_bounds(&mut self, key: &ObjectKey) {
         while let Some(forms) = self.by_key.get(key).filter(|forms| forms.too_many()) {
-            let first = forms.revisions.front().copied();
+            let first = forms.revisions.first().copied();
             let entry = first.and_then(|first| self.entries.get(&first));
             let own = entry.is_some_and(|entry| entry.key == *key);
             // Either makes the list shorter.

@@ -1,10 +1,16 @@
 //! Keys of the maps: ordered by kind, namespace, name, so that a list is a range.
 
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::Object;
+
+/// A map that is only searched, never walked where order counts. A search touches a few lines of memory, where that of an ordered one
+/// follows a dozen pointers to names. Nothing in it is random: a seed replays it.
+pub(crate) type Lookup<K, V> =
+    imbl::GenericHashMap<K, V, BuildHasherDefault<DefaultHasher>, imbl::shared_ptr::DefaultSharedPtr>;
 
 /// Where an object is stored. Maps are searched through it all the time: one allocation holds both names, and one comparison
 /// tells two keys apart.

@@ -332,7 +332,7 @@ impl Record {
     pub(crate) fn object(&self, key: &ObjectKey) -> Object {
         match self {
             Record::Pod(pod) => Object {
-                object: Some(Any::Pod(pod.assemble(key))),
+                object: Some(Any::Pod(Box::new(pod.assemble(key)))),
             },
             Record::Whole(object) => object.as_ref().clone(),
         }

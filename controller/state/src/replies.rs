@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use imbl::{OrdMap, Vector};
+use imbl::Vector;
 use proto::Message;
 use proto::state::v1::CommandReply;
+
+use crate::key::Lookup;
 
 /// Answers kept: a retry comes within seconds, and no member proposes more than that meanwhile.
 pub(crate) const REPLIES_MAX: usize = 4096;
@@ -16,7 +18,7 @@ pub(crate) const REPLY_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct Replies {
     order: Vector<Arc<str>>,
     /// Encoded: few are ever asked for.
-    by_id: OrdMap<Arc<str>, Arc<[u8]>>,
+    by_id: Lookup<Arc<str>, Arc<[u8]>>,
     bytes: usize,
 }
 

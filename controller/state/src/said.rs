@@ -1,15 +1,15 @@
 //! What each manager's last apply said of an object, beside the object: its next apply compares with it. Nobody else ever
 //! looks at it, no watch shows it, and what a workload makes has none.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use imbl::OrdMap;
 use proto::Message;
 use proto::state::v1::LastApply;
 use proto::v1::Object;
 
-use crate::key::ObjectKey;
+use crate::key::{Lookup, ObjectKey};
 
 /// Managers of one object: a person's tool, a pipeline and some more; past that somebody makes up a new name each time.
 pub const MANAGERS_MAX: usize = 8;
@@ -19,7 +19,7 @@ pub const MANAGER_BYTES_MAX: usize = 128;
 /// By object.
 #[derive(Clone, Default)]
 pub(crate) struct Said {
-    by_key: OrdMap<ObjectKey, Words>,
+    by_key: Lookup<ObjectKey, Words>,
 }
 
 /// Each manager's word on one object, in the order in which the managers came.
@@ -96,8 +96,9 @@ impl Said {
         }
     }
 
+    /// In their order.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &ObjectKey> {
-        self.by_key.keys()
+        self.by_key.keys().collect::<BTreeSet<_>>().into_iter()
     }
 }
 

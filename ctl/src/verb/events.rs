@@ -76,7 +76,7 @@ pub(crate) async fn run(args: Events, cluster: &Cluster, out: &mut Output) -> Re
 fn cells(event: Event) -> Vec<String> {
     rows::cells(
         &Object {
-            object: Some(Any::Event(event)),
+            object: Some(Any::Event(Box::new(event))),
         },
         false,
     )
@@ -85,7 +85,7 @@ fn cells(event: Event) -> Vec<String> {
 /// The event of an object, if it is one.
 pub(crate) fn typed(object: Object) -> Option<Event> {
     match object.object {
-        Some(Any::Event(event)) => Some(event),
+        Some(Any::Event(event)) => Some(*event),
         _ => None,
     }
 }

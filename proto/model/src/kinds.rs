@@ -86,11 +86,11 @@ macro_rules! kinds {
             fn into_object(mut self) -> Object {
                 Kind::$kind.api_version().clone_into(&mut self.api_version);
                 Kind::$kind.as_str().clone_into(&mut self.kind);
-                Object { object: Some(Any::$kind(self)) }
+                Object { object: Some(Any::$kind(Box::new(self))) }
             }
             fn from_object(object: Object) -> Option<Self> {
                 match object.object {
-                    Some(Any::$kind(inner)) => Some(inner),
+                    Some(Any::$kind(inner)) => Some(*inner),
                     _ => None,
                 }
             }
@@ -117,7 +117,10 @@ macro_rules! kinds {
         /// The same expression for whichever type is in an `Object`.
         macro_rules! each {
             ($d any:expr, $d inner:ident => $d then:expr) => {
-                match $d any { $(proto::v1::object::Object::$kind($d inner) => $d then,)* }
+                match $d any { $(proto::v1::object::Object::$kind(boxed) => {
+                    let $d inner = $crate::kinds::Boxed::inner(boxed);
+                    $d then
+                })* }
             };
         }
         pub(crate) use each;
@@ -132,6 +135,26 @@ macro_rules! kinds {
     (@get $this:ident $status:ident) => { $this.status.as_ref() };
     (@change $this:ident) => { None };
     (@change $this:ident $status:ident) => { Some(&mut $this.status) };
+}
+
+/// What is in a box that is lent, lent in the same way.
+pub(crate) trait Boxed {
+    type Inner;
+    fn inner(self) -> Self::Inner;
+}
+
+impl<'a, T> Boxed for &'a Box<T> {
+    type Inner = &'a T;
+    fn inner(self) -> &'a T {
+        self
+    }
+}
+
+impl<'a, T> Boxed for &'a mut Box<T> {
+    type Inner = &'a mut T;
+    fn inner(self) -> &'a mut T {
+        self
+    }
 }
 
 // Each with the type of its status, if it has one. NEW KINDS STAND LAST: the state's maps are in this order, and applying gives

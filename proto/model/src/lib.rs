@@ -25,6 +25,7 @@ pub mod name;
 pub mod object;
 pub mod oom_kill;
 pub mod patch;
+pub mod plain;
 pub mod quantity;
 mod rbac;
 pub mod read;

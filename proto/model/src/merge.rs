@@ -45,7 +45,41 @@ pub struct Known<'a> {
 /// mentions and that are zeros, which a message cannot tell from silence (see [`not_empty`]). Both are of one kind; `new`
 /// has its `stringData` in its data ([`default::string_data`]). What the cluster sets, metadata and status, comes from `new`.
 pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, known: Known<'_>) -> Object {
-    let namespace = object::meta(live).namespace.clone();
+    let implied = known.said.and_then(|said| implied(said, live));
+    // Mostly one manager has an object to itself: all of it is that one's to change then, and no field has to be looked at.
+    if known.others.is_empty() && implied.as_ref().is_some_and(|implied| is_as_left(live, implied)) {
+        let mut merged = new.clone();
+        object::set_type_meta(&mut merged);
+        return merged;
+    }
+    by_fields(live, new, empty, known, implied.as_ref())
+}
+
+/// What was said of an object, with the defaults that follow from it.
+fn implied(said: &Object, live: &Object) -> Option<Object> {
+    object::try_kind(said)?;
+    let mut implied = said.clone();
+    // Some defaults follow from it.
+    object::meta_mut(&mut implied)
+        .namespace
+        .clone_from(&object::meta(live).namespace);
+    default::object(&mut implied);
+    object::meta_mut(&mut implied).namespace.clear();
+    Some(implied)
+}
+
+/// Whether nobody has set anything since an apply. Finalizers keep their order whatever a manifest says.
+fn is_as_left(live: &Object, implied: &Object) -> bool {
+    object::meta(live).finalizers.is_empty() && said(live) == *implied
+}
+
+fn by_fields(
+    live: &Object,
+    new: &Object,
+    empty: &BTreeSet<String>,
+    known: Known<'_>,
+    implied: Option<&Object>,
+) -> Object {
     let (Some(kind), Some(live), Some(new)) =
         (object::try_kind(new), schema::inner(live), schema::inner(new))
     else {
@@ -55,15 +89,7 @@ pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, known: Known
         return schema::typed(new, kind);
     }
     let said = known.said.and_then(schema::inner);
-    let implied = known.said.and_then(|said| {
-        let mut implied = said.clone();
-        // Some defaults follow from it.
-        if object::try_kind(&implied).is_some() {
-            object::meta_mut(&mut implied).namespace.clone_from(&namespace);
-        }
-        default::object(&mut implied);
-        schema::inner(&implied)
-    });
+    let implied = implied.and_then(schema::inner);
     let others: Vec<DynamicMessage> = known.others.iter().filter_map(schema::inner).collect();
     let before = Before {
         said: said.as_ref(),
@@ -166,7 +192,10 @@ fn digest(bytes: &[u8]) -> Vec<u8> {
 
 fn digest_text(text: &str) -> String {
     let digest = digest(text.as_bytes());
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+    format!(
+        "{:032x}",
+        digest.iter().fold(0, |all, byte| all << 8 | u128::from(*byte))
+    )
 }
 
 /// What was said before, at one place of the object.
@@ -499,3 +528,7 @@ fn is_digested(field: &FieldDescriptor) -> bool {
     matches!(parent.full_name(), "bulkhead.v1.ConfigMap" | "bulkhead.v1.Secret")
         && matches!(field.name(), "data" | "binaryData")
 }
+
+#[cfg(test)]
+#[path = "merge_test.rs"]
+mod tests;

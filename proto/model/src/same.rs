@@ -59,12 +59,12 @@ pub fn keep(new: &mut Object, live: &Object) {
 }
 
 fn spec(new: &mut Object, live: &Object) {
-    let (Some(kind), Some(mut wanted), Some(there)) =
-        (object::try_kind(new), schema::inner(new), schema::inner(live))
-    else {
+    let Some(kind) = object::try_kind(new) else { return };
+    let message = schema::message(&format!("bulkhead.v1.{}", kind.as_str()));
+    let Some(field) = message.and_then(|message| message.get_field_by_name("spec")) else {
         return;
     };
-    let Some(field) = wanted.descriptor().get_field_by_name("spec") else {
+    let (Some(mut wanted), Some(there)) = (schema::inner(new), schema::inner(live)) else {
         return;
     };
     if let Some(there) = held(&there, &field)

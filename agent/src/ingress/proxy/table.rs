@@ -163,7 +163,7 @@ impl Heard {
                 }
                 Some(item::Item::Object(object)) => {
                     if let Some(Any::Ingress(ingress)) = object.object {
-                        self.ingresses.insert(item.key, ingress);
+                        self.ingresses.insert(item.key, *ingress);
                         is_routed_anew = true;
                     }
                 }

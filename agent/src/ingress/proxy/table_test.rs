@@ -89,7 +89,7 @@ pub(crate) fn told(ingress: &Ingress) -> Item {
     Item {
         key: format!("Ingress/default/{}", ingress.metadata.as_ref().unwrap().name),
         item: Some(item::Item::Object(Box::new(Object {
-            object: Some(Any::Ingress(ingress.clone())),
+            object: Some(Any::Ingress(Box::new(ingress.clone()))),
         }))),
         ..Item::default()
     }

@@ -136,7 +136,7 @@ impl Trial {
             ..Default::default()
         };
         let mut object = Object {
-            object: Some(Any::Node(node)),
+            object: Some(Any::Node(Box::new(node))),
         };
         object::set_type_meta(&mut object);
         self.store(key.clone(), object);

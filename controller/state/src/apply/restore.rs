@@ -358,7 +358,7 @@ impl Trial {
         self.state.revision += 1;
         node.metadata.get_or_insert_default().resource_version = self.state.revision.to_string();
         let object = proto::v1::Object {
-            object: Some(Any::Node(node)),
+            object: Some(Any::Node(Box::new(node))),
         };
         self.state.insert(key, Record::Whole(Arc::new(object)));
     }

@@ -42,7 +42,7 @@ pub(crate) fn with_rules(state: &State, role: &Object) -> Option<Object> {
     let rules = aggregated(state, role)?;
     Some(object::from(ClusterRole {
         rules,
-        ..role.clone()
+        ..*role.clone()
     }))
 }
 

@@ -135,8 +135,8 @@ fn modernise(spec: &mut HorizontalPodAutoscalerSpec) {
 
 /// The same of an object that was just read: what is kept is what is compared with.
 pub(crate) fn read_older(object: &mut Object) {
-    if let Some(Any::HorizontalPodAutoscaler(HorizontalPodAutoscaler { spec: Some(spec), .. })) =
-        &mut object.object
+    if let Some(Any::HorizontalPodAutoscaler(autoscaler)) = &mut object.object
+        && let Some(spec) = &mut autoscaler.spec
     {
         modernise(spec);
     }

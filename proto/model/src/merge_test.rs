@@ -1,0 +1,73 @@
+//! The short way of an apply comes to what the long one does.
+
+use super::*;
+use crate::read;
+
+/// Forms of one object each.
+const FORMS: [(&str, &[&str]); 4] = [
+    (
+        "apiVersion: v1\nkind: ConfigMap",
+        &[
+            "",
+            "data: {a: '1', b: '2'}",
+            "data: {a: '3'}\nbinaryData: {c: YQ==}",
+            "immutable: false",
+        ],
+    ),
+    (
+        "apiVersion: v1\nkind: Secret",
+        &["", "type: example.com/a\nstringData: {a: b}", "data: {c: YQ==}"],
+    ),
+    (
+        "apiVersion: v1\nkind: Service",
+        &[
+            "spec: {ports: [{port: 80}]}",
+            "spec: {type: NodePort, selector: {a: b}, ports: [{name: a, port: 81}, {name: b, port: 80, targetPort: c}]}",
+            "spec: {sessionAffinity: ClientIP, ports: [{name: b, port: 80}, {name: a, port: 81, protocol: UDP}]}",
+        ],
+    ),
+    (
+        "apiVersion: v1\nkind: Pod",
+        &[
+            "spec: {containers: [{name: a, image: a}]}",
+            "spec: {hostNetwork: true, containers: [{name: b, image: 'b:1', env: [{name: A, value: b}]}, {name: a, image: a, resources: {}}]}",
+            "spec: {volumes: [{name: v, emptyDir: {}}], containers: [{name: a, image: 'a:2', readinessProbe: {tcpSocket: {port: 1}}}]}",
+            "spec: {volumes: [{name: v, secret: {secretName: s}}], containers: [{name: a, image: a, readinessProbe: {exec: {command: [a]}}}]}",
+        ],
+    ),
+];
+
+#[test]
+fn an_object_that_is_one_managers_alone_becomes_what_merging_its_fields_gives() {
+    for (kind, forms) in FORMS {
+        let metas = ["{name: a}", "{name: a, labels: {a: b}, annotations: {c: d}}"];
+        let texts = metas.iter().flat_map(|meta| {
+            forms
+                .iter()
+                .map(move |form| format!("{kind}\nmetadata: {meta}\n{form}"))
+        });
+        let object = |text: String| {
+            let mut object = read::manifests("a.yaml", text.as_bytes())
+                .unwrap()
+                .remove(0)
+                .object;
+            default::string_data(&mut object);
+            object
+        };
+        let objects: Vec<Object> = texts.map(object).collect();
+        for first in &objects {
+            let (before, mut live) = (said(first), first.clone());
+            default::object(&mut live);
+            let implied = implied(&before, &live).unwrap();
+            assert!(is_as_left(&live, &implied), "{live:?}");
+            let known = Known {
+                said: Some(&before),
+                others: &[],
+            };
+            for new in &objects {
+                let long = by_fields(&live, new, &BTreeSet::new(), known, Some(&implied));
+                assert_eq!(apply(&live, new, &BTreeSet::new(), known), long);
+            }
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! A quick look at an encoded message, for whether decoding would keep all of it. Nearly every request is of that sort; only the others
+//! are taken apart, by [`crate::unknown`] and [`crate::cases`], which say what is wrong and where.
+
+use std::collections::HashMap;
+
+use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+
+use crate::wire::{Fields, Value};
+
+/// Levels of messages within each other that are looked at; prost takes twice as many.
+const DEPTH_MAX: usize = 50;
+
+/// The fields of all messages of a schema, by their numbers.
+#[derive(Debug)]
+pub struct Shapes {
+    places: HashMap<String, usize>,
+    messages: Vec<Vec<Option<Field>>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Field {
+    holds: Holds,
+    /// What it shares with the other cases of its `oneof`, or has by itself; none of a list. Bits may stand for several: that only
+    /// makes a message take the long way.
+    once: u128,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Holds {
+    Number,
+    Text,
+    Bytes,
+    /// By its place.
+    Message(usize),
+}
+
+impl Shapes {
+    /// Of our messages in a schema, and the times in them.
+    pub fn of(pool: &DescriptorPool) -> Self {
+        let is_used = |message: &MessageDescriptor| {
+            message.package_name().starts_with("bulkhead.") || message.name() == "Timestamp"
+        };
+        let all: Vec<MessageDescriptor> = pool.all_messages().filter(is_used).collect();
+        let names = all.iter().map(|message| message.full_name().to_owned());
+        let places: HashMap<String, usize> = names.zip(0..).collect();
+        let shape = |message: &MessageDescriptor| {
+            let last = message.fields().map(|field| field.number()).max().unwrap_or(0);
+            let numbered = (0..=last).map(|number| Field::of(&message.get_field(number)?, &places));
+            numbered.collect()
+        };
+        let messages = all.iter().map(shape).collect();
+        Self { places, messages }
+    }
+
+    /// Whether these bytes are such a message, with known fields alone, each of them once. False says nothing.
+    pub fn is_plain(&self, message: &MessageDescriptor, bytes: &[u8]) -> bool {
+        let place = self.places.get(message.full_name());
+        place.is_some_and(|place| self.walk(*place, bytes, DEPTH_MAX))
+    }
+
+    fn walk(&self, place: usize, bytes: &[u8], depth: usize) -> bool {
+        let (mut fields, mut seen) = (Fields(bytes), 0);
+        while !fields.0.is_empty() {
+            let Some((number, value)) = fields.next() else {
+                return false;
+            };
+            let Some(Some(field)) = self.messages[place].get(number as usize) else {
+                return false;
+            };
+            let fits = match (field.holds, value) {
+                (Holds::Number, Value::Number(_)) | (Holds::Bytes, Value::Bytes(_)) => true,
+                (Holds::Text, Value::Bytes(text)) => str::from_utf8(text).is_ok(),
+                (Holds::Message(below), Value::Bytes(bytes)) => {
+                    depth > 0 && self.walk(below, bytes, depth - 1)
+                }
+                _ => false,
+            };
+            if !fits || seen & field.once != 0 {
+                return false;
+            }
+            seen |= field.once;
+        }
+        true
+    }
+}
+
+impl Field {
+    fn of(field: &FieldDescriptor, places: &HashMap<String, usize>) -> Option<Self> {
+        let holds = match field.kind() {
+            Kind::Bool | Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 => Holds::Number,
+            Kind::String => Holds::Text,
+            Kind::Bytes => Holds::Bytes,
+            Kind::Message(message) => Holds::Message(*places.get(message.full_name())?),
+            _ => return None,
+        };
+        let first = field.containing_oneof().and_then(|oneof| oneof.fields().next());
+        let number = first.as_ref().unwrap_or(field).number();
+        let once = u128::from(!field.is_list() && !field.is_map()) << (number % u128::BITS);
+        Some(Self { holds, once })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use prost_reflect::DynamicMessage;
+    use proto::Message;
+
+    use super::*;
+    use crate::{cases, read, schema, unknown};
+
+    const POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: a, labels: {a: b, c: d}, creationTimestamp: '2020-01-01T00:00:00Z'}
+spec:
+  volumes: [{name: v, emptyDir: {}}, {name: w, secret: {secretName: s}}]
+  containers: [{name: a, image: a, readinessProbe: {tcpSocket: {port: 80}}}]
+";
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2000))]
+        #[test]
+        fn nothing_is_plain_of_which_a_part_would_be_lost(
+            harms in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 0..3),
+        ) {
+            static SHAPES: std::sync::OnceLock<Shapes> = std::sync::OnceLock::new();
+            let message = schema::message("bulkhead.v1.Object").unwrap();
+            let shapes = SHAPES.get_or_init(|| Shapes::of(message.parent_pool()));
+            let mut bytes = read::manifests("a.yaml", POD.as_bytes()).unwrap()[0].object.encode_to_vec();
+            prop_assert!(shapes.is_plain(&message, &bytes));
+            for (place, byte) in harms {
+                *place.get_mut(&mut bytes) = byte;
+            }
+            if shapes.is_plain(&message, &bytes) {
+                let decoded = DynamicMessage::decode(message.clone(), &*bytes).unwrap();
+                prop_assert!(unknown::of(&decoded).is_empty());
+                prop_assert_eq!(cases::second(&message, &bytes), None);
+            }
+        }
+    }
+}
