@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use imbl::OrdMap;
 use model::Kind;
 use model::kinds::ingress::{TLS_SECRET, certificates};
 use model::uses::Used;
@@ -25,8 +26,9 @@ use crate::ledger::{Items, Ledger, LedgerError};
 pub struct Services {
     /// They are what follows from everything up to here. 0: nobody has told them yet.
     pub revision: u64,
-    /// By the keys of their items, `Service/NAMESPACE/NAME`.
-    pub by_key: BTreeMap<String, Arc<ServiceView>>,
+    /// By the keys of their items, `Service/NAMESPACE/NAME`. Copies share what is the same in them: with ten thousand Services,
+    /// making the next table and finding what is new in it cost what has changed.
+    pub by_key: OrdMap<String, Arc<ServiceView>>,
     /// Orders to remove volumes, of all nodes, by the keys of their items.
     pub removals: BTreeMap<String, VolumeRemoval>,
     /// Addresses of pods that are to go, of all nodes, by the keys of their items. One that is missing later is gone.
@@ -302,7 +304,7 @@ fn put(services: &mut Services, item: Item) {
             Arc::make_mut(&mut services.zones).insert(item.key, place.zone);
         }
         Some(item::Item::Object(object)) => match object.object {
-            Some(Any::Ingress(ingress)) => drop(services.ingresses.insert(item.key, Arc::new(ingress))),
+            Some(Any::Ingress(ingress)) => drop(services.ingresses.insert(item.key, Arc::new(*ingress))),
             Some(Any::Node(_)) => drop(services.excluded.insert(item.key)),
             _ => {}
         },
@@ -312,7 +314,7 @@ fn put(services: &mut Services, item: Item) {
 
 #[cfg(test)]
 mod tests {
-    use proto::v1::{Object, Secret};
+    use proto::v1::Object;
 
     use super::*;
 
@@ -329,7 +331,7 @@ mod tests {
     }
 
     fn secret() -> Item {
-        let secret = proto::v1::object::Object::Secret(Secret::default());
+        let secret = proto::v1::object::Object::Secret(Box::default());
         Item {
             key: "Secret/default/x".to_owned(),
             item: Some(item::Item::Object(Box::new(Object { object: Some(secret) }))),

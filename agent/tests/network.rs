@@ -2,16 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
-use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use agent::network::policy::Identity;
-use agent::network::{Backend, Bandwidth, HostPort, Network, NetworkConfig, Peer, PodNet, Protocol};
+use agent::network::{Backend, Bandwidth, HostPort, Network, Peer, PodNet, Protocol};
+use lab::{Netns, Node, nodes, pod};
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
 
@@ -21,6 +20,8 @@ mod clients;
 mod connect;
 #[path = "network/encryption.rs"]
 mod encryption;
+#[path = "network/lab.rs"]
+mod lab;
 #[path = "network/mending.rs"]
 mod mending;
 #[path = "network/names.rs"]
@@ -30,102 +31,7 @@ mod policy;
 #[path = "network/services.rs"]
 mod services;
 
-/// A network namespace that ends with this value: nothing but its descriptor keeps it.
-struct Netns(OwnedFd);
-
-impl Netns {
-    fn new() -> Self {
-        let made = std::thread::spawn(|| {
-            nix::sched::unshare(CloneFlags::CLONE_NEWNET).expect("unshare (run as root)");
-            File::open("/proc/thread-self/ns/net").expect("own namespace")
-        });
-        Self(made.join().expect("thread").into())
-    }
-
-    fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let fd = self.0.try_clone().unwrap();
-        let entered = std::thread::spawn(move || {
-            nix::sched::setns(&fd, CloneFlags::CLONE_NEWNET).expect("setns");
-            work()
-        });
-        entered.join().expect("thread")
-    }
-
-    /// Runs words inside and returns the output.
-    fn sh(&self, words: &str) -> String {
-        let words = words.to_owned();
-        self.run(move || {
-            let output = Command::new("sh").args(["-ec", &words]).output().expect("sh");
-            assert!(
-                output.status.success(),
-                "{words}: {}",
-                String::from_utf8_lossy(&output.stderr)
-            );
-            String::from_utf8_lossy(&output.stdout).into_owned()
-        })
-    }
-
-    /// Async work on a runtime whose thread is inside.
-    fn block_on<T, F>(&self, work: impl FnOnce() -> F + Send + 'static) -> T
-    where
-        T: Send + 'static,
-        F: Future<Output = T>,
-    {
-        self.run(move || {
-            tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap()
-                .block_on(work())
-        })
-    }
-
-    fn path(&self) -> PathBuf {
-        use std::os::fd::AsRawFd;
-        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd()).into()
-    }
-}
-
-struct Node {
-    netns: Netns,
-    config: NetworkConfig,
-}
-
-/// Two nodes on one link: 192.0.2.1 and .2, pods in 10.244.1.0/24 and 10.244.2.0/24.
-fn nodes(backend: Backend) -> (Netns, [Node; 2]) {
-    let link = Netns::new();
-    link.sh("ip link add br0 type bridge; ip link set br0 up");
-    let node = |number: u8| {
-        let netns = Netns::new();
-        link.sh(&format!(
-            "ip link add v{number} type veth peer name eth0 netns {}; ip link set v{number} master br0 up",
-            netns.path().display()
-        ));
-        netns.sh(&format!(
-            "ip link set lo up; ip addr add 192.0.2.{number}/24 dev eth0; ip link set eth0 up"
-        ));
-        let config = NetworkConfig {
-            bridge: "bulkhead0".to_owned(),
-            backend,
-            range: format!("10.244.{number}.0/24").parse().unwrap(),
-            cluster: "10.244.0.0/16".parse().unwrap(),
-            services: Some("10.96.0.0/16".parse().unwrap()),
-            node_address: Ipv4Addr::new(192, 0, 2, number),
-        };
-        Node { netns, config }
-    };
-    let nodes = [node(1), node(2)];
-    (link, nodes)
-}
-
 impl Node {
-    fn peer(&self) -> Peer {
-        Peer {
-            address: self.config.node_address,
-            range: self.config.range,
-        }
-    }
-
     /// Opens the network, links to `peer` and attaches one pod; twice, as a restarted agent does.
     fn bring_up(&self, peer: Peer, spec: PodNet) {
         let config = self.config.clone();
@@ -139,18 +45,6 @@ impl Node {
                 network.attach(&spec).await.expect("attach");
             }
         });
-    }
-}
-
-fn pod(netns: &Netns, uid: &str, address: Ipv4Addr) -> PodNet {
-    let netns = netns.0.try_clone().unwrap();
-    PodNet {
-        uid: uid.to_owned(),
-        netns,
-        address,
-        bandwidth: Bandwidth::default(),
-        ports: Vec::new(),
-        identity: Identity::default(),
     }
 }
 

@@ -47,7 +47,7 @@ impl Told {
         }
         news(&mut message, &self.ingresses, &now.ingresses, |ingress| {
             item::Item::Object(Box::new(Object {
-                object: Some(Any::Ingress(ingress.clone())),
+                object: Some(Any::Ingress(Box::new(ingress.clone()))),
             }))
         });
         news(&mut message, &self.services, &services, |service| {
@@ -112,7 +112,7 @@ mod tests {
         let web = Arc::new(ingress("web", "a.example.com", "/", "web"));
         let mut now = Services {
             revision: 1,
-            by_key: [service("web"), service("other")].into(),
+            by_key: [service("web"), service("other")].into_iter().collect(),
             ingresses: [("Ingress/default/web".to_owned(), web)].into(),
             certificates: [
                 ("default/tls".to_owned(), Some(Arc::new(secret("tls")))),

@@ -13,6 +13,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use ipnet::Ipv4Net;
 use rpc::v1::{Endpoint, ServiceView};
 
@@ -25,7 +27,7 @@ pub(crate) use keeper::run;
 use element::{Element, NEAR, NEAR_MAX, Part, Value};
 
 /// Services by their keys.
-type Views = BTreeMap<String, Arc<ServiceView>>;
+type Views = OrdMap<String, Arc<ServiceView>>;
 
 /// Endpoints of one front, at most: those of this node have numbers of their own above. Further ones get no packets.
 const ENDPOINTS_MAX: usize = NEAR as usize;
@@ -118,17 +120,18 @@ impl Table {
 
     /// Takes over what is wanted.
     fn want(&mut self, views: &Views) {
-        for key in changed(&self.views, views) {
-            for (front, _) in self
-                .views
-                .remove(&key)
-                .iter()
-                .flat_map(|view| fronts(view, self.address))
-            {
+        let before = std::mem::replace(&mut self.views, views.clone());
+        for change in before.diff(views) {
+            let (key, old, new) = match change {
+                DiffItem::Add(key, new) => (key, None, Some(new)),
+                DiffItem::Update { old, new } => (new.0, Some(old.1), Some(new.1)),
+                DiffItem::Remove(key, old) => (key, Some(old), None),
+            };
+            for (front, _) in old.into_iter().flat_map(|view| fronts(view, self.address)) {
                 self.claims.remove(&(front, key.clone()));
                 self.due.insert(front);
             }
-            let Some(view) = views.get(&key) else { continue };
+            let Some(view) = new else { continue };
             for (front, _) in fronts(view, self.address) {
                 self.claims.insert((front, key.clone()));
                 self.due.insert(front);
@@ -136,7 +139,6 @@ impl Table {
             self.affinities
                 .extend(Some(view.affinity_seconds).filter(|seconds| *seconds > 0));
             self.guards.extend(guard(view));
-            self.views.insert(key, view.clone());
         }
     }
 
@@ -416,30 +418,6 @@ fn fronts(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item = (Front, Pl
         let everywhere = front(EVERY, port.node_port).map(|front| (front, place(At::Outside)));
         own.chain(everywhere).collect::<Vec<_>>()
     })
-}
-
-/// Keys of services that are there once only, or are others now.
-fn changed(before: &Views, now: &Views) -> Vec<String> {
-    let (mut before, mut now) = (before.iter().peekable(), now.iter().peekable());
-    let mut keys = Vec::new();
-    loop {
-        let key = match (before.peek(), now.peek()) {
-            (None, None) => return keys,
-            (Some((key, one)), Some((other, two))) if key == other => {
-                // Most are the very same.
-                let is_same = Arc::ptr_eq(one, two) || one == two;
-                let key = (!is_same).then(|| (*key).clone());
-                before.next();
-                now.next();
-                key
-            }
-            (Some((key, _)), other) if other.is_none_or(|(other, _)| key < other) => {
-                before.next().map(|(key, _)| key.clone())
-            }
-            _ => now.next().map(|(key, _)| key.clone()),
-        };
-        keys.extend(key);
-    }
 }
 
 #[cfg(test)]

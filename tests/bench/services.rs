@@ -1,0 +1,192 @@
+//! Services in a cluster of three nodes: how long it takes until all of them know of a change, and what a name costs an agent beside
+//! dnsmasq, with 10,000 names each.
+
+use std::fs::File;
+use std::io::Read;
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+
+use nix::sched::CloneFlags;
+use tests::{Cluster, can_run, kernel, wait_for};
+
+const NODES: [&str; 3] = ["10.89.0.11:30080", "10.89.0.12:30080", "10.89.0.13:30080"];
+const CHANGES: usize = 41;
+const NAMES: usize = 10_000;
+/// Services of one apply.
+const APPLIED: usize = 1_000;
+const QUESTIONS: usize = 200_000;
+/// Questions that are under way at a time.
+const WINDOW: usize = 32;
+const LIMIT: Duration = Duration::from_secs(60);
+
+const KNOWN_BUDGET_MS: f64 = 100.0;
+const ANSWER_BUDGET_US: f64 = 15.0;
+
+/// A Service that leads to a port of the machine that the nodes are on.
+const MOVING: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: moving}
+spec: {type: NodePort, ports: [{port: 80, nodePort: 30080}]}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: moving, labels: {kubernetes.io/service-name: moving}}
+addressType: IPv4
+endpoints: [{addresses: [10.89.0.1]}]
+ports: [{port: PORT}]
+";
+
+fn main() -> ExitCode {
+    if !can_run("services", &["ip", "nft", "dnsmasq"]) {
+        return ExitCode::SUCCESS;
+    }
+    let cluster = Cluster::up_with(3, 3, &[]);
+    for first in (0..NAMES).step_by(APPLIED) {
+        let service = |number| {
+            format!(
+                "{{apiVersion: v1, kind: Service, metadata: {{name: s{number}}}, spec: {{ports: [{{port: 80}}]}}}}"
+            )
+        };
+        cluster.apply(
+            &(first..first + APPLIED)
+                .map(service)
+                .collect::<Vec<_>>()
+                .join("\n---\n"),
+        );
+    }
+    let (median, longest) = until_known(&cluster);
+    println!(
+        "services               from `ctl apply` until three nodes lead elsewhere: {median:.0} ms, at most {longest:.0} (budget {KNOWN_BUDGET_MS})"
+    );
+    let (ours, theirs) = answers(&cluster);
+    println!(
+        "services               processor time of an answer: {ours:.1} us (budget {ANSWER_BUDGET_US}); dnsmasq {theirs:.1}"
+    );
+    if median <= KNOWN_BUDGET_MS && ours <= ANSWER_BUDGET_US {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+/// The median and the longest, in milliseconds.
+fn until_known(cluster: &Cluster) -> (f64, f64) {
+    let ports = [0, 1].map(|side: u8| {
+        let listener = TcpListener::bind("10.89.0.1:0").expect("a port");
+        let port = listener.local_addr().expect("its number").port();
+        std::thread::spawn(move || {
+            for stream in listener.incoming() {
+                std::io::Write::write_all(&mut stream.expect("a caller"), &[side]).expect("it waits");
+            }
+        });
+        port
+    });
+    let leads_to = |node: &str| {
+        let node: SocketAddr = node.parse().ok()?;
+        let mut side = [0];
+        let mut stream = TcpStream::connect_timeout(&node, Duration::from_millis(100)).ok()?;
+        stream.read_exact(&mut side).ok().map(|()| usize::from(side[0]))
+    };
+    let change = |turn: usize| {
+        let began = Instant::now();
+        cluster.apply(&MOVING.replace("PORT", &ports[turn % 2].to_string()));
+        for node in NODES {
+            while leads_to(node) != Some(turn % 2) {
+                assert!(began.elapsed() < LIMIT, "{node} does not follow");
+            }
+        }
+        began.elapsed().as_secs_f64() * 1e3
+    };
+    // The first one is behind all the Services of before.
+    let mut times: Vec<f64> = (0..=CHANGES).map(change).skip(1).collect();
+    times.sort_by(f64::total_cmp);
+    (times[CHANGES / 2], times[CHANGES - 1])
+}
+
+/// Of the first node's agent and of dnsmasq there, in microseconds.
+fn answers(cluster: &Cluster) -> (f64, f64) {
+    let agent = cluster.process("node-1").pid;
+    let host = |number| {
+        format!(
+            "10.96.{}.{} s{number}.default.svc.cluster.local\n",
+            number / 250,
+            number % 250
+        )
+    };
+    let hosts = cluster.manifest("hosts", &(0..NAMES).map(host).collect::<String>());
+    let inside = move || {
+        let node = File::open(format!("/proc/{agent}/ns/net")).expect("the node's network");
+        nix::sched::setns(node, CloneFlags::CLONE_NEWNET).expect("the node's network");
+        let ours = cost(agent, "10.96.0.10:53");
+        let mut dnsmasq = Command::new("dnsmasq")
+            .args([
+                "--keep-in-foreground",
+                "--conf-file=/dev/null",
+                "--pid-file=",
+                "--user=root",
+            ])
+            .args([
+                "--no-resolv",
+                "--no-hosts",
+                "--bind-interfaces",
+                "--listen-address=127.0.0.1",
+                "--port=5353",
+            ])
+            .arg(format!("--addn-hosts={}", hosts.display()))
+            .spawn()
+            .expect("dnsmasq");
+        let pid = dnsmasq.id().cast_signed();
+        let theirs = std::panic::catch_unwind(|| cost(pid, "127.0.0.1:5353"));
+        dnsmasq.kill().and_then(|()| dnsmasq.wait()).expect("it runs");
+        (ours, theirs.expect("dnsmasq answers"))
+    };
+    std::thread::spawn(inside).join().expect("both answer")
+}
+
+fn cost(pid: i32, server: &str) -> f64 {
+    let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
+    socket.connect(server).expect("a route");
+    socket
+        .set_read_timeout(Some(Duration::from_secs(1)))
+        .expect("a limit");
+    let mut answer = [0; 512];
+    // RFC 1035, section 4.1.1: the number of answers.
+    let mut is_answered = || {
+        socket
+            .recv(&mut answer)
+            .is_ok_and(|bytes| bytes > 8 && answer[7] == 1)
+    };
+    wait_for("a first answer", LIMIT, || {
+        (socket.send(&question(NAMES - 1)).is_ok() && is_answered()).then_some(())
+    });
+    let before = kernel::processor_time(pid);
+    for number in 0..QUESTIONS + WINDOW {
+        if number < QUESTIONS {
+            socket
+                .send(&question(number % NAMES))
+                .expect("room for a question");
+        }
+        assert!(number < WINDOW || is_answered(), "{server} did not answer");
+    }
+    (kernel::processor_time(pid) - before).as_secs_f64() * 1e6 / QUESTIONS as f64
+}
+
+/// For the address of a Service (RFC 1035, section 4.1).
+fn question(number: usize) -> Vec<u8> {
+    let mut bytes = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in [
+        format!("s{number}").as_str(),
+        "default",
+        "svc",
+        "cluster",
+        "local",
+        "",
+    ] {
+        bytes.push(label.len() as u8);
+        bytes.extend(label.bytes());
+    }
+    bytes.extend([0, 1, 0, 1]);
+    bytes
+}

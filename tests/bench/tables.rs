@@ -1,0 +1,315 @@
+//! What Services and policies cost in a node's kernel, among 10,000 Services of 10 endpoints: a change, beside kube-proxy's way of a
+//! chain for each Service; a pod's start, a connection and its bytes, beside a node that has neither. As root.
+
+#![allow(clippy::unwrap_used, reason = "a benchmark ends at the first surprise")]
+
+#[path = "../../agent/tests/network/lab.rs"]
+mod lab;
+
+use std::fmt::Write as _;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use agent::network::services::keep;
+use agent::network::{Backend, Network};
+use agent::objects::{Policies, Services};
+use lab::{Netns, Node, nodes, pod};
+use nix::sched::CloneFlags;
+use proto::v1::LabelSelector;
+use rpc::v1::{Endpoint, PeerRule, PolicyView, ServiceView, ServiceViewPort};
+use tokio::sync::watch;
+
+const SERVICES: u32 = 10_000;
+const ENDPOINTS: u32 = 10;
+/// How often each thing is timed; the median is told.
+const CHANGES: u32 = 2_000;
+const PROXY_CHANGES: u32 = 5;
+const PODS: u8 = 100;
+const CONNECTIONS: usize = 4_000;
+const TRANSFERS: usize = 31;
+const TRANSFER_BYTES: usize = 128 << 20;
+
+const CHANGE_BUDGET_US: f64 = 100.0;
+const START_BUDGET_US: f64 = 300.0;
+const CONNECTION_BUDGET_US: f64 = 10.0;
+const THROUGHPUT_BUDGET: f64 = 0.95;
+
+const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
+const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 244, 2, 2), 8080);
+/// The Service that leads to the server.
+const FRONT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 20), 80);
+
+fn main() -> ExitCode {
+    if !nix::unistd::geteuid().is_root() {
+        println!("skipped: tables: needs root");
+        return ExitCode::SUCCESS;
+    }
+    let mut kept = true;
+    let mut tell = |what: String, good: bool| {
+        println!(
+            "tables                 {what}{}",
+            if good { "" } else { " MISSED" }
+        );
+        kept &= good;
+    };
+    let (bare, full) = (Pair::new(false), Pair::new(true));
+    let (ours, theirs) = (change(&full.nodes[0]), proxy_change());
+    tell(
+        format!(
+            "one endpoint changed: {ours:.1} us (budget {CHANGE_BUDGET_US}); a chain for each Service {theirs:.0} us"
+        ),
+        ours <= CHANGE_BUDGET_US,
+    );
+    let [without, with] = medians(usize::from(PODS), |turn, side| [&bare, &full][side].start(turn));
+    tell(
+        format!(
+            "a pod's network: {with:.0} us under a policy, {without:.0} without (budget {START_BUDGET_US} more)"
+        ),
+        with - without <= START_BUDGET_US,
+    );
+    let [direct, led] = medians(CONNECTIONS, |_, side| full.connect([SERVER, FRONT][side]));
+    tell(
+        format!(
+            "a connection: {led:.1} us by a Service, {direct:.1} direct (budget {CONNECTION_BUDGET_US} more)"
+        ),
+        led - direct <= CONNECTION_BUDGET_US,
+    );
+    let [direct, led] = medians(TRANSFERS, |_, side| {
+        [&bare, &full][side].send([SERVER, FRONT][side])
+    });
+    let gbit = |us: f64| TRANSFER_BYTES as f64 * 8.0 / us / 1e3;
+    tell(
+        format!(
+            "throughput: {:.1} Gbit/s by a Service under a policy, {:.1} between nodes that have neither: {:.2} (budget \
+             {THROUGHPUT_BUDGET})",
+            gbit(led),
+            gbit(direct),
+            direct / led
+        ),
+        direct / led >= THROUGHPUT_BUDGET,
+    );
+    if kept {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+/// Of two things that are timed in turn, in microseconds.
+fn medians(turns: usize, mut time: impl FnMut(usize, usize) -> Duration) -> [f64; 2] {
+    let (one, other) = (0..turns).map(|turn| (time(turn, 0), time(turn, 1))).unzip();
+    [median(one), median(other)]
+}
+
+fn median(mut times: Vec<Duration>) -> f64 {
+    times.sort_unstable();
+    times[times.len() / 2].as_secs_f64() * 1e6
+}
+
+/// Two nodes, with a client on the first and a server on the second.
+struct Pair {
+    nodes: [Node; 2],
+    networks: [Arc<Network>; 2],
+    client: Netns,
+    _others: [Netns; 2],
+}
+
+impl Pair {
+    fn new(has_policy: bool) -> Self {
+        let (link, nodes) = nodes(Backend::Vxlan);
+        let (client, server) = (Netns::new(), Netns::new());
+        let pods = [
+            pod(&client, "client", CLIENT),
+            pod(&server, "server", *SERVER.ip()),
+        ];
+        let mut pods = pods.into_iter();
+        let networks = [0, 1].map(|own| {
+            let (config, peer) = (nodes[own].config.clone(), nodes[1 - own].peer());
+            let pod = pods.next().unwrap();
+            nodes[own].netns.block_on(move || async move {
+                let network = Network::open(config).await.unwrap();
+                if has_policy {
+                    let (_, told) = watch::channel(Arc::new(policy()));
+                    network.guard(Vec::new(), told, "node").await.unwrap();
+                }
+                network.set_peers(&[peer]).await.unwrap();
+                network.attach(&pod).await.unwrap();
+                Arc::new(network)
+            })
+        });
+        let listener = server.run(|| TcpListener::bind(SERVER).unwrap());
+        std::thread::spawn(move || {
+            let mut bytes = vec![0; 1 << 20];
+            for stream in listener.incoming() {
+                let mut stream = stream.unwrap();
+                while stream.read(&mut bytes).unwrap() > 0 {}
+            }
+        });
+        Self {
+            nodes,
+            networks,
+            client,
+            _others: [link, server],
+        }
+    }
+
+    /// One more pod gets its network.
+    fn start(&self, number: usize) -> Duration {
+        let address = Ipv4Addr::new(10, 244, 1, 10 + number as u8);
+        let new = pod(&Netns::new(), &format!("pod-{number}"), address);
+        let network = self.networks[0].clone();
+        self.nodes[0].netns.block_on(move || async move {
+            let began = Instant::now();
+            network.attach(&new).await.unwrap();
+            began.elapsed()
+        })
+    }
+
+    fn connect(&self, to: SocketAddrV4) -> Duration {
+        nix::sched::setns(&self.client.0, CloneFlags::CLONE_NEWNET).unwrap();
+        let began = Instant::now();
+        let _open = TcpStream::connect(to).unwrap();
+        began.elapsed()
+    }
+
+    /// Until the server has read all of it.
+    fn send(&self, to: SocketAddrV4) -> Duration {
+        self.client.run(move || {
+            let (mut stream, bytes) = (TcpStream::connect(to).unwrap(), vec![0; 1 << 20]);
+            let began = Instant::now();
+            for _ in 0..TRANSFER_BYTES / bytes.len() {
+                stream.write_all(&bytes).unwrap();
+            }
+            stream.shutdown(std::net::Shutdown::Write).unwrap();
+            assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+            began.elapsed()
+        })
+    }
+}
+
+/// One that all pods are under, and that lets everybody in.
+fn policy() -> Services {
+    let view = PolicyView {
+        pod_selector: Some(LabelSelector::default()),
+        ingress: true,
+        from: vec![PeerRule {
+            anybody: true,
+            ..PeerRule::default()
+        }],
+        ..PolicyView::default()
+    };
+    let policies = Policies {
+        by_key: [("NetworkPolicy//all".to_owned(), Arc::new(view))].into(),
+        ..Policies::default()
+    };
+    Services {
+        revision: 1,
+        policies: Arc::new(policies),
+        ..Services::default()
+    }
+}
+
+fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (String, Arc<ServiceView>) {
+    let endpoint = |address: Ipv4Addr| Endpoint {
+        address: address.to_string(),
+        ports: vec![SERVER.port().into()],
+        ..Endpoint::default()
+    };
+    let view = ServiceView {
+        cluster_ip: address.to_string(),
+        ports: vec![ServiceViewPort {
+            protocol: "TCP".to_owned(),
+            port: FRONT.port().into(),
+            ..ServiceViewPort::default()
+        }],
+        endpoints: endpoints.map(endpoint).collect(),
+        ..ServiceView::default()
+    };
+    (format!("Service/default/{address}"), Arc::new(view))
+}
+
+/// Address and endpoints of one of the many Services, of which one endpoint is another in each round.
+fn numbered(number: u32, round: u32) -> (Ipv4Addr, impl Iterator<Item = Ipv4Addr>) {
+    let (services, pods) = (Ipv4Addr::new(10, 96, 1, 0), Ipv4Addr::new(10, 244, 3, 0));
+    let endpoints = (round..round + ENDPOINTS).map(move |own| pods.to_bits() + number + own);
+    (
+        (services.to_bits() + number).into(),
+        endpoints.map(Ipv4Addr::from),
+    )
+}
+
+/// From the table of an agent until the kernel has it. The Services stay there.
+fn change(node: &Node) -> f64 {
+    let config = node.config.clone();
+    let of = |number, round| {
+        let (address, endpoints) = numbered(number, round);
+        service(address, endpoints)
+    };
+    node.netns.block_on(move || async move {
+        let all = (0..SERVICES).map(|number| of(number, 0));
+        let all = Services {
+            revision: 1,
+            by_key: all
+                .chain([service(*FRONT.ip(), [*SERVER.ip()].into_iter())])
+                .collect(),
+            ..Services::default()
+        };
+        let ((table, told), (reach, mut reached)) = (watch::channel(Arc::new(all)), watch::channel(0));
+        let changes = async move {
+            reached.wait_for(|reached| *reached == 1).await.unwrap();
+            let mut times = Vec::new();
+            for turn in 0..CHANGES {
+                let (key, view) = of(turn * (SERVICES / CHANGES), 1);
+                let revision = u64::from(turn) + 2;
+                // As the agent's other subsystems do, which makes a copy necessary.
+                let _held = table.borrow().clone();
+                let began = Instant::now();
+                table.send_modify(|services| {
+                    let services = Arc::make_mut(services);
+                    services.by_key.insert(key, view);
+                    services.revision = revision;
+                });
+                reached.wait_for(|reached| *reached == revision).await.unwrap();
+                times.push(began.elapsed());
+            }
+            median(times)
+        };
+        tokio::join!(changes, keep(&config, "node", told, &reach)).0
+    })
+}
+
+/// The same as kube-proxy does it with nftables: it has `nft` write the chain of that Service anew.
+fn proxy_change() -> f64 {
+    let chain = |number, round| {
+        let endpoints = numbered(number, round).1.enumerate();
+        let endpoints: Vec<_> = endpoints
+            .map(|(index, address)| format!("{index} : {address} . 8080"))
+            .collect();
+        format!(
+            "add chain ip proxy service-{number}\nflush chain ip proxy service-{number}\nadd rule ip proxy service-{number} meta l4proto tcp \
+             dnat ip to numgen random mod {ENDPOINTS} map {{ {} }}\n",
+            endpoints.join(", ")
+        )
+    };
+    let mut all = "add table ip proxy\nadd map ip proxy services { type ipv4_addr : verdict; }\n".to_owned();
+    for number in 0..SERVICES {
+        let (address, chain) = (numbered(number, 0).0, chain(number, 0));
+        writeln!(
+            all,
+            "{chain}add element ip proxy services {{ {address} : goto service-{number} }}"
+        )
+        .unwrap();
+    }
+    let (node, file) = (Netns::new(), tempfile::NamedTempFile::new().unwrap());
+    let load = |rules: String| {
+        std::fs::write(file.path(), rules).unwrap();
+        let began = Instant::now();
+        node.sh(&format!("exec nft -f {}", file.path().display()));
+        began.elapsed()
+    };
+    load(all);
+    median((0..PROXY_CHANGES).map(|number| load(chain(number, 1))).collect())
+}
