@@ -2,11 +2,12 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::process::Stdio;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use tests::cluster::text;
-use tests::{Cluster, can_run, wait_for};
+use tests::cluster::{run, text};
+use tests::{Cluster, ImageRoot, can_run, machine, wait_for};
 
 /// What the shop's front says when it has found the others.
 const PAGE: &str = "apples: 12\npears: 7";
@@ -227,4 +228,65 @@ fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
     cluster.ok(&["delete", "pod", "echo"]);
     drop(talk(ports[1], b"hello"));
     assert_eq!(child.wait().expect("it ends").code(), Some(1));
+}
+
+const ASKER: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: near}
+spec: {clusterIP: 10.96.0.21, ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: far, namespace: kube-public}
+spec: {clusterIP: 10.96.0.22, ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: asker}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers: [{name: main, image: 'asker:1', command: [sleep, '3600']}]
+";
+
+/// Both ask for two families at once. musl gives up the list of domains at the first answer that is neither an address nor "no such name".
+#[test]
+fn programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others() {
+    let name = "programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others";
+    if !can_run(name, &["ip", "nft", "ldd", "gcc", "musl-gcc"]) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let image = ImageRoot::new(&cluster, "asker-image");
+    let compilers: [&[&str]; 2] = [&["gcc"], &["musl-gcc", "-static"]];
+    for words in compilers {
+        let (source, program) = (
+            machine::root().join("tests/src/resolve.c"),
+            cluster.directory().join("resolve"),
+        );
+        let compiled = run(Command::new(words[0])
+            .args(&words[1..])
+            .arg(source)
+            .arg("-o")
+            .arg(&program));
+        assert_eq!(compiled.code, 0, "{}", compiled.stderr);
+        image.add_program(&program, &Path::new("/by").join(words[0]));
+    }
+    image.import(&cluster, "asker:1");
+    cluster.apply(ASKER);
+    cluster.ready("asker");
+    for program in ["/by/gcc", "/by/musl-gcc"] {
+        for (name, found) in [
+            ("near", "10.96.0.21"),
+            ("NEAR.default", "10.96.0.21"),
+            ("far.kube-public", "10.96.0.22"),
+            ("far.kube-public.svc", "10.96.0.22"),
+            ("far.kube-public.svc.cluster.local", "10.96.0.22"),
+            ("far.kube-public.svc.cluster.local.", "10.96.0.22"),
+            ("nobody.default.svc.cluster.local.", "no such name"),
+        ] {
+            let said = cluster.ok(&["exec", "asker", "--", program, name]);
+            assert_eq!(said.trim(), found, "{program} {name}");
+        }
+    }
 }

@@ -3,19 +3,19 @@
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tests::cluster::run;
-use tests::{Cluster, SetAtEnd, can_run, machine, wait_for};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tests::{Cluster, ImageRoot, SetAtEnd, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// Of a client, between two requests.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Where each node leads to the pods.
-const PLACES: [&str; 2] = ["10.89.0.11:30080", "10.89.0.12:30080"];
+const PLACES: [&str; 3] = ["10.89.0.11:30080", "10.89.0.12:30080", "10.89.0.13:30080"];
 
 fn manifest(round: usize) -> String {
     format!(
@@ -46,26 +46,6 @@ spec:
   ports: [{{port: 80, nodePort: 30080}}]
 "
     )
-}
-
-/// Puts an image with the server, and the libraries that it is linked with, on every node.
-fn import_server(cluster: &Cluster) {
-    let root = cluster.directory().join("server-image");
-    let made = run(Command::new(machine::root().join("deploy/hello-image")).arg(&root));
-    assert_eq!(made.code, 0, "{}", made.stderr);
-    let server = env!("CARGO_BIN_EXE_server");
-    std::fs::copy(server, root.join("server")).expect("the server");
-    let linked = run(Command::new("ldd").arg(server));
-    let libraries = linked
-        .stdout
-        .split_whitespace()
-        .filter(|word| word.starts_with('/'));
-    for library in libraries {
-        let to = root.join(library.trim_start_matches('/'));
-        std::fs::create_dir_all(to.parent().expect("a directory")).expect("a directory");
-        std::fs::copy(Path::new(library), to).expect("a library");
-    }
-    cluster.ok(&["image", "import", &root.display().to_string(), "server:1"]);
 }
 
 type Connection = BufReader<TcpStream>;
@@ -186,8 +166,37 @@ fn no_request_fails_while_pods_are_exchanged() {
         return;
     }
     let rounds = std::env::var("BULKHEAD_ROLLOUTS").map_or(1, |text| text.parse().expect("a number"));
-    let cluster = Cluster::up_with(3, 2, &[]);
-    import_server(&cluster);
+    let answers = under_load(&PLACES, |cluster, now| exchange(cluster, rounds, now));
+    assert!(answers > 500 * rounds, "{answers}");
+}
+
+/// Nobody waits for it longer than for its lease. Its own clients are led by what it knew last.
+#[test]
+fn no_request_fails_at_other_nodes_while_one_does_not_follow() {
+    if !can_run(
+        "no_request_fails_at_other_nodes_while_one_does_not_follow",
+        &["ip", "nft", "ldd"],
+    ) {
+        return;
+    }
+    let answers = under_load(&PLACES[..2], |cluster, _| {
+        let agent = Pid::from_raw(cluster.process("node-3").pid);
+        kill(agent, Signal::SIGSTOP).expect("it runs");
+        cluster.apply(&manifest(1));
+        let rolled = cluster.ctl(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
+        kill(agent, Signal::SIGCONT).expect("it is there");
+        assert_eq!(rolled.code, 0, "{rolled:?}");
+        cluster.all_ready("app=web", 4, MINUTE);
+    });
+    assert!(answers > 500, "{answers}");
+}
+
+/// Has clients of both sorts ask at each of these places while something is done: no request fails. How many there were.
+fn under_load(places: &[&str], work: impl FnOnce(&Cluster, &Mutex<&'static str>)) -> usize {
+    let cluster = Cluster::up_with(3, 3, &[]);
+    let image = ImageRoot::new(&cluster, "server-image");
+    image.add_program(Path::new(env!("CARGO_BIN_EXE_server")), Path::new("/server"));
+    image.import(&cluster, "server:1");
     cluster.apply(&manifest(0));
     cluster.all_ready("app=web", 4, MINUTE);
     for place in PLACES {
@@ -200,9 +209,7 @@ fn no_request_fails_while_pods_are_exchanged() {
     let (stop, now) = (AtomicBool::new(false), Mutex::new("before"));
     let mut all = Seen::default();
     std::thread::scope(|scope| {
-        let each = PLACES
-            .into_iter()
-            .flat_map(|place| [(place, false), (place, true), (place, true)]);
+        let each = places.iter().flat_map(|place| [(*place, false), (*place, true)]);
         let clients: Vec<_> = each
             .map(|(place, keeps)| {
                 scope.spawn({
@@ -213,7 +220,7 @@ fn no_request_fails_while_pods_are_exchanged() {
             .collect();
         {
             let _stop = SetAtEnd(&stop);
-            exchange(&cluster, rounds, &now);
+            work(&cluster, &now);
         }
         for client in clients {
             let seen = client.join().expect("a client");
@@ -230,5 +237,5 @@ fn no_request_fails_while_pods_are_exchanged() {
         all.answers,
         all.failed
     );
-    assert!(all.answers > 500 * rounds, "{}", all.answers);
+    all.answers
 }

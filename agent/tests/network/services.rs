@@ -534,12 +534,14 @@ fn no_connection_fails_while_endpoints_are_exchanged() {
             asked
         }
     });
-    for round in 0..1000 {
+    let rounds = std::env::var("BULKHEAD_EXCHANGES").map_or(1000, |text| text.parse().expect("a number"));
+    for round in 0..rounds {
         let endpoints = [&all[..1], &all[..], &all[1..]][round % 3];
         agent.serve(&[&service("TCP", endpoints)]);
     }
     drop(stop);
     let asked = asks.join().expect("none failed");
+    println!("{asked} connections beside {rounds} changes");
     assert!(asked > 10, "{asked}");
 }
 

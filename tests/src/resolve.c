@@ -1,0 +1,12 @@
+// Prints the addresses that the C library finds of a name, of whichever family; or why it finds none.
+#include <arpa/inet.h>
+#include <netdb.h>
+#include <stdio.h>
+
+int main(int count, char **words) {
+	struct addrinfo wanted = {.ai_socktype = SOCK_STREAM}, *found;
+	int error = count == 2 ? getaddrinfo(words[1], NULL, &wanted, &found) : EAI_FAIL;
+	if (error) return puts(error == EAI_NONAME ? "no such name" : gai_strerror(error)) < 0;
+	for (; found; found = found->ai_next) puts(inet_ntoa(((struct sockaddr_in *)found->ai_addr)->sin_addr));
+	return 0;
+}
