@@ -105,10 +105,10 @@ mod tests {
             ..PodSpec::default()
         };
         let mut pod = Object {
-            object: Some(Any::Pod(Pod {
+            object: Some(Any::Pod(Box::new(Pod {
                 spec: Some(spec),
                 ..Pod::default()
-            })),
+            }))),
         };
         let pair = |name: &str, image: &str| [(name.to_owned(), image.to_owned())];
         images(&mut pod, &pair("b", "new:2")).unwrap();
