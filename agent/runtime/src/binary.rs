@@ -5,13 +5,25 @@
 //! one it could be overwritten: then we run from a read-only mount that is nowhere attached, through which no write goes.
 
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 
 use sys::mount::{self, Change};
 use sys::path::{self, Resolve};
 use sys::process::{self, CStrings};
+
+/// As the program of an exec in a pod's container: not one of the image, but we ourselves, to pack and unpack its files.
+pub const FILES: &str = "bulkhead:files";
+
+/// A copy in memory that nobody can change, to be run in a container: whoever opens it there has nothing of the host's.
+pub(crate) fn copy() -> io::Result<OwnedFd> {
+    let mut copy = File::from(sys::fd::memfd(c"bulkhead-runtime")?);
+    io::copy(&mut File::open("/proc/self/exe")?, &mut copy)?;
+    sys::fd::seal(copy.as_fd())?;
+    Ok(copy.into())
+}
 
 /// Makes sure that we run from a read-only mount: returns when we do, else begins the program anew from one, with the same
 /// arguments, environment and descriptors. Call it before anything has been done that a second beginning would repeat.

@@ -136,6 +136,8 @@ pub struct Options<'a> {
     pub no_program: bool,
     /// What is executed instead of the first argument: as execv(3), path and argv[0] apart.
     pub program: Option<&'a str>,
+    /// Not a file of the container is executed, but a copy of the caller's own program.
+    pub own_program: bool,
     /// The container's state as the OCI specification has it, for the supervisor of a seccomp profile with notifications;
     /// a `pid` of 0 becomes the new process's. None refuses such profiles.
     pub state: Option<&'a serde_json::Value>,

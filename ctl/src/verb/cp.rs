@@ -1,4 +1,5 @@
-//! `ctl cp FROM TO`: files and directories from and to containers, by the `tar` that the container has.
+//! `ctl cp FROM TO`: files and directories from and to containers. They are packed and unpacked in the container, by a program that
+//! its node brings along; where the node cannot, as one of an earlier version, by the `tar` of the image.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -24,6 +25,8 @@ const PIECE_BYTES: usize = 32 << 10;
 const SAID_BYTES_MAX: usize = 4 << 10;
 /// Links that are followed one after the other, as Linux does.
 const LINKS_MAX: usize = 40;
+/// What an exec calls the node's program (`agent/runtime/oci/src/files.rs`).
+const FILES: &str = "bulkhead:files";
 
 /// Arguments of `ctl cp`.
 #[derive(clap::Args)]
@@ -102,9 +105,21 @@ pub(crate) async fn run(args: Copy, cluster: &Cluster, out: &mut Output) -> Resu
         target.name = pods::find(cluster, pod, out).await?;
         target.container = pods::container(cluster, &target.name, args.container.clone(), out).await?;
     }
-    let there = There { cluster, pod: target };
+    let mut there = There {
+        cluster,
+        pod: target,
+        packer: Packer::Node,
+    };
+    let is_directory = there.find_packer(path).await?;
     match Place::of(&args.from) {
-        Place::Here(from) => there.send(from, path, args.no_preserve, out).await,
+        Place::Here(from) => {
+            let into = if is_directory {
+                format!("{}/", path.trim_end_matches('/'))
+            } else {
+                path.to_owned()
+            };
+            there.send(from, &into, args.no_preserve, out).await
+        }
         Place::There { .. } => there.fetch(path, Path::new(&args.to), out).await,
     }
 }
@@ -135,6 +150,36 @@ fn plain(path: &str) -> String {
 struct There<'a> {
     cluster: &'a Cluster,
     pod: PodRef,
+    packer: Packer,
+}
+
+/// Which program packs and unpacks in the container.
+enum Packer {
+    Node,
+    /// With the reason why the node's does not run.
+    Tar(String),
+}
+
+impl Packer {
+    fn pack(&self, directory: &str, what: &str) -> Vec<String> {
+        match self {
+            Packer::Node => words(&[FILES, "pack", directory, what]),
+            Packer::Tar(_) => words(&["tar", "-cf", "-", "-C", directory, what]),
+        }
+    }
+
+    fn unpack(&self, directory: &str, is_new: bool) -> Vec<String> {
+        let (mut command, new) = match self {
+            Packer::Node => (words(&[FILES, "unpack", directory]), "new"),
+            Packer::Tar(_) => (words(&["tar", "-xf", "-", "-C", directory]), "-m"),
+        };
+        command.extend(is_new.then(|| new.to_owned()));
+        command
+    }
+}
+
+fn words(words: &[&str]) -> Vec<String> {
+    words.iter().map(|word| (*word).to_owned()).collect()
 }
 
 /// How a program in a container ended, and what it said against it.
@@ -144,6 +189,23 @@ struct Ended {
 }
 
 impl There<'_> {
+    /// Finds out which program runs in the container, by asking it whether a path is a directory.
+    async fn find_packer(&mut self, path: &str) -> Result<bool, CtlError> {
+        let answer = self
+            .run(words(&[FILES, "is-directory", path]), None, None)
+            .await?;
+        let ExecEnd { exit_code, error } = &answer.end;
+        if error.is_empty() && matches!(exit_code, 0 | 1) {
+            return Ok(answer.is_well());
+        }
+        self.packer = Packer::Tar(match error.as_str() {
+            "" => format!("it ended with exit code {exit_code}"),
+            error => error.to_owned(),
+        });
+        let answer = self.run(words(&["test", "-d", &plain(path)]), None, None).await?;
+        Ok(answer.is_well())
+    }
+
     async fn fetch(&self, path: &str, to: &Path, out: &mut Output) -> Result<(), CtlError> {
         let (_, asked) = split(path);
         let into = local(to, asked).map_err(CtlError::io(format!("cannot copy to {}", to.display())))?;
@@ -151,17 +213,17 @@ impl There<'_> {
         for _ in 0..LINKS_MAX {
             let (directory, name) = split(&path);
             let what = name.map_or_else(|| ".".to_owned(), |name| format!("./{name}"));
-            let command = ["tar", "-cf", "-", "-C", &directory, &what].map(str::to_owned);
+            let command = self.packer.pack(&directory, &what);
             let (sender, pieces) = mpsc::channel(PIECES_MAX);
             let (top, into) = (name.map(str::to_owned), into.clone());
             let unpacking = tokio::task::spawn_blocking(move || {
                 archive::unpack(Pieces::new(pieces), top.as_deref(), &into)
             });
-            let ended = self.run(command.to_vec(), None, Some(sender)).await?;
+            let ended = self.run(command, None, Some(sender)).await?;
             let unpacked = unpacking
                 .await
                 .map_err(|error| CtlError::refused(error.to_string()))?;
-            // What tar says explains why its archive breaks off.
+            // What the packer says explains why its archive breaks off.
             self.check(&ended, &path)?;
             let Unpacked { left_out, is_link_to } =
                 unpacked.map_err(|error| CtlError::refused(error.to_string()))?;
@@ -178,13 +240,13 @@ impl There<'_> {
         )))
     }
 
+    /// `path` ends with a slash where it is a directory to copy into.
     async fn send(&self, from: &Path, path: &str, is_new: bool, out: &mut Output) -> Result<(), CtlError> {
         let failed = || CtlError::io(format!("cannot copy {}", from.display()));
         let whole = fs::canonicalize(from).map_err(failed())?;
         let own = from.file_name().or_else(|| whole.file_name());
         let own = own.map(|name| name.to_string_lossy().into_owned());
-        let test = ["test", "-d", &plain(path)].map(str::to_owned);
-        let is_directory = path.ends_with('/') || self.run(test.to_vec(), None, None).await?.is_well();
+        let is_directory = path.ends_with('/');
         let (directory, name) = match split(path) {
             (directory, Some(name)) if !is_directory => (directory, Some(name.to_owned())),
             _ => (plain(path), own),
@@ -195,8 +257,7 @@ impl There<'_> {
                 from.display()
             )));
         };
-        let mut command = ["tar", "-xf", "-", "-C", &directory].map(str::to_owned).to_vec();
-        command.extend(is_new.then(|| "-m".to_owned()));
+        let command = self.packer.unpack(&directory, is_new);
         let (sender, pieces) = mpsc::channel(PIECES_MAX);
         let original = from.to_owned();
         let packing = tokio::task::spawn_blocking(move || {
@@ -285,22 +346,21 @@ impl There<'_> {
         }
         let PodRef { name, container, .. } = &self.pod;
         let Ended { end, said } = ended;
-        if !end.error.is_empty() {
+        if let (Packer::Tar(why), false) = (&self.packer, end.error.is_empty()) {
             let of = if container.is_empty() {
                 String::new()
             } else {
                 format!(" {container}")
             };
             return Err(CtlError::refused(format!(
-                "the container{of} of pod/{name} has no tar that runs, which a copy needs: {}; `ctl debug {name} --image busybox \
-                 --target CONTAINER` adds one that has, with the files of the other below /proc/1/root",
+                "in the container{of} of pod/{name} runs neither its node's program for copies ({why}) nor a tar ({}); \
+                 `ctl debug {name} --image busybox --target CONTAINER` adds one that has, with the files of the other below /proc/1/root",
                 end.error
             )));
         }
-        let said = if said.is_empty() {
-            format!("tar ended with exit code {}", end.exit_code)
-        } else {
-            said.clone()
+        let said = match (said.as_str(), end.error.as_str()) {
+            ("", "") => format!("the copy ended with exit code {}", end.exit_code),
+            ("", said) | (said, _) => said.to_owned(),
         };
         Err(CtlError::refused(format!("pod/{name}:{path}: {said}")))
     }

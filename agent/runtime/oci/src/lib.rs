@@ -6,6 +6,7 @@
 
 mod arguments;
 mod config;
+pub mod files;
 mod hooks;
 mod notify;
 mod rootless;

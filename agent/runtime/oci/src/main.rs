@@ -4,11 +4,14 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use runtime::monitor;
+use runtime::{binary, monitor};
 
 fn main() -> ExitCode {
-    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let mut words = std::env::args_os();
+    let is_in_container = words.next().is_some_and(|name| name == binary::FILES);
+    let arguments: Vec<OsString> = words.collect();
     match arguments.as_slice() {
+        _ if is_in_container => oci::files::main(&arguments),
         // Before anything of a command line's size: what a monitor allocates here it keeps for its life.
         [verb, flag, directory] if verb == "monitor" && flag == "--dir" => {
             let directory = Path::new(directory).to_owned();

@@ -81,7 +81,9 @@ pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_
     // and close-on-exec comes after that (CVE-2024-21626). Nor shall who may trace everybody in the container find anything
     // of the host's while we wait. What stays closes itself: these two, so that an exec that fails can still be told, and
     // below them, beside what is passed on, our own fillers of numbers that are free.
-    let keep = [plan.release.as_ref().map_or(status, AsFd::as_fd), status];
+    // Who brings its program along is a further process, which waits for no release.
+    let other = plan.release.as_ref().or(plan.file.as_ref());
+    let keep = [other.map_or(status, AsFd::as_fd), status];
     at(Step::CloseFds, 0, fd::close_but(3 + plan.preserve_fds, keep))?;
     // Who has none to be waits for a release that does not come.
     let program = match plan.candidates.is_empty() {
@@ -118,7 +120,10 @@ pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_
     if !plan.listener {
         load_filter(plan, status)?;
     }
-    let error = process::execve(program, &plan.arguments, &plan.environment);
+    let error = match &plan.file {
+        Some(file) => process::fexecve(file.as_fd(), &plan.arguments, &plan.environment),
+        None => process::execve(program, &plan.arguments, &plan.environment),
+    };
     at(Step::Exec, 0, Err(error))
 }
 

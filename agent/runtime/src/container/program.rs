@@ -18,9 +18,9 @@ use sys::process::CStrings;
 use super::notify::Notify;
 use super::recipe::{Plan, ProcessPlan, StdioPlan};
 use super::{Options, StartError, Stdio, above_stdio, host, scheduling};
-use crate::capability;
 use crate::cgroup::Cgroup;
 use crate::seccomp;
+use crate::{binary, capability};
 
 pub(super) fn invalid(field: impl Into<String>, reason: impl Into<String>) -> StartError {
     StartError::Invalid {
@@ -204,6 +204,7 @@ pub(crate) fn plan_process(
         .transpose()?
         .flatten();
     let listener = notify.is_some();
+    let file = options.own_program.then(binary::copy).transpose();
     Ok(Plan {
         entry: cgroup.entry()?,
         proc: open_proc().map_err(host("open /proc"))?,
@@ -224,10 +225,11 @@ pub(crate) fn plan_process(
         root: None,
         chroot: None,
         process: ProcessPlan {
-            candidates: match options.no_program {
+            candidates: match options.no_program || options.own_program {
                 true => Vec::new(),
                 false => candidates(process, program)?,
             },
+            file: file.map_err(host("copy our own program"))?,
             arguments: CStrings::new(strings("process.args", arguments)?),
             environment: CStrings::new(environment),
             directory: c_string("process.cwd", &process.cwd().to_string_lossy())?,

@@ -110,6 +110,8 @@ pub(crate) enum StdioPlan {
 #[derive(Debug)]
 pub(crate) struct ProcessPlan {
     pub(crate) candidates: Vec<CString>,
+    /// The program, where it is none of the container's.
+    pub(crate) file: Option<OwnedFd>,
     pub(crate) arguments: CStrings,
     pub(crate) environment: CStrings,
     pub(crate) directory: CString,

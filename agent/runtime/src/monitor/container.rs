@@ -22,9 +22,9 @@ use super::watch::{Input, Member, Read, Source, Watch};
 use crate::cgroup::{Cgroup, CgroupError};
 use crate::container::{self, Options, Running, StartError, Stdio};
 use crate::exec::{self, ExecTarget};
-use crate::moment;
 use crate::sandbox::Sandbox;
 use crate::spec::{CgroupSpec, ContainerSpec, OOM_GROUP};
+use crate::{binary, moment};
 
 /// How long after a process's end its pipes are read on when somebody else (a daemon of its own) keeps them open.
 pub(super) const DRAIN: Duration = Duration::from_millis(250);
@@ -54,6 +54,7 @@ fn options() -> Options<'static> {
         shared_mounts: false,
         die_with_parent: true,
         program: None,
+        own_program: false,
         no_program: false,
         state: None,
     }
@@ -101,7 +102,6 @@ pub(super) struct Owned {
     pub(super) running: Running,
     pub(super) cgroup: Cgroup,
     started_ms: i64,
-    memory_limit: Option<u64>,
     /// `Program` as JSON: parsed, a seccomp profile of hundreds of names is many times as large, and it is read seldom.
     program: Vec<u8>,
     host_user: (u32, u32),
@@ -160,12 +160,8 @@ impl Owned {
                 .and_then(|linux| linux.resources().clone())
                 .unwrap_or_default(),
         };
-        let memory_limit = cgroup
-            .resources
-            .memory()
-            .and_then(|memory| u64::try_from(memory.limit()?).ok());
         let cgroup = Cgroup::create(sandbox.cgroup().layout(), &cgroup)?;
-        match Self::run(spec, sandbox, watch, cgroup.clone(), log, memory_limit) {
+        match Self::run(spec, sandbox, watch, cgroup.clone(), log) {
             Ok(owned) => Ok(owned),
             Err(error) => {
                 if let Err(also) = cgroup.remove(REMOVE_WAIT) {
@@ -182,7 +178,6 @@ impl Owned {
         watch: &mut Watch,
         cgroup: Cgroup,
         log: Option<LogWriter>,
-        memory_limit: Option<u64>,
     ) -> Result<Owned, OwnError> {
         let annotations = spec.config.annotations().as_ref();
         let ends_together = annotations.is_some_and(|all| all.contains_key(OOM_GROUP));
@@ -241,7 +236,6 @@ impl Owned {
             running,
             cgroup,
             started_ms: Timestamp::now().as_millisecond(),
-            memory_limit,
             program,
             host_user,
             terminal,
@@ -370,6 +364,10 @@ impl Owned {
         };
         let mut process = process.into_owned();
         let terminal = matches!(stdio, Stdio::Terminal { .. });
+        let options = Options {
+            own_program: args.first().is_some_and(|program| program == binary::FILES),
+            ..options()
+        };
         process.set_args(Some(args));
         process.set_terminal(Some(terminal));
         if terminal {
@@ -385,7 +383,7 @@ impl Owned {
             program.seccomp.as_deref(),
             &self.cgroup,
             stdio,
-            &options(),
+            &options,
         )
     }
 
@@ -500,7 +498,8 @@ impl Owned {
         Ok(Some(OomKill {
             kills,
             victim,
-            limit: self.memory_limit,
+            // Its pod may have been resized since it began.
+            limit: self.cgroup.values()?.memory_max,
         }))
     }
 

@@ -54,7 +54,7 @@ pub enum Request {
     Exec {
         /// The container's id.
         id: String,
-        /// Program and arguments.
+        /// Program and arguments. The program [`crate::binary::FILES`] the monitor brings along; an older one does not find it.
         args: Vec<String>,
         /// Connect standard input.
         stdin: bool,

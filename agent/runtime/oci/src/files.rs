@@ -1,0 +1,261 @@
+//! What `ctl cp` runs in a container whose image need not have a `tar`: files as an archive on standard output, and from one on
+//! standard input.
+//!
+//! The monitor starts it as it starts any exec: in the container's namespaces and group, with its ids, capabilities, filter and labels,
+//! and with no descriptor of the host. So the kernel resolves every link and mount as it does for the container, and nothing here has
+//! to be trusted.
+//!
+//! | arguments | what it does |
+//! |---|---|
+//! | `is-directory PATH` | ends with 0 where it is one, else with 1 |
+//! | `pack DIRECTORY NAME` | writes what has this name there, with all that is in it; links go as links |
+//! | `unpack DIRECTORY [new]` | reads an archive into it; with `new` files are as new as the copy |
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use nix::libc;
+use runtime::monitor::chain;
+use tar::{Archive, Builder, EntryType, Header, HeaderMode};
+
+/// Bytes that are read or written at a time: what a pipe holds.
+const PIECE_BYTES: usize = 64 << 10;
+/// Deepest directory that is packed, as `ctl` unpacks none below it; each has a descriptor open meanwhile.
+const DEPTH_MAX: usize = 256;
+/// The exit code of a copy that failed, as GNU tar has it.
+const FAILED: u8 = 2;
+
+/// Does what the arguments say, and tells on standard error what went wrong.
+pub fn main(arguments: &[OsString]) -> ExitCode {
+    let done = match arguments {
+        [verb, path] if verb == "is-directory" => return ExitCode::from(u8::from(!Path::new(path).is_dir())),
+        [verb, directory, name] if verb == "pack" => {
+            // Not by the standard library's own, which looks for lines.
+            let output = io::stdout().as_fd().try_clone_to_owned().map(File::from);
+            let output = output.map(|output| io::BufWriter::with_capacity(PIECE_BYTES, output));
+            output.and_then(|output| pack(directory.as_ref(), name.as_ref(), output))
+        }
+        [verb, directory, rest @ ..] if verb == "unpack" && rest.iter().all(|word| word == "new") => {
+            let times = if rest.is_empty() { Times::Kept } else { Times::New };
+            let input = io::BufReader::with_capacity(PIECE_BYTES, io::stdin());
+            unpack(input, directory.as_ref(), times)
+        }
+        _ => Err(io::Error::other("this node does not know such a copy")),
+    };
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{}", chain(&error));
+            ExitCode::from(FAILED)
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Times {
+    Kept,
+    New,
+}
+
+fn unpack(input: impl Read, directory: &Path, times: Times) -> io::Result<()> {
+    // Else it would be made, and a slip of the finger go unnoticed.
+    if !fs::metadata(directory).map_err(about(directory))?.is_dir() {
+        return Err(about(directory)(io::ErrorKind::NotADirectory.into()));
+    }
+    let mut archive = Archive::new(input);
+    archive.set_preserve_mtime(times == Times::Kept);
+    archive.unpack(directory)?;
+    // The zeros at its end: whoever sends them would take our end for a failure.
+    io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
+}
+
+/// What cannot be read is left out, as by tar; the first of these is the error at the end.
+fn pack(directory: &Path, name: &Path, output: impl Write) -> io::Result<()> {
+    let mut builder = Builder::new(output);
+    let (mut first, mut more) = (None, 0_u64);
+    let mut open: Vec<(PathBuf, fs::ReadDir)> = Vec::new();
+    let mut next = Some(Ok(name.to_owned()));
+    while let Some(name) = next.take().or_else(|| following(&mut open)) {
+        let found = name.and_then(|name| Ok((look(&directory.join(&name), open.len())?, name)));
+        match found {
+            Ok(((mut header, content), name)) => match content {
+                Content::File(file) => {
+                    let content = Exactly(file.take(header.size()?));
+                    let written = builder.append_data(&mut header, &name, content);
+                    written.map_err(about(&directory.join(&name)))?;
+                }
+                Content::Link(leads_to) => builder.append_link(&mut header, &name, leads_to)?,
+                Content::Directory(entries) => {
+                    builder.append_data(&mut header, &name, io::empty())?;
+                    open.push((name, entries));
+                }
+                Content::None => builder.append_data(&mut header, &name, io::empty())?,
+            },
+            Err(error) if first.is_none() => first = Some(error),
+            Err(_) => more += 1,
+        }
+    }
+    builder.into_inner()?.flush()?;
+    match first {
+        None => Ok(()),
+        Some(error) if more == 0 => Err(error),
+        Some(error) => Err(io::Error::other(format!(
+            "{error}; and {more} more were left out"
+        ))),
+    }
+}
+
+/// The next name in the innermost directory that has one left.
+fn following(open: &mut Vec<(PathBuf, fs::ReadDir)>) -> Option<io::Result<PathBuf>> {
+    loop {
+        let (directory, entries) = open.last_mut()?;
+        if let Some(entry) = entries.next() {
+            return Some(
+                entry
+                    .map(|entry| directory.join(entry.file_name()))
+                    .map_err(about(directory)),
+            );
+        }
+        open.pop();
+    }
+}
+
+enum Content {
+    File(File),
+    Link(PathBuf),
+    Directory(fs::ReadDir),
+    /// A device, a socket or a pipe: it is named, and never opened.
+    None,
+}
+
+fn look(path: &Path, depth: usize) -> io::Result<(Header, Content)> {
+    let meta = fs::symlink_metadata(path).map_err(about(path))?;
+    let mut header = Header::new_gnu();
+    header.set_metadata_in_mode(&meta, HeaderMode::Complete);
+    let content = if meta.is_dir() && depth >= DEPTH_MAX {
+        Err(io::Error::other(format!(
+            "is more than {DEPTH_MAX} directories deep"
+        )))
+    } else if meta.is_dir() {
+        fs::read_dir(path).map(Content::Directory)
+    } else if meta.is_symlink() {
+        fs::read_link(path).map(Content::Link)
+    } else if meta.is_file() {
+        // It may be something else by now, for which nobody is to wait.
+        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+        File::options()
+            .read(true)
+            .custom_flags(flags)
+            .open(path)
+            .map(Content::File)
+    } else {
+        header.set_entry_type(EntryType::Fifo);
+        Ok(Content::None)
+    };
+    Ok((header, content.map_err(about(path))?))
+}
+
+/// As many bytes as the archive says: a file that grows meanwhile is cut, one that shrinks is an error.
+struct Exactly(io::Take<File>);
+
+impl Read for Exactly {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(buffer)? {
+            0 if self.0.limit() > 0 && !buffer.is_empty() => {
+                Err(io::Error::other("it became shorter while it was read"))
+            }
+            count => Ok(count),
+        }
+    }
+}
+
+fn about(path: &Path) -> impl FnOnce(io::Error) -> io::Error + '_ {
+    move |error| {
+        let path: PathBuf = path.components().collect(); // without `./` in its middle
+        io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+    use std::os::unix::net::UnixListener;
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    fn packed(directory: &Path, name: &str) -> (Vec<u8>, io::Result<()>) {
+        let mut bytes = Vec::new();
+        let done = pack(directory, name.as_ref(), &mut bytes);
+        (bytes, done)
+    }
+
+    #[test]
+    fn files_keep_content_mode_and_time_and_links_stay_links() {
+        let [from, to, anew] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let long = format!("tree/{}", "n".repeat(200));
+        fs::create_dir_all(from.path().join("tree/empty")).unwrap();
+        fs::write(from.path().join(&long), "text").unwrap();
+        let file = File::open(from.path().join(&long)).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o750)).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1_000))
+            .unwrap();
+        symlink("/etc", from.path().join("tree/out")).unwrap();
+        let (bytes, done) = packed(from.path(), "./tree");
+        done.unwrap();
+        unpack(bytes.as_slice(), to.path(), Times::Kept).unwrap();
+        let meta = fs::metadata(to.path().join(&long)).unwrap();
+        assert_eq!((meta.mode() & 0o777, meta.mtime(), meta.len()), (0o750, 1_000, 4));
+        assert_eq!(
+            fs::read_link(to.path().join("tree/out")).unwrap(),
+            Path::new("/etc")
+        );
+        assert!(to.path().join("tree/empty").is_dir());
+        unpack(bytes.as_slice(), anew.path(), Times::New).unwrap();
+        assert!(fs::metadata(anew.path().join(&long)).unwrap().mtime() > 1_000);
+    }
+
+    #[test]
+    fn a_socket_is_named_and_what_is_too_deep_is_left_out_and_told() {
+        let from = tempfile::tempdir().unwrap();
+        let _socket = UnixListener::bind(from.path().join("socket")).unwrap();
+        fs::create_dir_all(from.path().join("d/".repeat(DEPTH_MAX + 1))).unwrap();
+        let (bytes, done) = packed(from.path(), ".");
+        assert!(
+            done.unwrap_err()
+                .to_string()
+                .ends_with("is more than 256 directories deep")
+        );
+        let mut archive = Archive::new(bytes.as_slice());
+        let entries = archive.entries().unwrap();
+        let kinds: Vec<EntryType> = entries
+            .map(|entry| entry.unwrap().header().entry_type())
+            .collect();
+        assert_eq!(kinds.iter().filter(|kind| kind.is_fifo()).count(), 1);
+        assert_eq!(kinds.len(), DEPTH_MAX + 1);
+    }
+
+    #[test]
+    fn what_is_not_there_or_breaks_off_is_an_error() {
+        let top = tempfile::tempdir().unwrap();
+        assert!(
+            packed(top.path(), "./nothing")
+                .1
+                .unwrap_err()
+                .to_string()
+                .contains("/nothing: No such file")
+        );
+        fs::write(top.path().join("file"), [1; 4_000]).unwrap();
+        let (bytes, _) = packed(top.path(), "file");
+        assert!(unpack(bytes.as_slice(), &top.path().join("nowhere"), Times::Kept).is_err());
+        assert!(!top.path().join("nowhere").exists());
+        assert!(unpack(&bytes[..2_000], top.path(), Times::Kept).is_err());
+        let mut shrunk = Exactly(File::open(top.path().join("file")).unwrap().take(5_000));
+        assert!(io::copy(&mut shrunk, &mut io::sink()).is_err());
+    }
+}
