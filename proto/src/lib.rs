@@ -16,8 +16,9 @@ pub use wire::{DecodeError, Message};
 /// they have reached; 9: claims and volumes, hooks, sidecars, probes by gRPC, CronJobs, DaemonSets, taints; 10: policies of the
 /// network, Ingress, budgets, affinity; 11: tokens for pods that name an account, classes of Ingresses by the names that manifests
 /// of others have, quotas and bounds of namespaces, preemption, containers for a look, Leases, kinds that people define, endpoints
-/// that they write, volumes held to their size, encryption between nodes. Which field came with which level stands behind the field
-/// (`since` in `schema/options.proto`).
+/// that they write, volumes held to their size, encryption between nodes; 12: extended resources, nodes under pressure that take
+/// no pods, pods that are resized in place. Which field came with which level stands behind the field (`since` in
+/// `schema/options.proto`).
 pub const SCHEMA_LEVEL: u32 = 12;
 /// What members and agents know that do not say more, and what a cluster is at before its members agree on more. Versions
 /// below it do not work together with this one.

@@ -9,7 +9,7 @@ use proto::v1::{
 
 use crate::kinds::{each, persistent_volume_claim, secret};
 use crate::rules::Rules;
-use crate::{image, object};
+use crate::{extended, image, object, resize};
 
 /// The namespace of what names none.
 pub const NAMESPACE: &str = "default";
@@ -33,6 +33,11 @@ pub const FILE_MODE: i32 = 0o644;
 pub const TOKEN_SECONDS: i32 = 3600;
 /// Resources that can be requested and limited; a request that was not written is the limit.
 pub const REQUESTED: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+
+/// Whether a resource is one of those, or one that nodes have besides.
+pub(crate) fn is_requested(resource: &str) -> bool {
+    REQUESTED.contains(&resource) || extended::is_one(resource)
+}
 
 /// Fills in what was not written. A second time changes nothing. What must be written (a spec, a template) is left out, so
 /// that validation can say so.
@@ -176,15 +181,12 @@ fn container(container: &mut Container, host_network: bool) {
         }
     }
     if let Some(resources) = &mut container.resources {
-        for name in REQUESTED {
-            if let Some(limit) = resources.limits.get(name) {
-                resources
-                    .requests
-                    .entry(name.to_owned())
-                    .or_insert_with(|| limit.clone());
-            }
+        for (name, limit) in resources.limits.iter().filter(|(name, _)| is_requested(name)) {
+            let request = resources.requests.entry(name.clone());
+            request.or_insert_with(|| limit.clone());
         }
     }
+    resize::forget_defaults(&mut container.resize_policy);
     let probes = [
         &mut container.liveness_probe,
         &mut container.readiness_probe,

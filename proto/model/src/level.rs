@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use proto::Message;
 
+use crate::extended;
 use crate::schema::{NOBODY, Table};
 use crate::wire::{Fields, Value};
 
@@ -50,9 +51,12 @@ fn walk(message: usize, bytes: &[u8]) -> u32 {
     level
 }
 
-/// That of an entry of a map.
+/// That of an entry of a map, as `values` has it.
 fn key(entry: &[u8]) -> &[u8] {
     match Fields(entry).find(|(number, _)| *number == 1) {
+        Some((_, Value::Bytes(key))) if str::from_utf8(key).is_ok_and(extended::is_one) => {
+            extended::ANY.as_bytes()
+        }
         Some((_, Value::Bytes(key))) => key,
         _ => b"",
     }
@@ -158,8 +162,14 @@ mod tests {
             }],
             ..Default::default()
         };
-        let levels = ["memory", "ephemeral-storage"].map(|name| of(&stores(name), "bulkhead.v1.PodSpec"));
-        assert_eq!(levels, [0, 10], "a key of a map");
+        let levels = [
+            "memory",
+            "ephemeral-storage",
+            "bulkhead.io/read-bps",
+            "example.com/gpu",
+        ]
+        .map(|name| of(&stores(name), "bulkhead.v1.PodSpec"));
+        assert_eq!(levels, [0, 10, 0, 12], "a key of a map");
         let pod = from(Pod {
             spec: Some(spec(Some(true))),
             ..Default::default()

@@ -607,8 +607,7 @@ fn resources_of_nobody_are_unknown() {
         "resources: {limits: {hugepages-2Mi: 1Gi, example.com/gpu: 1, gpus: 1}}",
     ));
     let starts = [
-        "f.yaml:9:26: spec.containers[0].resources.limits[hugepages-2Mi]: not supported yet: only cpu, memory, ephemeral-storage, ",
-        "f.yaml:9:46: spec.containers[0].resources.limits[example.com/gpu]: not supported yet: only cpu, memory, ",
+        "f.yaml:9:26: spec.containers[0].resources.limits[hugepages-2Mi]: not supported yet",
         "f.yaml:9:66: spec.containers[0].resources.limits[gpus]: unknown resource",
     ];
     assert_eq!(refused.len(), starts.len(), "{refused:#?}");

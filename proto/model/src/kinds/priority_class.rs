@@ -14,9 +14,11 @@ pub const NEVER: &str = "Never";
 const POLICY: &str = "PreemptLowerPriority";
 /// Names that begin so are the cluster's own.
 const SYSTEM: &str = "system-";
+/// From this priority on a pod is one that its node or cluster can't do without.
+pub const CRITICAL: i32 = 2_000_000_000;
 /// The cluster's own classes.
 const SYSTEM_CLASSES: [(&str, i32); 2] = [
-    ("system-cluster-critical", 2_000_000_000),
+    ("system-cluster-critical", CRITICAL),
     ("system-node-critical", 2_000_001_000),
 ];
 

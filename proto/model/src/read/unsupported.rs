@@ -9,13 +9,12 @@ use crate::schema;
 use crate::text::shown;
 
 /// Fields that we do not have yet and that are lists in Kubernetes: an empty one says nothing. Elsewhere it is a mistake.
-const LISTS: [&str; 11] = [
+const LISTS: [&str; 10] = [
     "claims",
     "finalizers",
     "managedFields",
     "podCIDRs",
     "readinessGates",
-    "resizePolicy",
     "resourceClaims",
     "resourceClaimStatuses",
     "restartPolicyRules",
@@ -59,16 +58,7 @@ type Field = (&'static str, &'static [&'static str]);
 
 /// Fields that we do not have yet and whose objects may ask for nothing: what stands in them. What is misspelled there is told
 /// as such, since without it the object would be taken.
-const PARTS: [(&str, &[Field]); 2] = [
-    ("os", &[("name", &["linux", "windows"])]),
-    (
-        "resizePolicy",
-        &[
-            ("resourceName", &["cpu", "memory"]),
-            ("restartPolicy", &["NotRequired", "RestartContainer"]),
-        ],
-    ),
-];
+const PARTS: [(&str, &[Field]); 1] = [("os", &[("name", &["linux", "windows"])])];
 
 /// Shorter words are too near to each other for a hint.
 const HINT_MIN: usize = 4;
@@ -159,21 +149,12 @@ fn is_list(message: &str, field: &str) -> bool {
     LISTS.contains(&field) || schema::nothing(message, field).is_some_and(|own| own.is_list)
 }
 
-/// What is misspelled in an object, or in the objects of a list, that may ask for nothing.
+/// What is misspelled in an object that may ask for nothing.
 fn misspelled(entry: &Entry) -> Vec<Reason> {
     let Some((key, fields)) = PARTS.iter().find(|(name, _)| *name == entry.key) else {
         return Vec::new();
     };
-    match &entry.value.value {
-        Value::List(items) if items.len() <= ITEMS_MAX => {
-            let items = items.iter().enumerate();
-            items
-                .flat_map(|(index, item)| misspelled_in(item, &format!("{key}[{index}]"), fields))
-                .collect()
-        }
-        Value::Map(_) => misspelled_in(&entry.value, key, fields),
-        _ => Vec::new(),
-    }
+    misspelled_in(&entry.value, key, fields)
 }
 
 fn misspelled_in(node: &Node, path: &str, fields: &[Field]) -> Vec<Reason> {
@@ -224,16 +205,9 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
                     .all(|item| single(item).is_some_and(|text| Some(text) == address))
         }
         Value::List(items) => {
-            let item_says_nothing = |item: &Node| match key {
-                // That is told instead.
-                _ if is_misspelled(item, key) => true,
-                // Resources of a pod that runs do not change.
-                "resizePolicy" => has_only(item, &["resourceName", "restartPolicy"]),
-                _ => is_default(item),
-            };
             is_list(place.message, key)
                 && items.len() <= ITEMS_MAX
-                && items.iter().all(|item| item_says_nothing(item))
+                && items.iter().all(|item| is_default(item))
         }
         Value::Map(fields) if fields.is_empty() => MAPS.contains(&key),
         // Up to which size a volume is taken or made: here it is as large as was asked for.
@@ -260,16 +234,6 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
 fn is_misspelled(node: &Node, key: &str) -> bool {
     let part = PARTS.iter().find(|(name, _)| *name == key);
     part.is_some_and(|(_, fields)| !misspelled_in(node, "", fields).is_empty())
-}
-
-/// Whether it is a mapping of single values with no other fields than these.
-fn has_only(node: &Node, fields: &[&str]) -> bool {
-    let Value::Map(entries) = &node.value else {
-        return false;
-    };
-    entries.iter().all(|entry| {
-        fields.contains(&entry.key.as_str()) && matches!(entry.value.value, Value::Scalar { .. })
-    })
 }
 
 /// The single value of a field, if it has one.

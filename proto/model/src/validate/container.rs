@@ -8,8 +8,8 @@ use proto::v1::{
 
 use super::probe::{self, Purpose};
 use super::{Errors, downward, lifecycle, limits, security, volume};
-use crate::default::REQUESTED;
-use crate::{image, name, quantity, sidecar};
+use crate::default::{REQUESTED, is_requested};
+use crate::{extended, image, name, quantity, resize, sidecar};
 
 /// Block I/O limits, under our own names.
 const IO_LIMITS: [&str; 4] = [
@@ -50,6 +50,7 @@ pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, 
     if let Some(requirements) = &container.resources {
         resources(errors, &format!("{path}.resources"), requirements);
     }
+    resize::check_policy(errors, path, container, pod);
     volume::mounts(errors, path, container, pod);
     let sidecar = init && sidecar::is_one(container);
     if !init && !container.restart_policy.is_empty() {
@@ -236,9 +237,8 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
         errors.add(format!("{path}.limits[memory]"), message);
     }
     // A request that was not written is its limit: what is wrong with that was told.
-    let copied = |name: &str, request: &Quantity| {
-        REQUESTED.contains(&name) && resources.limits.get(name) == Some(request)
-    };
+    let copied =
+        |name: &str, request: &Quantity| is_requested(name) && resources.limits.get(name) == Some(request);
     let own = resources
         .requests
         .iter()
@@ -248,40 +248,48 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
         .collect();
     amounts(errors, &format!("{path}.requests"), &own, &[]);
     for (name, request) in &resources.requests {
+        let is_whole = extended::is_one(name);
         let Some(limit) = resources.limits.get(name) else {
+            if is_whole {
+                let message = "is never shared, and needs a limit: write it among the limits";
+                errors.add(format!("{path}.requests[{name}]"), message);
+            }
             continue;
         };
-        if let (Ok(requested), Ok(limited)) = (quantity::of(request), quantity::of(limit))
-            && requested > limited
-        {
+        let (Ok(requested), Ok(limited)) = (quantity::of(request), quantity::of(limit)) else {
+            continue;
+        };
+        if requested > limited {
             let message = format!("{} is more than the limit {}", request.text, limit.text);
+            errors.add(format!("{path}.requests[{name}]"), message);
+        } else if requested < limited && is_whole {
+            let message = format!("is never shared: must be the limit, {}", limit.text);
             errors.add(format!("{path}.requests[{name}]"), message);
         }
     }
-}
-
-/// Whether Kubernetes has such a resource: of its own, or somebody's with a prefix.
-fn is_known(resource: &str) -> bool {
-    resource.starts_with("hugepages-") || resource.contains('/')
+    let mut kinds = resources.limits.keys().filter(|name| extended::is_one(name));
+    if let Some(name) = kinds.nth(extended::KINDS_MAX) {
+        let most = extended::KINDS_MAX;
+        let message = format!("is one too many: at most {most} extended resources are possible");
+        errors.add(format!("{path}.limits[{name}]"), message);
+    }
 }
 
 fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>, more: &[&str]) {
     for (name, written) in amounts {
         let path = format!("{path}[{name}]");
-        if !REQUESTED.contains(&name.as_str()) && !more.contains(&name.as_str()) {
+        if extended::is_one(name) {
+            errors.check(&path, extended::check(name));
+        } else if !REQUESTED.contains(&name.as_str()) && !more.contains(&name.as_str()) {
             let mut allowed = REQUESTED.to_vec();
             allowed.extend(more);
             let hint = crate::schema::nearest(name, allowed.iter().copied());
             let message = match hint {
                 Some(near) => format!("unknown resource; did you mean `{near}`?"),
                 None if IO_LIMITS.contains(&name.as_str()) => "can be a limit only".to_owned(),
+                None if name.starts_with("hugepages-") => "not supported yet: remove it".to_owned(),
                 None => format!(
-                    "{}: only {} are possible",
-                    if is_known(name) {
-                        "not supported yet"
-                    } else {
-                        "unknown resource"
-                    },
+                    "unknown resource: only {} are possible, and names with a domain of their own, as example.com/gpu",
                     crate::schema::list(&allowed).replace(" or ", " and ")
                 ),
             };
@@ -301,6 +309,9 @@ fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>
             }
             Ok(amount) if more.contains(&name.as_str()) && (amount.is_zero() || !amount.is_whole()) => {
                 errors.add(path, "must be a whole number above 0");
+            }
+            Ok(amount) if extended::is_one(name) && !amount.is_whole() => {
+                errors.add(path, "must be a whole number");
             }
             Ok(_) => {}
         }

@@ -30,6 +30,12 @@ pub(crate) fn template(errors: &mut Errors, path: &str, template: &PodTemplateSp
 /// What is wrong with the spec of a pod or of a template.
 pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     names::names(errors, path, spec);
+    if !spec.held_requests.is_empty() {
+        errors.add(
+            format!("{path}.heldRequests"),
+            "is kept by the cluster: remove it",
+        );
+    }
     if !spec.node_name.is_empty() {
         errors.check(
             format!("{path}.nodeName"),
@@ -125,6 +131,7 @@ fn ephemeral(errors: &mut Errors, path: &str, container: &Container, pod: &PodSp
         ("readinessProbe", container.readiness_probe.is_some()),
         ("startupProbe", container.startup_probe.is_some()),
         ("lifecycle", container.lifecycle.is_some()),
+        ("resizePolicy", !container.resize_policy.is_empty()),
         (
             "resources",
             container

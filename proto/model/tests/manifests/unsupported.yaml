@@ -35,7 +35,7 @@ spec:
             resourceFieldRef: {resource: limits.cpu}
         resources:
           limits:
-            nvidia.com/gpu: 1 # refused
+            nvidia.com/gpu: 1
             hugepages-2Mi: 1Gi # refused
         readinessProbe:
           grpc:

@@ -89,8 +89,8 @@ pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
         "512 is less than a page of memory; write a unit, as 512Mi",
     ),
     (
-        "resources: {limits: {nvidia.com/gpu: 1}}",
-        "resources.limits[nvidia.com/gpu]",
+        "resources: {limits: {hugepages-2Mi: 2Mi}}",
+        "resources.limits[hugepages-2Mi]",
         "not supported yet",
     ),
     (

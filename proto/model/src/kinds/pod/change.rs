@@ -4,7 +4,7 @@ use proto::v1::{Container, Pod, PodSpec};
 use serde_json::Value;
 
 use crate::validate::Errors;
-use crate::{image, object, write};
+use crate::{image, object, resize, write};
 
 /// Everything else that differs is an error.
 pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
@@ -30,10 +30,12 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     let mut paths = Vec::new();
     differences(&written(allowed), &written(after.clone()), "spec", &mut paths);
     for path in paths {
-        errors.add(
-            path,
-            "cannot change in a pod, only images can: delete the pod and create it again",
-        );
+        let is_size = |name: &&str| path.contains(".resources.") && path.ends_with(&format!(".{name}"));
+        let message = match resize::RESOURCES.iter().any(is_size) {
+            true => "cannot change in a pod but by a resize: `ctl set resources pod/NAME`",
+            false => "cannot change in a pod, only images can: delete the pod and create it again",
+        };
+        errors.add(path, message);
     }
 }
 

@@ -1,0 +1,70 @@
+//! Extended resources: what nodes have besides cpu, memory and disk, under a name of somebody's own, as `example.com/gpu`
+//! (Kubernetes, "Resource Management for Pods and Containers"). They are counted in whole numbers, and never given out twice.
+
+use crate::name;
+
+/// Stands for all of them among the `values` of a map in the schema.
+pub(crate) const ANY: &str = "DOMAIN/NAME";
+/// Most kinds of them that a container asks for or a node has: each is a sum that placing keeps for each node.
+pub const KINDS_MAX: usize = 32;
+/// What stands before the name of one in a quota.
+const IN_QUOTAS: &str = "requests.";
+/// Domains whose names mean something to the cluster itself.
+const TAKEN: [&str; 2] = ["kubernetes.io", "bulkhead.io"];
+
+/// Whether a name is meant as one; [`check`] says whether it is well written.
+pub fn is_one(resource: &str) -> bool {
+    resource
+        .split_once('/')
+        .is_some_and(|(domain, _)| !is_taken(domain))
+}
+
+fn is_taken(domain: &str) -> bool {
+    let above = |taken: &&str| domain.strip_suffix(*taken);
+    let mut rests = TAKEN.iter().filter_map(above);
+    rests.any(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+/// Err: why no extended resource can have this name.
+pub fn check(resource: &str) -> Result<(), String> {
+    if !is_one(resource) {
+        return Err(format!(
+            "needs a domain of its own, other than {}, as example.com/gpu has",
+            TAKEN.join(" and ")
+        ));
+    }
+    if resource.starts_with(IN_QUOTAS) {
+        return Err(format!(
+            "must not begin with `{IN_QUOTAS}`, as its name in a quota does"
+        ));
+    }
+    name::label_key(resource)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_needs_a_domain_that_is_not_the_clusters() {
+        for good in ["example.com/gpu", "notkubernetes.io/a", "a/b"] {
+            assert_eq!(check(good), Ok(()), "{good}");
+        }
+        for other in [
+            "cpu",
+            "kubernetes.io/a",
+            "node.kubernetes.io/a",
+            "bulkhead.io/read-bps",
+        ] {
+            assert!(!is_one(other) && check(other).is_err(), "{other}");
+        }
+        for bad in [
+            "requests.example.com/gpu",
+            "example.com/",
+            "example.com/a/b",
+            "/a",
+        ] {
+            assert!(is_one(bad) && check(bad).is_err(), "{bad}");
+        }
+    }
+}

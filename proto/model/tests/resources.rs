@@ -1,0 +1,127 @@
+//! What containers may ask for besides cpu and memory, and how they are resized.
+
+mod refusals;
+
+use model::{default, extended, object, read, resize};
+use proto::v1::{Pod, PodSpec};
+use refusals::{check, pod};
+
+const RESOURCES: &str = "spec.containers[0].resources";
+
+fn spec(container: &str, rest: &str) -> PodSpec {
+    let text = pod(container, rest);
+    let mut read = read::manifests("f.yaml", text.as_bytes()).expect("a good pod");
+    let mut object = read.remove(0).object;
+    default::object(&mut object);
+    let pod = object::into::<Pod>(object);
+    pod.and_then(|pod| pod.spec).expect("a spec")
+}
+
+#[test]
+fn the_limit_of_an_extended_resource_is_its_request() {
+    let spec = spec(", resources: {limits: {example.com/gpu: 2}}", "");
+    let resources = spec.containers[0].resources.as_ref().expect("resources");
+    assert_eq!(resources.requests["example.com/gpu"].text, "2");
+}
+
+#[test]
+fn an_extended_resource_is_taken_whole_and_not_shared() {
+    for (resources, field, message) in [
+        ("limits: {a.b/c: 500m}", "limits[a.b/c]", "must be a whole number"),
+        ("limits: {a.b/c: -1}", "limits[a.b/c]", "must not be negative"),
+        (
+            "requests: {a.b/c: 1}",
+            "requests[a.b/c]",
+            "is never shared, and needs a limit",
+        ),
+        (
+            "requests: {a.b/c: 1}, limits: {a.b/c: 2}",
+            "requests[a.b/c]",
+            "is never shared: must be the limit, 2",
+        ),
+        (
+            "requests: {a.b/c: 3}, limits: {a.b/c: 2}",
+            "requests[a.b/c]",
+            "3 is more than the limit 2",
+        ),
+        (
+            "limits: {requests.a.b/c: 1}",
+            "limits[requests.a.b/c]",
+            "must not begin with",
+        ),
+        (
+            "limits: {kubernetes.io/gpu: 1}",
+            "limits[kubernetes.io/gpu]",
+            "unknown resource",
+        ),
+    ] {
+        let text = pod(&format!(", resources: {{{resources}}}"), "");
+        check(&text, &format!("{RESOURCES}.{field}"), message);
+    }
+    let many = (0..=extended::KINDS_MAX).map(|number| format!("a.b/c{number:02}: 1"));
+    let many = many.collect::<Vec<_>>().join(", ");
+    let text = pod(&format!(", resources: {{limits: {{{many}}}}}"), "");
+    check(&text, &format!("{RESOURCES}.limits[a.b/c32]"), "is one too many");
+}
+
+#[test]
+fn a_policy_that_asks_for_nothing_is_not_stored() {
+    let idle = ", resizePolicy: [{resourceName: cpu, restartPolicy: NotRequired}, {resourceName: memory}]";
+    assert_eq!(spec(idle, ""), spec("", ""));
+    let one =
+        ", resizePolicy: [{resourceName: cpu}, {resourceName: memory, restartPolicy: RestartContainer}]";
+    let container = &spec(one, "").containers[0];
+    assert_eq!(
+        resize::RESOURCES.map(|name| resize::restarts_for(container, name)),
+        [false, true]
+    );
+    let path = "spec.containers[0].resizePolicy";
+    check(
+        &pod(one, ", restartPolicy: Never"),
+        path,
+        "cannot say RestartContainer",
+    );
+    let twice = pod(", resizePolicy: [{resourceName: cpu}, {resourceName: cpu}]", "");
+    check(
+        &twice,
+        &format!("{path}[1].resourceName"),
+        "cpu has a policy already",
+    );
+    let other = pod(", resizePolicy: [{resourceName: disk}]", "");
+    check(&other, &format!("{path}[0].resourceName"), "");
+    check(
+        &pod("", ", heldRequests: {cpu: 1}"),
+        "spec.heldRequests",
+        "is kept by the cluster",
+    );
+}
+
+#[test]
+fn a_resize_changes_and_adds_cpu_and_memory_and_takes_nothing_away() {
+    let with = |resources: &str| spec(&format!(", resources: {{{resources}}}"), "");
+    let before = with("limits: {cpu: 1, ephemeral-storage: 1Gi}");
+    let wanted = with("limits: {cpu: 2, memory: 1Gi, ephemeral-storage: 2Gi}");
+    let after = with("limits: {cpu: 2, memory: 1Gi, ephemeral-storage: 1Gi}");
+    assert!(resize::differs(&before, &after) && !resize::differs(&before, &before));
+    assert_eq!(resize::resized(&before, &wanted), Ok(after));
+    let refused = |before: &PodSpec, wanted: &PodSpec| -> Vec<String> {
+        let errors = resize::resized(before, wanted).expect_err("refusals");
+        errors.into_iter().map(|error| error.path).collect()
+    };
+    assert_eq!(
+        refused(&before, &with("requests: {cpu: 1}")),
+        [format!("{RESOURCES}.limits[cpu]")]
+    );
+    assert_eq!(refused(&before, &with("limits: {cpu: 0}")).len(), 2);
+    assert_eq!(refused(&before, &spec("", "")).len(), 2);
+    let first = |more: &str, cpu: u32| {
+        let container = format!("name: i, image: i, resources: {{limits: {{cpu: {cpu}}}}}{more}");
+        spec("", &format!(", initContainers: [{{{container}}}]"))
+    };
+    assert_eq!(
+        refused(&first("", 1), &first("", 2)),
+        ["spec.initContainers[0].resources"]
+    );
+    let sidecar = |cpu| first(", restartPolicy: Always", cpu);
+    assert_eq!(resize::resized(&sidecar(1), &sidecar(2)), Ok(sidecar(2)));
+}
