@@ -9,6 +9,7 @@ mod node;
 mod preempt;
 mod put;
 mod quota;
+mod resize;
 pub(crate) mod restore;
 mod revoke;
 pub mod rotation;

@@ -70,6 +70,10 @@ pub(crate) const GIVING_UP: u32 = 11;
 pub const QUOTAS: u32 = 11;
 /// The level of shares of NFS: older agents would give pods an empty directory in their place.
 pub(crate) const SHARES: u32 = 11;
+/// From this level on a node that is short of memory, disk or tasks takes no new pods.
+pub(crate) const PRESSURE: u32 = 12;
+/// The level of pods that are resized in place: older agents would go on with what a container was started with.
+pub(crate) const RESIZE: u32 = 12;
 /// The level of tokens that remember who used them, and of nodes that join in the same step.
 pub const JOINS_TRIED_AGAIN: u32 = 7;
 

@@ -1,6 +1,7 @@
 //! What the pods of a node ask of it together: whether one more fits is a look at one entry, not at every pod there.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::quantity::{HostPort, Requests};
 
@@ -14,6 +15,8 @@ pub(crate) struct Load {
     pods: i64,
     /// With how many pods have each: two may have the same where nobody looked when they were bound.
     ports: BTreeMap<HostPort, u32>,
+    /// Of what the node has besides, by name; none is 0.
+    extended: BTreeMap<Arc<str>, i128>,
 }
 
 /// Of a node without pods.
@@ -23,6 +26,7 @@ pub(crate) static NONE: Load = Load {
     storage: 0,
     pods: 0,
     ports: BTreeMap::new(),
+    extended: BTreeMap::new(),
 };
 
 impl Load {
@@ -31,6 +35,9 @@ impl Load {
         self.memory += i128::from(requests.memory);
         self.storage += i128::from(requests.storage);
         self.pods += 1;
+        for (name, amount) in &requests.extended {
+            self.count(name, i128::from(*amount));
+        }
         for port in &requests.ports {
             *self.ports.entry(port.clone()).or_default() += 1;
         }
@@ -43,6 +50,9 @@ impl Load {
         self.memory += i128::from(requests.memory) * times;
         self.storage += i128::from(requests.storage) * times;
         self.pods += i64::from(pods);
+        for (name, amount) in &requests.extended {
+            self.count(name, i128::from(*amount) * times);
+        }
         for port in requests.ports.iter().filter(|_| pods > 0) {
             *self.ports.entry(port.clone()).or_default() += pods;
         }
@@ -54,6 +64,9 @@ impl Load {
         self.memory -= other.memory;
         self.storage -= other.storage;
         self.pods -= other.pods;
+        for (name, amount) in &other.extended {
+            self.count(name, -amount);
+        }
         for (port, count) in &other.ports {
             if let Some(users) = self.ports.get_mut(port) {
                 *users = users.saturating_sub(*count);
@@ -70,6 +83,9 @@ impl Load {
         self.memory -= i128::from(requests.memory);
         self.storage -= i128::from(requests.storage);
         self.pods -= 1;
+        for (name, amount) in &requests.extended {
+            self.count(name, -i128::from(*amount));
+        }
         for port in &requests.ports {
             if let Some(users) = self.ports.get_mut(port) {
                 *users -= 1;
@@ -78,6 +94,26 @@ impl Load {
                 }
             }
         }
+    }
+
+    fn count(&mut self, name: &Arc<str>, more: i128) {
+        let sum = self.extended.entry(name.clone()).or_default();
+        *sum += more;
+        if *sum == 0 {
+            self.extended.remove(name);
+        }
+    }
+
+    /// How many of an extended resource.
+    pub(crate) fn extended(&self, name: &str) -> i64 {
+        let sum = self.extended.get(name);
+        sum.map_or(0, |sum| i64::try_from(*sum).unwrap_or(i64::MAX))
+    }
+
+    /// Whether more of an extended resource was taken before than is now.
+    pub(crate) fn has_less_extended_than(&self, before: &Load) -> bool {
+        let mut sums = before.extended.iter();
+        sums.any(|(name, sum)| self.extended.get(name).is_none_or(|now| now < sum))
     }
 
     /// Thousandths of a CPU.

@@ -13,6 +13,7 @@ mod choose;
 mod fleet;
 mod ports;
 pub(crate) mod preempt;
+mod pressure;
 mod reason;
 mod room;
 mod selector;

@@ -1,9 +1,10 @@
 //! Amounts that the scheduler counts.
 
-use model::sidecar;
+use model::{extended, sidecar};
 use proto::v1::{PodSpec, Quantity};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 /// Says the same as no `hostIP`.
 const ALL_ADDRESSES: &str = "0.0.0.0";
@@ -19,6 +20,8 @@ pub(crate) struct Requests {
     pub(crate) storage: i64,
     /// Ports of the node.
     pub(crate) ports: Vec<HostPort>,
+    /// What nodes have besides, by name; none is 0.
+    pub(crate) extended: Vec<(Arc<str>, i64)>,
 }
 
 /// A port of a node.
@@ -90,7 +93,7 @@ impl fmt::Display for HostPort {
 
 impl Requests {
     /// The sum over containers and sidecars, or over an init container and the sidecars before it where that is more (Kubernetes'
-    /// rule). A missing request is the limit.
+    /// rule). A missing request is the limit. Of a pod that is being resized the larger of what it had and what it is to have.
     pub(crate) fn of(spec: &PodSpec) -> Requests {
         let one = |container: &proto::v1::Container, name: &str, read: fn(&str) -> i64| {
             let resources = container.resources.as_ref();
@@ -105,9 +108,18 @@ impl Requests {
             });
             sums.max().unwrap_or(0)
         };
+        let held = |name: &str, read: fn(&str) -> i64| amount(&spec.held_requests, name, read).unwrap_or(0);
+        let containers = spec.init_containers.iter().chain(&spec.containers);
+        let resources = containers.filter_map(|container| container.resources.as_ref());
+        let names = resources.flat_map(|resources| resources.limits.keys().chain(resources.requests.keys()));
+        let names: BTreeSet<&String> = names.filter(|name| extended::is_one(name)).collect();
+        let amounts = names
+            .into_iter()
+            .map(|name| (name.as_str().into(), all(name, bytes)));
         Requests {
-            cpu: all("cpu", cpu),
-            memory: all("memory", bytes),
+            extended: amounts.filter(|(_, amount)| *amount > 0).collect(),
+            cpu: all("cpu", cpu).max(held("cpu", cpu)),
+            memory: all("memory", bytes).max(held("memory", bytes)),
             storage: all("ephemeral-storage", bytes),
             ports: HostPort::of(spec),
         }

@@ -300,6 +300,7 @@ impl PodRecord {
         if content.service_account_name.is_empty() {
             model::default::SERVICE_ACCOUNT.clone_into(&mut content.service_account_name);
         }
+        content.held_requests.clear();
         if self.bound() {
             self.node.as_ref().clone_into(&mut content.node_name);
         }

@@ -409,6 +409,7 @@ impl Trial {
             let shared = old.template.spec().map(|spec| spec.hostname.as_str());
             shared.unwrap_or_default().clone_into(&mut spec.hostname);
         }
+        self.resize(key, old, &mut spec)?;
         let new = template(meta, Some(spec));
         if new == old.template.content {
             return Ok(());

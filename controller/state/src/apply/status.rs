@@ -104,7 +104,7 @@ impl Trial {
 
     fn set_pod_status(&mut self, key: ObjectKey, pod: &Arc<PodRecord>, status: &PodStatus) {
         let succeeded = status.phase == "Succeeded";
-        let status = Status::new(status);
+        let (told, status) = (status, Status::new(status));
         if pod.active() && status.finished {
             self.count_end(pod, succeeded);
         }
@@ -114,6 +114,7 @@ impl Trial {
                 changed.turned_revision = self.state.revision + 1;
             }
             changed.status = status;
+            self.settle_size(&mut changed, told);
             self.store_pod_status(key, changed);
         }
     }

@@ -1,6 +1,7 @@
 //! Why nodes do not take a pod, as people are told.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use model::object;
 use proto::state::v1::operation::Operation as Op;
@@ -24,6 +25,8 @@ pub(super) enum Misfit {
     Memory,
     Cpu,
     Storage,
+    /// Its name, and how many are needed.
+    Extended(Arc<str>, i64),
     Pods,
     Port(HostPort),
     Label {
@@ -39,6 +42,8 @@ pub(super) enum Misfit {
     Affinity,
     /// The rule of this number: what pods are there.
     Bond(usize),
+    /// The condition that says what it is short of.
+    Pressure(&'static str),
     Cordoned,
     Older,
     CutOff,
@@ -209,6 +214,15 @@ pub(super) fn tell(misfit: &Misfit, slots: &[&Slot], template: &Template, bonds:
             show_bytes(requests.storage),
             show_bytes(most(Slot::free_storage))
         ),
+        Misfit::Extended(name, _) if slots.iter().all(|slot| slot.extended(name) == 0) => {
+            format!("have no {name} (`--resource` of their agents says what they have)")
+        }
+        Misfit::Extended(name, need) => {
+            let free = slots.iter().map(|slot| slot.free_extended(name));
+            let most = free.fold(0, i64::max);
+            format!("lack {name} (need {need}, most free {most})")
+        }
+        Misfit::Pressure(condition) => format!("with {condition} (`ctl why node/NAME`)"),
         Misfit::Pods => "full of pods".to_owned(),
     }
 }

@@ -1,4 +1,4 @@
-//! CPU, memory, disk and the number of pods.
+//! CPU, memory, disk, extended resources and the number of pods.
 
 use super::Slot;
 use super::reason::Misfit;
@@ -14,6 +14,10 @@ pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     }
     if requests.storage > node.free_storage() && requests.storage > 0 {
         return Some(Misfit::Storage);
+    }
+    let mut extended = requests.extended.iter();
+    if let Some((name, need)) = extended.find(|(name, need)| *need > node.free_extended(name)) {
+        return Some(Misfit::Extended(name.clone(), *need));
     }
     (node.load.pods() >= node.pods_max).then_some(Misfit::Pods)
 }

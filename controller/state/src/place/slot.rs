@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use model::taint::NO_EXECUTE;
 use model::{Kind, object};
-use proto::v1::{Node, Object, ObjectMeta, Taint};
+use proto::v1::{Node, Object, ObjectMeta, Quantity, Taint};
 
+use super::pressure::Pressure;
 use super::reason::Misfit;
 use super::{RULES, affinity, selector, taint};
 use crate::key::ObjectKey;
@@ -30,6 +31,10 @@ pub(crate) struct Slot {
     pub(super) cordoned: bool,
     /// Its pods would reach no others: it can't encrypt what the cluster wants encrypted, say.
     pub(super) cut_off: bool,
+    /// What it is short of.
+    pub(super) pressure: Pressure,
+    /// Below this level nothing counts as that.
+    heeds_pressure: bool,
     /// Schema level of its agent.
     pub(super) level: u32,
     cpu: i64,
@@ -54,11 +59,15 @@ impl Slot {
         let none = BTreeMap::new();
         let status = node.status.as_ref();
         let has = status.map_or(&none, |status| &status.allocatable);
+        let heeds_pressure = state.level() >= level::PRESSURE;
+        let heeded = status.filter(|_| heeds_pressure);
         let mut slot = Slot {
             node: object.clone(),
             ready: status.is_some_and(|status| conditions::holds(&status.conditions, "Ready")),
             cordoned: node.spec.as_ref().is_some_and(|spec| spec.unschedulable),
             cut_off: status.is_some_and(|status| conditions::holds(&status.conditions, "NetworkUnavailable")),
+            pressure: heeded.map_or_else(Pressure::default, |status| Pressure::of(&status.conditions)),
+            heeds_pressure,
             level: level::of_node(node),
             cpu: amount(has, "cpu", cpu).unwrap_or(0),
             memory: amount(has, "memory", bytes).unwrap_or(0),
@@ -76,6 +85,7 @@ impl Slot {
     pub(crate) fn renewed(&self, state: &State, name: &str) -> Option<Slot> {
         let record = state.records.get(&ObjectKey::new(Kind::Node, "", name))?;
         let is_same = matches!(record, Record::Whole(node) if Arc::ptr_eq(node, &self.node))
+            && self.heeds_pressure == (state.level() >= level::PRESSURE)
             && self.by_address == (state.level() >= level::PORTS_BY_ADDRESS);
         is_same.then(|| {
             let mut slot = self.clone();
@@ -144,6 +154,21 @@ impl Slot {
 
     pub(super) fn free_storage(&self) -> i64 {
         self.storage.saturating_sub(self.load.storage())
+    }
+
+    fn allocatable(&self) -> Option<&BTreeMap<String, Quantity>> {
+        let status = object::of::<Node>(&self.node)?.status.as_ref()?;
+        Some(&status.allocatable)
+    }
+
+    /// How many it has of an extended resource. Looked up each time: few pods ask, and the others pay nothing for it.
+    pub(super) fn extended(&self, name: &str) -> i64 {
+        let has = self.allocatable().and_then(|has| amount(has, name, bytes));
+        has.unwrap_or(0)
+    }
+
+    pub(super) fn free_extended(&self, name: &str) -> i64 {
+        self.extended(name).saturating_sub(self.load.extended(name))
     }
 
     fn free_pods(&self) -> i64 {
@@ -215,13 +240,18 @@ impl Slot {
         let more = self.free_cpu() > before.free_cpu()
             || self.free_memory() > before.free_memory()
             || self.free_storage() > before.free_storage()
-            || self.free_pods() > before.free_pods();
+            || self.free_pods() > before.free_pods()
+            || self.load.has_less_extended_than(&before.load);
         let open = (self.ready && !before.ready)
             || (before.cordoned && !self.cordoned)
-            || (before.cut_off && !self.cut_off);
+            || (before.cut_off && !self.cut_off)
+            || (!before.pressure.is_none() && self.pressure != before.pressure);
         let other = self.level > before.level || self.by_address != before.by_address;
         let is_other_node = !Arc::ptr_eq(&self.node, &before.node);
-        let marks = is_other_node && (self.labels() != before.labels() || self.taints() != before.taints());
+        let marks = is_other_node
+            && (self.labels() != before.labels()
+                || self.taints() != before.taints()
+                || self.allocatable() != before.allocatable());
         more || open || other || marks || self.load.lacks_ports_of(&before.load)
     }
 }

@@ -1,8 +1,8 @@
 //! Whether a node takes any pod now, and its agent understands this one.
 
-use super::Slot;
 use super::reason::Misfit;
 use super::taint::bears_cordon;
+use super::{Slot, pressure};
 use crate::record::Template;
 
 pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
@@ -16,6 +16,11 @@ pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     }
     if template.level > node.level {
         return Some(Misfit::Older);
+    }
+    if !node.pressure.is_none()
+        && let Some(misfit) = pressure::misfit(node, template)
+    {
+        return Some(misfit);
     }
     // Who names a node gets it, cordoned or not, as in Kubernetes.
     let named = || template.spec().is_some_and(|spec| spec.node_name == node.name());

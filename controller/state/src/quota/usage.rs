@@ -56,7 +56,10 @@ pub(super) fn of(measure: &Measure, key: &ObjectKey, record: &Record) -> i128 {
 pub(super) fn of_new_pod(measure: &Measure, spec: &PodSpec) -> i128 {
     match measure {
         Measure::Pods | Measure::Objects(Kind::Pod) => ONE,
-        Measure::Requests(name) => sum(spec, |container| amount(container, name, false)),
+        Measure::Requests(name) => {
+            let held = spec.held_requests.get(name).map_or(0, thousandths);
+            sum(spec, |container| amount(container, name, false)).max(held)
+        }
         Measure::Limits(name) => sum(spec, |container| amount(container, name, true)),
         _ => 0,
     }

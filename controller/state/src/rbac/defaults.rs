@@ -119,13 +119,14 @@ fn role(
 }
 
 /// Parts of objects besides `status` and `scale`: whether it takes the right to write to use them.
-const PARTS: [(Kind, &str, bool); 7] = [
+const PARTS: [(Kind, &str, bool); 8] = [
     (Kind::Pod, "log", false),
     (Kind::Pod, "attach", true),
     (Kind::Pod, "exec", true),
     (Kind::Pod, "eviction", true),
     (Kind::Pod, "ephemeralcontainers", true),
     (Kind::Pod, "portforward", true),
+    (Kind::Pod, "resize", true),
     (Kind::Deployment, "rollback", true),
 ];
 
@@ -256,7 +257,7 @@ mod tests {
             (
                 "edit",
                 write,
-                "configmaps pods pods/ephemeralcontainers pods/exec pods/portforward secrets serviceaccounts",
+                "configmaps pods pods/ephemeralcontainers pods/exec pods/portforward pods/resize secrets serviceaccounts",
             ),
             (
                 "edit",

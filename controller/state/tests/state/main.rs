@@ -29,6 +29,7 @@ mod properties;
 mod quota;
 mod rbac;
 mod replication_controller;
+mod resources;
 mod restore;
 mod revoke;
 mod rollout;
