@@ -56,6 +56,20 @@ fn collect_images(node: &Node, pods: &Pods) -> Result<(), ImageError> {
     if store.disk_used_percent()? < DISK_HIGH {
         return Ok(());
     }
+    remove_images(node, pods, || Ok(store.disk_used_percent()? <= DISK_LOW))?;
+    if store.disk_used_percent()? >= DISK_HIGH {
+        tracing::warn!("the disk stays over {DISK_HIGH} percent: every image left is in use or new");
+    }
+    Ok(())
+}
+
+/// Removes images that no pod uses, one after the other, until that is enough.
+pub(crate) fn remove_images(
+    node: &Node,
+    pods: &Pods,
+    is_enough: impl Fn() -> Result<bool, ImageError>,
+) -> Result<(), ImageError> {
+    let store: &image::Store = &node.images;
     let Some(statuses) = pods.statuses() else {
         return Ok(()); // the agent has just started
     };
@@ -75,7 +89,7 @@ fn collect_images(node: &Node, pods: &Pods) -> Result<(), ImageError> {
     }
     let now = jiff::Timestamp::now().as_millisecond();
     for reference in store.unused(&used) {
-        if store.disk_used_percent()? <= DISK_LOW {
+        if is_enough()? {
             return Ok(());
         }
         let image = store.resolve(&reference).ok().flatten();
@@ -84,9 +98,6 @@ fn collect_images(node: &Node, pods: &Pods) -> Result<(), ImageError> {
         }
         tracing::info!(reference, "the disk fills up: removing an unused image");
         store.remove(&reference)?;
-    }
-    if store.disk_used_percent()? >= DISK_HIGH {
-        tracing::warn!("the disk stays over {DISK_HIGH} percent: every image left is in use or new");
     }
     Ok(())
 }
@@ -120,9 +131,32 @@ struct Log {
 }
 
 fn collect_logs(directory: &Path, known: &BTreeSet<String>, now: SystemTime) -> io::Result<()> {
+    for path in condemned(logs_but(directory, |uid| known.contains(uid))?, now) {
+        tracing::debug!(path = %path.display(), "removing logs of a pod that is gone");
+        fs::remove_dir_all(&path)?;
+    }
+    Ok(())
+}
+
+/// Removes the logs of all pods that do not need them, the oldest first, until that is enough.
+pub(crate) fn remove_logs(
+    directory: &Path,
+    is_needed: impl Fn(&str) -> bool,
+    is_enough: impl Fn() -> bool,
+) -> io::Result<()> {
+    let mut logs = logs_but(directory, is_needed)?;
+    logs.sort_by_key(|log| log.changed);
+    for log in logs.iter().take_while(|_| !is_enough()) {
+        tracing::info!(path = %log.path.display(), "the disk fills up: removing logs of a pod that has ended");
+        fs::remove_dir_all(&log.path)?;
+    }
+    Ok(())
+}
+
+fn logs_but(directory: &Path, is_needed: impl Fn(&str) -> bool) -> io::Result<Vec<Log>> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
     let mut logs = Vec::new();
@@ -134,18 +168,14 @@ fn collect_logs(directory: &Path, known: &BTreeSet<String>, now: SystemTime) -> 
             .and_then(|name| name.rsplit_once('_'))
             .map(|(_, uid)| uid);
         // What is not of our naming is not ours.
-        if uid.is_none_or(|uid| known.contains(uid)) {
+        if uid.is_none_or(&is_needed) {
             continue;
         }
         let (changed, bytes) = measure(&entry.path(), 0)?;
         let path = entry.path();
         logs.push(Log { path, changed, bytes });
     }
-    for path in condemned(logs, now) {
-        tracing::debug!(path = %path.display(), "removing logs of a pod that is gone");
-        fs::remove_dir_all(&path)?;
-    }
-    Ok(())
+    Ok(logs)
 }
 
 /// Logs to be removed: too old, or beyond the size, the oldest first. Pure.

@@ -38,6 +38,7 @@ mod node_test;
 pub mod objects;
 pub mod pod;
 mod pods;
+pub mod pressure;
 mod renew;
 mod resolv_conf;
 pub mod run;

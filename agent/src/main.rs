@@ -1,5 +1,6 @@
 //! `bulkhead-agent`: makes this machine a node of a cluster, and runs its pods.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use agent::join::{Join, join, parse_label};
 use agent::network::Backend;
+use agent::pressure::Thresholds;
 use agent::run::{RunOptions, run};
 use agent::settings::Settings;
 use anyhow::Context;
@@ -120,6 +122,20 @@ struct RunArgs {
     /// Where metrics and health are served
     #[arg(long, env = "BULKHEAD_METRICS_ADDRESS", default_value = "127.0.0.1:7481")]
     metrics_address: SocketAddr,
+    /// What this node has for pods besides cpu and memory, as example.com/gpu=2; may be given several times
+    #[arg(long, env = "BULKHEAD_RESOURCE", value_name = "NAME=COUNT", value_parser = parse_resource, value_delimiter = ',')]
+    resource: Vec<(String, u32)>,
+    /// With less than this the node takes no pods and evicts some; what is not named is not looked at
+    #[arg(long, env = "BULKHEAD_EVICTION_HARD", value_name = "SIGNAL<AMOUNT,...", default_value = Thresholds::USUAL)]
+    eviction_hard: Thresholds,
+    /// How long the node takes no pods after it was last short of something
+    #[arg(
+        long,
+        env = "BULKHEAD_PRESSURE_SECONDS",
+        value_name = "SECONDS",
+        default_value_t = 60
+    )]
+    pressure_seconds: u32,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -142,6 +158,29 @@ fn parse_address(text: &str) -> Result<MaybeAddress, String> {
             .map(|address| MaybeAddress(Some(address)))
             .map_err(|error| error.to_string()),
     }
+}
+
+fn parse_resource(text: &str) -> Result<(String, u32), String> {
+    let (name, count) = text
+        .split_once('=')
+        .ok_or("expected NAME=COUNT, as example.com/gpu=2")?;
+    model::extended::check(name).map_err(|why| format!("the name {why}"))?;
+    let count = count
+        .parse()
+        .map_err(|_| format!("`{count}` is no whole number from 0 to {}", u32::MAX))?;
+    Ok((name.to_owned(), count))
+}
+
+/// Each once, and not too many.
+fn resources(given: Vec<(String, u32)>) -> anyhow::Result<BTreeMap<String, u32>> {
+    let most = model::extended::KINDS_MAX;
+    anyhow::ensure!(given.len() <= most, "--resource: at most {most} are possible");
+    let mut all = BTreeMap::new();
+    for (name, count) in given {
+        anyhow::ensure!(!all.contains_key(&name), "--resource: {name} is given twice");
+        all.insert(name, count);
+    }
+    Ok(all)
 }
 
 fn parse_cgroup(text: &str) -> Result<PathBuf, String> {
@@ -268,6 +307,10 @@ async fn run_agent(args: RunArgs, log: Log) -> anyhow::Result<()> {
             BackendArg::HostGw => Backend::HostGateway,
         },
         metrics_address: args.metrics_address,
+        resources: resources(args.resource)?,
+        thresholds: args
+            .eviction_hard
+            .lasting(Duration::from_secs(args.pressure_seconds.into())),
     };
     let mut terminate = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("failed to listen for SIGINT")?;
@@ -290,6 +333,24 @@ async fn run_agent(args: RunArgs, log: Log) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_resource_has_a_domain_and_a_count_and_is_given_once() {
+        let gpu = parse_resource("example.com/gpu=2").expect("a resource");
+        assert_eq!(gpu, ("example.com/gpu".to_owned(), 2));
+        for bad in [
+            "gpu=2",
+            "example.com/gpu",
+            "example.com/gpu=0.5",
+            "kubernetes.io/gpu=1",
+        ] {
+            assert!(parse_resource(bad).is_err(), "{bad}");
+        }
+        assert!(resources(vec![gpu.clone(), gpu]).is_err());
+        let many = |count: usize| (0..count).map(|number| (format!("a.b/c{number}"), 1)).collect();
+        let most = model::extended::KINDS_MAX;
+        assert!(resources(many(most)).is_ok() && resources(many(most + 1)).is_err());
+    }
 
     #[test]
     fn every_flag_is_a_setting_of_the_unit_too() {

@@ -14,6 +14,8 @@ use crate::ledger::Ledger;
 use crate::network::Network;
 use crate::network::encryption::Travel;
 use crate::objects::Services;
+use crate::pod::Allotments;
+use crate::pressure::Pressure;
 use crate::settings::Settings;
 use crate::volumes::Volumes;
 
@@ -53,6 +55,10 @@ pub struct Node {
     pub(crate) entrance: watch::Sender<Option<Condition>>,
     /// How packets of its pods travel to other nodes.
     pub(crate) travel: watch::Sender<Travel>,
+    /// What it is short of.
+    pub(crate) pressure: watch::Sender<Pressure>,
+    /// The cpu and memory that it keeps for each pod.
+    pub(crate) allotments: Allotments,
     /// The node's network, once its range is known and it was set up.
     pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
 }

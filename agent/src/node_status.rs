@@ -10,14 +10,14 @@ use proto::v1::{Condition, NodeAddress, NodeStatus, NodeSystemInfo, Quantity};
 
 use crate::events::now;
 use crate::network::encryption;
+use crate::pressure::Pressure;
 use crate::settings::Settings;
 
 /// Most pods of a node; a kubelet's default.
 const PODS_MAX: u64 = 110;
-/// Memory that is not given to pods: the agent, monitors and the system. Below it there is pressure (a kubelet's
-/// `memory.available<100Mi`).
+/// Memory that is not given to pods: the agent, monitors and the system.
 const MEMORY_RESERVED: u64 = 100 << 20;
-/// Disk that is not given to pods, in percent; below it there is pressure (a kubelet's `nodefs.available<10%`).
+/// Disk that is not given to pods, in percent.
 const DISK_RESERVED_PERCENT: u64 = 10;
 /// Tasks in percent of the machine's limit, above which there is pressure.
 const TASKS_PERCENT: u64 = 90;
@@ -26,7 +26,7 @@ const TASKS_PERCENT: u64 = 90;
 const CONNECTIONS_PERCENT: u64 = 80;
 
 /// What the node has for pods.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Room {
     pub(crate) cpu_millis: i64,
     pub(crate) memory_bytes: i64,
@@ -52,9 +52,7 @@ fn cpus() -> u64 {
 /// What the machine shows at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Measured {
-    memory_available: u64,
     disk_bytes: u64,
-    disk_available: u64,
     tasks: u64,
     tasks_max: u64,
     connections: u64,
@@ -92,12 +90,14 @@ impl NodeStatuses {
     }
 
     /// The status as it is now.
-    pub(crate) async fn look(&mut self) -> NodeStatus {
+    pub(crate) async fn look(&mut self, pressure: &Pressure) -> NodeStatus {
         let measured = measure(&self.settings.data_dir);
-        self.conditions = conditions(&self.conditions, &measured, now());
+        self.conditions = conditions(&self.conditions, &measured, pressure, now());
         let quantities = |memory: u64, disk: u64| -> BTreeMap<String, Quantity> {
             let quantity = |text: String| Quantity { text };
-            [
+            let besides = self.settings.resources.iter();
+            let besides = besides.map(|(name, count)| (name.clone(), quantity(count.to_string())));
+            let own = [
                 ("cpu".to_owned(), quantity(self.cpus.to_string())),
                 ("memory".to_owned(), quantity(format!("{}Ki", memory >> 10))),
                 (
@@ -105,8 +105,8 @@ impl NodeStatuses {
                     quantity(format!("{}Ki", disk >> 10)),
                 ),
                 ("pods".to_owned(), quantity(PODS_MAX.to_string())),
-            ]
-            .into()
+            ];
+            own.into_iter().chain(besides).collect()
         };
         let disk = measured.disk_bytes;
         NodeStatus {
@@ -124,22 +124,29 @@ impl NodeStatuses {
 }
 
 /// The conditions after a look; one that did not change keeps the time of its last change.
-fn conditions(before: &[Condition], measured: &Measured, now: Timestamp) -> Vec<Condition> {
-    let disk_low = measured.disk_available < measured.disk_bytes / 100 * DISK_RESERVED_PERCENT;
+fn conditions(
+    before: &[Condition],
+    measured: &Measured,
+    pressure: &Pressure,
+    now: Timestamp,
+) -> Vec<Condition> {
     let tasks_high = measured.tasks > measured.tasks_max / 100 * TASKS_PERCENT;
     let rows = [
         (
             "MemoryPressure",
-            measured.memory_available < MEMORY_RESERVED,
+            pressure.memory.is_some(),
             ("AgentHasInsufficientMemory", "AgentHasSufficientMemory"),
-            ("less than 100Mi of memory are available", "memory is available"),
+            (
+                pressure.memory.as_deref().unwrap_or_default(),
+                "memory is available",
+            ),
         ),
         (
             "DiskPressure",
-            disk_low,
+            pressure.disk.is_some(),
             ("AgentHasDiskPressure", "AgentHasNoDiskPressure"),
             (
-                "less than 10 percent of the agent's disk are free",
+                pressure.disk.as_deref().unwrap_or_default(),
                 "the agent's disk has room",
             ),
         ),
@@ -182,12 +189,7 @@ fn conditions(before: &[Condition], measured: &Measured, now: Timestamp) -> Vec<
 
 fn measure(data_dir: &Path) -> Measured {
     let disk = rustix::fs::statvfs(data_dir);
-    let (bytes, available) = disk.map_or((0, 0), |disk| {
-        (
-            disk.f_blocks.saturating_mul(disk.f_frsize),
-            disk.f_bavail.saturating_mul(disk.f_frsize),
-        )
-    });
+    let bytes = disk.map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
     // proc_loadavg(5), fourth field: RUNNABLE/ALL.
     let tasks = text("/proc/loadavg");
     let tasks = tasks
@@ -195,10 +197,7 @@ fn measure(data_dir: &Path) -> Measured {
         .nth(3)
         .and_then(|field| field.split_once('/')?.1.parse().ok());
     Measured {
-        // Without a figure there is no pressure to tell of.
-        memory_available: meminfo("MemAvailable").unwrap_or(u64::MAX),
         disk_bytes: bytes,
-        disk_available: available,
         tasks: tasks.unwrap_or_default(),
         tasks_max: text("/proc/sys/kernel/pid_max")
             .trim()
@@ -248,7 +247,7 @@ fn busy_us(stat: &str) -> u64 {
 }
 
 /// A row of /proc/meminfo, in bytes.
-fn meminfo(row: &str) -> Option<u64> {
+pub(crate) fn meminfo(row: &str) -> Option<u64> {
     meminfo_row(&text("/proc/meminfo"), row)
 }
 
@@ -317,9 +316,7 @@ mod tests {
     use super::*;
 
     const CALM: Measured = Measured {
-        memory_available: 1 << 30,
         disk_bytes: 1000,
-        disk_available: 500,
         tasks: 100,
         tasks_max: 32_768,
         connections: 100,
@@ -346,23 +343,24 @@ mod tests {
 
     #[test]
     fn pressure_is_seen_and_its_begin_kept() {
-        let calm = conditions(&[], &CALM, at(1));
+        let none = Pressure::default();
+        let calm = conditions(&[], &CALM, &none, at(1));
         assert!(calm.iter().all(|condition| condition.status == "False"));
-        let full = Measured {
-            disk_available: 99,
-            ..CALM
+        let full = Pressure {
+            disk: Some("full".to_owned()),
+            memory: None,
         };
-        let first = conditions(&calm, &full, at(2));
+        let first = conditions(&calm, &CALM, &full, at(2));
         assert_eq!(status(&first, "DiskPressure").status, "True");
         assert_eq!(status(&first, "MemoryPressure").last_transition_time, Some(at(1)));
-        let second = conditions(&first, &full, at(3));
+        let second = conditions(&first, &CALM, &full, at(3));
         assert_eq!(second, first);
         let forks = Measured {
             tasks: 32_000,
             ..CALM
         };
         assert_eq!(
-            status(&conditions(&[], &forks, at(1)), "PIDPressure").status,
+            status(&conditions(&[], &forks, &none, at(1)), "PIDPressure").status,
             "True"
         );
         let busy = Measured {
@@ -370,15 +368,15 @@ mod tests {
             ..CALM
         };
         assert_eq!(
-            status(&conditions(&[], &busy, at(1)), "ConnectionPressure").status,
+            status(&conditions(&[], &busy, &none, at(1)), "ConnectionPressure").status,
             "True"
         );
-        let small = Measured {
-            memory_available: 1 << 20,
-            ..CALM
+        let small = Pressure {
+            memory: Some("little".to_owned()),
+            disk: None,
         };
         assert_eq!(
-            status(&conditions(&[], &small, at(1)), "MemoryPressure").status,
+            status(&conditions(&[], &CALM, &small, at(1)), "MemoryPressure").status,
             "True"
         );
     }

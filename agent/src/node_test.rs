@@ -35,6 +35,8 @@ fn settings(top: &Path) -> Settings {
         bridge: "bhtest0".to_owned(),
         backend: Backend::HostGateway,
         metrics_address: ([127, 0, 0, 1], 0).into(),
+        resources: Default::default(),
+        thresholds: Default::default(),
     }
 }
 
@@ -76,6 +78,8 @@ impl Light {
             accounts: Accounts::new(watch::channel(Identity::default()).1).0,
             entrance: watch::Sender::new(None),
             travel: watch::Sender::default(),
+            pressure: watch::Sender::default(),
+            allotments: Default::default(),
             network,
             settings,
         };

@@ -488,6 +488,8 @@ mod tests {
             bridge: "bulkhead0".to_owned(),
             backend: crate::network::Backend::Vxlan,
             metrics_address: ([127, 0, 0, 1], 0).into(),
+            resources: Default::default(),
+            thresholds: Default::default(),
         };
         let layout = Layout::V2 {
             mount: top.path().join("cgroup"),

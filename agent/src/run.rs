@@ -30,12 +30,13 @@ use crate::network::{Network, dns};
 use crate::node::{ClusterFacts, Node};
 use crate::node_status::{NodeStatuses, system_info};
 use crate::objects::Objects;
+use crate::pod::Allotments;
 use crate::pods::{Found, Pods};
 use crate::session::{Reach, Session};
 use crate::settings::Settings;
 use crate::volumes::Volumes;
 use crate::wiring::{Guarding, Wiring};
-use crate::{address, durable, garbage, halt, idmap, ledger, limits, renew, subsystems, wiring};
+use crate::{address, durable, garbage, halt, idmap, ledger, limits, pressure, renew, subsystems, wiring};
 
 /// How long pods' actors wait for a network that is likely to stand already.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -217,6 +218,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         accounts,
         entrance: watch::Sender::new(None),
         travel: watch::Sender::default(),
+        pressure: watch::Sender::new(pressure::at_start(&settings)),
+        allotments: Allotments::default(),
         network,
         settings: settings.clone(),
     });
@@ -270,6 +273,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = subsystems::run(node.clone(), objects.services(), reached_sender) => {}
         () = account::answer(link.clone(), asked) => {}
         () = renew::run(link.clone()) => {}
+        () = pressure::run(node.clone(), pods.clone()) => {}
         () = garbage::run(node, pods) => {}
         () = service::metrics::serve(metrics_listener, shown) => {}
         never = service::manager::stay_small(sys::memory::give_back, holds) => match never {},

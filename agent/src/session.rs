@@ -268,6 +268,7 @@ impl Session {
         let mute = Duration::from_millis(beat * MUTE_QUARTERS / 4);
         let mut told = (told, Instant::now());
         let mut travel = self.node.travel.subscribe();
+        let mut pressure = self.node.pressure.subscribe();
         let mut sequence = 0;
         let mut beat_due = false;
         let mut node_due: Option<NodeStatus> = None;
@@ -344,6 +345,7 @@ impl Session {
                 () = self.node.volumes.news() => looks.reset_immediately(),
                 // Others wait for its keys.
                 Ok(()) = travel.changed() => looks.reset_immediately(),
+                Ok(()) = pressure.changed() => looks.reset_immediately(),
                 _ = tells.tick() => self.pods.report_all(),
                 usage = self.meter.next(), if hears_usage => usage_due = Some(usage),
                 _ = looks.tick() => {
@@ -364,7 +366,8 @@ impl Session {
 
     /// The node as it is now.
     async fn look(&mut self) -> NodeStatus {
-        let mut status = self.statuses.look().await;
+        let pressure = self.node.pressure.borrow().clone();
+        let mut status = self.statuses.look(&pressure).await;
         status.volumes = self.node.volumes.told();
         status.conditions.extend(self.node.entrance.borrow().clone());
         self.node.travel.borrow().tell(&mut status);

@@ -1,9 +1,11 @@
 //! Settings of the agent's process, all of them from flags or `BULKHEAD_*`.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use crate::network::Backend;
+use crate::pressure::Thresholds;
 
 /// Where what is, and how the node is reached.
 #[derive(Clone, Debug)]
@@ -28,6 +30,10 @@ pub struct Settings {
     pub backend: Backend,
     /// Where metrics and health are served.
     pub metrics_address: SocketAddr,
+    /// How many the node has of each extended resource.
+    pub resources: BTreeMap<String, u32>,
+    /// When the node is short of something.
+    pub thresholds: Thresholds,
 }
 
 impl Settings {

@@ -27,7 +27,7 @@ use super::probe::Results;
 use super::record::Record;
 use super::refusal::Refusal;
 use super::view::View;
-use super::{account, evict, isolation};
+use super::{account, evict, isolation, resize};
 use crate::configs::Configs;
 use crate::image::Image;
 use crate::ledger::Slot;
@@ -146,6 +146,7 @@ pub(super) struct Actor {
     pub(super) arrivals: (mpsc::Sender<Arrival>, mpsc::Receiver<Arrival>),
     pub(super) inspect_at: i64,
     pub(super) measuring: evict::Measuring,
+    pub(super) resizing: resize::Resizing,
     pub(super) leave: Leave,
     pub(super) enter: Enter,
 }
@@ -196,6 +197,7 @@ impl Actor {
             arrivals: mpsc::channel(ARRIVALS_MAX),
             inspect_at: 0,
             measuring: evict::Measuring::default(),
+            resizing: resize::Resizing::default(),
             leave,
             enter,
         }
@@ -225,6 +227,8 @@ impl Actor {
         let mut steps = 0;
         loop {
             self.take_in().await;
+            // Before anything is told of a new generation, and before a container starts in a group that is too small for it.
+            self.resize().await;
             let (now_ms, looked) = (now(), Instant::now());
             self.not_after(now_ms);
             let wanted = self.wanted(now_ms);
@@ -267,7 +271,8 @@ impl Actor {
             let pause = until.saturating_sub(now_ms).clamp(0, WAIT_MS_MAX).unsigned_abs();
             let pause = Duration::from_millis(pause);
             let lingers = self.lingers();
-            let pause = lingers.into_iter().chain(enters).fold(pause, Duration::min);
+            let others = lingers.into_iter().chain(enters).chain(self.resizing.waits());
+            let pause = others.fold(pause, Duration::min);
             tokio::select! {
                 biased; // what is wanted comes first
                 changed = self.desired.changed() => match changed {

@@ -14,7 +14,7 @@ use runtime::monitor::SPEC;
 use runtime::monitor::protocol::ContainerState;
 use runtime::spec::{CgroupSpec, ContainerSpec, PidShare, SandboxSpec, Share};
 
-use super::actor::{Actor, Live, Monitor, Probes, TEND_AGAIN_MS, Trouble};
+use super::actor::{Actor, Monitor, Probes, TEND_AGAIN_MS, Trouble};
 use super::execute::{blocking, protect};
 use super::fence;
 use super::hook::{self, When};
@@ -63,6 +63,7 @@ impl Actor {
                 Err(error) => tracing::error!(uid = self.uid, %error, "a pod's record is damaged"),
             }
             self.saved = bytes;
+            self.recall_size();
         }
         if self.record.seen_ms == 0 {
             self.record.seen_ms = super::actor::now();
@@ -385,23 +386,6 @@ impl Actor {
         all.any(|container| container.name == name)
     }
 
-    /// The grace of a container that is to end while its pod goes on.
-    fn must_stop(&self, container: &Container, run: &record::Run, live: Option<&Live>) -> Option<i64> {
-        let default = Default::default();
-        let pod_spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
-        let own = super::spec::grace_ms(pod_spec.unwrap_or(&default));
-        if run.image != container.image || run.failure().is_some() {
-            return Some(own);
-        }
-        let probes = live.and_then(|live| live.probes.as_ref());
-        let dead = probes.and_then(|probes| probes.results.borrow().dead.clone());
-        match dead {
-            Some(dead) => Some(dead.grace_ms.unwrap_or(own)),
-            // Asked to end by an earlier agent, whose probes are forgotten: it must not ignore that for ever.
-            None => run.stop.as_ref().map(|stop| stop.grace_ms),
-        }
-    }
-
     /// Tells the status, and shows others what they may see.
     pub(super) fn publish(&mut self, wanted: &Wanted, observed: &Observed, now_ms: i64) {
         let Some(pod) = self.pod.clone() else { return };
@@ -449,7 +433,8 @@ impl Actor {
             restart: wanted.restart,
             now_ms,
         };
-        let status = status::status(&facts, &mut self.record);
+        let mut status = status::status(&facts, &mut self.record);
+        self.tell_size(&mut status, now_ms);
         self.send_report(status);
     }
 

@@ -23,6 +23,8 @@ impl Ground {
             bridge: "b".into(),
             backend: crate::network::Backend::Vxlan,
             metrics_address: ([127, 0, 0, 1], 0).into(),
+            resources: Default::default(),
+            thresholds: Default::default(),
         };
         fs::create_dir_all(settings.monitor_dir("u1")).unwrap();
         let message = Paths::new(&settings, "u1").termination("web-3");

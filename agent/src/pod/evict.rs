@@ -1,4 +1,5 @@
-//! The end of a pod that stays, as one that has failed: its Job has given it up, or it breaks a limit of its own.
+//! The end of a pod that stays, as one that has failed: its Job has given it up, it breaks a limit of its own, or its node is
+//! short of something (`crate::pressure`).
 //!
 //! One limit is `activeDeadlineSeconds`. The others are about the node's disk, and measured: `sizeLimit` of volumes (the kernel holds
 //! those in memory to it) and `ephemeral-storage` of containers (Kubernetes, "Local ephemeral storage"; `localStorageEviction` of the
@@ -17,9 +18,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::actor::{Actor, now};
 use super::container;
-use super::execute::blocking;
+use super::execute::{KILL, blocking};
 use super::files::Paths;
-use super::plan::{self, Observed, Wanted};
+use super::plan::{self, Observed, Sandbox, Wanted};
 use super::record::{self, Eviction};
 use super::status::EVICTED;
 use super::volume::usage::{self, Usage};
@@ -184,8 +185,24 @@ impl Actor {
         until: i64,
         now_ms: i64,
     ) -> i64 {
+        let is_over = plan::outcome(wanted.restart, observed).is_some();
+        let asked = self.view.lock().eviction.clone();
+        let is_yielding = self
+            .record
+            .evicted
+            .as_ref()
+            .is_some_and(|evicted| evicted.by_pressure);
+        if let Some(message) = asked.clone().filter(|_| !is_over && !is_yielding) {
+            self.yield_to_pressure(message).await;
+            return now_ms;
+        }
+        if (is_over || self.record.evicted.is_some()) && observed.sandbox == Sandbox::Absent {
+            self.let_go(is_yielding || asked.is_some(), now_ms).await;
+            let again = self.backoff.waits_until(now());
+            return again.map_or(until, |again| until.min(again));
+        }
         // Who goes or has finished is not evicted any more.
-        if wanted.ending().is_some() || plan::outcome(wanted.restart, observed).is_some() {
+        if wanted.ending().is_some() || is_over {
             self.measuring = Measuring::default();
             return until;
         }
@@ -269,12 +286,53 @@ impl Actor {
         limits(spec, &self.paths, written)
     }
 
+    /// Holds also where it cannot be kept: that may be for the full disk which its end is to relieve.
+    async fn yield_to_pressure(&mut self, message: String) {
+        let before = self.record.evicted.take();
+        let evicted = before.unwrap_or_else(|| Eviction {
+            since_ms: now(),
+            reason: EVICTED.to_owned(),
+            message: message.clone(),
+            by_pressure: true,
+        });
+        self.record.evicted = Some(Eviction {
+            by_pressure: true,
+            ..evicted
+        });
+        self.event("Warning", EVICTED, message);
+        if let Err(trouble) = self.save().await {
+            self.failed(None, trouble);
+        }
+    }
+
+    /// A pod that has ended for good gives back its cpu and memory, and its files where the node needs their room.
+    async fn let_go(&mut self, is_evicted: bool, now_ms: i64) {
+        self.measuring = Measuring::default();
+        self.forget_size();
+        let is_needed = is_evicted || self.view.lock().is_to_be_cleared;
+        // A ledger that fails for a full disk does not put this off; what has failed itself waits for its turn.
+        let has_failed = self
+            .trouble
+            .as_ref()
+            .is_some_and(|trouble| trouble.reason == KILL);
+        let waits = has_failed && self.backoff.waits_until(now_ms).is_some();
+        if self.files
+            && is_needed
+            && !waits
+            && let Err(trouble) = self.remove_files().await
+        {
+            self.failed(None, trouble);
+        }
+        self.view.cleared.send_replace(!self.files);
+    }
+
     /// Known for good before anything is done or told; when it cannot be kept, the next look finds the same.
     async fn evict(&mut self, reason: &str, message: String) {
         self.record.evicted = Some(Eviction {
             since_ms: now(),
             reason: reason.to_owned(),
             message: message.clone(),
+            by_pressure: false,
         });
         match self.save().await {
             Ok(()) => self.event("Warning", reason, message),

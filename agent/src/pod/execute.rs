@@ -28,7 +28,7 @@ use crate::{share, volumes};
 /// Kubernetes' words for what failed.
 pub(super) const SANDBOX: &str = "FailedCreatePodSandBox";
 const MOUNT: &str = "FailedMount";
-const KILL: &str = "FailedKillPod";
+pub(super) const KILL: &str = "FailedKillPod";
 /// Longest wait for a controller to note that a volume was made, before people are told that it is waited for.
 const NOTED_MAX: Duration = Duration::from_secs(2);
 
@@ -396,7 +396,7 @@ impl Actor {
         Ok(())
     }
 
-    async fn remove_files(&mut self) -> Result<(), Trouble> {
+    pub(super) async fn remove_files(&mut self) -> Result<(), Trouble> {
         let paths = self.paths.clone();
         let removed = blocking(move || files::remove_all(&paths)).await?;
         removed.map_err(|error| trouble(KILL, "failed to remove the pod's files")(&error))?;

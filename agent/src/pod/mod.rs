@@ -4,7 +4,7 @@
 //! `plan` and `status` are pure, as are `env`, `resources`, `backoff` and the counting part of `probe`. `spec` turns a pod
 //! into what the runtime builds; `volume`, `files` and `image` prepare what it needs on disk. `monitor` talks to the process
 //! that owns the pod's containers, which goes on when the agent ends and is found again by the next one. `evict` measures
-//! volumes that have a limit.
+//! volumes that have a limit. `resize` gives containers that run another `size`.
 //!
 //! Always: no step relies on the one before having finished; what a crash leaves is adopted or removed; a pod is reported
 //! gone only when nothing of it but its logs is on the node.
@@ -34,10 +34,12 @@ mod plan;
 mod probe;
 mod record;
 mod refusal;
+mod resize;
 mod resources;
 mod runs;
 mod security;
 mod selinux;
+mod size;
 mod spec;
 mod status;
 mod stop;
@@ -78,8 +80,9 @@ use crate::node::Node;
 pub(crate) use files::{SEEN, remove_tree};
 pub use isolation::IsolationError;
 pub(crate) use leave::Leaving;
+pub(crate) use size::{Allotments, requested};
 pub use view::ContainerHandle;
-pub(crate) use volume::usage::bytes_in;
+pub(crate) use volume::usage::{Taken, bytes_in, taken_by};
 
 /// Mounts that a container has besides its volumes: those of every container, devices, cgroups by controller, files of the pod.
 const OWN_MOUNTS_MAX: usize = 64;
@@ -125,9 +128,22 @@ pub fn spawn(node: Arc<Node>, uid: String, desired: watch::Receiver<Desired>) ->
     });
     let (ended_sender, ended) = watch::channel(false);
     let view = Arc::new(view::View::default());
-    let actor = actor::Actor::new(Arc::clone(&node), uid, desired, report_sender, Arc::clone(&view));
+    // Before any actor runs: one that is to grow asks what all others have.
+    if let Some(spec) = desired.borrow().pod.as_ref().and_then(|pod| pod.spec.as_ref()) {
+        node.allotments.set(&uid, size::room(spec));
+    }
+    let actor = actor::Actor::new(
+        Arc::clone(&node),
+        uid.clone(),
+        desired,
+        report_sender,
+        Arc::clone(&view),
+    );
+    let (of_actor, view_of_actor) = (Arc::clone(&node), Arc::clone(&view));
     tokio::spawn(async move {
         actor.run().await;
+        of_actor.allotments.release(&uid);
+        view_of_actor.cleared.send_replace(true);
         ended_sender.send_replace(true);
     });
     Handle {
@@ -162,6 +178,31 @@ impl Handle {
     /// The last words of containers that ended, the oldest first.
     pub fn ends(&self) -> Vec<ContainerEnd> {
         self.view.ends()
+    }
+
+    /// Has the pod end at once and fail, as its node is short of something; its files go too.
+    pub(crate) fn evict(&self, message: String) {
+        self.view.lock().eviction = Some(message);
+        self.view.wake.notify_one();
+    }
+
+    /// Whether that was asked for.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.view.lock().eviction.is_some()
+    }
+
+    /// Has the files of a pod that has ended removed; they else stay until it is deleted.
+    pub(crate) fn clear(&self) {
+        if !std::mem::replace(&mut self.view.lock().is_to_be_cleared, true) {
+            self.view.wake.notify_one();
+        }
+    }
+
+    /// Returns when the pod has ended, and has nothing on the node but its logs.
+    pub(crate) async fn cleared(&self) {
+        let mut cleared = self.view.cleared.subscribe();
+        let waited = cleared.wait_for(|is_cleared| *is_cleared).await.is_ok();
+        assert!(waited, "the view has the sender");
     }
 
     /// Returns when the actor has ended.

@@ -79,6 +79,8 @@ impl Ground {
             bridge: "bhtest0".into(),
             backend: Backend::HostGateway,
             metrics_address: ([127, 0, 0, 1], 0).into(),
+            resources: Default::default(),
+            thresholds: Default::default(),
         };
         fs::create_dir_all(&settings.data_dir).unwrap();
         fs::set_permissions(&settings.data_dir, fs::Permissions::from_mode(0o711)).unwrap();
@@ -123,6 +125,8 @@ impl Ground {
             accounts: Accounts::new(watch::channel(Identity::default()).1).0,
             entrance: watch::Sender::new(None),
             travel: watch::Sender::default(),
+            pressure: watch::Sender::default(),
+            allotments: Default::default(),
             network,
             settings,
         };

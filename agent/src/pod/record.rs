@@ -10,6 +10,7 @@ use super::backoff::Backoff;
 use super::fence;
 use super::hook::Progress;
 use super::plan::Signal;
+use super::size::Sizes;
 
 /// Ends kept of each container: the last one and the one before, as status shows them.
 const ENDS_MAX: usize = 2;
@@ -32,6 +33,12 @@ pub(super) struct Record {
     pub(super) containers: BTreeMap<String, ContainerRecord>,
     /// By type: the status of each condition, and since when.
     pub(super) conditions: BTreeMap<String, Since>,
+    /// The cpu and memory that this node has given its containers, which may not be what they are to have.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) allotted: Option<Sizes>,
+    /// It was to have another size than at first.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) resized: bool,
     /// The time at the last look, and the same moment by a clock that nobody sets.
     #[serde(skip)]
     pub(super) looked: Option<(i64, Instant)>,
@@ -45,6 +52,9 @@ pub(super) struct Eviction {
     /// Empty: Evicted.
     pub(super) reason: String,
     pub(super) message: String,
+    /// Not for a limit of its own: its node was short of something.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) by_pressure: bool,
 }
 
 /// A status and when it began.
@@ -294,6 +304,7 @@ mod tests {
             since_ms: 7,
             reason: "Evicted".into(),
             message: "too much".into(),
+            by_pressure: true,
         });
         let text = serde_json::to_vec(&record).unwrap();
         assert_eq!(serde_json::from_slice::<Record>(&text).unwrap(), record);

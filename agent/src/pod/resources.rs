@@ -6,12 +6,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use model::quantity::Amount;
 use model::sidecar;
 use oci_spec::runtime::{
     LinuxBlockIo, LinuxCpu, LinuxMemory, LinuxPids, LinuxResources, LinuxThrottleDevice,
     LinuxThrottleDeviceBuilder,
 };
-use proto::v1::{Container, PodSpec, Quantity};
+use proto::v1::{Container, PodSpec, Quantity, ResourceRequirements};
+use runtime::cgroup::{Values, weight_of_shares};
 
 /// Period of CPU limits, in microseconds: the kernel's and Kubernetes' own.
 const PERIOD_US: u64 = 100_000;
@@ -22,6 +24,8 @@ const SHARES_OF_CPU: i64 = 1_024;
 /// Least and most shares that the kernel takes.
 const SHARES_MIN: i64 = 2;
 const SHARES_MAX: i64 = 262_144;
+/// The kernel counts memory in pages.
+const PAGE_BYTES: i64 = 4_096;
 /// Most processes of a container: a fork bomb ends there, and no ordinary program comes near.
 pub(super) const PIDS_MAX: i64 = 4_096;
 
@@ -44,10 +48,7 @@ pub(super) enum ResourceError {
 /// A block device by its numbers.
 pub(super) type Device = (i64, i64);
 
-fn amount(
-    amounts: Option<&BTreeMap<String, Quantity>>,
-    name: &str,
-) -> Result<Option<model::quantity::Amount>, ResourceError> {
+fn amount(amounts: Option<&BTreeMap<String, Quantity>>, name: &str) -> Result<Option<Amount>, ResourceError> {
     let Some(quantity) = amounts.and_then(|amounts| amounts.get(name)) else {
         return Ok(None);
     };
@@ -133,11 +134,19 @@ pub(super) fn container(
     container: &Container,
     device: impl FnOnce() -> Result<Device, ResourceError>,
 ) -> Result<LinuxResources, ResourceError> {
+    let mut resources = sized(container)?;
+    resources.set_pids(Some(pids(PIDS_MAX)));
+    if let Some(block) = block_io(container, device)? {
+        resources.set_block_io(Some(block));
+    }
+    Ok(resources)
+}
+
+/// Those of cpu and memory alone: what a resize changes.
+pub(super) fn sized(container: &Container) -> Result<LinuxResources, ResourceError> {
     let asked = Asked::of(container)?;
     let mut resources = LinuxResources::default();
-    resources
-        .set_cpu(Some(asked.cpu()))
-        .set_pids(Some(pids(PIDS_MAX)));
+    resources.set_cpu(Some(asked.cpu()));
     if asked.memory_limit.is_some() || asked.memory_request.is_some() {
         let mut memory = LinuxMemory::default();
         memory
@@ -149,10 +158,59 @@ pub(super) fn container(
         }
         resources.set_memory(Some(memory));
     }
-    if let Some(block) = block_io(container, device)? {
-        resources.set_block_io(Some(block));
-    }
     Ok(resources)
+}
+
+/// What a container has, by what the kernel says of its group. The kernel rounds: where it has what the container's own amount
+/// comes to, that is shown.
+pub(super) fn read_back(container: &Container, seen: &Values) -> Result<ResourceRequirements, ResourceError> {
+    let asked = Asked::of(container)?;
+    let cpu = asked.cpu();
+    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let pages = |bytes: Option<i64>| bytes.map(|bytes| bytes / PAGE_BYTES);
+    let millis = |millis: i64| Amount::from_millis(millis).to_decimal();
+    let bytes = |bytes: u64| Amount::from_units(signed(bytes)).to_binary();
+    let (has_shares, shares) = match seen.cpu_weight {
+        Some(weight) => (
+            cpu.shares().map(weight_of_shares) == Some(weight),
+            Some(shares_of_weight(weight)),
+        ),
+        None => (cpu.shares() == seen.cpu_shares, seen.cpu_shares),
+    };
+    let period = signed(seen.cpu_period_us.unwrap_or(PERIOD_US)).max(1);
+    let quota = seen.cpu_quota_us.map(signed);
+    let mut has = container.resources.clone().unwrap_or_default();
+    let correct =
+        |amounts: &mut BTreeMap<String, Quantity>, name: &str, is_right: bool, seen: Option<Quantity>| {
+            if !is_right {
+                amounts.remove(name);
+                amounts.extend(seen.map(|seen| (name.to_owned(), seen)));
+            }
+        };
+    let request = shares.map(|shares| millis(signed(shares).saturating_mul(1_000) / SHARES_OF_CPU));
+    correct(&mut has.requests, "cpu", has_shares, request);
+    let limit = quota.map(|quota| millis(quota.saturating_mul(1_000) / period));
+    correct(&mut has.limits, "cpu", cpu.quota() == quota, limit);
+    // Newer kernels keep no soft limit with cgroup v1: a request is then what the node keeps free, and no more.
+    let low = seen.memory_low.map(signed);
+    let is_kept = low.is_none() || pages(low) == pages(asked.memory_request);
+    correct(&mut has.requests, "memory", is_kept, seen.memory_low.map(bytes));
+    let is_held = pages(seen.memory_max.map(signed)) == pages(asked.memory_limit);
+    correct(&mut has.limits, "memory", is_held, seen.memory_max.map(bytes));
+    Ok(has)
+}
+
+/// The fewest shares that have this weight.
+fn shares_of_weight(weight: u64) -> u64 {
+    let (mut least, mut most) = (SHARES_MIN.unsigned_abs(), SHARES_MAX.unsigned_abs());
+    while least < most {
+        let middle = least.midpoint(most);
+        match weight_of_shares(middle) < weight {
+            true => least = middle + 1,
+            false => most = middle,
+        }
+    }
+    least
 }
 
 fn block_io(
@@ -296,7 +354,6 @@ pub(super) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::ResourceRequirements;
 
     fn with(limits: &[(&str, &str)], requests: &[(&str, &str)]) -> Container {
         let map = |list: &[(&str, &str)]| {
@@ -342,6 +399,43 @@ mod tests {
         );
         assert_eq!(resources.pids().unwrap().limit(), PIDS_MAX);
         assert!(resources.block_io().is_none());
+    }
+
+    #[test]
+    fn what_is_read_back_is_as_it_was_written_where_the_kernel_has_that() {
+        let asked = with(
+            &[("cpu", "0.5"), ("memory", "100M")],
+            &[("cpu", "333m"), ("memory", "50M")],
+        );
+        let v1 = Values {
+            cpu_quota_us: Some(50_000),
+            cpu_period_us: Some(100_000),
+            cpu_shares: Some(340),
+            memory_max: Some(99_999_744),
+            memory_low: Some(49_999_872),
+            ..Values::default()
+        };
+        let v2 = Values {
+            cpu_shares: None,
+            cpu_weight: Some(weight_of_shares(340)),
+            ..v1.clone()
+        };
+        let without_soft_limit = Values {
+            memory_low: None,
+            ..v1.clone()
+        };
+        for seen in [&v1, &v2, &without_soft_limit] {
+            assert_eq!(read_back(&asked, seen).ok(), asked.resources);
+        }
+        let other = Values {
+            cpu_quota_us: None,
+            cpu_weight: Some(1),
+            memory_max: Some(1 << 30),
+            ..v2
+        };
+        let has = with(&[("memory", "1Gi")], &[("cpu", "1m"), ("memory", "50M")]);
+        assert_eq!(read_back(&asked, &other).ok(), has.resources);
+        assert_eq!(weight_of_shares(shares_of_weight(100)), 100);
     }
 
     #[test]

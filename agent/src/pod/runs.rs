@@ -279,6 +279,7 @@ impl Actor {
         self.backoff.reset();
         self.trouble = None;
         self.inspect_at = 0;
+        self.resizing.is_due |= self.record.resized;
         let id = record::run_id(&container.name, number);
         if has_begun {
             self.start_probes(container, &id, started_ms, None);

@@ -88,7 +88,11 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
         Some(_) => "Failed".to_owned(),
         None => phase(&all, facts.restart),
     };
-    let conditions = conditions(facts, &phase, &all);
+    let mut conditions = conditions(facts, &phase, &all);
+    // By it a Job tells a pod that was not at fault.
+    let disrupted = record.evicted.as_ref().filter(|evicted| evicted.by_pressure);
+    conditions
+        .extend(disrupted.map(|evicted| holds("DisruptionTarget", "TerminationByKubelet", &evicted.message)));
     let conditions = conditions
         .into_iter()
         .map(|condition| since(record, condition, facts.now_ms))
@@ -314,6 +318,14 @@ fn condition(kind: &str, holds: bool, reason: &str, message: String) -> Conditio
     }
 }
 
+/// A condition that is true, and says why.
+pub(super) fn holds(kind: &str, reason: &str, message: &str) -> Condition {
+    Condition {
+        status: "True".to_owned(),
+        ..condition(kind, false, reason, message.to_owned())
+    }
+}
+
 fn conditions(facts: &Facts<'_>, phase: &str, all: &All<'_>) -> Vec<Condition> {
     let names = |list: Vec<&ContainerStatus>| -> String {
         let names: Vec<&str> = list.iter().map(|status| status.name.as_str()).collect();
@@ -354,7 +366,7 @@ fn conditions(facts: &Facts<'_>, phase: &str, all: &All<'_>) -> Vec<Condition> {
 }
 
 /// Since when a condition is what it is.
-fn since(record: &mut Record, mut condition: Condition, now_ms: i64) -> Condition {
+pub(super) fn since(record: &mut Record, mut condition: Condition, now_ms: i64) -> Condition {
     let known = record.conditions.entry(condition.r#type.clone()).or_default();
     if known.status != condition.status {
         *known = Since {

@@ -1,12 +1,36 @@
 //! Carrying out the plan's steps by which single containers end.
 
-use super::actor::{Actor, Monitor, Trouble, now};
+use proto::v1::Container;
+
+use super::actor::{Actor, Live, Monitor, Trouble, now};
 use super::execute::trouble;
 use super::monitor::MonitorError;
 use super::plan::Signal;
 use super::record::{self, Run, Stopping};
 
 impl Actor {
+    /// Whether a run is not what its container is to be, and cannot become that.
+    fn is_outdated(&self, container: &Container, run: &Run) -> bool {
+        run.image != container.image || self.restarts_for_size(container)
+    }
+
+    /// The grace of a container that is to end while its pod goes on.
+    pub(super) fn must_stop(&self, container: &Container, run: &Run, live: Option<&Live>) -> Option<i64> {
+        let default = Default::default();
+        let pod_spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
+        let own = super::spec::grace_ms(pod_spec.unwrap_or(&default));
+        if self.is_outdated(container, run) || run.failure().is_some() {
+            return Some(own);
+        }
+        let probes = live.and_then(|live| live.probes.as_ref());
+        let dead = probes.and_then(|probes| probes.results.borrow().dead.clone());
+        match dead {
+            Some(dead) => Some(dead.grace_ms.unwrap_or(own)),
+            // Asked to end by an earlier agent, whose probes are forgotten: it must not ignore that for ever.
+            None => run.stop.as_ref().map(|stop| stop.grace_ms),
+        }
+    }
+
     pub(super) async fn stop(
         &mut self,
         index: usize,
@@ -20,7 +44,7 @@ impl Actor {
         let Some(run) = self.record.container(&name).current.clone() else {
             return Ok(());
         };
-        let changed = run.image != container.image;
+        let changed = self.is_outdated(&container, &run);
         let dead = self
             .live
             .get(&name)

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rpc::v1::ContainerEnd;
 use runtime::cgroup::Layout;
 use runtime::spec::{ContainerSpec, SandboxSpec};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::network::Bandwidth;
 
@@ -70,6 +70,10 @@ pub(super) struct Seen {
     /// Limits of its network, when it has one of its own.
     pub(super) limited: Option<Limited>,
     pub(super) verdict: Option<Verdict>,
+    /// Why the node wants it to end.
+    pub(super) eviction: Option<String>,
+    /// The node needs the room that its files take, once it has ended.
+    pub(super) is_to_be_cleared: bool,
 }
 
 /// One for the pod, shared by its actor and its handles.
@@ -78,6 +82,8 @@ pub(super) struct View {
     seen: Mutex<Seen>,
     /// Wakes the actor.
     pub(super) wake: Arc<Notify>,
+    /// It has ended, and its files are gone.
+    pub(super) cleared: watch::Sender<bool>,
 }
 
 impl View {

@@ -15,11 +15,14 @@ use crate::volumes;
 
 /// Grace of a pod that is to go without a word about how: what follows it elsewhere waits for nobody.
 const REMOVED_GRACE_MS: i64 = 2_000;
+/// Grace of a pod whose node is short of something: time to say goodbye, and none to fill the rest.
+const PRESSURE_GRACE_MS: i64 = 2_000;
 
 impl Actor {
-    /// Takes over the pod, with what is looked up in it at each pass.
+    /// Takes over the pod, with what is looked up in it at each pass. Its size is the one that this node has given it.
     pub(super) fn set_pod(&mut self, pod: Arc<Pod>) {
         self.refused = refusal::of(&pod);
+        let pod = self.with_allotted(pod);
         let spec = pod.spec.as_ref().filter(|_| self.refused.is_none());
         let init = spec.into_iter().flat_map(|spec| &spec.init_containers);
         let main = spec.into_iter().flat_map(|spec| &spec.containers);
@@ -89,7 +92,13 @@ impl Actor {
         let pod = self.pod.clone();
         let pod_spec = pod.as_ref().and_then(|pod| pod.spec.as_ref()).unwrap_or(&default);
         let meta = pod.as_ref().and_then(|pod| pod.metadata.as_ref());
-        let own = spec::grace_ms(pod_spec);
+        let is_yielding = self
+            .record
+            .evicted
+            .as_ref()
+            .is_some_and(|evicted| evicted.by_pressure);
+        let most = if is_yielding { PRESSURE_GRACE_MS } else { i64::MAX };
+        let own = spec::grace_ms(pod_spec).min(most);
         let removed = self.desired.borrow().pod.is_none();
         let grace = match meta.filter(|meta| meta.deletion_timestamp.is_some()) {
             _ if removed => Some(own.min(REMOVED_GRACE_MS)),

@@ -23,6 +23,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// The controller's setting of where it listens.
 const LISTEN: &str = "BULKHEAD_LISTEN";
+/// When agents evict pods, unless somebody says it: not for a disk that is mostly full of other things, as that of a laptop is.
+const EVICTION: (&str, &str) = ("BULKHEAD_EVICTION_HARD", "memory.available<100Mi");
 
 /// Runs a program to its end; its error output is the error.
 pub(super) fn run_to_end(command: &[String]) -> Result<(), CtlError> {
@@ -69,6 +71,9 @@ pub(super) fn start(
         .current_dir("/");
     if std::env::var_os(LISTEN).is_none() {
         child.env(LISTEN, host.to_string());
+    }
+    if std::env::var_os(EVICTION.0).is_none() {
+        child.env(EVICTION.0, EVICTION.1);
     }
     let what = format!("failed to start {program}");
     let spawned = match netns {

@@ -293,6 +293,8 @@ fn mounts_are_read_only_where_said_and_idmapped_where_they_belong_to_the_node() 
         bridge: "b".into(),
         backend: crate::network::Backend::Vxlan,
         metrics_address: ([127, 0, 0, 1], 0).into(),
+        resources: Default::default(),
+        thresholds: Default::default(),
     };
     let paths = Paths::new(&settings, "u1");
     let owner = me();

@@ -50,7 +50,7 @@ pub(in crate::pod) fn measure(directories: &[impl AsRef<Path>], limit: u64) -> i
             root => root?,
         };
         match walk(root.as_fd(), left, BOUNDS)? {
-            (Usage::Within, bytes) => left = left.saturating_sub(bytes),
+            (Usage::Within, taken) => left = left.saturating_sub(taken.bytes),
             (usage, _) => return Ok(usage),
         }
     }
@@ -59,15 +59,38 @@ pub(in crate::pod) fn measure(directories: &[impl AsRef<Path>], limit: u64) -> i
 
 /// How many bytes a volume holds; none where it has more files than are looked at.
 pub(crate) fn bytes_in(volume: &Path) -> io::Result<Option<u64>> {
-    let (usage, bytes) = walk(File::open(volume)?.as_fd(), u64::MAX, BOUNDS)?;
-    Ok((usage != Usage::Uncounted).then_some(bytes))
+    let (usage, taken) = walk(File::open(volume)?.as_fd(), u64::MAX, BOUNDS)?;
+    Ok((usage != Usage::Uncounted).then_some(taken.bytes))
+}
+
+/// What files take of their disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Taken {
+    pub(crate) bytes: u64,
+    /// Inodes.
+    pub(crate) files: u64,
+}
+
+/// What directories take together, as far as a walk goes; one that is not there takes nothing.
+pub(crate) fn taken_by(directories: &[impl AsRef<Path>]) -> io::Result<Taken> {
+    let mut all = Taken::default();
+    for directory in directories {
+        let root = match File::open(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            root => root?,
+        };
+        let (_, taken) = walk(root.as_fd(), u64::MAX, BOUNDS)?;
+        all.bytes = all.bytes.saturating_add(taken.bytes);
+        all.files += taken.files;
+    }
+    Ok(all)
 }
 
 /// A file with several names counts once.
 #[derive(Debug)]
 struct Count {
     device: u64,
-    bytes: u64,
+    taken: Taken,
     links: HashSet<u64>,
 }
 
@@ -78,16 +101,20 @@ impl Count {
             return;
         }
         let blocks = u64::try_from(stat.st_blocks).unwrap_or(0);
-        self.bytes = self.bytes.saturating_add(blocks.saturating_mul(BLOCK_BYTES));
+        self.taken.files += 1;
+        self.taken.bytes = self
+            .taken
+            .bytes
+            .saturating_add(blocks.saturating_mul(BLOCK_BYTES));
     }
 }
 
-/// Also how many bytes it has found.
-fn walk(root: BorrowedFd<'_>, limit: u64, bounds: Bounds) -> Result<(Usage, u64), Errno> {
+/// Also what it has found.
+fn walk(root: BorrowedFd<'_>, limit: u64, bounds: Bounds) -> Result<(Usage, Taken), Errno> {
     let top = fstat(root)?;
     let mut count = Count {
         device: top.st_dev,
-        bytes: 0,
+        taken: Taken::default(),
         links: HashSet::new(),
     };
     count.add(&top);
@@ -115,7 +142,7 @@ fn walk(root: BorrowedFd<'_>, limit: u64, bounds: Bounds) -> Result<(Usage, u64)
             }
             files += 1;
             if files > bounds.files {
-                return Ok((Usage::Uncounted, count.bytes));
+                return Ok((Usage::Uncounted, count.taken));
             }
             let stat = match statat(
                 directory.fd()?,
@@ -128,8 +155,8 @@ fn walk(root: BorrowedFd<'_>, limit: u64, bounds: Bounds) -> Result<(Usage, u64)
                 Err(error) => return Err(error),
             };
             count.add(&stat);
-            if count.bytes > limit {
-                return Ok((Usage::Above, count.bytes));
+            if count.taken.bytes > limit {
+                return Ok((Usage::Above, count.taken));
             }
             if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
                 continue;
@@ -137,18 +164,18 @@ fn walk(root: BorrowedFd<'_>, limit: u64, bounds: Bounds) -> Result<(Usage, u64)
             let bytes = [path.as_bytes(), b"/", name.to_bytes()].concat();
             pending_bytes += bytes.len();
             if pending_bytes > bounds.pending_bytes {
-                return Ok((Usage::Uncounted, count.bytes));
+                return Ok((Usage::Uncounted, count.taken));
             }
             // Names of directory entries have no NUL.
             pending.push(CString::new(bytes).map_err(|_| Errno::INVAL)?);
         }
     }
-    let usage = match (count.bytes > limit, uncounted) {
+    let usage = match (count.taken.bytes > limit, uncounted) {
         (true, _) => Usage::Above,
         (false, true) => Usage::Uncounted,
         (false, false) => Usage::Within,
     };
-    Ok((usage, count.bytes))
+    Ok((usage, count.taken))
 }
 
 fn open(root: BorrowedFd<'_>, path: &CString) -> Result<Dir, Errno> {

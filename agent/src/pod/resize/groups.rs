@@ -1,0 +1,174 @@
+//! Another size in the kernel. The pod's group is raised before those of its containers and lowered after them: none of them may have
+//! more than it has.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use model::quantity::Amount;
+use oci_spec::runtime::LinuxResources;
+use proto::v1::{Container, Pod, ResourceRequirements};
+use runtime::cgroup::{Cgroup, Layout};
+use runtime::monitor::chain;
+use runtime::spec::ContainerSpec;
+
+use super::resources;
+use crate::durable;
+
+/// The present run of a container.
+pub(super) struct Run {
+    /// With the size that it is to have.
+    pub(super) container: Container,
+    pub(super) id: String,
+    /// It has ended, or is to: the next one has the new size.
+    pub(super) ends: bool,
+    /// What it is held to, as isolation is compared with it.
+    pub(super) spec: Option<Arc<ContainerSpec>>,
+    /// Where that is put down for later agents.
+    pub(super) file: PathBuf,
+}
+
+/// Why the kernel has not got a size yet.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Hindrance {
+    #[error("{0}")]
+    Waits(String),
+    /// Its processes would be killed.
+    #[error("{who} uses {} of memory, more than its new limit of {}: it keeps the old one until it uses less", shown(*.uses), shown(*.limit))]
+    InUse { who: String, uses: u64, limit: u64 },
+    #[error("{0}")]
+    Error(String),
+}
+
+fn shown(bytes: u64) -> String {
+    Amount::from_units(i64::try_from(bytes).unwrap_or(i64::MAX)).binary()
+}
+
+impl Hindrance {
+    /// That of the pod's condition.
+    pub(super) fn reason(&self) -> &'static str {
+        match self {
+            Hindrance::Waits(_) => "",
+            Hindrance::InUse { .. } | Hindrance::Error(_) => "Error",
+        }
+    }
+
+    /// The same but for what is in use, which would be news for the cluster's log with each try.
+    pub(super) fn is_like(&self, other: &Hindrance) -> bool {
+        match (self, other) {
+            (
+                Hindrance::InUse { who, limit, .. },
+                Hindrance::InUse {
+                    who: other,
+                    limit: its,
+                    ..
+                },
+            ) => (who, limit) == (other, its),
+            _ => self == other,
+        }
+    }
+}
+
+fn failed(error: impl Error) -> Hindrance {
+    Hindrance::Error(chain(&error))
+}
+
+/// Does all that can be done now, and notes in `seen` what the containers have then. Err: the first thing that could not.
+pub(super) fn resize(
+    layout: &Layout,
+    path: &Path,
+    pod: &Pod,
+    runs: &mut [Run],
+    seen: &mut BTreeMap<String, ResourceRequirements>,
+) -> Result<(), Hindrance> {
+    let Some(spec) = &pod.spec else { return Ok(()) };
+    let group = Cgroup::open(layout, path).map_err(failed)?;
+    let whole = resources::pod(spec).map_err(failed)?;
+    let mut done = raise(&group, &whole);
+    let is_raised = done.is_ok();
+    for run in runs {
+        let own = group.child(&run.id).map_err(failed)?;
+        if is_raised {
+            done = done.and(resize_run(&own, run));
+        }
+        let values = own.values().map_err(failed)?;
+        let has = resources::read_back(&run.container, &values).map_err(failed)?;
+        seen.insert(run.container.name.clone(), has);
+    }
+    done?;
+    fits(&group, &whole, "the pod")?;
+    group.update(&whole).map_err(failed)
+}
+
+/// Writes those limits that are above what the group has.
+fn raise(group: &Cgroup, wanted: &LinuxResources) -> Result<(), Hindrance> {
+    let has = group.values().map_err(failed)?;
+    let is_above = |wanted: Option<i64>, has: Option<u64>| {
+        wanted
+            .zip(has)
+            .is_some_and(|(wanted, has)| wanted.unsigned_abs() > has)
+    };
+    let mut more = LinuxResources::default();
+    more.set_cpu(
+        wanted
+            .cpu()
+            .clone()
+            .filter(|cpu| is_above(cpu.quota(), has.cpu_quota_us)),
+    );
+    more.set_memory(
+        wanted
+            .memory()
+            .filter(|memory| is_above(memory.limit(), has.memory_max)),
+    );
+    group.update(&more).map_err(failed)
+}
+
+/// Whether a group can do with a lower limit of memory; files that it has only cached the kernel takes back.
+fn fits(group: &Cgroup, wanted: &LinuxResources, who: &str) -> Result<(), Hindrance> {
+    let Some(limit) = wanted.memory().and_then(|memory| memory.limit()) else {
+        return Ok(());
+    };
+    let (limit, uses) = (
+        limit.unsigned_abs(),
+        group.stats().map_err(failed)?.memory_working_set,
+    );
+    let who = who.to_owned();
+    match uses > limit {
+        true => Err(Hindrance::InUse { who, uses, limit }),
+        false => Ok(()),
+    }
+}
+
+/// Cpu is written also where memory has to wait.
+fn resize_run(group: &Cgroup, run: &mut Run) -> Result<(), Hindrance> {
+    let who = format!("container {}", run.container.name);
+    if run.ends {
+        return Err(Hindrance::Waits(format!(
+            "{who} gets its new size when it starts again"
+        )));
+    }
+    let mut wanted = resources::sized(&run.container).map_err(failed)?;
+    let fits = fits(group, &wanted, &who);
+    if fits.is_err() {
+        wanted.set_memory(None);
+    }
+    group.update(&wanted).map_err(failed)?;
+    let Some(before) = &run.spec else { return fits };
+    let mut spec = before.as_ref().clone();
+    if let Some(has) = spec
+        .config
+        .linux_mut()
+        .as_mut()
+        .and_then(|linux| linux.resources_mut().as_mut())
+    {
+        has.set_cpu(wanted.cpu().clone());
+        has.set_memory(wanted.memory().or(*has.memory()));
+    }
+    if spec != **before {
+        let bytes = serde_json::to_vec(&spec).map_err(failed)?;
+        durable::replace(&run.file, &bytes, 0o600).map_err(failed)?;
+        run.spec = Some(Arc::new(spec));
+    }
+    fits
+}

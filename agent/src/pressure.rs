@@ -1,0 +1,293 @@
+//! A node that is short of memory, disk or inodes says so, and frees some before the kernel has to (Kubernetes, "Node-pressure
+//! Eviction").
+//!
+//! First goes what nobody runs: files of pods that have ended, images that no pod uses, logs of pods that are gone or have ended.
+//! Then one pod after the other is evicted, each only when the one before has let go of everything and that was not enough. Claims
+//! are never touched, and count for no pod.
+
+mod thresholds;
+mod victim;
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::v1::Pod;
+use runtime::cgroup::Cgroup;
+use runtime::monitor::chain;
+use tokio::sync::Notify;
+
+use crate::node::Node;
+use crate::node_status::meminfo;
+use crate::pod::{self, Handle};
+use crate::pods::Pods;
+use crate::settings::Settings;
+use crate::{desired, events, garbage};
+pub use thresholds::Thresholds;
+use thresholds::{Signal, Supply, Threshold};
+use victim::Candidate;
+
+/// From one look to the next: two small reads. Also what the kernel gets to count what an evicted pod has freed.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// After nothing could be freed, until all pods are measured again; a kubelet's interval.
+const PAUSE: Duration = Duration::from_secs(10);
+/// How long pods are waited for until they have let go of their files; then others go too. A kubelet's own time.
+const CLEARED_MAX: Duration = Duration::from_secs(30);
+/// A pod that came while the node was short stays for so long. It tolerates that, and may be the successor that a DaemonSet makes
+/// at once: that would be evicted again and again, and nobody else.
+const NEWCOMER_SECONDS: i64 = 60;
+
+/// What a node is short of, in words that stay the same while it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pressure {
+    pub(crate) memory: Option<String>,
+    /// Of bytes or inodes.
+    pub(crate) disk: Option<String>,
+}
+
+impl Pressure {
+    fn of<'a>(passed: impl Iterator<Item = &'a Threshold>) -> Pressure {
+        let mut pressure = Pressure::default();
+        for threshold in passed {
+            let kind = match threshold.signal {
+                Signal::Memory => &mut pressure.memory,
+                Signal::Disk | Signal::Inodes => &mut pressure.disk,
+            };
+            kind.get_or_insert_with(|| format!("{threshold}, or was a short while ago"));
+        }
+        pressure
+    }
+}
+
+/// What is said before the first look: a node whose agent starts again is not well for a moment.
+pub(crate) fn at_start(settings: &Settings) -> Pressure {
+    Pressure::of(
+        settings
+            .thresholds
+            .all
+            .iter()
+            .filter(|one| is_passed(settings, one)),
+    )
+}
+
+/// Looks and relieves until the task is dropped.
+pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
+    let short = Notify::new();
+    let relief = async {
+        // Since when the node has been short without a long break, in seconds, and when it last was.
+        let mut spell: Option<(i64, Instant)> = None;
+        loop {
+            short.notified().await;
+            let lasts = node.settings.thresholds.lasts.max(PAUSE + CLEARED_MAX);
+            let going_on = spell.filter(|(_, last)| last.elapsed() < lasts);
+            let since = going_on.map_or_else(|| events::now().seconds, |(since, _)| since);
+            let pause = relieve(&node, &pods, since).await;
+            spell = Some((since, Instant::now()));
+            tokio::time::sleep(pause).await;
+        }
+    };
+    tokio::join!(look(&node, &short), relief);
+}
+
+/// Keeps what the node says up to date, also while a pod is waited for.
+async fn look(node: &Node, short: &Notify) {
+    let Thresholds { all, lasts } = &node.settings.thresholds;
+    let mut passed: Vec<Option<Instant>> = vec![None; all.len()];
+    loop {
+        let now = Instant::now();
+        for (threshold, at) in all.iter().zip(&mut passed) {
+            if is_passed(&node.settings, threshold) {
+                *at = Some(now);
+                short.notify_one();
+            }
+        }
+        let lately = all.iter().zip(&passed);
+        let lately = lately.filter(|(_, at)| at.is_some_and(|at| now.duration_since(at) <= *lasts));
+        let pressure = Pressure::of(lately.map(|(threshold, _)| threshold));
+        if *node.pressure.borrow() != pressure {
+            tracing::warn!(
+                memory = pressure.memory,
+                disk = pressure.disk,
+                "the node's pressure has changed"
+            );
+            node.pressure.send_replace(pressure);
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Without a figure nobody is evicted.
+fn is_passed(settings: &Settings, threshold: &Threshold) -> bool {
+    supply(settings, threshold.signal).is_some_and(|supply| threshold.is_passed(supply))
+}
+
+fn supply(settings: &Settings, signal: Signal) -> Option<Supply> {
+    let disk = || {
+        let disk = rustix::fs::statvfs(&settings.data_dir);
+        disk.inspect_err(|error| tracing::debug!(%error, "failed to look at the agent's disk"))
+            .ok()
+    };
+    let (free, all) = match signal {
+        Signal::Memory => (meminfo("MemAvailable")?, meminfo("MemTotal")?),
+        Signal::Disk => {
+            let disk = disk()?;
+            let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+            (bytes(disk.f_bavail), bytes(disk.f_blocks))
+        }
+        Signal::Inodes => disk().map(|disk| (disk.f_favail, disk.f_files))?,
+    };
+    // A file system that has no fixed number of something says 0.
+    (all > 0).then_some(Supply { free, all })
+}
+
+/// Frees something of the first thing that is short and of which something can be freed; how long to wait then. `since`: when the node
+/// began to be short, in seconds.
+async fn relieve(node: &Arc<Node>, pods: &Arc<Pods>, since: i64) -> Duration {
+    let all = &node.settings.thresholds.all;
+    let mut pause = INTERVAL;
+    for threshold in all
+        .iter()
+        .filter(|one| is_passed(&node.settings, one) && !pods.halts())
+    {
+        let ended: Vec<Handle> = handles(pods)
+            .into_iter()
+            .map(|(_, pod)| pod)
+            .filter(has_ended)
+            .collect();
+        ended.iter().for_each(Handle::clear);
+        cleared(&ended).await;
+        let (of_node, of_pods, one) = (node.clone(), pods.clone(), threshold.clone());
+        let found = tokio::task::spawn_blocking(move || {
+            if one.signal != Signal::Memory {
+                remove_unused(&of_node, &of_pods, &one);
+            }
+            let is_short = is_passed(&of_node.settings, &one);
+            is_short.then(|| victim::next(one.signal, candidates(&of_node, &of_pods, one.signal, since)))
+        });
+        match found.await {
+            Ok(None) => {}
+            // Measuring may have taken a while.
+            Ok(Some(Some(_))) if !is_passed(&node.settings, threshold) => {}
+            Ok(Some(Some(victim))) => {
+                let Some(pod) = pods.handle(&victim.uid) else {
+                    continue;
+                };
+                let message = victim::message(threshold, &victim);
+                tracing::warn!(uid = victim.uid, message, "evicting a pod");
+                pod.evict(message);
+                cleared(&[pod]).await;
+                return INTERVAL;
+            }
+            Ok(Some(None)) => pause = PAUSE,
+            Err(error) => {
+                tracing::error!(%error, "looking for a pod to evict failed");
+                pause = PAUSE;
+            }
+        }
+    }
+    pause
+}
+
+fn handles(pods: &Pods) -> Vec<(Arc<Pod>, Handle)> {
+    let all = pods.desired().into_iter();
+    all.filter_map(|pod| pods.handle(desired::uid(&pod)).map(|handle| (pod, handle)))
+        .collect()
+}
+
+fn has_ended(pod: &Handle) -> bool {
+    let report = pod.report();
+    let status = &report.borrow().status;
+    status
+        .as_ref()
+        .is_some_and(|status| matches!(status.phase.as_str(), "Succeeded" | "Failed"))
+}
+
+async fn cleared(pods: &[Handle]) {
+    let all = async {
+        for pod in pods {
+            pod.cleared().await;
+        }
+    };
+    if tokio::time::timeout(CLEARED_MAX, all).await.is_err() {
+        tracing::warn!("a pod that has ended or was evicted still holds something after {CLEARED_MAX:?}");
+    }
+}
+
+/// Whether removing logs frees anything on the disk that is looked at.
+fn has_logs(settings: &Settings) -> bool {
+    let [data, logs] = [&settings.data_dir, &settings.logs_dir()].map(fs::metadata);
+    matches!((data, logs), (Ok(data), Ok(logs)) if data.dev() == logs.dev())
+}
+
+fn remove_unused(node: &Node, pods: &Pods, threshold: &Threshold) {
+    let is_enough = || !is_passed(&node.settings, threshold);
+    if let Err(error) = garbage::remove_images(node, pods, || Ok(is_enough())) {
+        tracing::warn!(cause = chain(&error), "failed to remove unused images");
+    }
+    let is_needed = |uid: &str| pods.handle(uid).is_some_and(|pod| !has_ended(&pod));
+    if has_logs(&node.settings)
+        && let Err(error) = garbage::remove_logs(&node.settings.logs_dir(), is_needed, is_enough)
+    {
+        tracing::warn!(%error, "failed to remove logs of pods that have ended");
+    }
+}
+
+/// Pods that may be evicted, with what they use. One that is being deleted is among them: its grace may be an hour.
+fn candidates(node: &Node, pods: &Pods, signal: Signal, since: i64) -> Vec<Candidate> {
+    let now = events::now().seconds;
+    let running = handles(pods).into_iter().filter(|(_, handle)| {
+        let came = handle
+            .report()
+            .borrow()
+            .status
+            .as_ref()
+            .and_then(|status| status.start_time);
+        let is_new = came.is_none_or(|came| came.seconds > since && now - came.seconds < NEWCOMER_SECONDS);
+        !is_new && !has_ended(handle) && !handle.is_evicted()
+    });
+    let measured = running.filter_map(|(pod, _)| {
+        let candidate = candidate(node, &pod, signal);
+        let uid = desired::uid(&pod);
+        candidate
+            .inspect_err(|cause| tracing::warn!(uid, cause, "failed to measure a pod"))
+            .ok()
+    });
+    measured.collect()
+}
+
+fn candidate(node: &Node, pod: &Pod, signal: Signal) -> Result<Candidate, String> {
+    let uid = desired::uid(pod);
+    let spec = pod.spec.as_ref();
+    let on_disk = || on_disk(&node.settings, pod).map_err(|error| error.to_string());
+    let (uses, requests) = match signal {
+        Signal::Memory => {
+            let group = Cgroup::open(&node.layout, &node.settings.pod_cgroup(uid));
+            let stats = group
+                .and_then(|group| group.stats())
+                .map_err(|error| chain(&error))?;
+            (stats.memory_working_set, node.allotments.of(uid).memory_bytes)
+        }
+        Signal::Disk => {
+            let requests = spec.map(|spec| pod::requested(spec, signal.resource()).bytes());
+            (on_disk()?.bytes, requests.unwrap_or(0))
+        }
+        Signal::Inodes => (on_disk()?.files, 0),
+    };
+    Ok(Candidate {
+        uid: uid.to_owned(),
+        priority: spec.map_or(0, |spec| spec.priority),
+        uses,
+        requests: u64::try_from(requests).unwrap_or(0),
+    })
+}
+
+/// Writable layers, volumes of `emptyDir`, and logs.
+fn on_disk(settings: &Settings, pod: &Pod) -> io::Result<pod::Taken> {
+    let uid = desired::uid(pod);
+    let meta = pod.metadata.as_ref().filter(|_| has_logs(settings));
+    let logs = meta.map(|meta| settings.pod_log_dir(&meta.namespace, &meta.name, uid));
+    let directories: Vec<_> = logs.into_iter().chain([settings.pod_dir(uid)]).collect();
+    pod::taken_by(&directories)
+}

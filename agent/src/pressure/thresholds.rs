@@ -1,0 +1,182 @@
+//! When a node is short of something, as a kubelet's `--eviction-hard` says it. Pure.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// What a node can be short of, in the order in which that is relieved: memory ends processes by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Signal {
+    Memory,
+    Disk,
+    Inodes,
+}
+
+impl Signal {
+    const ALL: [Signal; 3] = [Signal::Memory, Signal::Disk, Signal::Inodes];
+
+    fn name(self) -> &'static str {
+        match self {
+            Signal::Memory => "memory.available",
+            Signal::Disk => "nodefs.available",
+            Signal::Inodes => "nodefs.inodesFree",
+        }
+    }
+
+    /// What the kubelet calls that of which there is too little.
+    pub(super) fn resource(self) -> &'static str {
+        match self {
+            Signal::Memory => "memory",
+            Signal::Disk => "ephemeral-storage",
+            Signal::Inodes => "inodes",
+        }
+    }
+}
+
+/// How much there is of something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Supply {
+    pub(super) free: u64,
+    pub(super) all: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Least {
+    Amount(u64),
+    Percent(f64),
+}
+
+/// The least that is to be free of one thing.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Threshold {
+    pub(super) signal: Signal,
+    least: Least,
+    /// As it was written.
+    text: String,
+}
+
+impl Threshold {
+    pub(super) fn is_passed(&self, supply: Supply) -> bool {
+        match self.least {
+            Least::Amount(least) => supply.free < least,
+            Least::Percent(least) => (supply.free as f64) < supply.all as f64 * least / 100.0,
+        }
+    }
+}
+
+/// As `memory.available is below 100Mi`.
+impl fmt::Display for Threshold {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is below {}", self.signal.name(), self.text)
+    }
+}
+
+impl FromStr for Threshold {
+    type Err = String;
+
+    fn from_str(word: &str) -> Result<Self, String> {
+        let (name, text) = word
+            .split_once('<')
+            .ok_or_else(|| format!("`{word}` is not SIGNAL<AMOUNT, as memory.available<100Mi"))?;
+        let signal = Signal::ALL.into_iter().find(|signal| signal.name() == name);
+        let signal = signal.ok_or_else(|| {
+            let names = Signal::ALL.map(Signal::name).join(", ");
+            format!("`{name}` is none of the signals {names}")
+        })?;
+        let least = match text.strip_suffix('%') {
+            Some(number) => {
+                let percent = number
+                    .parse()
+                    .ok()
+                    .filter(|percent| (0.0..=100.0).contains(percent));
+                Least::Percent(percent.ok_or_else(|| format!("`{text}` is not from 0% to 100%"))?)
+            }
+            None => {
+                let amount = model::quantity::parse(text).map_err(|error| format!("{name}: {error}"))?;
+                let amount = u64::try_from(amount.bytes());
+                Least::Amount(amount.map_err(|_| format!("`{text}` is negative"))?)
+            }
+        };
+        let text = text.to_owned();
+        Ok(Threshold { signal, least, text })
+    }
+}
+
+/// All thresholds of a node; by default it has none.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Thresholds {
+    /// In the order of their signals, each once.
+    pub(super) all: Vec<Threshold>,
+    /// How long pressure is told after a threshold was last passed, so that a node near one does not take and evict pods in turn.
+    pub(super) lasts: Duration,
+}
+
+impl Thresholds {
+    /// Those of a kubelet. Its `imagefs.available<15%` is `garbage`'s, as images lie on the same disk.
+    pub const USUAL: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%";
+
+    /// With pressure that is told for so long after one was passed.
+    pub fn lasting(self, lasts: Duration) -> Self {
+        Self { lasts, ..self }
+    }
+}
+
+impl FromStr for Thresholds {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
+        let mut all = words.map(str::parse).collect::<Result<Vec<Threshold>, _>>()?;
+        all.sort_by_key(|one| one.signal);
+        match all.windows(2).find(|pair| pair[0].signal == pair[1].signal) {
+            Some(pair) => Err(format!("{} is named twice", pair[0].signal.name())),
+            None => Ok(Self {
+                all,
+                lasts: Duration::ZERO,
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_threshold_is_passed_below_its_amount_or_its_part() {
+        let usual: Thresholds = Thresholds::USUAL.parse().unwrap();
+        let [memory, disk, inodes] = usual.all.as_slice() else {
+            panic!("{usual:?}");
+        };
+        for (threshold, least, all) in [
+            (memory, 100 << 20, 1 << 40),
+            (disk, 100, 1_000),
+            (inodes, 50, 1_000),
+        ] {
+            let passed = [least - 1, least].map(|free| threshold.is_passed(Supply { free, all }));
+            assert_eq!(passed, [true, false], "{threshold}");
+        }
+        // As btrfs says of its inodes, of which it makes as many as are needed.
+        assert!(!inodes.is_passed(Supply { free: 0, all: 0 }));
+        assert_eq!("".parse(), Ok(Thresholds::default()));
+    }
+
+    #[test]
+    fn what_would_not_be_looked_at_is_refused() {
+        for (text, part) in [
+            ("imagefs.available<15%", "none of the signals"),
+            ("memory.available>1Gi", "is not SIGNAL<AMOUNT"),
+            ("memory.available<101%", "from 0% to 100%"),
+            ("memory.available<NaN%", "from 0% to 100%"),
+            ("memory.available<-1", "negative"),
+            ("memory.available<much", "memory.available: "),
+            (
+                "nodefs.available<1%,memory.available<1,nodefs.available<2%",
+                "twice",
+            ),
+        ] {
+            let why = text.parse::<Thresholds>().unwrap_err();
+            assert!(why.contains(part), "{text}: {why}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! A node that is short of something takes no pods, and evicts as few as will do.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+use tests::cluster::{is_ready, text};
+use tests::{Cluster, SmallDisk, can_run, leaks, wait_for};
+
+const TOOLS: &[&str] = &["ip", "nft"];
+const SOON: Duration = Duration::from_secs(30);
+
+/// A pod with a volume on the node's disk; its specification and its container have these fields too.
+fn pod(name: &str, spec: &str, container: &str) -> String {
+    format!(
+        "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 600, {spec} \
+         volumes: [{{name: data, emptyDir: {{}}}}], containers: [{{name: main, image: 'hello:1', {container} \
+         command: [sh, -c, 'echo hello; trap exit TERM; sleep 3600 & wait'], volumeMounts: [{{name: data, mountPath: /data}}]}}]}}}}\n"
+    )
+}
+
+/// Starts the agent, which has ended, with these thresholds.
+fn start_agent(cluster: &Cluster, thresholds: &str, seconds: &str) {
+    let settings = [
+        ("BULKHEAD_EVICTION_HARD", thresholds),
+        ("BULKHEAD_PRESSURE_SECONDS", seconds),
+    ];
+    let output = cluster.bring_up_with(&settings);
+    assert_eq!(output.code, 0, "{output:?}");
+}
+
+fn condition<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    let mut conditions = object["status"]["conditions"].as_array()?.iter();
+    conditions.find(|condition| condition["type"] == name && condition["status"] == "True")
+}
+
+#[track_caller]
+fn evicted(cluster: &Cluster, name: &str, resource: &str) -> Value {
+    let pod = wait_for(&format!("the eviction of {name}"), SOON, || {
+        let pod = cluster.get(&format!("pod/{name}"));
+        (text(&pod, "/status/phase") == "Failed").then_some(pod)
+    });
+    assert_eq!(text(&pod, "/status/reason"), "Evicted");
+    let message = text(&pod, "/status/message");
+    assert!(
+        message.starts_with(&format!("The node was low on resource: {resource}.")),
+        "{message}"
+    );
+    assert!(condition(&pod, "DisruptionTarget").is_some(), "{pod}");
+    pod
+}
+
+#[test]
+fn who_fills_the_disk_is_evicted_and_the_node_takes_pods_again() {
+    if !can_run(
+        "who_fills_the_disk_is_evicted_and_the_node_takes_pods_again",
+        TOOLS,
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.kill("node-1");
+    let [_, data, _] = leaks::directories(&cluster.name);
+    let disk = SmallDisk::over(&Path::new(&data).join("node-1/data"), "96m,nr_inodes=8000");
+    start_agent(&cluster, "nodefs.available<30Mi,nodefs.inodesFree<25%", "0");
+    let modest = pod("modest", "", "resources: {requests: {ephemeral-storage: 40Mi}},");
+    cluster.apply(&[modest, pod("greedy", "", ""), pod("many", "", "")].concat());
+    let write = |name: &str, script: &str| {
+        cluster.ready(name);
+        cluster.ctl(&["exec", name, "--", "sh", "-c", script]).code
+    };
+    assert_eq!(write("modest", "dd if=/dev/zero of=/data/file bs=1M count=36"), 0);
+    // To the last byte: the agent can note nothing any more.
+    assert_ne!(write("greedy", "dd if=/dev/zero of=/data/file bs=1M"), 0);
+    evicted(&cluster, "greedy", "ephemeral-storage");
+    wait_for("the room that it had", SOON, || {
+        (disk.free() > 30 << 20).then_some(())
+    });
+    // It may be ended before it is through.
+    write("many", "cd /data; seq 6000 | xargs touch");
+    evicted(&cluster, "many", "inodes");
+    cluster.apply(&pod("later", "", ""));
+    cluster.ready("later");
+    assert!(is_ready(&cluster.get("pod/modest")));
+    cluster.ok(&["delete", "pod/modest", "pod/greedy", "pod/many", "pod/later"]);
+    cluster.stop("node-1");
+}
+
+#[test]
+fn a_node_that_is_short_of_memory_evicts_in_order_and_takes_no_pods() {
+    if !can_run(
+        "a_node_that_is_short_of_memory_evicts_in_order_and_takes_no_pods",
+        TOOLS,
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    let class =
+        "{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: high}, value: 10}\n";
+    let pods = [
+        pod("above", "priorityClassName: high,", ""),
+        pod("within", "", "resources: {requests: {memory: 64Mi}},"),
+        pod("critical", "priorityClassName: system-node-critical,", ""),
+    ];
+    cluster.apply(&[class, &pods.concat()].concat());
+    for name in ["above", "within", "critical"] {
+        cluster.ready(name);
+    }
+    cluster.kill("node-1");
+    // No machine has as much, whoever ends.
+    start_agent(&cluster, "memory.available<100%", "60");
+    let ends = ["above", "within"].map(|name| {
+        let pod = evicted(&cluster, name, "memory");
+        text(&pod, "/status/containerStatuses/0/state/terminated/finishedAt")
+    });
+    assert!(ends[0] < ends[1], "{ends:?}");
+    assert_eq!(cluster.ok(&["logs", "above"]), "hello\n");
+    assert!(condition(&cluster.get("node/node-1"), "MemoryPressure").is_some());
+    cluster.apply(&pod("new", "", ""));
+    let why = cluster.ctl(&["why", "pod/new"]).stdout;
+    assert!(why.contains("with MemoryPressure"), "{why}");
+    assert!(is_ready(&cluster.get("pod/critical")));
+}
