@@ -12,12 +12,37 @@ use crate::verb::apply;
 
 /// How often it is begun anew: statuses change an object too, several times while a rollout goes on.
 const ATTEMPTS_MAX: u32 = 16;
+/// The mode of an apply that puts one whole object in the place of another.
+const REPLACE: &str = "REPLACE";
+
+/// The mode of an apply, and what the history calls it.
+type How<'a> = (&'a str, &'a str);
 
 /// Makes `change` of the object and writes it; whether anything differs by it.
 pub(crate) async fn one(
     cluster: &Cluster,
     key: &Key,
     verb: &str,
+    dry_run: bool,
+    change: impl Fn(&mut Object) -> Result<(), CtlError>,
+) -> Result<bool, CtlError> {
+    in_mode(cluster, key, (REPLACE, verb), dry_run, change).await
+}
+
+/// The same of a pod whose containers get other amounts of cpu and memory.
+pub(crate) async fn size(
+    cluster: &Cluster,
+    key: &Key,
+    dry_run: bool,
+    change: impl Fn(&mut Object) -> Result<(), CtlError>,
+) -> Result<bool, CtlError> {
+    in_mode(cluster, key, ("RESIZE", "resize"), dry_run, change).await
+}
+
+async fn in_mode(
+    cluster: &Cluster,
+    key: &Key,
+    how: How<'_>,
     dry_run: bool,
     change: impl Fn(&mut Object) -> Result<(), CtlError>,
 ) -> Result<bool, CtlError> {
@@ -28,7 +53,7 @@ pub(crate) async fn one(
         if changed == there {
             return Ok(false);
         }
-        if replace(cluster, changed, verb, dry_run).await? {
+        if write(cluster, changed, how, dry_run).await? {
             return Ok(true);
         }
     }
@@ -41,13 +66,22 @@ pub(crate) async fn one(
 /// Replaces an object that was read; false when it has changed since.
 pub(crate) async fn replace(
     cluster: &Cluster,
-    mut object: Object,
+    object: Object,
     verb: &str,
+    dry_run: bool,
+) -> Result<bool, CtlError> {
+    write(cluster, object, (REPLACE, verb), dry_run).await
+}
+
+async fn write(
+    cluster: &Cluster,
+    mut object: Object,
+    (mode, verb): How<'_>,
     dry_run: bool,
 ) -> Result<bool, CtlError> {
     // It is the cluster's, and the resourceVersion says that nothing of it has changed.
     object::clear_status(&mut object);
-    match apply::send(cluster, vec![object], "REPLACE", verb, dry_run).await {
+    match apply::send(cluster, vec![object], mode, verb, dry_run).await {
         Ok(_) => Ok(true),
         Err(status) if status.code() == Code::Aborted => Ok(false),
         Err(status) => Err(cluster.error(status)),

@@ -95,7 +95,7 @@ enum Verb {
     Edit(verb::edit::Edit),
     /// Change what a patch says of an object
     Patch(verb::patch::Patch),
-    /// Set the images of containers
+    /// Set the images or the resources of containers
     Set(verb::set::Set),
     /// Set how many replicas there are
     Scale(verb::scale::Scale),

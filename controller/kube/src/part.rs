@@ -44,7 +44,8 @@ enum Does {
     Scale,
     Log,
     Exec,
-    Debug,
+    /// The pod is changed in this mode of an apply.
+    Change(&'static str),
     Attach,
     PortForward,
     Eviction,
@@ -91,7 +92,14 @@ pub(crate) const PARTS: &[Part] = &[
         of: |kind| kind == Kind::Pod,
         shows: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Debug,
+        does: Does::Change("DEBUG"),
+    },
+    Part {
+        name: "resize",
+        of: |kind| kind == Kind::Pod,
+        shows: None,
+        verbs: &["get", "patch", "update"],
+        does: Does::Change("RESIZE"),
     },
     Part {
         name: "attach",
@@ -144,7 +152,7 @@ pub(crate) async fn read(
         return custom::read_scale(call, target, custom).await;
     }
     match part.does {
-        Does::Status | Does::Debug => list::one(call, target).await,
+        Does::Status | Does::Change(_) => list::one(call, target).await,
         Does::Scale => {
             let live = list::get(call, target, false).await?;
             let scale = scale(&live);
@@ -181,11 +189,11 @@ pub(crate) async fn write(
             "the status of a {} is the cluster's, and nobody else writes it",
             target.kind
         ))),
-        (Does::Debug, &Method::PATCH) => {
-            write::patch(call, target, &Patch::read(request, hold).await?, "DEBUG").await
+        (Does::Change(mode), &Method::PATCH) => {
+            write::patch(call, target, &Patch::read(request, hold).await?, mode).await
         }
-        (Does::Debug, &Method::PUT) => {
-            write::replace(call, target, &body::read(request, hold).await?, "DEBUG").await
+        (Does::Change(mode), &Method::PUT) => {
+            write::replace(call, target, &body::read(request, hold).await?, mode).await
         }
         (Does::Scale, &Method::PUT | &Method::PATCH) => rescale(call, target, request, hold).await,
         (Does::Eviction, &Method::POST) => {

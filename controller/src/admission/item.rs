@@ -2,6 +2,7 @@
 
 mod addresses;
 mod debug;
+mod resize;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +43,8 @@ enum Mode {
     Replace,
     /// The same, of a pod that gets ephemeral containers and nothing else.
     Debug,
+    /// The same, of a pod that gets other amounts of cpu and memory and nothing else.
+    Resize,
     /// Only its status, likewise.
     Status,
 }
@@ -129,10 +132,11 @@ impl<'a> Admission<'a> {
             "CREATE" => Mode::Create,
             "REPLACE" | "PATCH" => Mode::Replace,
             "DEBUG" => Mode::Debug,
+            "RESIZE" => Mode::Resize,
             "STATUS" | "PATCH_STATUS" => Mode::Status,
             other => {
                 let message = format!(
-                    "unknown mode `{other}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS or DEBUG"
+                    "unknown mode `{other}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS, DEBUG or RESIZE"
                 );
                 self.refuse(item, "", Reason::Invalid, message);
                 return None;
@@ -411,7 +415,7 @@ impl<'a> Admission<'a> {
         {
             self.refuse(item, "spec.ephemeralContainers", Reason::Forbidden, EPHEMERAL);
         }
-        if matches!(mode, Mode::Replace | Mode::Debug) {
+        if matches!(mode, Mode::Replace | Mode::Debug | Mode::Resize) {
             let message = format!("{what} does not exist, so it can't be replaced");
             self.refuse(item, "", Reason::NotFound, message);
         }
@@ -493,13 +497,13 @@ impl<'a> Admission<'a> {
         }
         object::meta_mut(object).uid.clone_from(&object::meta(live).uid);
         if fresh {
-            let looked_into = match mode {
-                Mode::Debug => debug::with_more(self.state, live, object),
-                _ => Ok(live.clone()),
-            };
-            let errors: Vec<FieldError> = match looked_into {
-                Ok(live) => validate::update(&live, object),
-                Err(error) => vec![error],
+            let errors: Vec<FieldError> = match mode {
+                Mode::Debug => match debug::with_more(self.state, live, object) {
+                    Ok(live) => validate::update(&live, object),
+                    Err(error) => vec![error],
+                },
+                Mode::Resize => resize::refusals(self.state, live, object),
+                _ => validate::update(live, object),
             };
             self.refusals
                 .extend(errors.into_iter().map(|error| invalid(item, error)));

@@ -2,7 +2,7 @@
 //!
 //! | call | needs |
 //! |---|---|
-//! | Apply | create, patch (update in mode REPLACE) of each object, in mode DEBUG patch of `pods/ephemeralcontainers`, delete of what is pruned; for roles and bindings also to hold what they give |
+//! | Apply | create, patch (update in mode REPLACE) of each object, in mode DEBUG patch of `pods/ephemeralcontainers`, in mode RESIZE of `pods/resize`, delete of what is pruned; for roles and bindings also to hold what they give |
 //! | Undo | get, and what an Apply of the earlier form needs |
 //! | Get, Why, History | get |
 //! | List, Watch | list, watch; of Secrets get too, since their values are shown |
@@ -157,6 +157,7 @@ pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
             item,
             match given.mode.as_str() {
                 "DEBUG" => to(verb).part("ephemeralcontainers"),
+                "RESIZE" => to(verb).part("resize"),
                 _ => to(verb),
             },
         ));

@@ -175,6 +175,7 @@ const PARTS: &[(&str, &str, &str, Who)] = &[
     ("attach?stdout=1", "GET", "", Who::Edit),
     ("portforward?ports=80", "GET", "", Who::Edit),
     ("ephemeralcontainers", "PUT", POD, Who::Edit),
+    ("resize", "PUT", POD, Who::Edit),
     ("eviction", "POST", "{}", Who::Edit),
     ("token", "POST", "{}", Who::Edit),
 ];

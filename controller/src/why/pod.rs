@@ -1,6 +1,6 @@
 //! Pods: where they wait for a node, on it for their containers, and on the way out.
 
-use model::{Kind, object, sidecar};
+use model::{Kind, object, resize, sidecar};
 use proto::v1::{Condition, ContainerStateWaiting, ContainerStatus, Event, Node, Pod, PodStatus};
 use state::place;
 
@@ -41,6 +41,10 @@ impl Look<'_> {
                 )
                 .hint(format!("`ctl inspect {subject}` shows each layer")),
             );
+        }
+        for name in [resize::PENDING, resize::IN_PROGRESS] {
+            let under_way = condition(&status.conditions, name).filter(|_| !ended);
+            causes.extend(under_way.map(|it| cause(Severity::Waiting, &subject, name, it.message.clone())));
         }
         let before = causes.len();
         // Sidecars go on and are to be ready, as the others.

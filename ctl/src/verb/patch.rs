@@ -32,6 +32,9 @@ pub(crate) struct Patch {
     /// RFC 6902, a list of operations
     #[arg(long = "type", value_name = "TYPE", default_value = "strategic", value_parser = ["strategic", "merge", "json"])]
     how: String,
+    /// resize: the patch gives containers of a pod other amounts of cpu and memory, while they run
+    #[arg(long, value_name = "PART", value_parser = ["resize"])]
+    subresource: Option<String>,
     /// server: let the cluster decide everything and change nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
@@ -54,7 +57,10 @@ pub(crate) async fn run(args: Patch, cluster: &Cluster, out: &mut Output) -> Res
     };
     let dry_run = args.dry_run == "server";
     let carry_out = |object: &mut Object| carry_out(object, &patch, how);
-    let changed = change::one(cluster, &key, "patch", dry_run, carry_out).await?;
+    let changed = match args.subresource {
+        Some(_) => change::size(cluster, &key, dry_run, carry_out).await?,
+        None => change::one(cluster, &key, "patch", dry_run, carry_out).await?,
+    };
     let what = if changed { "" } else { " (no change)" };
     let suffix = if dry_run { " (server dry run)" } else { "" };
     out.line(format_args!("{} patched{what}{suffix}", target::shown(&key)))

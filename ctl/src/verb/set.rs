@@ -1,4 +1,7 @@
-//! `ctl set image KIND/NAME CONTAINER=IMAGE...`: the images of a Deployment's or a Pod's containers.
+//! `ctl set image KIND/NAME CONTAINER=IMAGE...`: the images of a Deployment's or a Pod's containers. `ctl set resources`: what they ask
+//! for.
+
+mod resources;
 
 use clap::Subcommand;
 use model::object;
@@ -28,11 +31,16 @@ enum What {
         #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
         dry_run: String,
     },
+    /// Set requests and limits of containers: a pod is resized while it runs, what makes pods makes new ones
+    Resources(resources::Resources),
 }
 
 /// Sets and says so.
 pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let What::Image { words, dry_run } = args.what;
+    let (words, dry_run) = match args.what {
+        What::Image { words, dry_run } => (words, dry_run),
+        What::Resources(args) => return resources::run(args, cluster, out).await,
+    };
     let first = words
         .iter()
         .position(|word| word.contains('='))

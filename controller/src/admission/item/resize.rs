@@ -1,0 +1,60 @@
+//! A resize: containers of a pod get other amounts of cpu and memory, and nothing else of it changes. Whether they can have them
+//! is for the state to say.
+
+use model::validate::{self, FieldError};
+use model::{object, resize};
+use proto::v1::{Object, Pod, PodSpec};
+use state::State;
+
+/// Why a pod that is there cannot become this one by a resize.
+pub(super) fn refusals(state: &State, live: &Object, wanted: &Object) -> Vec<FieldError> {
+    let refuse = |path: &str, message: &str| {
+        vec![FieldError {
+            path: path.to_owned(),
+            message: message.to_owned(),
+        }]
+    };
+    let (Some(there), Some(pod)) = (object::of::<Pod>(live), object::of::<Pod>(wanted)) else {
+        return refuse("kind", "only pods are resized");
+    };
+    if !state.resizes() {
+        return refuse(
+            "spec",
+            "a controller is of an earlier version, which resizes no pods: upgrade it first",
+        );
+    }
+    let none = PodSpec::default();
+    let (before, after) = (
+        there.spec.as_ref().unwrap_or(&none),
+        pod.spec.as_ref().unwrap_or(&none),
+    );
+    let resized = match resize::resized(before, after) {
+        Ok(spec) => object::from(Pod {
+            spec: Some(spec),
+            ..there.clone()
+        }),
+        Err(errors) => return errors,
+    };
+    // What others may change of a pod is not for who may only resize it.
+    let init = before.init_containers.iter().zip(&after.init_containers);
+    let mut pairs = init.chain(before.containers.iter().zip(&after.containers));
+    let has_other_image = pairs.any(|(old, new)| old.image != new.image);
+    let (old, new) = (object::meta(live), object::meta(wanted));
+    let others = [
+        ("spec", has_other_image),
+        ("metadata.labels", old.labels != new.labels),
+        ("metadata.annotations", old.annotations != new.annotations),
+        ("metadata.finalizers", old.finalizers != new.finalizers),
+        (
+            "metadata.ownerReferences",
+            old.owner_references != new.owner_references,
+        ),
+    ];
+    match others.into_iter().find(|(_, differs)| *differs) {
+        Some((path, _)) => refuse(
+            path,
+            "a resize changes cpu and memory of containers, and nothing else",
+        ),
+        None => validate::update(&resized, wanted),
+    }
+}

@@ -1,0 +1,72 @@
+//! `ctl set resources KIND/NAME --requests cpu=500m --limits memory=1Gi`: what containers ask for, and may use.
+
+use model::{Kind, quantity};
+use proto::v1::{Object, Quantity};
+
+use super::pod_spec;
+use crate::cluster::Cluster;
+use crate::error::CtlError;
+use crate::output::Output;
+use crate::{change, target};
+
+/// Arguments of `ctl set resources`.
+#[derive(clap::Args)]
+pub(super) struct Resources {
+    /// The pod, or what makes pods, as pod/web-1
+    #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
+    target: Vec<String>,
+    /// The container or sidecar; without it each of the pod's `containers`
+    #[arg(short, long, value_name = "CONTAINER", alias = "containers")]
+    container: Option<String>,
+    /// What is kept free for it, as cpu=500m,memory=256Mi
+    #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount, required_unless_present = "limits")]
+    requests: Vec<(String, Quantity)>,
+    /// What it may use at most, likewise
+    #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount)]
+    limits: Vec<(String, Quantity)>,
+    /// server: let the cluster decide everything and change nothing
+    #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
+    dry_run: String,
+}
+
+fn amount(word: &str) -> Result<(String, Quantity), String> {
+    let (name, text) = word.split_once('=').ok_or("write NAME=AMOUNT, as cpu=500m")?;
+    quantity::parse(text).map_err(|error| error.to_string())?;
+    let text = text.to_owned();
+    Ok((name.to_owned(), Quantity { text }))
+}
+
+/// Sets and says so.
+pub(super) async fn run(args: Resources, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let key = target::one(&args.target, &cluster.namespace)?;
+    let dry_run = args.dry_run == "server";
+    let set = |object: &mut Object| set(object, &args);
+    let changed = match key.kind == Kind::Pod.as_str() {
+        true => change::size(cluster, &key, dry_run, set).await?,
+        false => change::one(cluster, &key, "set resources", dry_run, set).await?,
+    };
+    let what = if changed { "updated" } else { "unchanged" };
+    let suffix = if dry_run { " (server dry run)" } else { "" };
+    out.line(format_args!("{} resources {what}{suffix}", target::shown(&key)))
+}
+
+fn set(object: &mut Object, args: &Resources) -> Result<(), CtlError> {
+    let spec = pod_spec(object);
+    let spec = spec.ok_or_else(|| CtlError::refused("only pods, and what makes them, have resources"))?;
+    let containers: Vec<_> = match &args.container {
+        None => spec.containers.iter_mut().collect(),
+        Some(name) => {
+            let all = spec.init_containers.iter_mut().chain(&mut spec.containers);
+            all.filter(|container| container.name == *name).collect()
+        }
+    };
+    if let (Some(name), true) = (&args.container, containers.is_empty()) {
+        return Err(CtlError::refused(format!("there is no container named `{name}`")));
+    }
+    for container in containers {
+        let resources = container.resources.get_or_insert_default();
+        resources.requests.extend(args.requests.iter().cloned());
+        resources.limits.extend(args.limits.iter().cloned());
+    }
+    Ok(())
+}

@@ -1,0 +1,283 @@
+//! Pods get other amounts of cpu and memory while they run, and what nodes have besides is given out once.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+use tests::cluster::{run, text};
+use tests::{Cluster, can_run, kernel, wait_for};
+
+const TOOLS: &[&str] = &["ip", "nft"];
+const SOON: Duration = Duration::from_secs(20);
+
+/// A pod whose container `main` has these fields too.
+fn pod(name: &str, fields: &str) -> String {
+    format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 0, \
+         volumes: [{{name: memory, emptyDir: {{medium: Memory}}}}], containers: [{{name: main, image: 'hello:1', \
+         command: [sleep, '3600'], volumeMounts: [{{name: memory, mountPath: /memory}}], {fields}}}]}}}}"
+    )
+}
+
+/// The limits of cpu and memory that the kernel has for a pod and for its container.
+fn limits(cluster: &Cluster, name: &str) -> [[u64; 2]; 2] {
+    let pod = cluster.get(&format!("pod/{name}"));
+    let files = [
+        ("cpu", "cpu.cfs_quota_us", "cpu.max"),
+        ("memory", "memory.limit_in_bytes", "memory.max"),
+    ];
+    files.map(|(controller, v1, v2)| {
+        let groups = [
+            cluster.pod_group(&pod, controller),
+            cluster.container_group(&pod, "main", controller),
+        ];
+        groups.map(|group| {
+            let file = group.join(if kernel::is_v1(controller) { v1 } else { v2 });
+            let text = fs::read_to_string(file).expect("a limit");
+            text.split_whitespace()
+                .next()
+                .and_then(|word| word.parse().ok())
+                .expect("a number")
+        })
+    })
+}
+
+/// The condition that says what a resize waits for.
+fn waits(pod: &Value) -> Option<&Value> {
+    let mut conditions = pod["status"]["conditions"].as_array()?.iter();
+    conditions.find(|condition| text(condition, "/type").starts_with("PodResize"))
+}
+
+/// The pod, once its node has looked at what it is to be now and it waits for this; for nothing where that is empty.
+#[track_caller]
+fn looked_at(cluster: &Cluster, name: &str, what: &str) -> Value {
+    wait_for(&format!("the resize of {name}: {what}"), SOON, || {
+        let pod = cluster.get(&format!("pod/{name}"));
+        let said = waits(&pod).map(|condition| text(condition, "/message"));
+        let is_so = said.map_or(what.is_empty(), |said| !what.is_empty() && said.contains(what));
+        (is_so && pod["status"]["observedGeneration"] == pod["metadata"]["generation"]).then_some(pod)
+    })
+}
+
+/// A patch of `pods/resize` as Kubernetes' clients send it; the answer.
+fn patch_by_rest(cluster: &Cluster, name: &str, patch: &Value) -> Value {
+    let config: Value = serde_saphyr::from_str(&cluster.ok(&["config", "kubeconfig"])).expect("YAML");
+    let mut curl = Command::new("curl");
+    for (flag, pointer) in [
+        ("cacert", "/clusters/0/cluster/certificate-authority-data"),
+        ("cert", "/users/0/user/client-certificate-data"),
+        ("key", "/users/0/user/client-key-data"),
+    ] {
+        let encoded = cluster.manifest("encoded", &text(&config, pointer));
+        let decoded = run(Command::new("base64").arg("-d").arg(encoded));
+        curl.arg(format!("--{flag}"))
+            .arg(cluster.manifest(flag, &decoded.stdout));
+    }
+    let server = text(&config, "/clusters/0/cluster/server");
+    curl.args([
+        "-sS",
+        "--noproxy",
+        "*",
+        "--max-time",
+        "20",
+        "-X",
+        "PATCH",
+        "-d",
+        &patch.to_string(),
+    ])
+    .args(["-H", "Content-Type: application/strategic-merge-patch+json"])
+    .arg(format!("{server}/api/v1/namespaces/default/pods/{name}/resize"));
+    let answer = run(&mut curl);
+    serde_json::from_str(&answer.stdout).unwrap_or_else(|_| panic!("{answer:?}"))
+}
+
+#[test]
+fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
+    if !can_run(
+        "a_pod_is_resized_while_it_runs_and_never_below_what_it_uses",
+        &["ip", "nft", "curl"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(&pod(
+        "box",
+        "resources: {requests: {cpu: 50m, memory: 16Mi}, limits: {cpu: 200m, memory: 32Mi}}",
+    ));
+    let before = cluster.ready("box");
+    assert!(before["status"]["containerStatuses"][0]["resources"].is_null());
+    let first = cluster.first_processes(&before);
+
+    cluster.ok(&[
+        "set",
+        "resources",
+        "pod/box",
+        "--limits",
+        "cpu=1,memory=128Mi",
+        "--requests",
+        "cpu=100m",
+    ]);
+    let grown = &looked_at(&cluster, "box", "")["status"]["containerStatuses"][0];
+    assert_eq!(
+        grown["resources"]["limits"],
+        json!({"cpu": "1", "memory": "128Mi"})
+    );
+    assert_eq!(
+        grown["allocatedResources"],
+        json!({"cpu": "100m", "memory": "16Mi"})
+    );
+    assert_eq!(grown["resources"]["requests"], grown["allocatedResources"]);
+    assert_eq!(limits(&cluster, "box"), [[100_000; 2], [128 << 20; 2]]);
+    cluster.ok(&[
+        "exec",
+        "box",
+        "--",
+        "dd",
+        "if=/dev/zero",
+        "of=/memory/file",
+        "bs=1M",
+        "count=64",
+    ]);
+
+    let less = json!({"spec": {"containers": [{"name": "main", "resources": {"limits": {"cpu": "300m", "memory": "48Mi"}}}]}});
+    let answer = patch_by_rest(&cluster, "box", &less);
+    assert_eq!(answer["metadata"]["generation"], 3, "{answer}");
+    let held = looked_at(&cluster, "box", "more than its new limit of 48Mi");
+    let has = &held["status"]["containerStatuses"][0]["resources"]["limits"];
+    assert_eq!(*has, json!({"cpu": "300m", "memory": "128Mi"}));
+    // The next agent goes on where this one was.
+    cluster.kill("node-1");
+    cluster.bring_up();
+    wait_for("the agent", SOON, || {
+        (cluster
+            .ctl(&["exec", "box", "--", "rm", "-f", "/memory/file"])
+            .code
+            == 0)
+            .then_some(())
+    });
+    let after = looked_at(&cluster, "box", "");
+    assert_eq!(limits(&cluster, "box"), [[30_000; 2], [48 << 20; 2]]);
+    assert_eq!(cluster.first_processes(&after), first);
+    // Isolation is compared with the new size: what is expected and what is observed stand in one row.
+    let rows = cluster.ctl(&["inspect", "pod/box"]).stdout;
+    let counts = ["30000/100000", "50331648"].map(|limit| rows.matches(limit).count());
+    assert_eq!(counts, [2, 2], "{rows}");
+
+    let other = r#"{"spec": {"containers": [{"name": "main", "resources": {"limits": {"cpu": "1"}}}]}}"#;
+    let image = r#"{"spec": {"containers": [{"name": "main", "image": "other:1"}]}}"#;
+    let label = r#"{"metadata": {"labels": {"a": "b"}}}"#;
+    for (words, part) in [
+        (&["patch", "pod/box", "-p", other][..], "but by a resize"),
+        (
+            &["patch", "pod/box", "--subresource", "resize", "-p", image],
+            "and nothing else",
+        ),
+        (
+            &["patch", "pod/box", "--subresource", "resize", "-p", label],
+            "and nothing else",
+        ),
+        (
+            &["set", "resources", "pod/box", "--limits", "ephemeral-storage=1Gi"],
+            "cannot change",
+        ),
+        (
+            &[
+                "set",
+                "resources",
+                "pod/box",
+                "--requests",
+                "cpu=300m,memory=48Mi",
+            ],
+            "would be Guaranteed",
+        ),
+    ] {
+        let output = cluster.ctl(words);
+        assert!(
+            output.code == 1 && output.stderr.contains(part),
+            "{words:?}: {output:?}"
+        );
+    }
+}
+
+#[test]
+fn a_resize_waits_for_room_and_restarts_who_asks_for_that() {
+    if !can_run("a_resize_waits_for_room_and_restarts_who_asks_for_that", TOOLS) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    let cpus = text(&cluster.get("node/node-1"), "/status/allocatable/cpu");
+    cluster.apply(&pod("neighbour", "resources: {requests: {cpu: 100m}}"));
+    cluster.apply(&pod(
+        "heap",
+        "resources: {requests: {cpu: 100m}, limits: {cpu: 200m, memory: 32Mi}}, \
+         resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}], \
+         env: [{name: MOST, valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: 1Mi}}}]",
+    ));
+    cluster.ready("neighbour");
+    let first = cluster.first_processes(&cluster.ready("heap"));
+    let (all, more) = (format!("cpu={cpus}"), format!("cpu={cpus},memory=64Mi"));
+    cluster.ok(&[
+        "set",
+        "resources",
+        "pod/heap",
+        "--requests",
+        &all,
+        "--limits",
+        &more,
+    ]);
+    let deferred = looked_at(&cluster, "heap", "of which other pods request 100m");
+    assert_eq!(
+        waits(&deferred).map(|it| text(it, "/reason")).as_deref(),
+        Some("Deferred")
+    );
+    assert!(
+        cluster
+            .ctl(&["why", "pod/heap"])
+            .stdout
+            .contains("other pods request 100m")
+    );
+
+    // What starts meanwhile has what was allotted, also by another agent.
+    cluster.kill("node-1");
+    kill(Pid::from_raw(first[0]), Signal::SIGKILL).expect("it runs");
+    cluster.bring_up();
+    let started = |count: u32| {
+        wait_for("a start of the container", SOON, || {
+            let pod = cluster.get("pod/heap");
+            let is_so = pod["status"]["containerStatuses"][0]["restartCount"] == count;
+            (is_so && tests::cluster::is_ready(&pod)).then_some(())
+        });
+        cluster.ok(&["exec", "heap", "--", "sh", "-c", "echo $MOST"])
+    };
+    assert_eq!(started(1), "32\n");
+    assert_eq!(limits(&cluster, "heap"), [[20_000; 2], [32 << 20; 2]]);
+
+    cluster.ok(&["delete", "pod/neighbour"]);
+    assert_eq!(started(2), "64\n");
+    looked_at(&cluster, "heap", "");
+    let quota = cpus.parse::<u64>().expect("whole processors") * 100_000;
+    assert_eq!(limits(&cluster, "heap"), [[quota; 2], [64 << 20; 2]]);
+}
+
+#[test]
+fn what_an_agent_says_that_its_node_has_is_given_out_once() {
+    if !can_run("what_an_agent_says_that_its_node_has_is_given_out_once", TOOLS) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 1, &["--agent-arg=--resource=example.com/gpu=1"]);
+    cluster.import_hello();
+    let asks = "resources: {limits: {example.com/gpu: 1}}";
+    cluster.apply(&pod("one", asks));
+    cluster.ready("one");
+    cluster.apply(&pod("two", asks));
+    let why = cluster.ctl(&["why", "pod/two"]).stdout;
+    assert!(
+        why.contains("lack example.com/gpu (need 1, most free 0)"),
+        "{why}"
+    );
+    cluster.ok(&["delete", "pod/one"]);
+    cluster.ready("two");
+}
