@@ -78,6 +78,10 @@ pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
     let relief = async {
         // Since when the node has been short without a long break, in seconds, and when it last was.
         let mut spell: Option<(i64, Instant)> = None;
+        // Before their actors have looked nothing is known of pods, and whichever is known first would be evicted.
+        if tokio::time::timeout(PAUSE, known(&pods)).await.is_err() {
+            tracing::warn!("of some pods nothing is known yet: under pressure others are evicted");
+        }
         loop {
             short.notified().await;
             let lasts = node.settings.thresholds.lasts.max(PAUSE + CLEARED_MAX);
@@ -194,6 +198,15 @@ fn handles(pods: &Pods) -> Vec<(Arc<Pod>, Handle)> {
     let all = pods.desired().into_iter();
     all.filter_map(|pod| pods.handle(desired::uid(&pod)).map(|handle| (pod, handle)))
         .collect()
+}
+
+/// Returns when each pod has a status, or its actor has ended.
+async fn known(pods: &Pods) {
+    for (pod, handle) in handles(pods) {
+        if handle.report().wait_for(|it| it.status.is_some()).await.is_err() {
+            tracing::debug!(uid = desired::uid(&pod), "a pod went before it had a status");
+        }
+    }
 }
 
 fn has_ended(pod: &Handle) -> bool {
