@@ -164,10 +164,10 @@ fn meta(name: String) -> ObjectMeta {
 }
 
 fn account() -> object::Object {
-    object::Object::ServiceAccount(proto::v1::ServiceAccount {
+    object::Object::ServiceAccount(Box::new(proto::v1::ServiceAccount {
         metadata: Some(meta("default".to_owned())),
         ..Default::default()
-    })
+    }))
 }
 
 /// A node comes and is ready, with room for what it gets.
@@ -210,7 +210,7 @@ fn join(state: &mut State, number: usize) {
         }],
         ..Default::default()
     };
-    let object = object::Object::Node(node(Some(ready)));
+    let object = object::Object::Node(Box::new(node(Some(ready))));
     let set = SetStatus {
         object: Some(Object { object: Some(object) }),
         remove_conditions: Vec::new(),
@@ -264,7 +264,7 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
         ..Default::default()
     };
     let uid = format!("{name:0>36}");
-    put(state, object::Object::ReplicaSet(owner));
+    put(state, object::Object::ReplicaSet(Box::new(owner)));
     let named: Vec<NewPod> = (0..EACH)
         .map(|number| {
             let name = format!("{name}-{number:05}");

@@ -274,7 +274,7 @@ async fn write(access: &Access, name: &str, bytes: usize) {
     };
     let item = ApplyItem {
         object: Some(Object {
-            object: Some(object::Object::ConfigMap(config_map)),
+            object: Some(object::Object::ConfigMap(Box::new(config_map))),
         }),
         ..Default::default()
     };

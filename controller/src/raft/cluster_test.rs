@@ -233,8 +233,8 @@ pub(super) fn large_write(id: &str, bytes: usize) -> Command {
         ..ConfigMap::default()
     };
     let operations = vec![
-        put(object::Object::Namespace(namespace)),
-        put(object::Object::ConfigMap(map)),
+        put(object::Object::Namespace(Box::new(namespace))),
+        put(object::Object::ConfigMap(Box::new(map))),
     ];
     let transaction = Transaction {
         operations,

@@ -27,7 +27,7 @@ fn newer() -> proto::state::v1::Command {
     };
     let put = operation::Operation::Put(Box::new(Put {
         object: Some(Object {
-            object: Some(object::Object::Pod(pod)),
+            object: Some(object::Object::Pod(Box::new(pod))),
         }),
     }));
     let transaction = Transaction {

@@ -35,7 +35,7 @@ fn rolling(name: &str, replicas: i32, image: &str, surge: i32, unavailable: i32)
 
 fn get_deployment(cluster: &Cluster, name: &str) -> Deployment {
     match get(&cluster.state, "Deployment", name).object {
-        Some(Any::Deployment(deployment)) => deployment,
+        Some(Any::Deployment(deployment)) => *deployment,
         other => panic!("{other:?}"),
     }
 }

@@ -98,7 +98,7 @@ fn of_kind(state: &State, kind: Kind) -> Vec<Object> {
 
 fn node(state: &State, name: &str) -> Node {
     match get(state, "Node", name).object {
-        Some(Any::Node(node)) => node,
+        Some(Any::Node(node)) => *node,
         other => panic!("{other:?}"),
     }
 }

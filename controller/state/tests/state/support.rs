@@ -355,7 +355,7 @@ pub(crate) fn get(state: &State, kind: &str, name: &str) -> Object {
 
 pub(crate) fn get_pod(state: &State, name: &str) -> Pod {
     match get(state, "Pod", name).object {
-        Some(Any::Pod(pod)) => pod,
+        Some(Any::Pod(pod)) => *pod,
         other => panic!("{other:?}"),
     }
 }
