@@ -124,7 +124,7 @@ fn prune_removes_what_this_manager_applied_of_the_set_and_nothing_else() {
     let decision = cluster.decide_as("ctl", &items, "r3", Some(&prune)).unwrap();
     assert_eq!(outcomes(&decision.results), ["unchanged", "pruned"]);
     let applied = cluster.tell(Body::Transaction(decision.transaction));
-    let answer = results(&cluster.0, &items, "r3", &applied);
+    let answer = results(&cluster.0, &items, "r3", applied);
     assert_eq!(outcomes(&answer), ["unchanged", "pruned"]);
     assert_eq!(object::meta(answer[1].object.as_ref().unwrap()).name, "go");
     let left = cluster.0.list(Kind::ConfigMap, None, None);

@@ -77,7 +77,7 @@ impl Cluster {
         } else {
             self.tell(Body::Transaction(decision.transaction))
         };
-        results(&self.0, items, request, &written)
+        results(&self.0, items, request, written)
     }
 
     pub(super) fn refusals(&self, items: &[ApplyItem]) -> Vec<(u32, String, String)> {
@@ -518,7 +518,7 @@ fn a_retry_is_answered_as_the_first_was() {
     ];
     let decision = cluster.decide(&items, "r1").unwrap();
     let written = cluster.tell(Body::Transaction(decision.transaction));
-    let first = results(&cluster.0, &items, "r1", &written);
+    let first = results(&cluster.0, &items, "r1", written.clone());
     assert_eq!(
         outcomes(&first),
         ["created", "configured", "unchanged", "created"]
@@ -526,7 +526,7 @@ fn a_retry_is_answered_as_the_first_was() {
     assert_eq!(first, decision.results, "as it was decided");
     // Something else happened meanwhile; the answer is the one that was kept.
     cluster.apply(&[item(map("new", "", "3"))], "r2");
-    assert_eq!(results(&cluster.0, &items, "r1", &written), first);
+    assert_eq!(results(&cluster.0, &items, "r1", written), first);
 }
 
 #[test]
@@ -588,8 +588,8 @@ fn what_is_being_deleted_can_lose_finalizers_alone() {
     let items = [item(map("a", "", "1"))];
     let decision = cluster.decide(&items, "r3").unwrap();
     let written = cluster.tell(Body::Transaction(decision.transaction));
-    let gone = results(&cluster.0, &items, "r3", &written);
+    let gone = results(&cluster.0, &items, "r3", written.clone());
     assert_eq!(outcomes(&gone), ["configured"]);
     assert!(cluster.0.get(&object::key(&map("a", "default", ""))).is_none());
-    assert_eq!(results(&cluster.0, &items, "r3", &written), gone, "a retry");
+    assert_eq!(results(&cluster.0, &items, "r3", written), gone, "a retry");
 }

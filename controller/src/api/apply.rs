@@ -183,6 +183,7 @@ fn verb(request: &ApplyRequest) -> Result<String, Status> {
         ("", "CREATE") => "create".to_owned(),
         ("", "REPLACE") => "replace".to_owned(),
         ("", "DEBUG") => "debug".to_owned(),
+        ("", "RESIZE") => "resize".to_owned(),
         ("", _) => "apply".to_owned(),
         (given, _) => given.to_owned(),
     })

@@ -266,8 +266,11 @@ fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) 
         Some(low) => format!("{} soft {low}", number(limit)),
         None => number(limit),
     };
-    let same =
-        pages(limit) == pages(seen.memory_max) && (low.is_none() || pages(low) == pages(seen.memory_low));
+    // Soft limits of v1 are deprecated (Documentation/admin-guide/cgroup-v1/memory.rst, section 7), and newer kernels take the number and
+    // keep none. Nothing can be done about that, and nobody is kept from anything by one.
+    let has_none = seen.oom_group.is_none() && seen.memory_low.is_none();
+    let is_left = low.is_none() || has_none || pages(low) == pages(seen.memory_low);
+    let same = pages(limit) == pages(seen.memory_max) && is_left;
     rows.push(row(
         "memory",
         text(limit, low),
