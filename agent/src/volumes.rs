@@ -95,6 +95,9 @@ pub struct Volumes {
     removed: Mutex<BTreeSet<String>>,
     /// Uids of those of which the cluster may not know yet that they were made.
     new: Mutex<BTreeSet<String>>,
+    /// Uids of those that are put in place, until that is on the disk. The cluster must not hear of them: after a power cut their pods
+    /// would wait for ever for a volume that nobody may make again.
+    unsynced: Mutex<BTreeSet<String>>,
     /// How large they are, by uid.
     sizes: Mutex<BTreeMap<String, Size>>,
     disk: Disk,
@@ -108,11 +111,20 @@ pub struct Volumes {
 impl Volumes {
     /// Those of an agent with these settings.
     pub fn new(settings: &Settings) -> Self {
+        let directory = settings.volumes_dir();
+        // An agent that was killed may have put one in place or taken one away without that.
+        if directory.exists()
+            && let Err(error) = sync(&directory)
+        {
+            let cause = runtime::monitor::chain(&error);
+            tracing::warn!(cause, "the last changes of volumes may not be on their disk");
+        }
         Self {
-            directory: settings.volumes_dir(),
+            directory,
             monitors: settings.monitors_dir(),
             removed: Mutex::default(),
             new: Mutex::default(),
+            unsynced: Mutex::default(),
             sizes: Mutex::default(),
             disk: Disk::default(),
             kept: Mutex::default(),
@@ -131,6 +143,8 @@ impl Volumes {
             tracing::warn!(%error, "failed to look for volumes");
             Vec::new()
         });
+        let unsynced = locked(&self.unsynced).clone(); // after the look: what that saw too early is in it
+        there.retain(|uid| !unsynced.contains(uid));
         let new = locked(&self.new).clone();
         there.sort_by_key(|uid| !new.contains(uid)); // somebody waits for these
         let sizes = locked(&self.sizes).clone();
@@ -208,6 +222,10 @@ impl Volumes {
                 return Err(VolumeError::Missing { path });
             }
             self.make(uid, &path)?;
+        }
+        if locked(&self.unsynced).contains(uid) {
+            sync(&self.directory)?;
+            locked(&self.unsynced).remove(uid);
             self.news.notify_one();
         }
         self.hold(uid, &path.join(DATA), volume.size);
@@ -231,8 +249,8 @@ impl Volumes {
             set.map_err(failed("set the mode of", directory))?;
         }
         sync(&new)?;
-        fs::rename(&new, path).map_err(failed("put in place", path))?;
-        sync(&self.directory)
+        locked(&self.unsynced).insert(uid.to_owned());
+        fs::rename(&new, path).map_err(failed("put in place", path))
     }
 
     /// A pod that has a volume and is not wanted any more. Two that are both wanted may have it together.

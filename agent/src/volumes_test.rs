@@ -238,3 +238,18 @@ fn no_uid_leads_out_of_the_directory() {
         assert!(matches!(removed, Err(VolumeError::Uid { .. })), "{uid}");
     }
 }
+
+#[test]
+fn the_cluster_hears_of_a_new_volume_only_once_a_power_cut_would_leave_it() {
+    let light = Light::new();
+    let node = &light.node;
+    assert!(node.volumes.has_disk(&node.ledger).unwrap());
+    // In its place, and that is not synced yet.
+    node.volumes
+        .make(UID, &node.settings.volumes_dir().join(UID))
+        .unwrap();
+    assert!(data(node).is_dir());
+    assert_eq!(node.volumes.told(), []);
+    publish(node, false).unwrap();
+    assert_eq!(node.volumes.told()[0].uid, UID);
+}
