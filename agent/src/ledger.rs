@@ -1,7 +1,7 @@
 //! What outlives the agent's process: what is desired on this node, and what its pods hold of the machine.
 //!
 //! One file, synced with every change; a second process that opens it is refused. A user-id range, an address or a pair of
-//! SELinux categories has one holder at most, from `allot` to `release`, whatever crashes meanwhile. Ranges and pairs
+//! SELinux categories has one holder at most, from `allot` to `vacate` or `release`, whatever crashes meanwhile. Ranges and pairs
 //! come out of a part of the machine's that this ledger has claimed for itself (`claim`), so that two agents of one
 //! machine never hand out the same.
 //!
@@ -393,6 +393,13 @@ impl Ledger {
     pub fn slot(&self, uid: &str) -> Result<Option<Slot>, LedgerError> {
         let bytes = self.read(SLOTS, uid)?;
         bytes.map(|bytes| from_json(SLOTS_NAME, &bytes)).transpose()
+    }
+
+    /// Takes back what a pod holds that has finished; its actor's record stays.
+    pub fn vacate(&self, uid: &str) -> Result<(), LedgerError> {
+        let transaction = self.database.begin_write()?;
+        transaction.open_table(SLOTS)?.remove(uid)?;
+        Ok(transaction.commit()?)
     }
 
     /// Takes back what a pod holds and forgets its actor's record: nothing of it is on the machine any more.

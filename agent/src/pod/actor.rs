@@ -555,6 +555,7 @@ impl Actor {
                 } => keeper.may_start(),
                 _ => true,
             },
+            evicted: self.record.evicted.is_some(),
             strays: self.strays(&containers),
             containers: containers
                 .iter()

@@ -78,6 +78,7 @@ impl Actor {
         self.traces = self.slot.is_some_and(|slot| slot.address.is_some());
         let path = self.paths.monitor.join(SPEC);
         if !path.exists() {
+            self.record.forgive_runs(); // a monitor that dies leaves it
             return Ok(());
         }
         let sandbox = read_json(&path).map_err(|error| trouble(&error))?;
@@ -430,13 +431,10 @@ impl Actor {
             })
             .collect();
         let host_ip = self.node.settings.node_address.to_string();
-        let own = self
-            .slot
-            .and_then(|slot| slot.address)
-            .map(|address| address.to_string());
+        let own = self.slot.map_or(self.record.last_address, |slot| slot.address);
         let pod_ip = match wanted.network {
             false => Some(host_ip.clone()),
-            true => own.filter(|_| self.record.addressed),
+            true => own.filter(|_| self.record.addressed).map(|own| own.to_string()),
         };
         let verdict = self.view.verdict();
         let facts = Facts {

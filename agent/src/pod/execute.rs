@@ -20,6 +20,7 @@ use super::names::{self, ClusterNames, PodName};
 use super::plan::Step;
 use super::volume::Volumes;
 use super::{container, resources, selinux, spec};
+use crate::ledger::{Ledger, LedgerError};
 use crate::network::PodNet;
 use crate::network::policy::Identity;
 use crate::node::Node;
@@ -106,6 +107,7 @@ impl Actor {
             Step::Shutdown => self.shutdown().await,
             Step::CleanUp => self.clean_up().await,
             Step::RemoveFiles => self.remove_files().await,
+            Step::Vacate => self.vacate().await,
             Step::Release => self.release().await,
         }
     }
@@ -405,7 +407,22 @@ impl Actor {
         Ok(())
     }
 
+    async fn vacate(&mut self) -> Result<(), Trouble> {
+        if self.traces {
+            self.detach().await?; // of a monitor that died
+        }
+        self.record.last_address = self.slot.and_then(|slot| slot.address);
+        self.save().await?; // first: the next agent must not take it for a pod that is to run
+        self.give_back(Ledger::vacate).await
+    }
+
     async fn release(&mut self) -> Result<(), Trouble> {
+        self.give_back(Ledger::release).await?;
+        self.saved = Vec::new();
+        Ok(())
+    }
+
+    async fn give_back(&mut self, note: fn(&Ledger, &str) -> Result<(), LedgerError>) -> Result<(), Trouble> {
         let (node, uid, slot) = (Arc::clone(&self.node), self.uid.clone(), self.slot);
         let released = blocking(move || -> Result<(), Trouble> {
             let what = "failed to give back the pod's ids";
@@ -413,12 +430,11 @@ impl Actor {
                 let removed = node.images.remove_shifted(ids.start, ids.count);
                 removed.map_err(|error| trouble(KILL, what)(&error))?;
             }
-            let released = node.ledger.release(&uid);
+            let released = note(&node.ledger, &uid);
             released.map_err(|error| trouble(KILL, what)(&error))
         });
         released.await??;
         self.slot = None;
-        self.saved = Vec::new();
         Ok(())
     }
 }

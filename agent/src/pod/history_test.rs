@@ -107,6 +107,7 @@ proptest! {
                 }
                 Event::Evict(grace) if wanted.stop.is_none() => {
                     wanted.rest.get_or_insert(Stop { since: now, grace });
+                    observed.evicted = grace % 2 == 0; // else its machine stops
                 }
                 _ => {}
             }

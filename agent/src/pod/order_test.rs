@@ -133,7 +133,10 @@ fn a_pod_whose_work_is_done_ends_its_sidecars() {
     assert_eq!((steps, next), (vec![stop], Next::Wait(Some(100 + RUN.grace))));
     observed.containers[0].state = State::Ended;
     let (steps, _) = settle(&wanted, &mut observed, 200);
-    assert_eq!(steps, [Step::Collect(0), Step::DetachNetwork, Step::Shutdown]);
+    assert_eq!(
+        steps[..3],
+        [Step::Collect(0), Step::DetachNetwork, Step::Shutdown]
+    );
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub(super) struct Wanted {
     pub(super) network: bool,
     /// It is to go.
     pub(super) stop: Option<Stop>,
-    /// Its containers end and none begins, the rest stays until it is to go: it broke a limit of its own, or the machine stops.
+    /// Its containers end and none begins: it broke a limit of its own, or the machine stops.
     pub(super) rest: Option<Stop>,
     /// What its containers have to end where nobody says otherwise.
     pub(super) grace: Millis,
@@ -70,6 +70,8 @@ pub(super) struct Observed {
     pub(super) tend_at: Option<Millis>,
     /// The pod may run twice, or its monitor has been told that it may run now.
     pub(super) may_start: bool,
+    /// It was ended for good, whatever its containers' policy says.
+    pub(super) evicted: bool,
     /// Runs in the monitor that belong to no container as it is known.
     pub(super) strays: Vec<Stray>,
     /// Init containers in their order, then the others.
@@ -253,6 +255,8 @@ pub(super) enum Step {
     /// Removes what a dead monitor left.
     CleanUp,
     RemoveFiles,
+    /// Gives back ids and address of a pod that stays.
+    Vacate,
     Release,
 }
 
@@ -278,10 +282,13 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
         return wait.next();
     }
     if wanted.stop.is_some() {
-        return end(observed, wait);
+        return clear(observed, wait, Step::Release).unwrap_or(Next::Gone);
     }
-    if wanted.rest.is_some() || outcome(wanted.restart, observed).is_some() {
-        return rest(observed, wait);
+    if observed.evicted || outcome(wanted.restart, observed).is_some() {
+        return clear(observed, wait, Step::Vacate).unwrap_or(Next::Wait(None));
+    }
+    if wanted.rest.is_some() {
+        return take_down(observed, wait).unwrap_or(Next::Wait(None)); // its machine stops: it goes on with the next start
     }
     bring_up(wanted, observed, now, wait)
 }
@@ -482,19 +489,13 @@ fn runs(observed: &Observed) -> bool {
     containers || !observed.strays.is_empty()
 }
 
-/// The pod is to go: the reverse of how it came.
-fn end(observed: &Observed, wait: Wait) -> Next {
-    match take_down(observed, wait) {
-        Some(next) => next,
-        None if observed.files => Next::Do(Step::RemoveFiles),
-        None if observed.slot => Next::Do(Step::Release),
-        None => Next::Gone,
-    }
-}
-
-/// The pod has finished, is evicted, or its machine stops: nothing of it runs, its files and addresses stay until it is deleted.
-fn rest(observed: &Observed, wait: Wait) -> Next {
-    take_down(observed, wait).unwrap_or(Next::Wait(None))
+/// The reverse of how a pod came; none when that is done. Also of one that has finished and stays: a node has ids and addresses for the
+/// pods that run, and a Job leaves thousands.
+fn clear(observed: &Observed, wait: Wait, last: Step) -> Option<Next> {
+    take_down(observed, wait).or(match observed.files {
+        true => Some(Next::Do(Step::RemoveFiles)),
+        false => observed.slot.then_some(Next::Do(last)),
+    })
 }
 
 /// None when neither monitor nor network are left.

@@ -24,6 +24,7 @@ pub(super) fn pod(init: usize, main: usize) -> Observed {
         retry_at: None,
         tend_at: None,
         may_start: true,
+        evicted: false,
         strays: Vec::new(),
         containers: containers.collect(),
     }
@@ -151,7 +152,7 @@ pub(super) fn apply(observed: &mut Observed, step: &Step, now: Millis) {
             observed.files = false;
             observed.volumes = false;
         }
-        Step::Release => {
+        Step::Vacate | Step::Release => {
             assert!(!observed.files && !observed.network && observed.sandbox == Sandbox::Absent);
             observed.slot = false;
         }
@@ -297,7 +298,7 @@ fn a_container_that_ended_waits_for_its_time() {
 }
 
 #[test]
-fn a_finished_pod_gives_up_its_sandbox_and_keeps_its_files() {
+fn a_pod_that_has_finished_by_its_policy_gives_up_its_sandbox() {
     for (restart, ok, finished) in [
         (Restart::Never, false, Some(false)),
         (Restart::Never, true, Some(true)),
@@ -311,8 +312,8 @@ fn a_finished_pod_gives_up_its_sandbox_and_keeps_its_files() {
         assert_eq!(outcome(restart, &observed), finished, "{restart:?} {ok}");
         let (steps, _) = settle(&wanted, &mut observed, 0);
         if finished.is_some() {
-            assert_eq!(steps, [Step::DetachNetwork, Step::Shutdown]);
-            assert!(observed.files && observed.slot);
+            assert_eq!(steps[..2], [Step::DetachNetwork, Step::Shutdown]);
+            assert!(!observed.files && !observed.slot);
         } else {
             assert_eq!(steps, [Step::Start(0)]);
         }
@@ -332,7 +333,7 @@ fn a_failed_init_container_ends_a_pod_that_never_restarts() {
 }
 
 #[test]
-fn an_evicted_pod_ends_its_containers_and_stays_until_it_is_deleted() {
+fn a_pod_whose_machine_stops_ends_its_containers_and_keeps_what_it_has() {
     let (mut wanted, mut observed) = running(None);
     wanted.rest = Some(Stop {
         since: 100,
@@ -364,6 +365,21 @@ fn an_evicted_pod_ends_its_containers_and_stays_until_it_is_deleted() {
         (steps, next),
         (vec![Step::RemoveFiles, Step::Release], Next::Gone)
     );
+}
+
+#[test]
+fn a_pod_that_has_finished_or_was_evicted_gives_back_its_ids_and_address() {
+    for (restart, evicted) in [(Restart::Never, false), (Restart::Always, true)] {
+        let (mut wanted, mut observed) = running(None);
+        wanted.restart = restart;
+        wanted.rest = evicted.then_some(Stop { since: 0, grace: 0 });
+        observed.evicted = evicted;
+        observed.containers[0].state = State::Ended;
+        let (steps, next) = settle(&wanted, &mut observed, 200);
+        assert_eq!(steps[2..], [Step::Shutdown, Step::RemoveFiles, Step::Vacate]);
+        assert_eq!(next, Next::Wait(None));
+        assert_eq!(plan(&wanted, &observed, 1_000_000), Next::Wait(None));
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! What a pod's actor must not forget: runs, ends and waits of its containers. Put into the ledger as JSON.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use runtime::monitor::protocol::OomKill;
@@ -28,6 +29,9 @@ pub(super) struct Record {
     pub(super) evicted: Option<Eviction>,
     /// It has, or had, its network: its address is told.
     pub(super) addressed: bool,
+    /// The address that it gave back when it had finished.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) last_address: Option<Ipv4Addr>,
     /// By name.
     pub(super) containers: BTreeMap<String, ContainerRecord>,
     /// By type: the status of each condition, and since when.
@@ -174,6 +178,12 @@ impl Record {
         for time in times {
             *time = time.saturating_add(skipped_ms).min(now_ms);
         }
+    }
+
+    /// The machine was off: that is no failure in a row of the containers that ran.
+    pub(super) fn forgive_runs(&mut self) {
+        let ran = self.containers.values_mut().filter(|one| one.current.is_some());
+        ran.for_each(|container| container.backoff.reset());
     }
 
     /// Since when the pod as a whole is to end, by a word or by itself.
