@@ -19,6 +19,9 @@ use state::Board;
 use super::*;
 use crate::clock::timestamp;
 
+#[path = "why/workloads_test.rs"]
+mod workloads;
+
 const NOW_MS: i64 = 1_700_000_000_000;
 
 struct Cluster(State);

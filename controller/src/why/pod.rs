@@ -29,7 +29,7 @@ impl Look<'_> {
         let node = pod.spec.as_ref().map_or("", |spec| spec.node_name.as_str());
         if !ended {
             causes.extend(self.its_node(node));
-            causes.extend(self.may_still_run(pod));
+            causes.extend(self.cannot_move(pod).or_else(|| self.may_still_run(pod)));
         }
         if let Some(isolated) = condition(&status.conditions, "Isolated").filter(|it| it.status == "False") {
             causes.push(

@@ -4,7 +4,8 @@ use model::kinds::persistent_volume::{home, is_own, own_path};
 use model::kinds::persistent_volume_claim::{BOUND, STORAGE};
 use model::{Kind, object, quantity};
 use proto::state::v1::Key;
-use proto::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use proto::v1::volume::Source;
+use proto::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use state::show_bytes;
 
 use super::{Cause, Look, Severity, cause, holds, names};
@@ -42,6 +43,50 @@ impl Look<'_> {
                 "it gets its volume with the first pod that names it, on that pod's node",
             ),
         }]
+    }
+
+    /// Of a pod on a node that is lost, which has the data of its claims: nothing moves it, and deleting the node alone does not help.
+    pub(super) fn cannot_move(&self, pod: &Pod) -> Option<Cause> {
+        let (meta, spec) = (pod.metadata.as_ref()?, pod.spec.as_ref()?);
+        let node = spec.node_name.as_str();
+        let lost = self.state.get(&object::key_of(Kind::Node, "", node))?;
+        if holds(&object::of::<Node>(&lost)?.status.as_ref()?.conditions, "Ready") {
+            return None;
+        }
+        let there = spec.volumes.iter().filter_map(|volume| {
+            let Some(Source::PersistentVolumeClaim(source)) = &volume.source else {
+                return None;
+            };
+            let key = object::key_of(Kind::PersistentVolumeClaim, &meta.namespace, &source.claim_name);
+            let claim: PersistentVolumeClaim = object::into(self.state.get(&key)?)?;
+            let volume = self.volume_named(&claim.spec?.volume_name)?;
+            let size = volume.spec.as_ref()?.capacity.get(STORAGE)?.text.clone();
+            (home(&volume) == Some(node)).then(|| (format!("pvc/{}", key.name), size))
+        });
+        let (claims, sizes): (Vec<String>, Vec<String>) = there.unzip();
+        if claims.is_empty() {
+            return None;
+        }
+        let message = format!(
+            "{} cannot move: the data of {} are on {node}",
+            meta.name,
+            names(&claims)
+        );
+        let hint = format!(
+            "it goes on when {node} is back. If that is lost for good: `ctl delete node/{node} {} -n {}` (up to {} of data are lost)",
+            claims.join(" "),
+            meta.namespace,
+            sizes.join(" and ")
+        );
+        Some(
+            cause(
+                Severity::Waiting,
+                &format!("pod/{}", meta.name),
+                "NodeLost",
+                message,
+            )
+            .hint(hint),
+        )
     }
 
     fn volume_named(&self, name: &str) -> Option<PersistentVolume> {

@@ -1,0 +1,150 @@
+//! What is said of pods with data or lasting names, of claims, and of work that waits.
+
+use super::*;
+
+const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: files}, \
+                     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}MORE}}";
+const WORK: &str = "template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}";
+
+/// Of today's level, with the classes that every cluster has.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.tell(Body::RaiseLevel(RaiseLevel {
+        level: state::SCHEMA_LEVEL,
+    }));
+    let mut status = object::into::<Node>(cluster.get(Kind::Node, "n1"))
+        .unwrap()
+        .status
+        .unwrap();
+    status.node_info.get_or_insert_default().schema_level = state::SCHEMA_LEVEL;
+    cluster.tell(Body::Status(StatusBatch {
+        nodes: vec![NodeStatusUpdate {
+            name: "n1".to_owned(),
+            status: Some(status),
+        }],
+        ..Default::default()
+    }));
+    cluster.settle();
+    cluster
+}
+
+fn write(cluster: &mut Cluster, manifest: &str) {
+    let mut object = model::read::manifests("a.yaml", manifest.as_bytes())
+        .unwrap()
+        .remove(0)
+        .object;
+    "default".clone_into(&mut object::meta_mut(&mut object).namespace);
+    cluster.put(object);
+    cluster.settle();
+}
+
+/// One pod `db-0` with these volumes.
+fn set(volumes: &str) -> String {
+    format!(
+        "{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: db}}, spec: {{selector: {{matchLabels: {{a: b}}}}, \
+         template: {{metadata: {{labels: {{a: b}}}}, spec: {{volumes: [{volumes}], containers: [{{name: c, image: i}}]}}}}}}}}"
+    )
+}
+
+fn with_data() -> Cluster {
+    let mut cluster = cluster();
+    write(&mut cluster, &CLAIM.replace("MORE", ""));
+    write(
+        &mut cluster,
+        &set("{name: data, persistentVolumeClaim: {claimName: files}}"),
+    );
+    cluster
+}
+
+/// The message and hint of a reason have these words.
+#[track_caller]
+fn says(reasons: &[Reason], reason: &str, parts: &[&str]) {
+    let told: Vec<&Reason> = reasons.iter().filter(|told| told.reason == reason).collect();
+    let [told] = told[..] else {
+        panic!("{reason} once in {reasons:#?}")
+    };
+    let text = format!("{} {}", told.message, told.hint);
+    for part in parts {
+        assert!(text.contains(part), "{part} in {text}");
+    }
+}
+
+#[test]
+fn a_pod_whose_data_are_on_a_lost_node_says_so_and_what_giving_them_up_costs() {
+    let mut cluster = with_data();
+    let before = cluster.why(Kind::Pod, "db-0");
+    assert!(before.iter().all(|told| told.reason != "NodeLost"), "{before:?}");
+    cluster.node_is("Unknown", "NodeStatusUnknown", "it is not heard");
+    let parts = [
+        "db-0 cannot move: the data of pvc/files are on n1",
+        "`ctl delete node/n1 pvc/files -n default` (up to 10Gi",
+    ];
+    says(&cluster.why(Kind::Pod, "db-0"), "NodeLost", &parts);
+    says(&cluster.why(Kind::StatefulSet, "db"), "Unavailable", &["0 of 1"]);
+    let of_claim = cluster.why(Kind::PersistentVolumeClaim, "files");
+    says(&of_claim, "NodeNotReady", &["ctl delete node/n1 pvc/files"]);
+}
+
+#[test]
+fn one_of_a_set_without_data_on_a_lost_node_says_how_it_would_move() {
+    let mut cluster = cluster();
+    write(&mut cluster, &set(""));
+    cluster.node_is("Unknown", "NodeStatusUnknown", "it is not heard");
+    let parts = [
+        "db-0 may still run on n1",
+        "`ctl delete node/n1`",
+        "bulkhead.io/at-most-once",
+    ];
+    says(&cluster.why(Kind::Pod, "db-0"), "NodeLost", &parts);
+}
+
+#[test]
+fn a_claim_says_what_it_waits_for_where_its_data_are_and_who_keeps_it() {
+    let why = |cluster: &Cluster| cluster.why(Kind::PersistentVolumeClaim, "files");
+    for (more, reason, part) in [
+        ("", "WaitForFirstConsumer", "with the first pod"),
+        (
+            ", storageClassName: fast",
+            "Pending",
+            "`ctl create storageclass fast`",
+        ),
+    ] {
+        let mut cluster = cluster();
+        write(&mut cluster, &CLAIM.replace("MORE", more));
+        says(&why(&cluster), reason, &[part]);
+    }
+    let mut cluster = with_data();
+    says(&why(&cluster), "Fine", &["on n1", "10Gi", "pod/db-0 has it"]);
+    cluster.transaction(Op::Delete(DeleteOp {
+        key: Some(object::key_of(Kind::PersistentVolumeClaim, "default", "files")),
+        ..Default::default()
+    }));
+    cluster.settle();
+    says(&why(&cluster), "InUse", &["pod/db-0"]);
+}
+
+#[test]
+fn work_that_does_not_begin_says_what_lets_it() {
+    for (spec, reason, part) in [
+        ("suspend: true", "Suspended", "spec.suspend false"),
+        ("parallelism: 0", "Paused", "another parallelism"),
+    ] {
+        let mut cluster = cluster();
+        let job =
+            format!("{{apiVersion: batch/v1, kind: Job, metadata: {{name: a}}, spec: {{{spec}, {WORK}}}}}");
+        write(&mut cluster, &job);
+        says(&cluster.why(Kind::Job, "a"), reason, &[part]);
+    }
+    for (spec, reason, part) in [
+        ("suspend: true", "Suspended", "spec.suspend false"),
+        ("timeZone: Asia/Tokyo", "Scheduled", "2023-11-16T02:30:00+09:00"),
+    ] {
+        let mut cluster = cluster();
+        let cron = format!(
+            "{{apiVersion: batch/v1, kind: CronJob, metadata: {{name: a}}, spec: {{{spec}, schedule: '30 2 * * *', \
+             jobTemplate: {{spec: {{{WORK}}}}}}}}}"
+        );
+        write(&mut cluster, &cron);
+        says(&cluster.why(Kind::CronJob, "a"), reason, &[part]);
+    }
+}
