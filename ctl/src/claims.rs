@@ -1,9 +1,10 @@
 //! Claims, as verbs tell of them: which pods have one, and which data go with what is deleted.
 
+use model::kinds::persistent_volume::home;
 use model::kinds::persistent_volume_claim::{BOUND, STORAGE};
 use model::{Kind, object};
 use proto::v1::volume::Source;
-use proto::v1::{Object, PersistentVolumeClaim, Pod};
+use proto::v1::{Object, PersistentVolume, PersistentVolumeClaim, Pod};
 
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
@@ -32,6 +33,33 @@ fn has(pod: &Pod, claim: &str) -> bool {
     let mut sources = spec.volumes.iter().filter_map(|volume| volume.source.as_ref());
     !matches!(phase, "Succeeded" | "Failed")
         && sources.any(|source| matches!(source, Source::PersistentVolumeClaim(it) if it.claim_name == claim))
+}
+
+/// A line for each of these pods that has data on its node: what follows it can go to no other.
+pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<Vec<String>, CtlError> {
+    let query = Query {
+        kind: Kind::PersistentVolume.as_str().to_owned(),
+        ..Query::default()
+    };
+    let volumes = match cluster.list(&query).await {
+        Ok(list) => list.items,
+        // Who may empty a node need not see volumes, and an older cluster has none.
+        Err(CtlError::Refused(_)) => Vec::new(),
+        Err(failed) => return Err(failed),
+    };
+    let volumes = volumes.iter().filter_map(object::of::<PersistentVolume>);
+    let homes = volumes.filter_map(|volume| Some((home(volume)?, volume.spec.as_ref()?.claim_ref.as_ref()?)));
+    let homes: Vec<_> = homes.collect();
+    let lines = pods.iter().filter_map(|object| {
+        let (meta, pod) = (object::meta(object), object::of::<Pod>(object)?);
+        let mut own = homes.iter().filter(|(_, claim)| claim.namespace == meta.namespace);
+        let (node, claim) = own.find(|(_, claim)| has(pod, &claim.name))?;
+        Some(format!(
+            "pod/{} (namespace {}) cannot move: the data of pvc/{} are on {node}, and its next pod waits for `ctl uncordon {node}`",
+            meta.name, meta.namespace, claim.name
+        ))
+    });
+    Ok(lines.collect())
 }
 
 /// What people lose with an object, in a line: the data of a claim, or of those of a namespace.

@@ -76,9 +76,32 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     assert_eq!(rows(&cluster, "db-0", 3), ["db-0 one", "db-0 two", "db-0 two"]);
     assert_eq!(text(&cluster.get("pod/db-0"), "/spec/nodeName"), nodes[0]);
 
+    // It leaves a node that is emptied, and goes nowhere else.
+    let drained = cluster.ctl(&["drain", &nodes[1]]);
+    let told = format!(
+        "pod/db-1 (namespace default) cannot move: the data of pvc/data-db-1 are on {}",
+        nodes[1]
+    );
+    assert!(drained.code == 0 && drained.stderr.contains(&told), "{drained:?}");
+    cluster.ok(&["uncordon", &nodes[1]]);
+    assert_eq!(rows(&cluster, "db-1", 3), ["db-1 one", "db-1 two", "db-1 two"]);
+    let described = cluster.ok(&["describe", "pvc/data-db-1"]);
+    for part in [
+        &format!("its data are on {}", nodes[1]),
+        "1Gi",
+        "its size is",
+        "pod/db-1",
+    ] {
+        assert!(described.contains(part), "{part} in {described}");
+    }
+
     let data = ["data-db-0", "data-db-1"].map(|claim| directory(&cluster, claim));
     assert!(data.iter().all(|data| data.join("rows").exists()), "{data:?}");
-    cluster.ok(&["delete", "pvc/data-db-0", "--no-wait"]);
+    let deleted = cluster.ctl(&["delete", "pvc/data-db-0", "--no-wait"]);
+    assert!(
+        deleted.code == 0 && deleted.stderr.contains("pvc/data-db-0 (1Gi)"),
+        "{deleted:?}"
+    );
     let why = cluster.ok(&["why", "pvc/data-db-0"]);
     assert!(why.contains("pod/db-0"), "{why}");
     assert!(data[0].join("rows").exists(), "it is in use");

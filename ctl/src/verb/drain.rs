@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 use crate::output::Output;
 use crate::verb::{apply, cordon};
-use crate::{target, waiting};
+use crate::{claims, target, waiting};
 
 /// Arguments of `ctl drain`.
 #[derive(clap::Args)]
@@ -63,6 +63,9 @@ pub(crate) async fn run(args: Drain, cluster: &Cluster, out: &mut Output) -> Res
     if !stay.is_empty() {
         let names: Vec<String> = stay.iter().map(object::display).collect();
         out.note(format_args!("left to their DaemonSets: {}", names.join(", ")));
+    }
+    for line in claims::held_by_data(cluster, &pods).await? {
+        out.note(line);
     }
     let all = pods.iter().collect();
     let unasked = match args.disable_eviction {
