@@ -167,3 +167,30 @@ fn containers_of_a_set_mount_its_claims_by_their_names() {
         "spec.volumeClaimTemplates"
     );
 }
+
+#[test]
+fn a_class_keeps_what_its_volumes_were_made_by() {
+    let with = |more: &str| read(&class(&format!("bulkhead.io/local{more}")));
+    let plain = object::into::<proto::v1::StorageClass>(with("")).unwrap();
+    assert_eq!(
+        [plain.reclaim_policy, plain.volume_binding_mode],
+        ["Delete", "Immediate"]
+    );
+    for (new, changed) in [
+        (with(", allowVolumeExpansion: true"), &[][..]),
+        (with(", reclaimPolicy: Retain"), &["reclaimPolicy"]),
+        (
+            with(", volumeBindingMode: WaitForFirstConsumer"),
+            &["volumeBindingMode"],
+        ),
+        (read(&class("kubernetes.io/no-provisioner")), &["provisioner"]),
+    ] {
+        let errors = validate::update(&with(""), &new).into_iter();
+        assert_eq!(errors.map(|error| error.path).collect::<Vec<_>>(), changed);
+    }
+    check(
+        &class("bulkhead.io/local, parameters: {backing: image}"),
+        "parameters",
+        "not supported",
+    );
+}

@@ -94,3 +94,33 @@ fn a_partitioned_rollout_is_waited_for_down_to_the_partition() {
         Progress::Reached
     );
 }
+
+#[test]
+fn its_pods_are_its_own_and_run_for_ever() {
+    for (from, to, path) in [
+        (
+            "spec: {containers",
+            "spec: {restartPolicy: Never, containers",
+            "spec.template.spec.restartPolicy",
+        ),
+        (
+            "spec: {containers",
+            "spec: {activeDeadlineSeconds: 5, containers",
+            "spec.template.spec.activeDeadlineSeconds",
+        ),
+        (
+            "{matchLabels: {a: b}}",
+            "{matchLabels: {a: c}}",
+            "spec.template.metadata.labels",
+        ),
+        ("{matchLabels: {a: b}}", "{}", "spec.selector"),
+    ] {
+        for kind in ["StatefulSet", "DaemonSet"] {
+            check(
+                &text("db", "").replace("StatefulSet", kind).replace(from, to),
+                path,
+                "",
+            );
+        }
+    }
+}

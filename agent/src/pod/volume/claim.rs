@@ -89,3 +89,48 @@ fn give_one(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Resu
     owner.mark_open(file)?;
     Ok(kind)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+    use super::*;
+
+    #[test]
+    fn a_group_gets_all_files_and_on_root_mismatch_only_the_root_is_looked_at() {
+        let top = tempfile::tempdir().unwrap();
+        let (data, outside) = (top.path().join("data"), top.path().join("outside"));
+        let (below, file) = (data.join("below"), data.join("below/file"));
+        fs::create_dir_all(&below).unwrap();
+        let close = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
+        for path in [&file, &outside] {
+            fs::write(path, "").unwrap();
+            close(path);
+        }
+        std::os::unix::fs::symlink(&outside, data.join("link")).unwrap();
+        // Only root gives files to a group of others.
+        let own = rustix::process::getegid().as_raw();
+        let group = if rustix::process::geteuid().is_root() {
+            2000
+        } else {
+            own
+        };
+        let owner = Owner {
+            root: 1_000_000,
+            label: None,
+        };
+        let found = |path: &Path| {
+            let found = fs::metadata(path).unwrap();
+            (found.gid(), found.mode() & DIRECTORY)
+        };
+        give(&data, Some(group), &owner, true).unwrap();
+        assert_eq!([found(&data), found(&below)], [(group, DIRECTORY); 2]);
+        assert_eq!([found(&file), found(&outside)], [(group, FILE), (own, 0o600)]);
+        close(&file);
+        give(&data, Some(group), &owner, true).unwrap();
+        assert_eq!(found(&file), (group, 0o600));
+        give(&data, Some(group), &owner, false).unwrap();
+        assert_eq!(found(&file), (group, FILE));
+    }
+}

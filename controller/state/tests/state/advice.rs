@@ -226,3 +226,38 @@ fn whoever_counts_on_a_priority_is_told_what_it_does() {
     let said = told(&mut cluster(), &admin(), &[&web]);
     one(&said, 0, &[path, "there is no priority class high"]);
 }
+
+#[test]
+fn who_shares_files_by_accident_or_fences_what_cannot_move_is_told() {
+    let said = |mode: &str, class: &str, change: &dyn Fn(String) -> String| {
+        let mut state = cluster();
+        raise(&mut state, SCHEMA_LEVEL);
+        settle(&mut state);
+        let claim = format!(
+            "\n{{kind: PersistentVolumeClaim, apiVersion: v1, metadata: {{name: files}}, spec: {{accessModes: [{mode}], \
+             storageClassName: {class}, resources: {{requests: {{storage: 1Gi}}}}}}}}\n"
+        );
+        let volumes = "volumes: [{name: data, persistentVolumeClaim: {claimName: files}}]";
+        let web = change(WEB.replace("serviceAccountName: default", volumes));
+        told(&mut state, &admin(), &[&claim, &web])
+    };
+    let recreated = |web: String| web.replace("  template:", "  strategy: {type: Recreate}\n  template:");
+    let shared = said("ReadWriteOnce", "local", &|web| web);
+    one(&shared, 1, &["pvc/files", "strategy: {type: Recreate}"]);
+    assert_eq!(said("ReadWriteOnce", "local", &recreated), []);
+    assert_eq!(said("ReadWriteMany", "local", &|web| web), []);
+    one(
+        &said("ReadWriteOnce", "fast", &recreated),
+        0,
+        &["`ctl create storageclass fast`"],
+    );
+    let fenced = |web| {
+        let asked = "metadata: {annotations: {bulkhead.io/at-most-once: 'true'}, labels:";
+        recreated(web).replace("metadata: {labels:", asked)
+    };
+    one(
+        &said("ReadWriteOnce", "local", &fenced),
+        1,
+        &["at-most-once", "remove it"],
+    );
+}

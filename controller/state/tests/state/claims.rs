@@ -1,7 +1,8 @@
-//! Claims that pods of StatefulSets have of their own, and what becomes of pods whose data are on a lost node.
+//! Claims that pods of StatefulSets have of their own, the classes that claims get, and what becomes of pods whose data are on a lost node.
 
 use std::collections::BTreeMap;
 
+use model::kinds::storage_class::DEFAULT;
 use model::object::{self, from};
 use proto::v1::volume::Source;
 use proto::v1::{PersistentVolumeClaim, Pod, StatefulSet, StatefulSetPersistentVolumeClaimRetentionPolicy};
@@ -9,7 +10,7 @@ use state::{SCHEMA_LEVEL, State};
 
 use crate::simulation::Cluster;
 use crate::support::*;
-use crate::volumes::{claim, having, node_says, phase, volumes};
+use crate::volumes::{claim, class, having, node_says, nodes, phase, place, volumes};
 
 /// A set whose pods each have a claim `data`.
 fn set(replicas: i32, size: &str, policy: [&str; 2]) -> StatefulSet {
@@ -165,4 +166,61 @@ fn a_pod_with_data_on_a_lost_node_stays_and_follows_its_data_when_the_node_is_de
     cluster.put(from(again));
     cluster.settle(|_| {});
     assert_eq!(cluster.counts(), (1, 1));
+}
+
+/// A class with this word on whether it is the default.
+fn default_class(name: &str, is_default: &str) -> proto::v1::Object {
+    class(name, |class| {
+        let annotations = &mut class.metadata.as_mut().unwrap().annotations;
+        annotations.insert(DEFAULT.to_owned(), is_default.to_owned());
+    })
+}
+
+#[test]
+fn a_claim_without_a_class_gets_the_newest_default_also_one_that_comes_later() {
+    let mut state = nodes(&["n1"]);
+    let mut local = state
+        .get(&object::key_of(model::Kind::StorageClass, "", "local"))
+        .unwrap();
+    object::meta_mut(&mut local).annotations.remove(DEFAULT).unwrap();
+    run(&mut state, 1, vec![put(local)]);
+    settle(&mut state); // what people have changed of it stays
+    run(
+        &mut state,
+        2,
+        vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))],
+    );
+    assert_eq!(
+        place(&mut state),
+        ["pvc/db: it names no storageClassName, and no class is the default"]
+    );
+    for (now, name, is_default) in [
+        (1000, "a", "true"),
+        (2000, "z", "true"),
+        (3000, "m", "true"),
+        (4000, "n", "false"),
+    ] {
+        run(&mut state, now, vec![put(default_class(name, is_default))]);
+    }
+    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(volumes(&state).remove(0).spec.unwrap().storage_class_name, "m");
+}
+
+#[test]
+fn a_claim_grows_only_where_its_class_lets_it() {
+    let mut state = nodes(&["n1"]);
+    let fixed = |size| {
+        let mut claim = claim("db", size);
+        claim.spec.as_mut().unwrap().storage_class_name = Some("fixed".to_owned());
+        put(from(claim))
+    };
+    let class = class("fixed", |class| class.allow_volume_expansion = false);
+    run(
+        &mut state,
+        1,
+        vec![put(class), fixed("1Gi"), put(from(having("a", &["db"])))],
+    );
+    assert_eq!(place(&mut state), [""; 0]);
+    let (_, message) = refused(&state.apply(&transaction(2, vec![fixed("2Gi")])));
+    assert!(message.contains("allowVolumeExpansion"), "{message}");
 }

@@ -221,3 +221,23 @@ fn a_clock_that_was_wrong_holds_nothing_up_and_one_that_is_corrected_repeats_not
     until(&mut leader, BEGIN + 2 * HOUR);
     assert!(minutes(&leader).contains(&120), "{:?}", minutes(&leader));
 }
+
+#[test]
+fn a_nightly_one_comes_once_in_the_nights_in_which_clocks_are_set() {
+    const DAY: i64 = 24 * HOUR;
+    // Berlin skips 02:00 to 03:00 on 29 March 2026, and has it twice on 25 October. Times are of UTC.
+    for (day, times) in [(87, [90, 60, 30]), (297, [30, 30, 90])] {
+        let mut leader = Leader::with_nodes(&["n1"]);
+        leader.now = BEGIN + (day - 1) * DAY;
+        let nightly = CronJobSpec {
+            time_zone: "Europe/Berlin".to_owned(),
+            ..spec("30 2 * * *")
+        };
+        write(&mut leader, nightly);
+        until(&mut leader, BEGIN + (day + 2) * DAY);
+        let nights = (day - 1..)
+            .zip(times)
+            .map(|(day, time)| day * DAY / MINUTE + time);
+        assert_eq!(minutes(&leader), nights.collect::<Vec<_>>());
+    }
+}

@@ -422,3 +422,38 @@ fn pods_that_are_left_behind_are_taken_over() {
     assert_eq!(names(&leader.state), before);
     assert_eq!(status(&leader.state).number_available, 2);
 }
+
+#[test]
+fn the_next_node_waits_until_the_last_pod_was_ready_for_long_enough() {
+    let mut leader = Leader::with_nodes(&["n1", "n2", "n3"]);
+    let set = |image| {
+        let mut set = daemon_of(image, 0);
+        set.spec.as_mut().unwrap().min_ready_seconds = 600;
+        set
+    };
+    apply(&mut leader, set("log:1"));
+    work(&mut leader, |_| {});
+    apply(&mut leader, set("log:2"));
+    work(&mut leader, |_| {});
+    assert_eq!(there(&leader.state), on(&["n1", "n2", "n3"], "log:2"));
+    let made = |pod: Pod| pod.metadata.unwrap().creation_timestamp.unwrap().seconds;
+    let mut times: Vec<i64> = pods(&leader.state).into_iter().map(made).collect();
+    times.sort_unstable();
+    assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= 600), "{times:?}");
+}
+
+#[test]
+fn a_pod_without_room_on_its_node_ends_a_less_important_one_there() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    let mut filler = pod("filler");
+    filler.spec = Some(pod_spec("web:1", &[("cpu", "2")]));
+    assert!(leader.run(vec![put(from(filler))]));
+    work(&mut leader, |_| {});
+    assert_eq!(there(&leader.state), on(&["n1"], "web:1"));
+    let mut set = daemon_of("log:1", 0);
+    let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
+    "system-node-critical".clone_into(&mut template.spec.as_mut().unwrap().priority_class_name);
+    apply(&mut leader, set);
+    work(&mut leader, |_| {});
+    assert_eq!(there(&leader.state), on(&["n1"], "log:1"));
+}

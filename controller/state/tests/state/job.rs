@@ -416,3 +416,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn one_with_a_selector_of_its_own_takes_the_pods_that_are_there() {
+    let labels = std::collections::BTreeMap::from([("work".to_owned(), "a".to_owned())]);
+    let mut spec = job("a", some_of(1, Some(1))).spec.unwrap();
+    spec.manual_selector = true;
+    spec.selector.get_or_insert_default().match_labels = labels.clone();
+    let template = spec.template.as_mut().unwrap();
+    template.metadata.get_or_insert_default().labels = labels.clone();
+    let mut there = pod("there");
+    there.metadata.as_mut().unwrap().labels = labels;
+    there.spec = template.spec.clone();
+    let mut leader = Leader::with_nodes(&["n1"]);
+    assert!(leader.run(vec![put(object::from(there))]));
+    leader.rest();
+    change(&mut leader, spec);
+    leader.rest();
+    assert_eq!(active(&leader), [get_pod(&leader.state, "there")]);
+    let pod = active(&leader).remove(0);
+    end(&mut leader, &pod, "Succeeded");
+    leader.rest();
+    assert_eq!(counts(&leader), (0, 1, 0));
+}

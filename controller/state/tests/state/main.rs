@@ -21,6 +21,7 @@ mod history;
 mod indexed_job;
 mod ingress;
 mod job;
+mod leaders;
 mod level;
 mod lost_nodes;
 mod namespaces;

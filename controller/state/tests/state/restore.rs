@@ -515,3 +515,39 @@ fn old_small() -> State {
     run(&mut state, 3_000, vec![put(config("c", "1"))]);
     state
 }
+
+#[test]
+fn a_backup_that_is_older_than_volumes_has_none_made_anew_and_none_removed() {
+    use crate::volumes::{claim, having, node_says, nodes, place, volumes};
+
+    let mut source = nodes(&["n1"]);
+    run(
+        &mut source,
+        1,
+        vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))],
+    );
+    assert_eq!(place(&mut source), [""; 0]);
+    // The backup is of before the node has made the volume and the pod has written to it, and of before another volume.
+    assert!(!volumes(&source)[0].status.as_ref().unwrap().made);
+    let mut target = cluster();
+    raise(&mut target, state::SCHEMA_LEVEL);
+    let mut state = restored_into(target, &source);
+    let uid = volumes(&state).remove(0).metadata.unwrap().uid;
+    applied(&state.apply(&join(6000, "n1")));
+    let there = [uid.as_str(), "younger"].map(|uid| proto::v1::NodeVolume {
+        uid: uid.to_owned(),
+        ..Default::default()
+    });
+    applied(&state.apply(&node_says(6000, "n1", |status| status.volumes = there.to_vec())));
+    settle(&mut state);
+    let [volume] = &volumes(&state)[..] else {
+        panic!("{:?}", volumes(&state))
+    };
+    assert_eq!(volume.metadata.as_ref().unwrap().uid, uid);
+    assert!(volume.status.as_ref().unwrap().made);
+    let items = state::view::items(&state, "n1");
+    assert!(
+        !items.iter().any(|item| item.key.starts_with("PersistentVolume/")),
+        "{items:?}"
+    );
+}

@@ -119,6 +119,12 @@ impl Cluster {
         for batch in self.board.place(&self.state, self.now) {
             assert!(self.propose(&batch), "what was placed just now can be bound");
         }
+        self.agents();
+        self.state.revision() != before
+    }
+
+    /// Every agent that is heard tells of its pods.
+    pub(crate) fn agents(&mut self) {
         let names: Vec<String> = self
             .state
             .nodes()
@@ -133,7 +139,6 @@ impl Cluster {
                 self.agent(name, &pod);
             }
         }
-        self.state.revision() != before
     }
 
     fn propose(&mut self, batch: &Batch) -> bool {

@@ -243,3 +243,82 @@ fn a_pod_that_ends_is_followed_whatever_it_says() {
         assert_ne!(uids(&cluster), before, "{phase}");
     }
 }
+
+/// Numbers of the templates that are kept.
+fn revisions(cluster: &Cluster) -> Vec<i32> {
+    let all = cluster.state.list(model::Kind::ControllerRevision, None, None);
+    let all = all.filter_map(model::object::into::<proto::v1::ControllerRevision>);
+    let mut numbers: Vec<i32> = all.map(|kept| kept.revision).collect();
+    numbers.sort_unstable();
+    numbers
+}
+
+#[test]
+fn old_templates_are_kept_up_to_the_limit_and_while_a_pod_has_them() {
+    let mut cluster = new_cluster(&["n1"]);
+    let mut roll = |image: u32, partition| {
+        let mut set = stateful_set("db", 2, &format!("db:{image}"));
+        set.spec.as_mut().unwrap().revision_history_limit = Some(1);
+        cluster.put(with_partition(set, partition));
+        cluster.settle(|_| {});
+        revisions(&cluster)
+    };
+    roll(1, 0);
+    assert_eq!(
+        [roll(2, 1), roll(3, 1), roll(4, 1)],
+        [vec![1, 2], vec![1, 2, 3], vec![1, 3, 4]]
+    );
+    assert_eq!(roll(4, 0), [3, 4]);
+}
+
+#[test]
+fn the_next_pod_is_made_or_replaced_once_the_last_was_ready_for_long_enough() {
+    let mut cluster = new_cluster(&["n1"]);
+    for image in ["db:1", "db:2"] {
+        let mut set = stateful_set("db", 2, image);
+        set.spec.as_mut().unwrap().min_ready_seconds = 10;
+        cluster.put(from(set));
+        let mut came = BTreeMap::new();
+        cluster.settle(|cluster| {
+            let count = images(cluster).iter().filter(|has| *has == image).count();
+            came.entry(count).or_insert(cluster.now);
+        });
+        assert!(
+            came[&2] - came[&1] >= cluster.start_ms + 10_000,
+            "{image}: {came:?}"
+        );
+        assert_eq!(status(&cluster).available_replicas, 2);
+    }
+}
+
+#[test]
+fn parallel_pods_come_and_go_at_once_and_as_many_are_replaced_as_may_be_unavailable() {
+    let set = |replicas, image| {
+        let mut set = stateful_set("db", replicas, image);
+        let spec = set.spec.as_mut().unwrap();
+        "Parallel".clone_into(&mut spec.pod_management_policy);
+        let rolling = spec
+            .update_strategy
+            .get_or_insert_default()
+            .rolling_update
+            .get_or_insert_default();
+        rolling.max_unavailable = Some(proto::v1::IntOrString {
+            value: Some(proto::v1::int_or_string::Value::Text("30%".to_owned())),
+        });
+        from(set)
+    };
+    let mut cluster = new_cluster(&["n1"]);
+    cluster.put(set(5, "db:1"));
+    cluster.settle(|cluster| assert!([0, 5].contains(&cluster.counts().0)));
+    cluster.put(set(5, "db:2"));
+    let mut fewest = 5;
+    cluster.settle(|cluster| fewest = fewest.min(cluster.counts().1));
+    assert_eq!(
+        (fewest, images(&cluster)),
+        (3, vec!["db:2".to_owned(); 5]),
+        "30 % of 5 are 2"
+    );
+    cluster.put(set(1, "db:2"));
+    cluster.settle(|cluster| assert!([5, 1].contains(&cluster.counts().0)));
+    assert_eq!(names(&cluster), ["db-0"]);
+}

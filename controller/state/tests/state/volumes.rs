@@ -35,7 +35,7 @@ pub(crate) fn node_says(now: i64, name: &str, change: impl FnOnce(&mut NodeStatu
     command
 }
 
-fn nodes(names: &[&str]) -> State {
+pub(crate) fn nodes(names: &[&str]) -> State {
     let mut state = cluster();
     raise(&mut state, SCHEMA_LEVEL);
     for name in names {
@@ -47,7 +47,7 @@ fn nodes(names: &[&str]) -> State {
     state
 }
 
-fn class(name: &str, change: impl FnOnce(&mut proto::v1::StorageClass)) -> proto::v1::Object {
+pub(crate) fn class(name: &str, change: impl FnOnce(&mut proto::v1::StorageClass)) -> proto::v1::Object {
     let mut class = storage_class::local(name);
     class.metadata.get_or_insert_default().uid = uid(&format!("class-{name}"));
     change(&mut class);
@@ -88,7 +88,7 @@ pub(crate) fn having(name: &str, claims: &[&str]) -> Pod {
 }
 
 /// Places everything; the messages of what could not be.
-fn place(state: &mut State) -> Vec<String> {
+pub(crate) fn place(state: &mut State) -> Vec<String> {
     for _ in 0..10 {
         let (commands, unplaced) = placed(state, 100_000);
         let before = state.revision();

@@ -1,0 +1,154 @@
+//! Another leader for each step: each knows nothing but the state, gets one command through, and all that it has decided comes again,
+//! late, in the time of the next.
+
+use std::collections::BTreeSet;
+
+use model::object::{self, from};
+use model::{Kind, read};
+use proto::state::v1::Command;
+use proto::v1::{Job, Pod};
+use state::SCHEMA_LEVEL;
+
+use crate::daemon_set::daemon_of;
+use crate::simulation::Cluster;
+use crate::support::*;
+use crate::volumes::{claim, node_says, volumes};
+
+/// Steps without a change after which nothing is waited for any more.
+const QUIET: usize = 30;
+
+/// Three nodes of 4 processors.
+fn new_cluster() -> Cluster {
+    let (mut state, nodes) = (cluster(), ["n1", "n2", "n3"]);
+    raise(&mut state, SCHEMA_LEVEL);
+    let mut cluster = Cluster::of(state, &nodes);
+    for name in nodes {
+        assert!(cluster.apply(&node_says(cluster.now, name, |_| {})));
+    }
+    cluster.settle(|_| {});
+    cluster
+}
+
+/// Until nothing changes any more; `look` sees each state.
+fn stumble(cluster: &mut Cluster, mut look: impl FnMut(&Cluster)) {
+    let (mut late, mut quiet): (Vec<Command>, usize) = (Vec::new(), 0);
+    for _ in 0..2000 {
+        cluster.now += 500;
+        let before = cluster.state.revision();
+        let mut decided = planned(&cluster.state, cluster.now, &cluster.world());
+        decided.extend(placed(&cluster.state, cluster.now).0);
+        for command in decided.first().into_iter().chain(&late) {
+            cluster.apply(command);
+            look(cluster);
+        }
+        late = decided;
+        cluster.agents();
+        look(cluster);
+        quiet = if cluster.state.revision() == before {
+            quiet + 1
+        } else {
+            0
+        };
+        if quiet > QUIET {
+            return;
+        }
+    }
+    panic!("the cluster never rests");
+}
+
+fn uids(cluster: &Cluster) -> impl Iterator<Item = String> {
+    cluster.pods().into_iter().map(|pod| pod.metadata.unwrap().uid)
+}
+
+/// Of three pods one at a time is replaced, and each once.
+fn roll_out(cluster: &mut Cluster, with_image: impl Fn(&str) -> proto::v1::Object) {
+    let mut ever = BTreeSet::new();
+    cluster.put(with_image("a:1"));
+    stumble(cluster, |cluster| ever.extend(uids(cluster)));
+    assert_eq!(cluster.counts(), (3, 3));
+    cluster.put(with_image("a:2"));
+    stumble(cluster, |cluster| {
+        assert!(
+            cluster.pods().len() <= 3 && cluster.counts().1 >= 2,
+            "{:?}",
+            cluster.counts()
+        );
+        ever.extend(uids(cluster));
+    });
+    assert_eq!(
+        (cluster.counts(), cluster.images()),
+        ((3, 3), ["a:2".to_owned()].into())
+    );
+    assert_eq!(ever.len(), 6);
+}
+
+#[test]
+fn a_stateful_set_replaces_each_pod_once_and_makes_each_volume_once() {
+    let mut cluster = new_cluster();
+    roll_out(&mut cluster, |image| {
+        let mut set = stateful_set("db", 3, image);
+        let mut template = claim("data", "1Gi");
+        template.metadata = Some(proto::v1::ObjectMeta {
+            name: "data".to_owned(),
+            ..Default::default()
+        });
+        set.spec.as_mut().unwrap().volume_claim_templates = vec![template];
+        from(set)
+    });
+    assert_eq!(volumes(&cluster.state).len(), 3);
+}
+
+#[test]
+fn a_daemon_set_replaces_each_pod_once() {
+    roll_out(&mut new_cluster(), |image| from(daemon_of(image, 0)));
+}
+
+#[test]
+fn a_time_of_a_cron_job_has_one_job_and_that_as_many_pods_as_it_wants() {
+    let mut cluster = new_cluster();
+    let text = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: a}, spec: {schedule: '@hourly', jobTemplate: {spec: \
+                {parallelism: 2, template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}}}";
+    let mut cron = read::manifests("a.yaml", text.as_bytes())
+        .unwrap()
+        .remove(0)
+        .object;
+    *object::meta_mut(&mut cron) = meta("a");
+    model::default::object(&mut cron);
+    cluster.put(cron);
+    stumble(&mut cluster, |_| {});
+    let mut ever = BTreeSet::new();
+    for hours in 1..=2 {
+        cluster.now += 3_600_000;
+        stumble(&mut cluster, |cluster| ever.extend(uids(cluster)));
+        let jobs = cluster
+            .state
+            .list(Kind::Job, None, None)
+            .filter_map(object::into::<Job>);
+        assert_eq!((jobs.count(), ever.len()), (hours, 2 * hours));
+    }
+}
+
+#[test]
+fn one_pod_ends_for_an_important_one_and_no_second() {
+    let mut cluster = new_cluster();
+    cluster.end_ms = 3000;
+    let large = |name: &str, class: &str| {
+        let mut spec = pod_spec("a:1", &[("cpu", "3")]);
+        class.clone_into(&mut spec.priority_class_name);
+        from(Pod {
+            spec: Some(spec),
+            ..pod(name)
+        })
+    };
+    for name in ["a", "b", "c"] {
+        cluster.put(large(name, ""));
+    }
+    stumble(&mut cluster, |_| {});
+    assert_eq!(cluster.counts(), (3, 3));
+    cluster.put(large("important", "system-cluster-critical"));
+    stumble(&mut cluster, |cluster| {
+        assert!(cluster.counts().1 >= 2, "two have ended")
+    });
+    assert_eq!(cluster.counts(), (3, 3));
+    assert_ne!(get_pod(&cluster.state, "important").spec.unwrap().node_name, "");
+}
