@@ -52,6 +52,12 @@ pub fn skip(test: &str, reason: &str) -> bool {
     false
 }
 
+/// How many rounds the chaos lane asks for; none in every day's run, where long scenarios have a small form.
+pub fn chaos_rounds() -> Option<usize> {
+    let rounds = std::env::var("BULKHEAD_CHAOS_ROUNDS").ok()?;
+    Some(rounds.parse().expect("BULKHEAD_CHAOS_ROUNDS is a number"))
+}
+
 /// The path of a program, as a shell finds it.
 pub fn which(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;

@@ -1,0 +1,280 @@
+//! Power cuts of a cluster's machines: what was not synced is lost, and nobody is told.
+//!
+//! A machine, controller or node, keeps its data on an ext4 of its own in a loop device. A cut shuts that down without writing its
+//! journal (`EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`) and takes away all that a machine has in memory: processes, mounts,
+//! cgroups, its network. Unlike a real one it keeps the kernel's boot id, the logs, and writes that a disk would have had in its cache.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::cluster::run;
+use crate::{Cluster, can_run, kernel, leaks, machine, wait_for};
+
+/// Of a disk; its file takes what is written to it.
+const DISK_BYTES: u64 = 4 << 30;
+/// For the kernel to end what was killed and to let go of what that had.
+const LIMIT: Duration = Duration::from_secs(30);
+/// A file that is written at each cut and never synced, and what it says.
+const WITNESS: &str = "unsynced";
+
+/// As [`can_run`], for a test that cuts the power and has these programs besides.
+pub fn can_cut(test: &str, programs: &[&str]) -> bool {
+    let own = [
+        "ip",
+        "nft",
+        "mkfs.ext4",
+        "losetup",
+        "xfs_io",
+        "nsenter",
+        "unshare",
+    ];
+    can_run(test, &[&own, programs].concat())
+        && (Path::new("/dev/loop-control").exists() || machine::skip(test, "needs loop devices"))
+}
+
+/// Moves the data of these machines to disks of their own, before they have pods. `ctl dev down` takes the disks away.
+pub fn give_disks(cluster: &Cluster, names: &[&str]) {
+    for name in names {
+        cluster.stop(name);
+        let machine = Machine { cluster, name };
+        let made = File::create(machine.disk()).and_then(|file| file.set_len(DISK_BYTES));
+        made.expect("the file of a disk");
+        // A new file has nothing but zeros: none need be written.
+        ok(Command::new("mkfs.ext4")
+            .args([
+                "-q",
+                "-E",
+                "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
+                "-d",
+            ])
+            .args([machine.data(), machine.disk()]));
+        fs::remove_dir_all(machine.data()).expect("what is on the disk now");
+        machine.mount();
+    }
+    cluster.bring_up();
+}
+
+/// Machines that are off. Their disks can be looked at, as they will find them.
+#[must_use = "they stay off"]
+pub struct PowerCut<'a> {
+    cluster: &'a Cluster,
+    machines: Vec<Machine<'a>>,
+    /// Whether each disk has lost a file that was not synced. Only a sync of everything at that very moment saves it.
+    pub has_lost_writes: bool,
+}
+
+impl<'a> PowerCut<'a> {
+    /// Of machines that were given disks, all at once.
+    pub fn now(cluster: &'a Cluster, names: &[&'a str]) -> Self {
+        Self::after(cluster, names, || ())
+    }
+
+    /// As [`PowerCut::now`], within microseconds of when `moment` returns.
+    pub fn after(cluster: &'a Cluster, names: &[&'a str], moment: impl FnOnce()) -> Self {
+        let machines: Vec<Machine> = names.iter().map(|name| Machine { cluster, name }).collect();
+        let processes = || -> BTreeSet<i32> { machines.iter().flat_map(Machine::processes).collect() };
+        let mut stopped = processes();
+        moment();
+        // Stopped first: nobody may tell of a disk that fails, and a container that ends has its disk synced with its overlay.
+        signal(&stopped, Signal::SIGSTOP);
+        wait_for("all processes to stand still", LIMIT, || {
+            let new = &processes() - &stopped;
+            signal(&new, Signal::SIGSTOP);
+            stopped.extend(&new);
+            new.is_empty().then_some(())
+        });
+        for machine in &machines {
+            machine.shut_disk_down();
+            machine.unplug(); // before the kill, which would close connections
+        }
+        wait_for("all processes to end", LIMIT, || {
+            stopped.extend(processes());
+            stopped.retain(|pid| kernel::runs(*pid));
+            signal(&stopped, Signal::SIGKILL);
+            stopped.is_empty().then_some(())
+        });
+        let mut has_lost_writes = true;
+        for machine in &machines {
+            machine.forget();
+            machine.unmount();
+            machine.mount();
+            has_lost_writes &= machine.has_lost_its_witness();
+        }
+        Self {
+            cluster,
+            machines,
+            has_lost_writes,
+        }
+    }
+
+    /// The machines start again.
+    pub fn end(self) {
+        self.machines.iter().for_each(Machine::plug_in);
+        self.cluster.bring_up();
+    }
+}
+
+/// A controller or node of `ctl dev up`.
+struct Machine<'a> {
+    cluster: &'a Cluster,
+    name: &'a str,
+}
+
+impl Machine<'_> {
+    fn run(&self) -> PathBuf {
+        Path::new(&leaks::directories(&self.cluster.name)[0]).join(self.name)
+    }
+
+    fn data(&self) -> PathBuf {
+        Path::new(&leaks::directories(&self.cluster.name)[1]).join(self.name)
+    }
+
+    fn disk(&self) -> PathBuf {
+        self.data().with_extension("disk")
+    }
+
+    fn group(&self) -> String {
+        format!("bulkhead-{}/{}", self.cluster.name, self.name)
+    }
+
+    /// Where a node's network namespace is bound, and its address. Controllers are in the test's network.
+    fn network(&self) -> Option<(PathBuf, String)> {
+        let number: u8 = self.name.strip_prefix("node-")?.parse().expect("a node's number");
+        let namespace = self.run().with_file_name("netns").join(self.name);
+        Some((namespace, format!("10.89.0.{}/24", 10 + number)))
+    }
+
+    /// Those that were told one of its directories, and its containers.
+    fn processes(&self) -> Vec<i32> {
+        let directories = [self.run(), self.data()];
+        let is_own = |word: &String| directories.iter().any(|own| Path::new(word).starts_with(own));
+        let mut all = kernel::processes();
+        all.retain(|pid| kernel::command_line(*pid).iter().any(is_own));
+        all.extend(self.cluster.members(&self.group()));
+        all
+    }
+
+    fn mount(&self) {
+        fs::create_dir(self.data()).expect("a place for the disk");
+        ok(Command::new("mount")
+            .args(["-t", "ext4", "-o", "loop,noinit_itable"])
+            .args([self.disk(), self.data()]));
+    }
+
+    fn shut_disk_down(&self) {
+        fs::write(self.data().join(WITNESS), WITNESS).expect("a write that is not synced");
+        // xfs_io(8): without `-f` the log is not flushed. The ioctl is the same for ext4.
+        ok(Command::new("xfs_io")
+            .args(["-x", "-c", "shutdown"])
+            .arg(self.data()));
+        let written = File::create(self.data().join("too-late"));
+        assert!(written.is_err(), "the disk of {} is not shut down", self.name);
+    }
+
+    fn has_lost_its_witness(&self) -> bool {
+        let path = self.data().join(WITNESS);
+        if !path.exists() {
+            return true;
+        }
+        let found = fs::read(&path).expect("the witness");
+        fs::remove_file(path).expect("the witness");
+        found != WITNESS.as_bytes()
+    }
+
+    /// Until the kernel has nothing of the file system any more: a mount would find that one again.
+    fn unmount(&self) {
+        detach_below(&self.data());
+        // mount_namespaces(7): this unmounts it in the namespaces that other tests have copied meanwhile.
+        fs::remove_dir(self.data()).expect("the disk's place");
+        wait_for("the loop device to go", LIMIT, || {
+            let devices = ok(Command::new("losetup").arg("--associated").arg(self.disk()));
+            devices.is_empty().then_some(())
+        });
+    }
+
+    /// Removes what it had in memory, but for its network.
+    fn forget(&self) {
+        detach_below(&self.run());
+        if self.run().exists() {
+            fs::remove_dir_all(self.run()).expect("what was in memory");
+        }
+        for (_, root) in kernel::hierarchies() {
+            for group in kernel::groups_below(&root.join(self.group())).iter().rev() {
+                // Busy for a moment after its last process.
+                wait_for("a cgroup to go", LIMIT, || {
+                    (fs::remove_dir(group).is_ok() || !group.exists()).then_some(())
+                });
+            }
+        }
+    }
+
+    /// Gives a node a new network namespace with nothing but its interface, which is down.
+    fn unplug(&self) {
+        let Some((namespace, _)) = self.network() else {
+            return;
+        };
+        let next = namespace.with_extension("next");
+        File::create(&next).expect("a place for the namespace");
+        let shown = next.display().to_string();
+        ok(Command::new("unshare").arg(format!("--net={shown}")).arg("true"));
+        ip(&namespace, &["link", "set", "eth0", "netns", &shown]);
+        umount2(&namespace, MntFlags::MNT_DETACH).expect("the namespace of before");
+        let bound = mount(
+            Some(&next),
+            &namespace,
+            None::<&str>,
+            MsFlags::MS_BIND,
+            None::<&str>,
+        );
+        bound.expect("the new namespace in its place");
+        umount2(&next, MntFlags::MNT_DETACH).expect("the namespace's first place");
+        fs::remove_file(next).expect("the namespace's first place");
+    }
+
+    fn plug_in(&self) {
+        let Some((namespace, address)) = self.network() else {
+            return;
+        };
+        ip(&namespace, &["link", "set", "lo", "up"]);
+        ip(&namespace, &["address", "add", &address, "dev", "eth0"]);
+        ip(&namespace, &["link", "set", "eth0", "up"]);
+    }
+}
+
+fn signal(pids: &BTreeSet<i32>, signal: Signal) {
+    for pid in pids {
+        let sent = kill(Pid::from_raw(*pid), signal);
+        assert!(matches!(sent, Ok(()) | Err(Errno::ESRCH)), "{pid}: {sent:?}");
+    }
+}
+
+/// Unmounts a directory and all in it, the last first.
+fn detach_below(directory: &Path) {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").expect("/proc/self/mountinfo");
+    let targets = mounts.lines().rev().filter_map(|line| line.split(' ').nth(4));
+    for target in targets.filter(|target| Path::new(target).starts_with(directory)) {
+        umount2(target, MntFlags::MNT_DETACH).unwrap_or_else(|error| panic!("{target}: {error}"));
+    }
+}
+
+fn ip(namespace: &Path, words: &[&str]) {
+    ok(Command::new("nsenter")
+        .arg(format!("--net={}", namespace.display()))
+        .arg("ip")
+        .args(words));
+}
+
+#[track_caller]
+fn ok(command: &mut Command) -> String {
+    let output = run(command);
+    assert_eq!(output.code, 0, "{command:?}: {}", output.stderr);
+    output.stdout
+}

@@ -1,0 +1,164 @@
+//! An etcd of three, whose members find each other by the names of their pods.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tests::{Cluster, ImageRoot, PowerCut, machine, power};
+
+use crate::writer::{Writer, has_all};
+use crate::{LIMIT, field, is_missed, roll_out};
+
+const MACHINES: [&str; 4] = ["node-1", "node-2", "node-3", "controller-1"];
+const MEMBERS: [&str; 3] = ["etcd-0", "etcd-1", "etcd-2"];
+/// For a connection, and for an answer: a machine that is off gives neither.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+const SET: &str = "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: etcd}
+spec:
+  replicas: 3
+  serviceName: peers
+  podManagementPolicy: Parallel
+  selector: {matchLabels: {app: etcd}}
+  template:
+    metadata: {labels: {app: etcd}}
+    spec:
+      terminationGracePeriodSeconds: 5
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: etcd}}}
+      containers:
+        - name: main
+          image: etcd:1
+          env:
+            - {name: ROUND, value: 'NUMBER'}
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          command:
+            - /bin/etcd
+            - --name=$(POD)
+            - --data-dir=/data/etcd
+            - --listen-peer-urls=http://0.0.0.0:2380
+            - --listen-client-urls=http://0.0.0.0:2379
+            - --initial-advertise-peer-urls=http://$(POD).peers:2380
+            - --advertise-client-urls=http://$(POD).peers:2379
+            - --initial-cluster=etcd-0=http://etcd-0.peers:2380,etcd-1=http://etcd-1.peers:2380,etcd-2=http://etcd-2.peers:2380
+            - --heartbeat-interval=50
+            - --election-timeout=500
+          readinessProbe: {httpGet: {path: /health, port: 2379}, periodSeconds: 1}
+          volumeMounts: [{name: data, mountPath: /data}]
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: peers}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: etcd}
+  ports: [{port: 2380}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: etcd}
+spec:
+  type: NodePort
+  selector: {app: etcd}
+  ports: [{port: 2379, nodePort: 30379}]
+";
+
+#[test]
+fn an_etcd_of_three_keeps_every_key_through_an_update_and_power_cuts() {
+    let name = "an_etcd_of_three_keeps_every_key_through_an_update_and_power_cuts";
+    if !power::can_cut(name, &["ldd", "etcd"]) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 3, &[]);
+    power::give_disks(&cluster, &MACHINES);
+    let image = ImageRoot::new(&cluster, "etcd-image");
+    image.add_program(
+        &machine::which("etcd").expect("it is there"),
+        Path::new("/bin/etcd"),
+    );
+    image.import(&cluster, "etcd:1");
+    cluster.apply(&SET.replace("NUMBER", "0"));
+    cluster.all_ready("app=etcd", 3, LIMIT);
+    let writer = writer();
+    writer.goes_on("at first");
+
+    roll_out(&cluster, "etcd", &SET.replace("NUMBER", "1"));
+    writer.goes_on("after the update");
+    PowerCut::now(&cluster, &MACHINES).end();
+    writer.goes_on("after all machines were off");
+    if machine::chaos_rounds().is_some() {
+        for member in MEMBERS {
+            one_is_away(&cluster, &writer, member);
+        }
+    }
+
+    let acknowledged = writer.finish();
+    for member in MEMBERS {
+        has_all(member, &acknowledged, || keys(&cluster, member));
+    }
+}
+
+/// The others go on without it, and it catches up when its node is back.
+fn one_is_away(cluster: &Cluster, writer: &Writer, member: &str) {
+    cluster.all_ready("app=etcd", 3, LIMIT);
+    let [uid, node] = ["/metadata/uid", "/spec/nodeName"].map(|pointer| field(cluster, member, pointer));
+    let cut = PowerCut::now(cluster, &[&node]);
+    is_missed(cluster, member, &uid, &node);
+    writer.goes_on("while a node is lost");
+    cut.end();
+    has_all(member, &writer.acknowledged(), || keys(cluster, member));
+    assert_eq!(field(cluster, member, "/metadata/uid"), uid);
+}
+
+/// Writes by the Service's port of a node, and of the next one where that fails.
+fn writer() -> Writer {
+    let mut node = 0;
+    Writer::start(move |row| {
+        // Keys are said in base64, which any eight digits are.
+        let put = json!({"key": format!("{row:08}"), "value": "cm93"});
+        let is_written = ask((Ipv4Addr::new(10, 89, 0, 11 + node), 30379).into(), "put", &put).is_some();
+        if !is_written {
+            node = (node + 1) % 3;
+        }
+        is_written
+    })
+}
+
+/// What a member has itself, whatever the others do.
+fn keys(cluster: &Cluster, member: &str) -> Option<BTreeSet<u64>> {
+    let address: Ipv4Addr = field(cluster, member, "/status/podIP").parse().ok()?;
+    // From a zero byte to a zero byte: all keys.
+    let all = json!({"key": "AA==", "range_end": "AA==", "keys_only": true, "serializable": true});
+    let answer = ask((address, 2379).into(), "range", &all)?;
+    let keys = answer["kvs"].as_array().into_iter().flatten();
+    let number = |pair: &Value| pair["key"].as_str().and_then(|key| key.parse::<u64>().ok());
+    Some(keys.map(|pair| number(pair).expect("a key of ours")).collect())
+}
+
+/// A call of etcd's JSON gateway; none unless it has succeeded.
+fn ask(server: SocketAddr, call: &str, request: &Value) -> Option<Value> {
+    let mut stream = TcpStream::connect_timeout(&server, PATIENCE).ok()?;
+    stream.set_read_timeout(Some(PATIENCE)).expect("a time-out");
+    let body = request.to_string();
+    let request = format!(
+        "POST /v3/kv/{call} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).ok()?;
+    let (head, body) = answer.split_once("\r\n\r\n")?;
+    (head.split(' ').nth(1) == Some("200")).then(|| serde_json::from_str(body).ok())?
+}

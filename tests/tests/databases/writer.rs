@@ -1,0 +1,91 @@
+//! A client that writes numbered rows all the time, and knows which were acknowledged.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tests::wait_for;
+
+use crate::LIMIT;
+
+/// Between two rows: the cluster needs processors too.
+const PACE: Duration = Duration::from_millis(5);
+/// After a row that got no answer.
+const BACK_OFF: Duration = Duration::from_millis(100);
+
+/// It writes until it is dropped.
+pub(crate) struct Writer {
+    acknowledged: Arc<Mutex<BTreeSet<u64>>>,
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Writer {
+    /// `write` says whether a row was acknowledged. One that was not may be there, and is not written again.
+    pub(crate) fn start(mut write: impl FnMut(u64) -> bool + Send + 'static) -> Self {
+        let acknowledged = Arc::new(Mutex::new(BTreeSet::new()));
+        let stop = Arc::new(AtomicBool::new(false));
+        let (rows, stopped) = (acknowledged.clone(), stop.clone());
+        let thread = std::thread::spawn(move || {
+            for row in (1..).take_while(|_| !stopped.load(Ordering::Relaxed)) {
+                let is_written = write(row);
+                if is_written {
+                    rows.lock().expect("the rows").insert(row);
+                }
+                std::thread::sleep(if is_written { PACE } else { BACK_OFF });
+            }
+        });
+        Self {
+            acknowledged,
+            stop,
+            thread: Some(thread),
+        }
+    }
+
+    /// Waits until a row is acknowledged that was sent from now on.
+    #[track_caller]
+    pub(crate) fn goes_on(&self, when: &str) {
+        let count = || self.acknowledged.lock().expect("the rows").len();
+        let sent = count() + 1;
+        wait_for(&format!("a row {when}"), 2 * LIMIT, || {
+            (count() > sent).then_some(())
+        });
+    }
+
+    /// So far.
+    pub(crate) fn acknowledged(&self) -> BTreeSet<u64> {
+        self.acknowledged.lock().expect("the rows").clone()
+    }
+
+    /// All that were acknowledged.
+    pub(crate) fn finish(self) -> BTreeSet<u64> {
+        let rows = self.acknowledged.clone();
+        drop(self);
+        let rows = rows.lock().expect("the rows").clone();
+        println!("{} rows were acknowledged", rows.len());
+        rows
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        let has_failed = self.thread.take().is_some_and(|thread| thread.join().is_err());
+        assert!(!has_failed || std::thread::panicking(), "the writer has failed");
+    }
+}
+
+/// Waits until a server has all these rows: a replica may still be reading its log. `rows` gives none while it does not answer.
+#[track_caller]
+pub(crate) fn has_all(server: &str, acknowledged: &BTreeSet<u64>, rows: impl Fn() -> Option<BTreeSet<u64>>) {
+    let mut told = None;
+    wait_for(&format!("{server} has every acknowledged row"), LIMIT, || {
+        let lost = acknowledged - &rows()?;
+        if !lost.is_empty() && told.replace(lost.len()) != Some(lost.len()) {
+            println!("{server} lacks {} rows, first {:?}", lost.len(), lost.first());
+        }
+        lost.is_empty().then_some(())
+    });
+}
