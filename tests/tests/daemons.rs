@@ -1,11 +1,15 @@
 //! A pod on every node, as those who ship logs have it.
 
+use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::text;
-use tests::{Cluster, can_run, machine, wait_for};
+use tests::{Cluster, ImageRoot, can_run, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -131,4 +135,140 @@ fn every_node_has_a_pod_that_knows_its_place_and_one_that_joins_later_too() {
     );
     cluster.ok(&["drain", "node-1", "--ignore-daemonsets"]);
     assert_eq!(cluster.all_ready("app=shipper", 3, MINUTE).len(), 3);
+}
+
+/// rsyslog follows the logs of its node's talkers and sends each line on, with the node's name. How far it has read is kept on the node.
+const RSYSLOG: &str = r#"
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: rsyslog}
+data:
+  rsyslog.conf: |
+    global(workDirectory="/state")
+    module(load="imfile")
+    template(name="line" type="list") {
+      constant(value=`echo $NODE`) constant(value=" ") property(name="msg") constant(value="\n")
+    }
+    ruleset(name="ship") { action(type="omfwd" target="10.89.0.1" port="PORT" protocol="tcp" template="line") }
+    input(type="imfile" file="/logs/*talker*/main/*.log" tag="pod" ruleset="ship")
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: rsyslog}
+spec:
+  selector: {matchLabels: {app: rsyslog}}
+  template:
+    metadata: {labels: {app: rsyslog}}
+    spec:
+      containers:
+      - name: main
+        image: rsyslog:1
+        command: [/bin/rsyslogd, -n, -iNONE, -f, /etc/rsyslog/rsyslog.conf]
+        env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+        volumeMounts:
+        - {name: config, mountPath: /etc/rsyslog}
+        - {name: logs, mountPath: /logs, subPathExpr: $(NODE)/pods, readOnly: true}
+        - {name: state, mountPath: /state, subPathExpr: $(NODE)}
+      volumes:
+      - {name: config, configMap: {name: rsyslog}}
+      - {name: logs, hostPath: {path: LOGS, type: Directory}}
+      - {name: state, hostPath: {path: STATE, type: DirectoryOrCreate}}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: talker}
+spec:
+  selector: {matchLabels: {app: talker}}
+  template:
+    metadata: {labels: {app: talker}}
+    spec:
+      containers:
+      - name: main
+        image: hello:1
+        command: [sh, -c, 'n=0; while :; do echo $NODE $n; n=$((n + 1)); sleep 0.05; done']
+        env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+"#;
+
+/// Where shippers send their lines.
+struct Collector {
+    listener: TcpListener,
+    /// Each with all that it has brought.
+    connections: Vec<(TcpStream, Vec<u8>)>,
+}
+
+impl Collector {
+    /// Numbers of the lines that have come from a node.
+    fn lines(&mut self, node: &str) -> BTreeSet<usize> {
+        let is_for_now = |error: std::io::Error| assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}");
+        while let Ok((stream, _)) = self.listener.accept().map_err(is_for_now) {
+            stream.set_nonblocking(true).expect("a connection");
+            self.connections.push((stream, Vec::new()));
+        }
+        let mut numbers = BTreeSet::new();
+        for (stream, bytes) in &mut self.connections {
+            stream.read_to_end(bytes).map_or_else(is_for_now, drop);
+            let text = String::from_utf8_lossy(bytes);
+            for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+                let words: Vec<&str> = line.split_whitespace().collect();
+                let [shipper, _time, "stdout", "F", talker, number] = words[..] else {
+                    panic!("no line of a talker's log: {line}");
+                };
+                assert_eq!(shipper, talker, "a line was shipped by another node");
+                if shipper == node {
+                    numbers.insert(number.parse().expect("a number"));
+                }
+            }
+        }
+        numbers
+    }
+}
+
+#[test]
+fn rsyslog_on_every_node_ships_every_line_though_it_is_replaced() {
+    let name = "rsyslog_on_every_node_ships_every_line_though_it_is_replaced";
+    if !can_run(name, &["ip", "nft", "ldd", "rsyslogd"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 3);
+    let image = ImageRoot::new(&cluster, "rsyslog-image");
+    let program = machine::which("rsyslogd").expect("it is there");
+    image.add_program(&program, Path::new("/bin/rsyslogd"));
+    for module in ["imfile", "lmnet", "lmnetstrms", "lmnsd_ptcp", "lmtcpclt"] {
+        let module = Path::new("/usr/lib/x86_64-linux-gnu/rsyslog").join(format!("{module}.so"));
+        image.add_program(&module, &module);
+    }
+    image.import(&cluster, "rsyslog:1");
+    let listener = TcpListener::bind("10.89.0.1:0").expect("a port");
+    listener.set_nonblocking(true).expect("a port");
+    cluster.apply(
+        &RSYSLOG
+            .replace("PORT", &listener.local_addr().expect("a port").port().to_string())
+            .replace("LOGS", &format!("/var/log/bulkhead/{}", cluster.name))
+            .replace("STATE", &cluster.directory().join("state").display().to_string()),
+    );
+    let mut collector = Collector {
+        listener,
+        connections: Vec::new(),
+    };
+    // All that was said until now arrives, and something more.
+    let mut all_arrives = || {
+        for pod in cluster.all_ready("app=talker", 3, MINUTE) {
+            let node = text(&pod, "/spec/nodeName");
+            let said = cluster
+                .ok(&["logs", &text(&pod, "/metadata/name")])
+                .lines()
+                .count();
+            wait_for(&format!("{said} lines of {node}"), MINUTE, || {
+                let lines = collector.lines(&node);
+                (0..=said).all(|number| lines.contains(&number)).then_some(())
+            });
+        }
+    };
+    all_arrives();
+    let first = names(&cluster.all_ready("app=rsyslog", 3, MINUTE));
+    cluster.ok(&["rollout", "restart", "ds/rsyslog"]);
+    cluster.ok(&["rollout", "status", "ds/rsyslog", "--timeout", "60s"]);
+    let second = names(&cluster.all_ready("app=rsyslog", 3, MINUTE));
+    assert!(second.iter().all(|name| !first.contains(name)), "{second:?}");
+    all_arrives();
 }
