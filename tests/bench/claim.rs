@@ -1,0 +1,140 @@
+//! The start of a pod with a claim against one without, in turns: from the start of `ctl apply` until the pod's program calls back.
+//!
+//! The budget is for a claim that has its volume, as at each start but the first. The first has to wait until the volume is on the node's
+//! disk and in the cluster's log; what that costs is told beside it.
+
+use std::net::TcpListener;
+use std::process::Stdio;
+use std::sync::mpsc::{self, Receiver};
+use std::time::{Duration, Instant};
+
+use tests::{Cluster, can_run, wait_for};
+
+/// Starts of each kind: a single one varies by several times the budget.
+const ROUNDS: usize = 200;
+/// A claim may cost so much more, in milliseconds.
+const BUDGET_MS: f64 = 1.0;
+const LIMIT: Duration = Duration::from_secs(30);
+/// Where pods call: the machine's address in the cluster's network.
+const HOST: &str = "10.89.0.1";
+
+fn main() {
+    if !can_run("claim", &["ip", "nft"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    let pods = Pods::new(&cluster);
+    cluster.apply(&claim("kept"));
+    // These warm caches, and make the volume.
+    pods.start(None);
+    pods.start(Some("kept"));
+    let (mut without, mut with, mut first) = (Vec::new(), Vec::new(), Vec::new());
+    for round in 0..ROUNDS {
+        // Neither is always the one that follows the other.
+        for has_claim in [round % 2 == 0, round % 2 == 1] {
+            match has_claim {
+                true => with.push(pods.start(Some("kept"))),
+                false => without.push(pods.start(None)),
+            }
+        }
+    }
+    for _ in 0..ROUNDS / 10 {
+        cluster.apply(&claim("new"));
+        first.push(pods.start(Some("new")));
+        cluster.ok(&["delete", "pvc/new"]);
+        wait_for("the volume to go", LIMIT, || {
+            (cluster.list("pv", "").len() == 1).then_some(())
+        });
+    }
+    let more = sorted(
+        with.iter()
+            .zip(&without)
+            .map(|(with, without)| with - without)
+            .collect(),
+    );
+    let [without, with, first] = [without, with, first].map(sorted);
+    for (what, times) in [
+        ("without a claim", &without),
+        ("with a claim", &with),
+        ("with a new claim", &first),
+    ] {
+        let quarter = times.len() / 4;
+        println!(
+            "start {what:<17} median {:.1} ms, the middle half {:.1} to {:.1}",
+            median(times),
+            times[quarter],
+            times[3 * quarter]
+        );
+    }
+    // How many of n values lie below the true median is binomial: within the root of n of their half, 19 times in 20.
+    let reach = ROUNDS.isqrt();
+    println!(
+        "a claim costs           {:.2} ms more (budget {BUDGET_MS}; {:.2} to {:.2} with 95 %), ratio {:.2}; a new one {:.1} ms more",
+        median(&more),
+        more[ROUNDS / 2 - reach],
+        more[ROUNDS / 2 + reach],
+        median(&with) / median(&without),
+        median(&first) - median(&without)
+    );
+}
+
+fn sorted(mut times: Vec<f64>) -> Vec<f64> {
+    times.sort_by(f64::total_cmp);
+    times
+}
+
+fn median(sorted: &[f64]) -> f64 {
+    sorted[sorted.len() / 2]
+}
+
+fn claim(name: &str) -> String {
+    format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}}}, \
+         spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}}}"
+    )
+}
+
+/// Pods that call when they run.
+struct Pods<'a> {
+    cluster: &'a Cluster,
+    port: u16,
+    calls: Receiver<Instant>,
+}
+
+impl<'a> Pods<'a> {
+    fn new(cluster: &'a Cluster) -> Self {
+        let listener = TcpListener::bind((HOST, 0)).expect("a port");
+        let port = listener.local_addr().expect("a port").port();
+        let (sender, calls) = mpsc::channel();
+        std::thread::spawn(move || {
+            for call in listener.incoming() {
+                let now = Instant::now();
+                call.expect("a call");
+                sender.send(now).expect("somebody waits for it");
+            }
+        });
+        Self { cluster, port, calls }
+    }
+
+    /// Milliseconds until one runs; it is gone afterwards.
+    fn start(&self, claim: Option<&str>) -> f64 {
+        let (mounts, volumes) = claim.map_or_else(Default::default, |claim| {
+            let volume = format!("{{name: data, persistentVolumeClaim: {{claimName: {claim}}}}}");
+            ("{name: data, mountPath: /data}", volume)
+        });
+        let manifest = format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: bench}}, spec: {{restartPolicy: Never, terminationGracePeriodSeconds: 1, \
+             volumes: [{volumes}], containers: [{{name: main, image: 'hello:1', command: [nc, {HOST}, '{}'], volumeMounts: [{mounts}]}}]}}}}",
+            self.port
+        );
+        let path = self.cluster.manifest("bench.yaml", &manifest);
+        let mut apply = self
+            .cluster
+            .command(&["apply", "-f", &path.display().to_string()]);
+        let started = Instant::now();
+        assert!(apply.stdout(Stdio::null()).status().expect("ctl").success());
+        let called = self.calls.recv_timeout(LIMIT).expect("the pod calls");
+        self.cluster.ok(&["delete", "pod/bench"]);
+        (called - started).as_secs_f64() * 1000.0
+    }
+}
