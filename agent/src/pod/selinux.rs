@@ -36,7 +36,8 @@ pub(super) fn labels(
     categories: Option<(u16, u16)>,
 ) -> Result<Option<Labels>, SecurityError> {
     if !is_enabled() {
-        return match asked(spec, Some(container)) {
+        // Many charts write `seLinuxOptions: {}`, which asks for nothing.
+        return match asked(spec, Some(container)).filter(|asked| **asked != SeLinuxOptions::default()) {
             Some(_) => Err(SecurityError::NoSeLinux),
             None => Ok(None),
         };
