@@ -301,7 +301,11 @@ async fn rescale(
     let live = list::get(call, target, false).await?;
     let before = scale(&live);
     let wanted = patch::patched_json(before.clone(), None, &change.value, how);
-    let wanted = wanted.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
+    let mut wanted = wanted.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
+    if !is_patch {
+        // It is whole: replicas that it leaves out are none.
+        wanted["spec"] = change.value["spec"].clone();
+    }
     let version = &wanted["metadata"]["resourceVersion"];
     let named = version.as_str().is_some_and(|version| !version.is_empty());
     if named && *version != before["metadata"]["resourceVersion"] {
