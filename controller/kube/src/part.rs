@@ -1,9 +1,10 @@
 //! Parts of objects: what stands behind their names in a path.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -12,6 +13,7 @@ use proto::Timestamp;
 use proto::v1::Object;
 use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ScaleRequest};
 use serde_json::{Value, json};
+use tonic::Code;
 use tonic::body::Body;
 
 use crate::body::{self, How, Patch};
@@ -22,6 +24,9 @@ use crate::place::Target;
 use crate::review::is_own_audience;
 use crate::shown::Form;
 use crate::{Held, custom, exec, forward, list, shown, write};
+
+/// The answer for a log that is followed begins after this time, also where the container has said nothing.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Group, version and kind.
 pub(crate) type Type = (&'static str, &'static str, &'static str);
@@ -369,19 +374,29 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     };
     let limit = query.number("limitBytes")?;
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    let chunks = call.api().logs(call.ask(request)).await?.into_inner();
+    let follows = request.follow && !request.previous;
+    let mut chunks = call.api().logs(call.ask(request)).await?.into_inner();
+    // What the node refuses is the first that comes, and an answer that has begun can only break off.
+    let first = tokio::select! {
+        biased;
+        first = chunks.message() => first.map_err(|status| match status.code() {
+            Code::NotFound => failure::bad(status.message()), // the pod is there
+            _ => status.into(),
+        })?,
+        () = tokio::time::sleep(SILENCE_MAX), if follows => None,
+    };
+    let chunks = stream::iter(first.map(Ok)).chain(chunks);
     let frames = stream::unfold((chunks, limit), |(mut chunks, left)| async move {
         if left == 0 {
             return None;
         }
-        match chunks.message().await {
+        match chunks.next().await? {
             Ok(chunk) => {
-                let mut data = Bytes::from(chunk?.data);
+                let mut data = Bytes::from(chunk.data);
                 data.truncate(left);
                 let left = left - data.len();
                 Some((Ok(Frame::data(data)), (chunks, left)))
             }
-            // An answer that has begun can only break off.
             Err(status) => Some((Err(status), (chunks, 0))),
         }
     });
