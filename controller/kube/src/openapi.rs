@@ -18,6 +18,11 @@ const OLD_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protob
 pub(crate) const TITLE: &str = "Kubernetes";
 /// Parameters of every change. kubectl looks for the first before it leaves validation to the server.
 pub(crate) const PARAMETERS: [&str; 4] = ["fieldValidation", "dryRun", "fieldManager", "force"];
+/// Fields whose parts exclude each other: told so, `kubectl apply` takes out what the manifest does not have, defaults too.
+const ALTERNATIVES: [(&str, &str, &str); 2] = [
+    ("DeploymentSpec", "strategy", "retainKeys"),
+    ("PodSpec", "volumes", "merge,retainKeys"),
+];
 
 /// That of version 2, of everything at once.
 pub(crate) fn old(headers: &HeaderMap<HeaderValue>) -> Response<Body> {
@@ -107,7 +112,14 @@ pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<S
         if field.is_required() {
             required.push(field.name().to_owned());
         }
-        properties.insert(field.name().to_owned(), property(&field, schemas));
+        let mut property = property(&field, schemas);
+        if let Some((.., how)) = ALTERNATIVES
+            .iter()
+            .find(|(of, own, _)| (*of, *own) == (name, field.name()))
+        {
+            property["x-kubernetes-patch-strategy"] = (*how).into();
+        }
+        properties.insert(field.name().to_owned(), property);
     }
     // kubectl makes no patch of an object with a field that it does not find here, also where that asks for nothing.
     for name in explained.unsupported() {
