@@ -186,6 +186,22 @@ pub(crate) fn object(mut object: Object) -> Value {
         info["containerRuntimeVersion"] = RUNTIME.into();
         info["systemUUID"] = info["machineID"].clone();
     }
+    if matches!(kind, Some(Kind::PodDisruptionBudget | Kind::Service)) {
+        // Theirs are of Kubernetes' newer type, in which each of these is required.
+        let made = value["metadata"]["creationTimestamp"].clone();
+        let conditions = value
+            .pointer_mut("/status/conditions")
+            .and_then(Value::as_array_mut);
+        for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
+            for (name, unsaid) in [
+                ("reason", "".into()),
+                ("message", "".into()),
+                ("lastTransitionTime", made.clone()),
+            ] {
+                condition.entry(name).or_insert(unsaid);
+            }
+        }
+    }
     if kind == Some(Kind::ControllerRevision)
         && let Some(template) = value.pointer("/data/template").cloned()
     {

@@ -12,9 +12,10 @@ use crate::{schema, time};
 
 /// Fields that the types of Kubernetes' clients ask for, also where they say nothing; that of Python refuses a whole list without
 /// them. Those that people may want to see so too are `always` in the schema.
-const REQUIRED: [(&str, &[&str]); 12] = [
+const REQUIRED: [(&str, &[&str]); 13] = [
     ("Condition", &["type", "status"]),
     ("ContainerStatus", &["name", "image", "imageID"]),
+    ("EndpointPort", &["name"]), // `kubectl describe service` follows its pointer
     ("Event", &["metadata", "involvedObject"]),
     ("HTTPHeader", &["name", "value"]),
     ("HostIP", &["ip"]),
