@@ -96,9 +96,9 @@ impl Form {
         };
         let cells = table::cells(&object, now);
         match included {
-            Included::Nothing => json!({ "cells": cells, "object": null }),
-            Included::Metadata => json!({ "cells": cells, "object": metadata(&self::object(object)) }),
-            Included::Object => json!({ "cells": cells, "object": self::object(object) }),
+            Included::Nothing => row(cells, Value::Null),
+            Included::Metadata => row(cells, metadata_alone(&object)),
+            Included::Object => row(cells, self::object(object)),
         }
     }
 
@@ -166,8 +166,20 @@ impl Form {
     }
 }
 
+/// Not by `json!`, which would copy both.
+fn row(cells: Value, object: Value) -> Value {
+    Value::from_iter([("cells", cells), ("object", object)])
+}
+
 pub(crate) fn metadata(object: &Value) -> Value {
     json!({ "kind": "PartialObjectMetadata", "apiVersion": META, "metadata": object["metadata"] })
+}
+
+/// The same without writing the rest, which is most of a pod.
+fn metadata_alone(object: &Object) -> Value {
+    let mut alone = json!({ "kind": "PartialObjectMetadata", "apiVersion": META });
+    alone["metadata"] = write::client_metadata(object::meta(object));
+    alone
 }
 
 /// An object as Kubernetes' own server writes it, whichever version stored it: with all defaults, as clients follow pointers to them.

@@ -5,7 +5,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost_reflect::{DynamicMessage, Kind, ReflectMessage, Value as Field};
-use proto::v1::Object;
+use proto::v1::{Object, ObjectMeta};
 use serde_json::{Map, Value};
 
 use crate::{schema, time};
@@ -56,6 +56,13 @@ pub fn json(object: &Object) -> Value {
 /// whole seconds.
 pub fn client_json(object: &Object) -> Value {
     schema::inner(object).map_or(Value::Null, |inner| Reader::Clients.message(&inner))
+}
+
+/// Its `metadata` alone, likewise.
+pub fn client_metadata(metadata: &ObjectMeta) -> Value {
+    let descriptor = schema::message("bulkhead.v1.ObjectMeta").expect("the schema has what all objects have");
+    let message = DynamicMessage::decode(descriptor, prost::Message::encode_to_vec(metadata).as_slice());
+    Reader::Clients.message(&message.expect("the types are those of the descriptors"))
 }
 
 impl Reader {
