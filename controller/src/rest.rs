@@ -44,6 +44,8 @@ const LEVEL: u32 = 10;
 const CONNECTIONS_MAX: usize = 4096;
 /// Requests at a time on one of them.
 const STREAMS_MAX: u32 = 256;
+/// Path and headers of a request of HTTP/1.1: the command of an exec stands in its path. HTTP/2 has 16 KiB, as at the API.
+const HEAD_BYTES_MAX: usize = 128 << 10;
 /// A connection on which nothing is asked is closed after this time: clients close theirs earlier by themselves.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -187,6 +189,7 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
     server
         .http1()
         .timer(TokioTimer::new())
+        .max_buf_size(HEAD_BYTES_MAX)
         .header_read_timeout(IDLE_TIMEOUT);
     server
         .http2()
