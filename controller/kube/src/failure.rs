@@ -165,7 +165,10 @@ impl From<Status> for Failure {
             }
         };
         let failure = Self::new(code, reason, status.message());
-        match refusals.iter().any(|refusal| !refusal.path.is_empty()) {
+        match refusals
+            .iter()
+            .any(|refusal| !refusal.path.is_empty() || refusal.reason.starts_with("FieldValue"))
+        {
             true => failure.with("causes", refusals.iter().map(cause).collect::<Vec<_>>()),
             false => failure,
         }
@@ -175,6 +178,7 @@ impl From<Status> for Failure {
 fn cause(refusal: &Refusal) -> Value {
     let says = |words: &str| refusal.message.contains(words);
     let reason = match refusal.reason.as_str() {
+        own if own.starts_with("FieldValue") => own,
         "Forbidden" => "FieldValueForbidden",
         "Conflict" if says("conflict with") => "FieldManagerConflict",
         "NotFound" => "FieldValueNotFound",

@@ -6,7 +6,7 @@ use model::custom::{self, Definition, Version};
 use model::object;
 use model::validate::FieldError;
 use proto::v1::{Object, OwnerReference};
-use rpc::v1::ApplyItem;
+use rpc::v1::{ApplyItem, Refusal};
 
 use super::item::{Admission, Admitted};
 use crate::api::status::{Reason, invalid};
@@ -111,14 +111,34 @@ impl Admission<'_> {
             let known = version.check(&live);
             errors.retain(|error| !known.contains(error));
         }
-        self.wrong(item, errors);
         custom::set_body(object, body);
         custom::set_version(object, "");
+        let mut whole = object.clone();
+        if let Some(live) = live {
+            object::take_status(&mut whole, live);
+        }
+        self.wrong(item, errors, &version, &whole, live);
     }
 
-    fn wrong(&mut self, item: usize, errors: Vec<FieldError>) {
-        let errors = errors.into_iter().map(|error| invalid(item, error));
-        self.refusals.extend(errors);
+    /// Tells what is not as the schema says; where nothing is, the rules that are broken: they count on the schema.
+    fn wrong(
+        &mut self,
+        item: usize,
+        errors: Vec<FieldError>,
+        version: &Version<'_>,
+        whole: &Object,
+        live: Option<&Object>,
+    ) {
+        if !errors.is_empty() {
+            return self
+                .refusals
+                .extend(errors.into_iter().map(|error| invalid(item, error)));
+        }
+        let broken = version.broken(whole, live, &mut self.meter).into_iter();
+        self.refusals.extend(broken.map(|broken| Refusal {
+            reason: broken.reason.to_owned(),
+            ..invalid(item, broken.error)
+        }));
     }
 
     /// The status of an object, and nothing else of it.
@@ -153,7 +173,7 @@ impl Admission<'_> {
         version.complete(&mut said);
         let mut errors = version.check(&said);
         errors.retain(|error| error.path.starts_with("status"));
-        self.wrong(item, errors);
+        self.wrong(item, errors, &version, &whole, Some(&live));
         let fresh = self.is_seen(item, &object, &live);
         custom::set_status(&mut object, said.get_mut("status").map(serde_json::Value::take));
         let uid = object::meta(&live).uid.clone();

@@ -5,7 +5,7 @@ mod debug;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::custom::Definitions;
+use model::custom::{Definitions, Meter};
 use model::merge::{self, Known};
 use model::validate::{EPHEMERAL, FieldError};
 use model::{Kind, default, dispute, name, object, same, validate};
@@ -75,6 +75,8 @@ pub(super) struct Admission<'a> {
     services: Services,
     /// Kinds that programs have brought along, those of this request included.
     pub(super) definitions: Definitions,
+    /// What their rules have cost so far.
+    pub(super) meter: Meter,
     /// Keys of the items so far, with their places.
     taken: BTreeMap<(Kind, String, String), usize>,
     pub(super) refusals: Vec<Refusal>,
@@ -95,6 +97,7 @@ impl<'a> Admission<'a> {
             namespaces: namespaces.collect(),
             services: addresses::taken(state, asked.items),
             definitions: definitions(state, asked.items),
+            meter: Meter::default(),
             taken: BTreeMap::new(),
             refusals: Vec::new(),
         }

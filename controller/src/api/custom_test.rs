@@ -1,10 +1,14 @@
 //! Kinds that programs bring along, through Kubernetes' REST API: as an operator and its users see them.
 
 use kube::Door;
+use model::read;
+use proto::state::v1::{RaiseLevel, command};
 use serde_json::{Value, json};
 
+use super::request::By;
 use super::rest_test::{Who, ask, with_roles};
 use super::service_test::One;
+use crate::security::new_uuid;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
@@ -426,4 +430,35 @@ async fn what_is_not_carried_out_is_refused_by_name() {
     })
     .await;
     assert!(group.contains("spec.group"), "{group}");
+}
+
+/// An older member would take objects that break them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rules_are_taken_once_every_member_knows_them() {
+    let one = One::new().await;
+    let applied_at = async |level: u32, definition: &Value| {
+        let by = By {
+            actor: String::new(),
+            verb: String::new(),
+        };
+        let raise = command::Kind::RaiseLevel(RaiseLevel { level });
+        one.service
+            .propose(&by, new_uuid(), raise)
+            .await
+            .unwrap()
+            .unwrap();
+        let manifest = read::manifests("crd.json", definition.to_string().as_bytes())
+            .unwrap()
+            .remove(0);
+        one.apply(vec![manifest.object], "").await.map(drop)
+    };
+    let mut plain = widgets();
+    plain.as_object_mut().unwrap().remove("status");
+    let mut ruled = plain.clone();
+    let schema = &mut ruled["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    schema["properties"]["spec"]["x-kubernetes-validations"] = json!([{ "rule": "self.size > 0" }]);
+    applied_at(11, &plain).await.unwrap();
+    let refused = applied_at(11, &ruled).await.unwrap_err();
+    assert!(refused.message().contains("needs schema level 12"), "{refused}");
+    applied_at(12, &ruled).await.unwrap();
 }

@@ -7,13 +7,13 @@
 //! apart: those levels are named here.
 
 use model::kinds::ingress::pattern::has_patterns;
-use model::{Kind, level, object};
+use model::{Kind, custom, level};
 use proto::Message;
 use proto::state::v1::Command;
 use proto::state::v1::command::Kind as Body;
 use proto::v1::object::Object as Any;
 use proto::v1::persistent_volume_spec::Source;
-use proto::v1::{Ingress, Node, Object, PersistentVolume, PodSpec};
+use proto::v1::{Node, Object, PersistentVolume, PodSpec};
 
 use crate::SCHEMA_LEVEL_MIN;
 use crate::encryption::Phase;
@@ -70,6 +70,8 @@ pub(crate) const GIVING_UP: u32 = 11;
 pub const QUOTAS: u32 = 11;
 /// The level of shares of NFS: older agents would give pods an empty directory in their place.
 pub(crate) const SHARES: u32 = 11;
+/// The level of definitions with rules in CEL: older members would take objects that break them.
+const RULES: u32 = 12;
 /// The level of tokens that remember who used them, and of nodes that join in the same step.
 pub const JOINS_TRIED_AGAIN: u32 = 7;
 
@@ -89,8 +91,11 @@ pub fn of_encoded(command: &Command, bytes: &[u8]) -> u32 {
 
 /// Least schema level that knows all that an object says.
 pub fn of_object(object: &Object) -> u32 {
-    let has_patterns = object::of::<Ingress>(object).is_some_and(has_patterns);
-    let own = if has_patterns { PATTERNS } else { SCHEMA_LEVEL_MIN };
+    let own = match &object.object {
+        Some(Any::Ingress(ingress)) if has_patterns(ingress) => PATTERNS,
+        Some(Any::CustomResourceDefinition(definition)) if custom::has_rules(definition) => RULES,
+        _ => SCHEMA_LEVEL_MIN,
+    };
     level::of(object, "bulkhead.v1.Object").max(own)
 }
 

@@ -6,8 +6,9 @@
 
 mod check;
 mod fill;
-mod format;
+pub(crate) mod format;
 mod join;
+mod rule;
 mod schema;
 mod table;
 
@@ -26,7 +27,9 @@ use crate::rules::holds;
 use crate::validate::FieldError;
 use crate::{Kind, default, object, write};
 
+pub use crate::cel::Meter;
 pub use join::{disputes, joined};
+pub use rule::Broken;
 pub use schema::Schema;
 
 /// Between the name of a definition and that of an object: neither has one.
@@ -285,6 +288,28 @@ impl<'a> Version<'a> {
         check::object(self.schema(), object)
     }
 
+    /// The rules in CEL that an object breaks, of which [`Self::check`] says nothing. `before`: what it was.
+    pub fn broken(&self, object: &Object, before: Option<&Object>, meter: &mut Meter) -> Vec<Broken> {
+        if !self.schema().has_rules() {
+            return Vec::new();
+        }
+        // Of metadata rules see the names alone. One that is still to be made has its length, and letters.
+        let seen = |object: &Object| {
+            let mut seen = self.shown(object);
+            let (name, begun) = (
+                seen["metadata"]["name"].take(),
+                seen["metadata"]["generateName"].take(),
+            );
+            let made = begun
+                .as_str()
+                .map(|begun| crate::name::generate(begun, Default::default()));
+            let name = name.as_str().map(str::to_owned).or(made);
+            seen["metadata"] = serde_json::json!({ "name": name, "generateName": begun });
+            seen
+        };
+        rule::broken(self.schema(), &seen(object), before.map(seen).as_ref(), meter)
+    }
+
     /// An object as it is sent to be kept. `said`: all that it says but for its metadata. Of a status that is written by itself nothing is
     /// taken.
     pub fn written(&self, mut metadata: ObjectMeta, said: Value) -> Object {
@@ -432,6 +457,13 @@ impl Definitions {
         }
         None
     }
+}
+
+/// Whether a version of a definition has rules in CEL.
+pub fn has_rules(definition: &CustomResourceDefinition) -> bool {
+    let versions = definition.spec.iter().flat_map(|spec| &spec.versions);
+    let mut schemas = versions.filter_map(|version| version.schema.as_ref()?.open_apiv3_schema.as_ref());
+    schemas.any(|schema| Schema::read(&value(schema), "").0.has_rules())
 }
 
 /// With what silence says.

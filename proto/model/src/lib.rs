@@ -2,12 +2,13 @@
 //!
 //! Pure: no I/O, no clock, no randomness. Whoever reads a manifest starts at [`read::manifests`]; the API server takes
 //! objects that came over the wire through [`unknown::fields`] and [`cases::second`], [`default::object`] and [`validate::object`], in this order.
-//! What always holds: no input panics, no recursion goes deeper than [`read::DEPTH_MAX`], and nothing that was written in
+//! What always holds: no input panics, no recursion goes deeper than [`read::DEPTH_MAX`] or the limits of rules in CEL, and nothing that was written in
 //! a manifest is dropped without a refusal that names its place.
 
 pub mod age;
 pub mod at_most_once;
 pub mod cases;
+mod cel;
 pub mod custom;
 pub mod default;
 pub mod difference;

@@ -192,6 +192,11 @@ impl Amount {
         ceil(self.nano, NANO)
     }
 
+    /// In whole units, as near as a float gets.
+    pub(crate) fn approximately(self) -> f64 {
+        self.nano as f64 / NANO as f64
+    }
+
     /// Whether it is below zero.
     pub fn is_negative(self) -> bool {
         self.nano < 0

@@ -251,8 +251,8 @@ fn what_makes_no_structural_schema_is_refused() {
             "properties[size].$ref: a schema is written out",
         ),
         (
-            "size: {type: integer, x-kubernetes-validations: [{rule: self > 0}]}",
-            "properties[size].x-kubernetes-validations: rules in CEL are not supported yet",
+            "size: {type: integer, x-kubernetes-validations: [{rule: self >}]}",
+            "properties[size].x-kubernetes-validations[0].rule: a value is expected",
         ),
     ] {
         let told = refused(size, to);

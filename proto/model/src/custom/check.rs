@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use serde_json::{Map, Value};
 
-use super::schema::{Limits, List, Schema, Type};
+use super::schema::{Limits, Schema, Type};
 use super::{OF_ALL, format};
 use crate::read::REFUSALS_MAX;
 use crate::text::shown;
@@ -121,21 +121,9 @@ impl Check {
                 self.below(&format!("[{index}]"), below, item);
             }
         }
-        let key = |item: &Value| match &schema.list {
-            List::Atomic => None,
-            List::Set => Some(item.to_string()),
-            List::Map(keys) => {
-                let mut key = String::new();
-                for name in keys {
-                    // Writing to a String cannot fail.
-                    write!(key, "{}\0", item.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
-                }
-                Some(key)
-            }
-        };
         let mut seen = std::collections::BTreeSet::new();
         for (index, item) in items.iter().enumerate() {
-            if key(item).is_some_and(|key| !seen.insert(key)) {
+            if schema.list.key(item).is_some_and(|key| !seen.insert(key)) {
                 let length = self.path.len();
                 write!(self.path, "[{index}]").unwrap_or_default();
                 self.refuse("is there twice");

@@ -17,7 +17,7 @@ pub(super) fn range(format: &str) -> Option<(f64, f64)> {
 }
 
 /// What a text of this format should be, where it is not.
-pub(super) fn wrong(format: &str, text: &str) -> Option<&'static str> {
+pub(crate) fn wrong(format: &str, text: &str) -> Option<&'static str> {
     let is_hex = |length: usize| text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let (is_right, wanted) = match format {
         "date-time" | "datetime" => (time::parse(text).is_some(), "a time such as 2026-01-31T10:00:00Z"),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use regex_lite::Regex;
 use serde_json::{Map, Value};
 
+use super::rule::{self, Rule, Site};
 use crate::read::REFUSALS_MAX;
 use crate::validate::FieldError;
 
@@ -28,6 +29,9 @@ pub struct Schema {
     /// A mapping that an apply takes whole.
     pub(super) atomic: bool,
     pub(super) limits: Option<Box<Limits>>,
+    pub(super) rules: Vec<Rule>,
+    /// It has rules, or something below it has.
+    is_ruled: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +54,17 @@ pub(super) enum List {
     Set,
     /// By these fields.
     Map(Vec<String>),
+}
+
+impl List {
+    /// What tells an item from the others; none where nothing does.
+    pub(super) fn key(&self, item: &Value) -> Option<String> {
+        match self {
+            Self::Atomic => None,
+            Self::Set => Some(item.to_string()),
+            Self::Map(keys) => Some(keys.iter().map(|name| item[name].to_string() + "\0").collect()),
+        }
+    }
 }
 
 /// What is asked of a value besides its type. Most have nothing of it.
@@ -76,7 +91,7 @@ pub(super) struct Limits {
 /// What people read, and what has no meaning here.
 const SILENT: [&str; 6] = ["$schema", "description", "example", "externalDocs", "id", "title"];
 /// What Kubernetes refuses in such schemas too, with the reason.
-const REFUSED: [(&str, &str); 7] = [
+const REFUSED: [(&str, &str); 6] = [
     ("$ref", "a schema is written out, without references"),
     ("additionalItems", "is not possible in a CustomResourceDefinition"),
     ("definitions", "is not possible in a CustomResourceDefinition"),
@@ -86,10 +101,6 @@ const REFUSED: [(&str, &str); 7] = [
         "is not possible in a CustomResourceDefinition: write additionalProperties",
     ),
     (
-        "x-kubernetes-validations",
-        "rules in CEL are not supported yet: remove them, and what they refuse is taken",
-    ),
-    (
         "x-kubernetes-list-map-key",
         "is called x-kubernetes-list-map-keys",
     ),
@@ -97,6 +108,8 @@ const REFUSED: [(&str, &str); 7] = [
 
 /// The reading of one schema.
 struct Reader {
+    /// Where the schema of the whole object stands.
+    root: String,
     errors: Vec<FieldError>,
 }
 
@@ -105,6 +118,8 @@ struct Reader {
 enum Place {
     /// It says of which type everything is.
     Whole,
+    /// Likewise, below a list whose items have no keys: what a value was before can't be told.
+    Unkeyed,
     /// Below anyOf, allOf, oneOf or not: it adds conditions.
     Condition,
 }
@@ -130,7 +145,14 @@ impl Schema {
             list: List::Atomic,
             atomic: false,
             limits: None,
+            rules: Vec::new(),
+            is_ruled: false,
         }
+    }
+
+    /// Whether it has rules in CEL, at any depth.
+    pub(super) fn has_rules(&self) -> bool {
+        self.is_ruled
     }
 
     /// Whether anything is possible, null too.
@@ -140,7 +162,10 @@ impl Schema {
 
     /// A schema, and what is wrong with it. `path`: where it stands.
     pub fn read(value: &Value, path: &str) -> (Self, Vec<FieldError>) {
-        let mut reader = Reader { errors: Vec::new() };
+        let mut reader = Reader {
+            root: path.to_owned(),
+            errors: Vec::new(),
+        };
         let schema = reader.schema(value, path, Place::Whole);
         if schema.of != Some(Type::Object) {
             reader.refuse(path, "type", "must be object: it is that of a whole object");
@@ -172,7 +197,15 @@ impl Reader {
         let mut schema = Schema::default();
         let (mut limits, mut has_limits) = (Limits::default(), false);
         for (name, value) in said {
-            let is_silent = value.is_null() || SILENT.contains(&name.as_str());
+            // Rules are read when all else is known.
+            let is_silent = value.is_null() || SILENT.contains(&name.as_str()) || name == rule::FIELD;
+            let is_unkeyed =
+                name == "items" && said.get("x-kubernetes-list-type").is_none_or(|it| it != "map");
+            let place = if is_unkeyed && place == Place::Whole {
+                Place::Unkeyed
+            } else {
+                place
+            };
             if !is_silent && !self.own(name, value, path, &mut schema, place) {
                 has_limits = true;
                 self.limit(name, value, path, &mut limits);
@@ -190,7 +223,45 @@ impl Reader {
         self.list(said, path, &mut schema);
         self.agree(&schema, path, place);
         schema.limits = has_limits.then(|| Box::new(limits));
+        schema.rules = self.rules(&value[rule::FIELD], path, &schema, place);
+        let mut below = schema
+            .properties
+            .values()
+            .chain(schema.others.as_deref())
+            .chain(schema.items.as_deref());
+        schema.is_ruled = !schema.rules.is_empty() || below.any(Schema::has_rules);
         schema
+    }
+
+    fn rules(&mut self, said: &Value, path: &str, schema: &Schema, place: Place) -> Vec<Rule> {
+        let site = Site {
+            schema,
+            is_root: path == self.root,
+            has_past: place == Place::Whole,
+        };
+        let mut rules = Vec::new();
+        match said {
+            Value::Null => {}
+            _ if place == Place::Condition => {
+                self.refuse(
+                    path,
+                    rule::FIELD,
+                    "is not possible below allOf, anyOf, oneOf or not",
+                );
+            }
+            Value::Array(all) => {
+                for (index, said) in all.iter().enumerate() {
+                    match Rule::read(said, site) {
+                        Ok(rule) => rules.push(rule),
+                        Err((field, why)) => {
+                            self.refuse(path, &format!("{}[{index}].{field}", rule::FIELD), why)
+                        }
+                    }
+                }
+            }
+            _ => self.refuse(path, rule::FIELD, "must be a list of rules"),
+        }
+        rules
     }
 
     /// What a value is; whether the name is one that says so.

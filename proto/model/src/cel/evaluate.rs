@@ -1,0 +1,248 @@
+//! From a tree to its value (langdef.md, "Evaluation").
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::library::{Function, arithmetic, negative};
+use super::tree::{Expression, Loop, Operator, Over};
+use super::{Error, Key, Meter, Outcome, Value, unfit, wrong};
+use crate::text::shown;
+
+/// Of values within each other: twice what an object may have. Comparing and dropping them takes frames of the stack for each.
+const DEPTH_MAX: usize = 2 * crate::read::DEPTH_MAX;
+
+struct Evaluation<'a> {
+    variables: Vec<Value>,
+    meter: &'a mut Meter,
+}
+
+/// The value of an expression, with those of the variables that it was read with.
+pub(crate) fn evaluate(expression: &Expression, variables: &[Value], meter: &mut Meter) -> Outcome {
+    meter.begin();
+    let variables = variables.to_vec();
+    Evaluation { variables, meter }.value(expression)
+}
+
+/// One answer that decides is enough, whatever is wrong with the others (langdef.md, "Logical Operators").
+fn decided(decides: bool, answers: impl Iterator<Item = Outcome<bool>>) -> Outcome {
+    let mut outcome = Ok(Value::Bool(!decides));
+    for answer in answers {
+        match answer {
+            Ok(answer) if answer == decides => return Ok(Value::Bool(decides)),
+            Err(error @ (Error::Dear | Error::Spent)) => return Err(error),
+            Err(error) if outcome.is_ok() => outcome = Err(error),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    outcome
+}
+
+/// What is there, if it is. What is below an optional value is optional too.
+fn looked_up(of: &Value, index: &Value, is_optional: bool, meter: &mut Meter) -> Outcome {
+    let found = match (of, index.whole()) {
+        (Value::Optional(None), _) => return Ok(Value::Optional(None)),
+        (Value::Optional(Some(of)), _) => return looked_up(of, index, true, meter),
+        (Value::Map(map), _) => map.entries.get(&Key::of(index, meter)?),
+        (Value::List(list), Some(place)) => usize::try_from(place)
+            .ok()
+            .and_then(|place| list.items.get(place)),
+        _ => return unfit("[]", &[of.clone(), index.clone()]),
+    };
+    match (found, index) {
+        _ if is_optional => Ok(Value::optional(found.cloned())),
+        (Some(found), _) => Ok(found.clone()),
+        (None, Value::Text(name)) => wrong(format!("no such key: {}", shown(name))),
+        (None, _) => wrong(format!("no such index: {}", index.whole().unwrap_or_default())),
+    }
+}
+
+impl Evaluation<'_> {
+    fn value(&mut self, expression: &Expression) -> Outcome {
+        self.meter.steps(1)?;
+        let value = match expression {
+            Expression::Literal(value) => Ok(value.clone()),
+            Expression::Variable(place) => Ok(self.variables[*place].clone()),
+            Expression::List(items) => self.list(items),
+            Expression::Map(entries) => self.map(entries),
+            Expression::Field {
+                of,
+                name,
+                is_optional,
+            } => self.field(of, name, *is_optional),
+            Expression::Has { of, name } => {
+                let field = self.field(of, name, true);
+                field.map(|field| Value::Bool(matches!(field, Value::Optional(Some(_)))))
+            }
+            Expression::Index {
+                of,
+                index,
+                is_optional,
+            } => self.index(of, index, *is_optional),
+            Expression::Not(of) => self.truth(of).map(|truth| Value::Bool(!truth)),
+            Expression::Negative(of) => self.value(of).and_then(negative),
+            Expression::Binary(operator, left, right) => self.binary(*operator, left, right),
+            Expression::Logic { decides, parts } => {
+                decided(*decides, parts.iter().map(|part| self.truth(part)))
+            }
+            Expression::Choice(parts) => {
+                let truth = self.truth(&parts[0]);
+                truth.and_then(|truth| self.value(&parts[if truth { 1 } else { 2 }]))
+            }
+            Expression::Call(function, arguments) => self.call(function, arguments),
+            Expression::Loop(looped) => self.looped(looped),
+        };
+        match value {
+            Ok(value) if value.depth() > DEPTH_MAX => {
+                wrong(format!("a value has more than {DEPTH_MAX} levels"))
+            }
+            value => value,
+        }
+    }
+
+    fn truth(&mut self, expression: &Expression) -> Outcome<bool> {
+        truth(self.value(expression)?)
+    }
+
+    /// None: it is optional, and has no value.
+    fn entry(&mut self, expression: &Expression, is_optional: bool) -> Outcome<Option<Value>> {
+        match self.value(expression)? {
+            value if !is_optional => Ok(Some(value)),
+            Value::Optional(value) => Ok(value.map(Arc::unwrap_or_clone)),
+            other => unfit("?", &[other]),
+        }
+    }
+
+    fn list(&mut self, items: &[(Expression, bool)]) -> Outcome {
+        let items = items
+            .iter()
+            .filter_map(|(item, is_optional)| self.entry(item, *is_optional).transpose());
+        items.collect::<Outcome<_>>().map(Value::list)
+    }
+
+    fn map(&mut self, entries: &[(Expression, Expression, bool)]) -> Outcome {
+        let mut map = BTreeMap::new();
+        for (key, value, is_optional) in entries {
+            let key = Key::of(&self.value(key)?, self.meter)?;
+            if let Some(value) = self.entry(value, *is_optional)? {
+                map.insert(key, value);
+            }
+        }
+        Ok(Value::map(map))
+    }
+
+    fn field(&mut self, of: &Expression, name: &Arc<str>, is_optional: bool) -> Outcome {
+        looked_up(
+            &self.value(of)?,
+            &Value::Text(name.clone()),
+            is_optional,
+            self.meter,
+        )
+    }
+
+    fn index(&mut self, of: &Expression, index: &Expression, is_optional: bool) -> Outcome {
+        looked_up(&self.value(of)?, &self.value(index)?, is_optional, self.meter)
+    }
+
+    fn binary(&mut self, operator: Operator, left: &Expression, right: &Expression) -> Outcome {
+        let (left, right) = (self.value(left)?, self.value(right)?);
+        operate(operator, left, right, self.meter)
+    }
+
+    fn call(&mut self, function: &Function, arguments: &[Expression]) -> Outcome {
+        let mut values = Vec::with_capacity(arguments.len());
+        for argument in arguments {
+            // Their arguments are looked at only where they are needed.
+            match (function.name, values.first()) {
+                ("orValue", Some(Value::Optional(Some(value)))) => return Ok(Value::clone(value)),
+                ("or", Some(first @ Value::Optional(Some(_)))) => return Ok(first.clone()),
+                _ => values.push(self.value(argument)?),
+            }
+        }
+        function.call(&values, self.meter)
+    }
+
+    /// What the body of a loop gives for one item; none where its condition does not hold.
+    fn turn(&mut self, looped: &Loop, key: Value, value: &Value) -> Outcome<Option<Value>> {
+        let outside = self.variables.len();
+        self.variables.push(key);
+        self.variables.extend(looped.has_two.then(|| value.clone()));
+        let counts = looped
+            .condition
+            .as_ref()
+            .map_or(Ok(true), |condition| self.truth(condition));
+        let given = counts.and_then(|counts| counts.then(|| self.value(&looped.body)).transpose());
+        self.variables.truncate(outside);
+        given
+    }
+
+    fn looped(&mut self, looped: &Loop) -> Outcome {
+        let of = self.value(&looped.of)?;
+        let is_optional = matches!(looped.over, Over::Optional | Over::FlatOptional);
+        // The first variable, and the second.
+        let items: Box<dyn Iterator<Item = (Value, &Value)>> = match &of {
+            Value::Optional(value) if is_optional => {
+                Box::new(value.iter().map(|it| (Value::clone(it), &**it)))
+            }
+            _ if is_optional => return unfit("optMap", std::slice::from_ref(&of)),
+            Value::List(list) if looped.has_two => Box::new((0..).map(Value::Int).zip(&list.items)),
+            Value::List(list) => Box::new(list.items.iter().map(|item| (item.clone(), item))),
+            Value::Map(map) => Box::new(map.entries.iter().map(|(key, value)| (key.value(), value))),
+            _ => return wrong(format!("a {} has no items", of.of().name())),
+        };
+        let turns = items.filter_map(|(key, value)| {
+            let given = self.turn(looped, key.clone(), value).transpose()?;
+            Some(given.map(|given| (key, given)))
+        });
+        if matches!(looped.over, Over::All | Over::Exists) {
+            return decided(looped.over == Over::Exists, turns.map(|turn| truth(turn?.1)));
+        }
+        let turns = turns.collect::<Outcome<Vec<_>>>()?;
+        gathered(looped.over, turns, self.meter)
+    }
+}
+
+fn truth(value: Value) -> Outcome<bool> {
+    match value {
+        Value::Bool(truth) => Ok(truth),
+        other => wrong(format!("a {} is neither true nor false", other.of().name())),
+    }
+}
+
+/// What a loop gives that has looked at all items: each with its first variable, and what the body gave.
+fn gathered(over: Over, mut turns: Vec<(Value, Value)>, meter: &mut Meter) -> Outcome {
+    match over {
+        Over::ToList => Ok(Value::list(turns.into_iter().map(|(_, given)| given).collect())),
+        Over::ToMap => {
+            let entries = turns
+                .into_iter()
+                .map(|(key, given)| Ok((Key::of(&key, meter)?, given)));
+            entries.collect::<Outcome<_>>().map(Value::map)
+        }
+        Over::Optional => Ok(Value::optional(turns.pop().map(|(_, given)| given))),
+        Over::FlatOptional => Ok(turns.pop().map_or(Value::Optional(None), |(_, given)| given)),
+        Over::All | Over::Exists | Over::ExistsOne | Over::Filter => {
+            let mut kept = Vec::new();
+            for (key, given) in turns {
+                kept.extend(truth(given)?.then_some(key));
+            }
+            Ok(match over {
+                Over::Filter => Value::list(kept),
+                _ => Value::Bool(kept.len() == 1),
+            })
+        }
+    }
+}
+
+fn operate(operator: Operator, left: Value, right: Value, meter: &mut Meter) -> Outcome {
+    Ok(Value::Bool(match (operator, &right) {
+        (Operator::Equal, _) => left.equals(&right, meter)?,
+        (Operator::Unequal, _) => !left.equals(&right, meter)?,
+        (Operator::Less, _) => left.compare(&right, meter)?.is_lt(),
+        (Operator::AtMost, _) => left.compare(&right, meter)?.is_le(),
+        (Operator::Greater, _) => left.compare(&right, meter)?.is_gt(),
+        (Operator::AtLeast, _) => left.compare(&right, meter)?.is_ge(),
+        (Operator::In, Value::List(list)) => list.has(&left, meter)?,
+        (Operator::In, Value::Map(map)) => map.entries.contains_key(&Key::of(&left, meter)?),
+        _ => return arithmetic(operator, &left, &right, meter),
+    }))
+}

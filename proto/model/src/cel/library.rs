@@ -1,0 +1,104 @@
+//! Functions: CEL's own, and those of the libraries that Kubernetes adds.
+//!
+//! Each file lists what it has, and has one `call` for all of it. The texts among the arguments are paid for here; what takes longer than
+//! going through them once, or makes something larger, pays for that itself.
+
+mod addresses;
+mod amounts;
+mod conversions;
+mod formats;
+mod lists;
+mod numbers;
+mod patterns;
+mod texts;
+mod times;
+
+pub(crate) use amounts::Version;
+pub(super) use numbers::{arithmetic, negative};
+pub(crate) use patterns::{Pattern, pattern};
+pub(crate) use times::duration;
+
+use super::{Meter, Outcome, Type, Value};
+use crate::text::shown;
+
+/// What functions give, where that is always of one type, and the functions: `.split/12` is a method with one argument or two.
+type Listed = &'static [(Option<Type>, &'static str)];
+type Call = fn(&'static str, &[Value], &mut Meter) -> Outcome;
+
+const LIBRARIES: [(Listed, Call); 8] = [
+    (addresses::LISTED, addresses::call),
+    (amounts::LISTED, amounts::call),
+    (conversions::LISTED, conversions::call),
+    (formats::LISTED, formats::call),
+    (lists::LISTED, lists::call),
+    (patterns::LISTED, patterns::call),
+    (texts::LISTED, texts::call),
+    (times::LISTED, times::call),
+];
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Function {
+    pub(crate) name: &'static str,
+    pub(crate) gives: Option<Type>,
+    is_method: bool,
+    /// A digit for each number of arguments that it takes.
+    counts: &'static str,
+    run: Call,
+}
+
+impl Function {
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        LIBRARIES.into_iter().flat_map(|(listed, run)| {
+            listed.iter().flat_map(move |&(gives, all)| {
+                let all = all.split(' ').filter_map(|one| one.split_once('/'));
+                all.map(move |(name, counts)| Self {
+                    name: name.trim_start_matches('.'),
+                    gives,
+                    is_method: name.starts_with('.'),
+                    counts,
+                    run,
+                })
+            })
+        })
+    }
+
+    /// The function of this name, or the method.
+    pub(super) fn named(name: &str, is_method: bool) -> Result<Self, String> {
+        let found = Self::all().find(|known| known.name == name && known.is_method == is_method);
+        let what = if is_method { "method" } else { "function" };
+        found.ok_or_else(|| format!("the {what} `{}` is not supported", shown(name)))
+    }
+
+    /// Whether it takes so many arguments.
+    pub(super) fn takes(&self, count: usize) -> Result<(), String> {
+        match self
+            .counts
+            .bytes()
+            .any(|digit| usize::from(digit - b'0') == count)
+        {
+            true => Ok(()),
+            false => Err(format!("`{}` is not supported with {count} arguments", self.name)),
+        }
+    }
+
+    pub(super) fn call(&self, arguments: &[Value], meter: &mut Meter) -> Outcome {
+        meter.bytes(arguments.iter().map(Value::bytes).sum())?;
+        (self.run)(self.name, arguments, meter)
+    }
+}
+
+/// A text that is not what a function takes it for.
+fn is_no<T>(what: &str, text: &str) -> Outcome<T> {
+    super::wrong(format!("`{}` is no {what}", shown(text)))
+}
+
+/// A place among so many items or characters, the one behind the last included.
+fn place(index: i64, count: usize) -> Outcome<usize> {
+    let place = usize::try_from(index).ok().filter(|place| *place <= count);
+    place.map_or_else(|| super::wrong(format!("index out of range: {index}")), Ok)
+}
+
+/// A place that was looked for.
+fn found(place: Option<usize>) -> Value {
+    place.map_or(Value::Int(-1), Value::count)
+}

@@ -1,0 +1,210 @@
+//! IP addresses, their ranges, and URLs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::{Listed, is_no};
+use crate::cel::Value::{Bool, Cidr, Int, Ip, Text};
+use crate::cel::{Key, Meter, Outcome, Type, Value, unfit};
+
+pub(super) const LISTED: Listed = &[
+    (Some(Type::Ip), "ip/1 .ip/0"),
+    (Some(Type::Cidr), "cidr/1 .masked/0"),
+    (Some(Type::Url), "url/1"),
+    (
+        Some(Type::Bool),
+        "isIP/1 isCIDR/1 isURL/1 ip.isCanonical/1 .containsIP/1 .containsCIDR/1",
+    ),
+    (
+        Some(Type::Bool),
+        ".isUnspecified/0 .isLoopback/0 .isGlobalUnicast/0",
+    ),
+    (Some(Type::Bool), ".isLinkLocalUnicast/0 .isLinkLocalMulticast/0"),
+    (Some(Type::Int), ".family/0 .prefixLength/0"),
+    (
+        Some(Type::Text),
+        ".getScheme/0 .getHost/0 .getHostname/0 .getPort/0 .getEscapedPath/0",
+    ),
+    (Some(Type::Map), ".getQuery/0"),
+];
+
+pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -> Outcome {
+    Ok(match (name, arguments) {
+        ("ip", [Text(text)]) => Ip(ip(text)?),
+        ("isIP", [Text(text)]) => Bool(ip(text).is_ok()),
+        ("ip.isCanonical", [Text(text)]) => Bool(ip(text)?.to_string() == **text),
+        ("family", [Ip(address)]) => Int(if address.is_ipv4() { 4 } else { 6 }),
+        ("isUnspecified", [Ip(address)]) => Bool(address.is_unspecified()),
+        ("isLoopback", [Ip(address)]) => Bool(address.is_loopback()),
+        ("isLinkLocalUnicast", [Ip(address)]) => Bool(is_link_local(*address)),
+        ("isLinkLocalMulticast", [Ip(IpAddr::V4(address))]) => Bool(address.octets()[..3] == [224, 0, 0]),
+        ("isLinkLocalMulticast", [Ip(IpAddr::V6(address))]) => Bool(address.segments()[0] & 0xff0f == 0xff02),
+        ("isGlobalUnicast", [Ip(address)]) => {
+            let is_for_many = address.is_multicast() || *address == IpAddr::from([255; 4]);
+            Bool(
+                !(is_for_many
+                    || address.is_unspecified()
+                    || address.is_loopback()
+                    || is_link_local(*address)),
+            )
+        }
+        ("cidr", [Text(text)]) => cidr(text).map(|(address, bits)| Cidr(address, bits))?,
+        ("isCIDR", [Text(text)]) => Bool(cidr(text).is_ok()),
+        ("ip", [Cidr(address, _)]) => Ip(*address),
+        ("masked", [Cidr(address, bits)]) => Cidr(masked(*address, *bits), *bits),
+        ("prefixLength", [Cidr(_, bits)]) => Int(i64::from(*bits)),
+        ("containsIP" | "containsCIDR", [Cidr(own, bits), other]) => {
+            let (other, others) = match (name, other) {
+                ("containsIP", Ip(address)) => (*address, u8::MAX),
+                ("containsIP", Text(text)) => (ip(text)?, u8::MAX),
+                ("containsCIDR", Cidr(address, bits)) => (*address, *bits),
+                ("containsCIDR", Text(text)) => cidr(text)?,
+                _ => return unfit(name, arguments),
+            };
+            Bool(others >= *bits && masked(other, *bits) == masked(*own, *bits))
+        }
+        ("isURL", [Text(text)]) => Bool(Url::parse(text).is_some()),
+        ("url", [Text(text)]) if Url::parse(text).is_some() => Value::Url(text.clone()),
+        ("url", [Text(text)]) => return is_no("URL", text),
+        (_, [Value::Url(text)]) => match (name, Url::parse(text)) {
+            ("getScheme", Some(url)) => Value::text(&url.scheme.to_ascii_lowercase()),
+            ("getHost", Some(url)) => Value::text(url.host),
+            ("getHostname", Some(url)) => Value::text(url.name),
+            ("getPort", Some(url)) => Value::text(url.port),
+            ("getEscapedPath", Some(url)) => Value::text(&escaped(url.path)),
+            ("getQuery", Some(url)) => query(url.query, meter)?,
+            _ => return unfit(name, arguments),
+        },
+        _ => return unfit(name, arguments),
+    })
+}
+
+/// As Kubernetes reads them: no zone, no zeros before a number, no address of version 4 in one of version 6.
+fn ip(text: &str) -> Outcome<IpAddr> {
+    let address = text
+        .parse::<IpAddr>()
+        .ok()
+        .filter(|address| address.to_canonical() == *address);
+    address.map_or_else(|| is_no("IP address", text), Ok)
+}
+
+fn cidr(text: &str) -> Outcome<(IpAddr, u8)> {
+    let (address, written) = text.split_once('/').unwrap_or_default();
+    match (ip(address), written.parse::<u8>()) {
+        (Ok(address), Ok(bits))
+            if bits.to_string() == written && bits <= if address.is_ipv4() { 32 } else { 128 } =>
+        {
+            Ok((address, bits))
+        }
+        _ => is_no("range of addresses", text),
+    }
+}
+
+fn masked(address: IpAddr, bits: u8) -> IpAddr {
+    let bits = u32::from(bits);
+    match address {
+        IpAddr::V4(it) => IpAddr::V4((it.to_bits() & !u32::MAX.unbounded_shr(bits)).into()),
+        IpAddr::V6(it) => IpAddr::V6((it.to_bits() & !u128::MAX.unbounded_shr(bits)).into()),
+    }
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    }
+}
+
+/// What Go's `ParseRequestURI` takes: it has a scheme, or is a path from the root (RFC 3986, section 3).
+#[derive(Default)]
+struct Url<'a> {
+    scheme: &'a str,
+    /// Name and port.
+    host: &'a str,
+    name: &'a str,
+    port: &'a str,
+    path: &'a str,
+    query: &'a str,
+}
+
+impl<'a> Url<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        if text.contains(|c: char| c.is_ascii_control()) {
+            return None;
+        }
+        let mut url = Self::default();
+        let mut rest = text.split('#').next()?;
+        (rest, url.query) = rest.split_once('?').unwrap_or((rest, ""));
+        if !rest.starts_with('/') {
+            (url.scheme, rest) = rest.split_once(':')?;
+            let is_letter = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
+            if !url.scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+                || !url.scheme.chars().all(is_letter)
+            {
+                return None;
+            }
+        }
+        if let Some(behind) = rest.strip_prefix("//") {
+            let authority;
+            (authority, rest) = behind.split_at(behind.find('/').unwrap_or(behind.len()));
+            url.host = authority.rsplit('@').next()?;
+            (url.name, url.port) = match url.host.strip_prefix('[') {
+                Some(host) => host
+                    .strip_suffix(']')
+                    .map(|name| (name, ""))
+                    .or(host.split_once("]:"))?,
+                None => url.host.rsplit_once(':').unwrap_or((url.host, "")),
+            };
+            if authority.contains([' ', '\\', '^', '`', '{', '|', '}'])
+                || !url.port.bytes().all(|it| it.is_ascii_digit())
+            {
+                return None;
+            }
+        }
+        // What follows a scheme without a slash is no path.
+        url.path = if rest.starts_with('/') { rest } else { "" };
+        decoded(url.path).map(|_| url)
+    }
+}
+
+/// None: a percent sign has no two digits behind it.
+fn decoded(text: &str) -> Option<String> {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2).filter(|_| !part.starts_with('+'))?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(rest.bytes());
+    }
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn escaped(path: &str) -> String {
+    let mut text = String::new();
+    for byte in path.bytes() {
+        match byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/[]%".contains(&byte) {
+            true => text.push(char::from(byte)),
+            false => text.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    text
+}
+
+fn query(text: &str, meter: &mut Meter) -> Outcome {
+    let mut all = BTreeMap::<Key, Vec<Value>>::new();
+    for pair in text.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
+        meter.steps(2)?;
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        // As in Go, a pair that can't be read is none.
+        if let (Some(name), Some(value)) = (decoded(name), decoded(value)) {
+            all.entry(Key::Text(name.into()))
+                .or_default()
+                .push(Value::text(&value));
+        }
+    }
+    Ok(Value::map(
+        all.into_iter()
+            .map(|(key, values)| (key, Value::list(values)))
+            .collect(),
+    ))
+}

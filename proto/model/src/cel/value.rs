@@ -1,0 +1,332 @@
+//! Values, and how they compare (langdef.md, "Values", "Equality and Ordering").
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::library::Version;
+use super::{Meter, Outcome, unfit, wrong};
+use crate::quantity::Amount;
+
+/// A clone shares what is large.
+#[derive(Clone, Debug)]
+pub(crate) enum Value {
+    Null,
+    Bool(bool),
+    Int(i64),
+    Uint(u64),
+    Double(f64),
+    Text(Arc<str>),
+    Bytes(Arc<[u8]>),
+    List(Arc<List>),
+    /// Objects too.
+    Map(Arc<Map>),
+    Optional(Option<Arc<Value>>),
+    Type(Type),
+    /// Nanoseconds.
+    Duration(i64),
+    /// Nanoseconds since 1970.
+    Timestamp(i128),
+    Quantity(Amount),
+    /// A text that is one.
+    Url(Arc<str>),
+    Ip(IpAddr),
+    Cidr(IpAddr, u8),
+    Version(Arc<Version>),
+    /// Of texts, by its name.
+    Format(&'static str),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Type {
+    Null,
+    Bool,
+    Int,
+    Uint,
+    Double,
+    Text,
+    Bytes,
+    List,
+    Map,
+    Optional,
+    OfTypes,
+    Duration,
+    Timestamp,
+    Quantity,
+    Url,
+    Ip,
+    Cidr,
+    Version,
+    Format,
+}
+
+impl Type {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Null => "null_type",
+            Self::Bool => "bool",
+            Self::Int => "int",
+            Self::Uint => "uint",
+            Self::Double => "double",
+            Self::Text => "string",
+            Self::Bytes => "bytes",
+            Self::List => "list",
+            Self::Map => "map",
+            Self::Optional => "optional_type",
+            Self::OfTypes => "type",
+            Self::Duration => "duration",
+            Self::Timestamp => "timestamp",
+            Self::Quantity => "quantity",
+            Self::Url => "url",
+            Self::Ip => "ip",
+            Self::Cidr => "cidr",
+            Self::Version => "semver",
+            Self::Format => "format",
+        }
+    }
+
+    /// One that an expression can name.
+    pub(super) fn named(name: &str) -> Option<Self> {
+        use Type::{Bool, Bytes, Double, Int, List, Map, Null, OfTypes, Optional, Text, Uint};
+        let all = [
+            Null, Bool, Int, Uint, Double, Text, Bytes, List, Map, Optional, OfTypes,
+        ];
+        all.into_iter().find(|of| of.name() == name)
+    }
+
+    pub(crate) fn is_number(self) -> bool {
+        matches!(self, Self::Int | Self::Uint | Self::Double)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct List {
+    pub(crate) items: Vec<Value>,
+    /// Its schema says `set` or `map`: its order means nothing.
+    pub(super) is_unordered: bool,
+    /// The places of the items of such a list of an object, by what tells them apart.
+    pub(crate) places: BTreeMap<String, usize>,
+    depth: usize,
+}
+
+impl List {
+    pub(crate) fn unordered(items: Vec<Value>, places: BTreeMap<String, usize>) -> Value {
+        Value::List(Arc::new(Self {
+            depth: deepest(items.iter()),
+            items,
+            is_unordered: true,
+            places,
+        }))
+    }
+
+    pub(super) fn is_keyed(&self) -> bool {
+        self.is_unordered && self.places.len() == self.items.len()
+    }
+
+    pub(super) fn has(&self, wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
+        among(&self.items, wanted, meter)
+    }
+
+    /// Whether it has all that the other has.
+    pub(super) fn covers(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
+        all(other.items.iter().map(|item| self.has(item, meter)))
+    }
+
+    fn equals(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
+        if self.items.len() != other.items.len() {
+            return Ok(false);
+        }
+        if self.is_keyed() && other.is_keyed() {
+            let pairs = self.places.values().zip(other.places.values());
+            return all(pairs.map(|(own, theirs)| self.items[*own].equals(&other.items[*theirs], meter)));
+        }
+        if self.is_unordered {
+            return Ok(self.covers(other, meter)? && other.covers(self, meter)?);
+        }
+        let pairs = self.items.iter().zip(&other.items);
+        all(pairs.map(|(own, theirs)| own.equals(theirs, meter)))
+    }
+}
+
+pub(super) fn among(items: &[Value], wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
+    let others = items.iter().map(|item| Ok(!item.equals(wanted, meter)?));
+    Ok(!all(others)?)
+}
+
+/// Up to the first that is not true.
+pub(super) fn all(mut answers: impl Iterator<Item = Outcome<bool>>) -> Outcome<bool> {
+    answers.find(|answer| *answer != Ok(true)).unwrap_or(Ok(true))
+}
+
+#[derive(Debug)]
+pub(crate) struct Map {
+    pub(crate) entries: BTreeMap<Key, Value>,
+    depth: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Bool(bool),
+    /// With or without a sign: the same number is the same key.
+    Whole(i128),
+    Text(Arc<str>),
+}
+
+impl Key {
+    pub(super) fn of(value: &Value, meter: &mut Meter) -> Outcome<Self> {
+        match (value, value.whole()) {
+            (Value::Bool(flag), _) => Ok(Self::Bool(*flag)),
+            (Value::Text(text), _) => meter.bytes(text.len()).map(|()| Self::Text(text.clone())),
+            (_, Some(whole)) => Ok(Self::Whole(whole)),
+            _ => wrong(format!("a {} is no key", value.of().name())),
+        }
+    }
+
+    pub(super) fn value(&self) -> Value {
+        match self {
+            Self::Bool(flag) => Value::Bool(*flag),
+            Self::Whole(whole) => i64::try_from(*whole).map_or(Value::Uint(*whole as u64), Value::Int),
+            Self::Text(text) => Value::Text(text.clone()),
+        }
+    }
+}
+
+fn deepest<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
+    1 + values.map(Value::depth).max().unwrap_or_default()
+}
+
+impl Value {
+    pub(crate) fn text(text: &str) -> Self {
+        Self::Text(text.into())
+    }
+
+    pub(crate) fn list(items: Vec<Self>) -> Self {
+        Self::List(Arc::new(List {
+            depth: deepest(items.iter()),
+            items,
+            is_unordered: false,
+            places: BTreeMap::new(),
+        }))
+    }
+
+    pub(crate) fn map(entries: BTreeMap<Key, Self>) -> Self {
+        let depth = deepest(entries.values());
+        Self::Map(Arc::new(Map { entries, depth }))
+    }
+
+    pub(crate) fn optional(value: Option<Self>) -> Self {
+        Self::Optional(value.map(Arc::new))
+    }
+
+    /// A size or a place.
+    pub(super) fn count(count: usize) -> Self {
+        Self::Int(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    pub(crate) fn of(&self) -> Type {
+        match self {
+            Self::Null => Type::Null,
+            Self::Bool(_) => Type::Bool,
+            Self::Int(_) => Type::Int,
+            Self::Uint(_) => Type::Uint,
+            Self::Double(_) => Type::Double,
+            Self::Text(_) => Type::Text,
+            Self::Bytes(_) => Type::Bytes,
+            Self::List(_) => Type::List,
+            Self::Map(_) => Type::Map,
+            Self::Optional(_) => Type::Optional,
+            Self::Type(_) => Type::OfTypes,
+            Self::Duration(_) => Type::Duration,
+            Self::Timestamp(_) => Type::Timestamp,
+            Self::Quantity(_) => Type::Quantity,
+            Self::Url(_) => Type::Url,
+            Self::Ip(_) => Type::Ip,
+            Self::Cidr(..) => Type::Cidr,
+            Self::Version(_) => Type::Version,
+            Self::Format(_) => Type::Format,
+        }
+    }
+
+    /// Values within each other.
+    pub(super) fn depth(&self) -> usize {
+        match self {
+            Self::List(list) => list.depth,
+            Self::Map(map) => map.depth,
+            Self::Optional(Some(value)) => 1 + value.depth(),
+            _ => 0,
+        }
+    }
+
+    /// Bytes that whoever looks at it goes through, without those of its items.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Text(text) | Self::Url(text) => text.len(),
+            Self::Bytes(bytes) => bytes.len(),
+            Self::Version(version) => version.bytes(),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn whole(&self) -> Option<i128> {
+        match self {
+            Self::Int(whole) => Some(i128::from(*whole)),
+            Self::Uint(whole) => Some(i128::from(*whole)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn number(&self) -> Option<f64> {
+        match self {
+            Self::Double(number) => Some(*number),
+            _ => self.whole().map(|whole| whole as f64),
+        }
+    }
+
+    /// Values of different types are different, but for numbers.
+    pub(crate) fn equals(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
+        meter.steps(1)?;
+        meter.bytes(self.bytes().min(other.bytes()))?;
+        Ok(match (self, other) {
+            (Self::Null, Self::Null) | (Self::Optional(None), Self::Optional(None)) => true,
+            (Self::Optional(Some(own)), Self::Optional(Some(theirs))) => own.equals(theirs, meter)?,
+            (Self::List(own), Self::List(theirs)) => own.equals(theirs, meter)?,
+            (Self::Map(own), Self::Map(theirs)) => {
+                let pairs = own.entries.iter().zip(&theirs.entries);
+                let same = pairs.map(|(own, theirs)| {
+                    meter.bytes(own.0.value().bytes())?;
+                    Ok(own.0 == theirs.0 && own.1.equals(theirs.1, meter)?)
+                });
+                own.entries.len() == theirs.entries.len() && all(same)?
+            }
+            (Self::Type(own), Self::Type(theirs)) => own == theirs,
+            (Self::Quantity(own), Self::Quantity(theirs)) => own == theirs,
+            (Self::Url(own), Self::Url(theirs)) => own == theirs,
+            (Self::Ip(own), Self::Ip(theirs)) => own == theirs,
+            (Self::Cidr(own, bits), Self::Cidr(theirs, others)) => (own, bits) == (theirs, others),
+            (Self::Version(own), Self::Version(theirs)) => own == theirs,
+            (Self::Format(own), Self::Format(theirs)) => own == theirs,
+            _ => self.order(other) == Some(Ordering::Equal),
+        })
+    }
+
+    /// For `<` and its like.
+    pub(super) fn compare(&self, other: &Self, meter: &mut Meter) -> Outcome<Ordering> {
+        meter.steps(1)?;
+        meter.bytes(self.bytes().min(other.bytes()))?;
+        let order = self.order(other);
+        order.map_or_else(|| unfit("<", &[self.clone(), other.clone()]), Ok)
+    }
+
+    pub(super) fn order(&self, other: &Self) -> Option<Ordering> {
+        match (self, other) {
+            (Self::Bool(own), Self::Bool(theirs)) => Some(own.cmp(theirs)),
+            (Self::Text(own), Self::Text(theirs)) => Some(own.cmp(theirs)),
+            (Self::Bytes(own), Self::Bytes(theirs)) => Some(own.cmp(theirs)),
+            (Self::Duration(own), Self::Duration(theirs)) => Some(own.cmp(theirs)),
+            (Self::Timestamp(own), Self::Timestamp(theirs)) => Some(own.cmp(theirs)),
+            (Self::Double(_), _) | (_, Self::Double(_)) => self.number()?.partial_cmp(&other.number()?),
+            _ => Some(self.whole()?.cmp(&other.whole()?)),
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Which rules an object breaks.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value as Json;
+
+use super::shape::type_of;
+use super::{Old, REASONS, Rule};
+use crate::cel::{self, Error, Key, List, Meter, Type, Value};
+use crate::custom::schema::{self, Schema};
+use crate::read::REFUSALS_MAX;
+use crate::text::printable;
+use crate::time;
+use crate::validate::FieldError;
+
+/// Of what a `messageExpression` gives: Kubernetes' own limit. In place of a longer one `message` is said.
+const MESSAGE_BYTES_MAX: usize = 5 << 10;
+
+/// A rule that does not hold.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Broken {
+    /// Where, and what the rule says then.
+    pub error: FieldError,
+    /// Kubernetes' word for it, as `FieldValueForbidden`.
+    pub reason: &'static str,
+}
+
+/// The rules that an object breaks which is as its schema says otherwise. `before`: what it was.
+pub(in crate::custom) fn broken(
+    schema: &Schema,
+    object: &Json,
+    before: Option<&Json>,
+    meter: &mut Meter,
+) -> Vec<Broken> {
+    let mut verdict = Verdict {
+        path: Vec::new(),
+        broken: Vec::new(),
+        is_spent: false,
+        meter,
+    };
+    let before = before.map(|before| (before, value(schema, before)));
+    let seen = Seen {
+        schema,
+        now: (object, &value(schema, object)),
+        before: before.as_ref().map(|(json, value)| (*json, value)),
+        is_kept: false,
+    };
+    verdict.look(seen);
+    verdict.broken
+}
+
+/// A part of an object: as it is written, and as rules see it.
+type Part<'a> = (&'a Json, &'a Value);
+
+#[derive(Clone, Copy)]
+struct Seen<'a> {
+    schema: &'a Schema,
+    now: Part<'a>,
+    before: Option<Part<'a>>,
+    /// Something above it is as it was.
+    is_kept: bool,
+}
+
+struct Verdict<'a> {
+    /// Where we are: `.name` or `[index]` for each step.
+    path: Vec<String>,
+    broken: Vec<Broken>,
+    is_spent: bool,
+    meter: &'a mut Meter,
+}
+
+fn field<'a>((json, value): Part<'a>, name: &str) -> Option<Part<'a>> {
+    let Value::Map(map) = value else { return None };
+    Some((json.get(name)?, map.entries.get(&Key::Text(name.into()))?))
+}
+
+fn item<'a>((json, value): Part<'a>, place: usize) -> Option<Part<'a>> {
+    let Value::List(list) = value else { return None };
+    Some((json.get(place)?, list.items.get(place)?))
+}
+
+/// The item with this key.
+fn keyed<'a>(part: Part<'a>, key: &str) -> Option<Part<'a>> {
+    let Value::List(list) = part.1 else { return None };
+    item(part, *list.places.get(key)?)
+}
+
+impl Verdict<'_> {
+    fn is_over(&self) -> bool {
+        self.is_spent || self.broken.len() >= REFUSALS_MAX
+    }
+
+    fn look(&mut self, seen: Seen<'_>) {
+        let Seen {
+            schema, now, before, ..
+        } = seen;
+        if now.0.is_null() || !schema.has_rules() {
+            return;
+        }
+        let before = before.filter(|before| !before.0.is_null());
+        // A rule may be newer than the object, and what is not changed may stay as it is (Kubernetes, "Validation ratcheting").
+        let is_kept = seen.is_kept || before.is_some_and(|before| before.0 == now.0);
+        for rule in &schema.rules {
+            let before = before.map(|before| before.1.clone());
+            match (rule.old, before) {
+                (Old::Nothing, _) if is_kept => {}
+                (Old::Value, None) => {}
+                (Old::Optional, before) => self.rule(rule, &[now.1.clone(), Value::optional(before)]),
+                (_, before) => self.rule(rule, &[now.1.clone(), before.unwrap_or(Value::Null)]),
+            }
+        }
+        let mut below = |step: String, schema, now: Option<Part<'_>>, before| {
+            if let Some(now) = now.filter(|_| !self.is_over()) {
+                self.path.push(step);
+                self.look(Seen {
+                    schema,
+                    now,
+                    before,
+                    is_kept,
+                });
+                self.path.pop();
+            }
+        };
+        for name in now.0.as_object().into_iter().flat_map(|fields| fields.keys()) {
+            if let Some(own) = schema.field(name).filter(|own| own.has_rules()) {
+                let step = if schema.others.is_some() {
+                    format!("[{name}]")
+                } else {
+                    format!(".{name}")
+                };
+                below(
+                    step,
+                    own,
+                    field(now, name),
+                    before.and_then(|before| field(before, name)),
+                );
+            }
+        }
+        if let (Some(own), Json::Array(items)) =
+            (schema.items.as_deref().filter(|own| own.has_rules()), now.0)
+        {
+            for (place, json) in items.iter().enumerate() {
+                let before = before.and_then(|before| keyed(before, &schema.list.key(json)?));
+                below(format!("[{place}]"), own, item(now, place), before);
+            }
+        }
+    }
+
+    fn rule(&mut self, rule: &Rule, variables: &[Value]) {
+        if self.is_over() {
+            return;
+        }
+        let mut path = self.path.concat();
+        let (message, reason) = match cel::evaluate(&rule.holds, variables, self.meter) {
+            Ok(Value::Bool(true)) => return,
+            Ok(Value::Bool(false)) => {
+                path.extend(rule.below.iter().map(|name| format!(".{name}")));
+                (
+                    self.told(rule, variables).unwrap_or_else(|| rule.message.clone()),
+                    rule.reason,
+                )
+            }
+            Ok(other) => (
+                format!("{} (the rule gives a {})", rule.message, other.of().name()),
+                REASONS[0],
+            ),
+            Err(cause) => {
+                self.is_spent = cause == Error::Spent;
+                (
+                    format!("{} (the rule can't be decided: {cause})", rule.message),
+                    REASONS[0],
+                )
+            }
+        };
+        let error = FieldError {
+            path: path.trim_start_matches('.').to_owned(),
+            message: printable(&message),
+        };
+        self.broken.push(Broken { error, reason });
+    }
+
+    /// What its `messageExpression` says, where that is one line.
+    fn told(&mut self, rule: &Rule, variables: &[Value]) -> Option<String> {
+        let Ok(Value::Text(text)) = cel::evaluate(rule.told.as_ref()?, variables, self.meter) else {
+            return None;
+        };
+        let is_line =
+            !text.trim().is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains(['\n', '\r']);
+        is_line.then(|| text.trim().to_owned())
+    }
+}
+
+/// A value as rules see it.
+fn value(schema: &Schema, json: &Json) -> Value {
+    static UNKNOWN: Schema = Schema::unknown();
+    match json {
+        Json::Null => Value::Null,
+        Json::Bool(flag) => Value::Bool(*flag),
+        Json::Number(number) => {
+            let near = number.as_f64().unwrap_or_default();
+            let is_whole = schema.int_or_string || type_of(schema) == Some(Type::Int);
+            match number
+                .as_i64()
+                .or((is_whole && near.abs() < i64::MAX as f64).then_some(near as i64))
+            {
+                Some(whole) if type_of(schema) != Some(Type::Double) => Value::Int(whole),
+                _ => Value::Double(near),
+            }
+        }
+        Json::String(text) => formatted(schema, text).unwrap_or_else(|| Value::text(text)),
+        Json::Array(items) => {
+            let below = schema.items.as_deref().unwrap_or(&UNKNOWN);
+            let values = items.iter().map(|item| value(below, item)).collect();
+            let places = items
+                .iter()
+                .zip(0..)
+                .filter_map(|(item, place)| Some((schema.list.key(item)?, place)));
+            match schema.list {
+                schema::List::Atomic => Value::list(values),
+                _ => List::unordered(values, places.collect()),
+            }
+        }
+        Json::Object(fields) => {
+            // A field that is null is not there.
+            let there = fields.iter().filter(|(_, json)| !json.is_null());
+            let entries = there.map(|(name, json)| {
+                (
+                    Key::Text(name.as_str().into()),
+                    value(schema.field(name).unwrap_or(&UNKNOWN), json),
+                )
+            });
+            Value::map(entries.collect())
+        }
+    }
+}
+
+/// What a text stands for by its format.
+fn formatted(schema: &Schema, text: &str) -> Option<Value> {
+    match type_of(schema)? {
+        Type::Bytes => STANDARD.decode(text).ok().map(|bytes| Value::Bytes(bytes.into())),
+        Type::Duration => cel::duration(text).map(Value::Duration),
+        Type::Timestamp => {
+            let (seconds, nanos) = time::parse(text).or_else(|| time::parse(&format!("{text}T00:00:00Z")))?;
+            Some(Value::Timestamp(
+                i128::from(seconds) * 1_000_000_000 + i128::from(nanos),
+            ))
+        }
+        _ => None,
+    }
+}

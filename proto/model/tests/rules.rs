@@ -1,0 +1,241 @@
+//! Rules in CEL of a definition: which are refused, and what the others say of objects.
+
+use model::custom::{Definitions, Meter};
+use model::read;
+use proto::v1::ObjectMeta;
+use serde_json::{Value, json};
+
+const ROUTES: &str = r#"
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: routes.example.com}
+spec:
+  group: example.com
+  scope: Namespaced
+  names: {kind: Route, plural: routes}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        type: object
+        x-kubernetes-validations:
+        - {rule: "self.kind == 'Route' && size(self.metadata.name) <= 8", message: the name is too long}
+        properties:
+          spec:
+            type: object
+            x-kubernetes-validations:
+            - rule: "!has(self.least) || self.least <= self.most"
+              messageExpression: "'must be at most %d'.format([self.most])"
+              fieldPath: .least
+              reason: FieldValueForbidden
+            - rule: self.?time__dash__out.orValue(duration('1s')) < duration('1m')
+            properties:
+              least: {type: integer}
+              most: {type: integer, default: 5}
+              time-out: {type: string, format: duration}
+              share: {type: number, x-kubernetes-validations: [{rule: self * 2.0 <= 2.0}]}
+              port:
+                x-kubernetes-int-or-string: true
+                x-kubernetes-validations: [{rule: "type(self) == int ? self > 0 : self != ''", message: is no port}]
+              class: {type: string, nullable: true, x-kubernetes-validations: [{rule: self == oldSelf, message: is immutable}]}
+              size:
+                type: integer
+                x-kubernetes-validations:
+                - {rule: self >= oldSelf.orValue(3), optionalOldSelf: true, message: only grows}
+              zones:
+                type: array
+                items: {type: string}
+                x-kubernetes-list-type: set
+                x-kubernetes-validations: [{rule: "self == oldSelf && self + oldSelf == self", message: are immutable}]
+              hosts:
+                type: array
+                items: {type: string, x-kubernetes-validations: [{rule: "!isIP(self)", message: is an address}]}
+                x-kubernetes-validations: [{rule: "self.all(a, self.exists_one(b, a == b))", message: are not unique}]
+              limits:
+                type: object
+                additionalProperties: {type: string, x-kubernetes-validations: [{rule: quantity(self).sign() > 0, message: is nothing}]}
+              listeners:
+                type: array
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys: [name]
+                items:
+                  type: object
+                  properties:
+                    name: {type: string}
+                    port: {type: integer, x-kubernetes-validations: [{rule: self == oldSelf, message: is immutable}]}
+"#;
+
+fn named(name: &str) -> ObjectMeta {
+    ObjectMeta {
+        name: name.to_owned(),
+        ..Default::default()
+    }
+}
+
+fn broken_of(metadata: ObjectMeta, spec: Value, before: Option<Value>) -> Vec<String> {
+    let mut manifests =
+        read::manifests("crd.yaml", ROUTES.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
+    let mut definitions = Definitions::default();
+    definitions.expect(manifests.remove(0).object);
+    let version = definitions
+        .get("routes.example.com")
+        .and_then(|it| it.kept())
+        .expect("it is there");
+    let object = |spec| version.written(metadata.clone(), json!({ "spec": spec }));
+    let broken = version.broken(&object(spec), before.map(object).as_ref(), &mut Meter::default());
+    let told = broken.iter().map(|broken| match broken.reason {
+        "FieldValueInvalid" => format!("{}: {}", broken.error.path, broken.error.message),
+        reason => format!("{}: {} {reason}", broken.error.path, broken.error.message),
+    });
+    told.collect()
+}
+
+fn broken(spec: Value, before: Option<Value>) -> Vec<String> {
+    broken_of(named("one"), spec, before)
+}
+
+#[test]
+fn each_rule_is_held_against_the_value_that_it_stands_at() {
+    let right = json!({
+        "least": 5, "time-out": "30s", "share": 1, "port": "http", "class": null, "size": 3, "hosts": ["a", "b"], "limits": { "cpu": "1m" },
+    });
+    assert_eq!(broken(right, None), [""; 0]);
+    let wrong = json!({
+        "least": 6, "time-out": "1d", "share": 1.5, "port": 0, "size": 2, "hosts": ["a", "::1", "a"], "limits": { "cpu": "0", "gpu": "x" },
+    });
+    assert_eq!(
+        broken(wrong, None),
+        [
+            "spec.least: must be at most 5 FieldValueForbidden",
+            "spec: failed rule: self.?time__dash__out.orValue(duration('1s')) < duration('1m')",
+            "spec.hosts: are not unique",
+            "spec.hosts[1]: is an address",
+            "spec.limits[cpu]: is nothing",
+            "spec.limits[gpu]: is nothing (the rule can't be decided: `x` is no quantity)",
+            "spec.port: is no port",
+            "spec.share: failed rule: self * 2.0 <= 2.0",
+            "spec.size: only grows",
+        ]
+    );
+}
+
+#[test]
+fn rules_see_the_name_also_where_it_is_still_to_be_made() {
+    let begun = |begun: &str| ObjectMeta {
+        generate_name: begun.to_owned(),
+        ..Default::default()
+    };
+    for (metadata, count) in [
+        (named("12345678"), 0),
+        (named("123456789"), 1),
+        (begun("123"), 0),
+        (begun("1234"), 1),
+    ] {
+        assert_eq!(broken_of(metadata, json!({}), None).len(), count);
+    }
+}
+
+#[test]
+fn a_change_is_held_against_what_was_there() {
+    let listener = |name: &str, port: u16| json!({ "name": name, "port": port });
+    let before = json!({ "class": "a", "size": 9, "zones": ["a", "b"], "listeners": [listener("a", 1), listener("b", 2)] });
+    let moved = json!({ "class": "a", "size": 9, "zones": ["b", "a"], "listeners": [listener("c", 3), listener("a", 1)] });
+    assert_eq!(broken(moved.clone(), Some(before.clone())), [""; 0]);
+    assert_eq!(
+        broken(moved, Some(json!({ "class": null }))),
+        [""; 0],
+        "nothing was there"
+    );
+    let changed = json!({ "class": "b", "size": 8, "zones": ["a", "c"], "listeners": [listener("b", 1)] });
+    assert_eq!(
+        broken(changed, Some(before)),
+        [
+            "spec.class: is immutable",
+            "spec.listeners[0].port: is immutable",
+            "spec.size: only grows",
+            "spec.zones: are immutable"
+        ]
+    );
+}
+
+#[test]
+fn what_was_wrong_before_there_was_a_rule_may_stay_as_it_is() {
+    let before = json!({ "hosts": ["::1"], "port": 0 });
+    assert_eq!(
+        broken(json!({ "hosts": ["::1"], "port": 1 }), Some(before.clone())),
+        [""; 0]
+    );
+    assert_eq!(
+        broken(json!({ "hosts": ["::1", "a"], "port": 0 }), Some(before)),
+        ["spec.hosts[0]: is an address"]
+    );
+}
+
+#[test]
+fn an_object_that_makes_a_rule_dear_is_refused() {
+    let hosts =
+        |count: usize| json!({ "hosts": Vec::from_iter((0..count).map(|number| format!("h{number}"))) });
+    assert_eq!(broken(hosts(100), None), [""; 0]);
+    let told = "spec.hosts: are not unique (the rule can't be decided: it takes more than 1000000 steps)";
+    assert_eq!(broken(hosts(1000), None), [told]);
+}
+
+#[test]
+fn a_rule_that_can_not_be_carried_out_is_refused_with_its_definition() {
+    let share = "rule: self * 2.0 <= 2.0";
+    for (from, to, words) in [
+        (
+            "self.most\"",
+            "self.mots\"",
+            "[0].rule: the schema has no field `mots` there",
+        ),
+        ("a == b", "a.name == b", "no field `name`"),
+        (
+            "[self.most]",
+            "[most]",
+            "messageExpression: `most` is no variable",
+        ),
+        (
+            "fieldPath: .least",
+            "fieldPath: .lest",
+            "fieldPath: the schema has no field `lest`",
+        ),
+        (
+            "fieldPath: .least",
+            "fieldPath: least",
+            "fieldPath: must be a path of fields",
+        ),
+        ("FieldValueForbidden", "Forbidden", "reason: must be one of"),
+        (
+            "isIP(self)",
+            "isIP(oldSelf)",
+            "oldSelf is not possible below a list",
+        ),
+        (
+            "isIP(self)",
+            "base64.decode(self)",
+            "the function `base64.decode` is not supported",
+        ),
+        ("isIP(self)", "self.matches('(')", "is no pattern"),
+        (share, "rule: self", "type double where bool is needed"),
+        (share, "rule: self == 'a'", "no such overload: double == string"),
+        (
+            share,
+            "rule: 'true', optionalOldSelf: true",
+            "optionalOldSelf: is for rules with oldSelf",
+        ),
+        (share, "rule: 'true', mesage: a", "mesage: unknown field"),
+        (share, "message: a", "rule: is required"),
+        (
+            "least: {type: integer",
+            "least: {type: integer, not: {x-kubernetes-validations: []}",
+            "not possible below",
+        ),
+    ] {
+        let refusals = read::manifests("crd.yaml", ROUTES.replacen(from, to, 1).as_bytes()).err();
+        let told = refusals.map(|refusals| refusals.to_string()).unwrap_or_default();
+        assert!(told.contains(words), "{to}: {told}");
+    }
+}
