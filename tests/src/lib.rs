@@ -11,9 +11,12 @@ pub mod image;
 pub mod kernel;
 pub mod leaks;
 pub mod machine;
+pub mod rest;
+pub mod tools;
 
 pub use access::Access;
 pub use cluster::{Cluster, Output, Process};
 pub use disk::SmallDisk;
 pub use image::ImageRoot;
 pub use machine::{SetAtEnd, can_run, wait_for};
+pub use tools::{Release, Tools};

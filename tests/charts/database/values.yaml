@@ -1,0 +1,10 @@
+image: hello:1
+replicas: 1
+connections: 100
+size: 8Mi
+resources:
+  requests: {cpu: 10m, memory: 16Mi}
+  limits: {memory: 64Mi}
+# Left empty, as most charts have them: they come out as [] and "".
+tolerations: []
+priorityClassName: ""

@@ -1,0 +1,5 @@
+# It has a shell and kubectl.
+image: operator:1
+replicas: 2
+salute: Hello
+leaseSeconds: 15

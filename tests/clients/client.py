@@ -1,0 +1,90 @@
+"""Kubernetes' Python client at a cluster on which the pod `echo` and the Deployment `web` run, and that has
+the objects of kinds.yaml (tests/tests/kubectl).
+
+It makes a class of each answer, and refuses a whole list in which a required field is missing.
+"""
+
+import re
+
+from kubernetes import client, config, dynamic, stream, watch
+
+config.load_kube_config()
+core, apps = client.CoreV1Api(), client.AppsV1Api()
+
+
+def refused(call, *arguments):
+    try:
+        call(*arguments)
+    except client.ApiException as error:
+        return error.status
+    raise AssertionError(f"{call.__name__} was not refused")
+
+
+def every_kind_is_listed():
+    versions = ["v1"] + [version.group_version for group in client.ApisApi().get_api_versions().groups for version in group.versions]
+    listed = 0
+    for version in versions:
+        group, _, number = version.rpartition("/")
+        if group in ("metrics.k8s.io", "example.com"):  # they have no classes
+            continue
+        words = (group or "core").removesuffix(".k8s.io").split(".") + [number]
+        api = getattr(client, "".join(word.capitalize() for word in words) + "Api")()
+        for resource in api.get_api_resources().resources:
+            if "list" in resource.verbs:
+                name = re.sub("(?<=.)([A-Z])", r"_\1", resource.kind).lower()
+                call = getattr(api, f"list_{name}_for_all_namespaces" if resource.namespaced else f"list_{name}")
+                assert call().kind == resource.kind + "List"
+                listed += 1
+    assert listed > 25, listed
+
+
+def what_is_written_is_watched():
+    since = core.list_namespaced_config_map("default").metadata.resource_version
+    made = core.create_namespaced_config_map("default", client.V1ConfigMap(metadata=client.V1ObjectMeta(name="a"), data={"k": "1"}))
+    assert core.patch_namespaced_config_map("a", "default", {"data": {"k": "2"}}).data == {"k": "2"}
+    assert refused(core.replace_namespaced_config_map, "a", "default", made) == 409
+    core.delete_namespaced_config_map("a", "default", propagation_policy="Background")
+    assert refused(core.read_namespaced_config_map, "a", "default") == 404
+    events = watch.Watch().stream(core.list_namespaced_config_map, "default", resource_version=since, timeout_seconds=1)
+    seen = [(event["type"], event["object"].data["k"]) for event in events]
+    assert seen == [("ADDED", "1"), ("MODIFIED", "2"), ("DELETED", "2")], seen
+
+
+def what_is_read_is_written_back():
+    pod = core.read_namespaced_pod("echo", "default")
+    pod.metadata.labels["seen"] = "yes"
+    pod.metadata.resource_version = None
+    assert core.replace_namespaced_pod("echo", "default", pod).metadata.labels["seen"] == "yes"
+    assert apps.patch_namespaced_deployment_scale("web", "default", {"spec": {"replicas": 0}}).metadata.name == "web"
+    assert apps.read_namespaced_deployment("web", "default").spec.replicas == 0
+    apps.delete_namespaced_deployment("web", "default", propagation_policy="Foreground")
+
+
+def pods_are_talked_to():
+    assert core.read_namespaced_pod_log("echo", "default", tail_lines=1).strip() == "three"
+    command = ["sh", "-c", "read word; echo $word; exit 3"]
+    running = stream.stream(
+        core.connect_get_namespaced_pod_exec, "echo", "default", command=command, stdin=True, stdout=True, stderr=True, _preload_content=False
+    )
+    running.write_stdin("heard\n")
+    running.run_forever(timeout=50)
+    assert (running.read_stdout(), running.returncode) == ("heard\n", 3)
+    forwarded = stream.portforward(core.connect_get_namespaced_pod_portforward, "echo", "default", ports="7000").socket(7000)
+    forwarded.sendall(b"there\n")
+    assert forwarded.makefile().readline() == "there\n"
+    forwarded.close()
+
+
+def kinds_are_discovered():
+    secrets = dynamic.DynamicClient(client.ApiClient()).resources.get(api_version="v1", kind="Secret")
+    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "stringData": {"k": "v"}}
+    assert secrets.server_side_apply(body=secret, namespace="default", field_manager="python").data.k == "dg=="
+
+
+assert "+bulkhead" in client.VersionApi().get_code().git_version
+every_kind_is_listed()
+what_is_written_is_watched()
+what_is_read_is_written_back()
+pods_are_talked_to()
+kinds_are_discovered()
+print("done")

@@ -1,0 +1,184 @@
+# One object of each kind that people write, saying as little as it can: clients stumble over what is left out. Nothing of it runs.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: idle}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: idle}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: idle}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: idle}
+spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: idle}
+spec: {ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Endpoints
+metadata: {name: idle}
+subsets: [{addresses: [{ip: 192.0.2.1}], ports: [{port: 80}]}]
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: idle}
+addressType: IPv4
+endpoints: [{addresses: [192.0.2.1]}]
+ports: [{port: 80}]
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: idle}
+provisioner: kubernetes.io/no-provisioner
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: idle}
+spec: {storageClassName: idle, capacity: {storage: 1Mi}, accessModes: [ReadWriteOnce], nfs: {server: 192.0.2.1, path: /idle}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: idle}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: v1
+kind: ReplicationController
+metadata: {name: idle}
+spec:
+  template:
+    metadata: {labels: {app: controller}}
+    spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}]}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: idle}
+spec:
+  selector: {matchLabels: {app: deployment}}
+  template:
+    metadata: {labels: {app: deployment}}
+    spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}]}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: idle}
+spec:
+  selector: {matchLabels: {app: idle}}
+  serviceName: idle
+  template:
+    metadata: {labels: {app: idle}}
+    spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}]}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: idle}
+spec:
+  selector: {matchLabels: {app: daemon}}
+  template:
+    metadata: {labels: {app: daemon}}
+    spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}]}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {name: idle}
+spec:
+  template:
+    spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}], restartPolicy: Never}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: idle}
+spec:
+  schedule: 0 0 1 1 *
+  jobTemplate:
+    spec:
+      template:
+        spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}], restartPolicy: Never}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: idle}
+spec: {scaleTargetRef: {apiVersion: apps/v1, kind: StatefulSet, name: idle}, maxReplicas: 2}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: idle}
+spec:
+  selector: {matchLabels: {app: idle}}
+  minAvailable: 1
+---
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata: {name: idle}
+spec: {controller: example.com/idle}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: idle}
+spec: {ingressClassName: idle, defaultBackend: {service: {name: idle, port: {number: 80}}}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: idle}
+spec: {podSelector: {matchLabels: {app: idle}}, ingress: [{ports: [{port: 80}]}]}
+---
+apiVersion: v1
+kind: LimitRange
+metadata: {name: idle}
+spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 1Gi}}]}
+---
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: idle}
+spec: {hard: {pods: '50'}}
+---
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata: {name: idle}
+value: 0
+---
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata: {name: idle}
+spec: {holderIdentity: nobody}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: idle}
+rules: [{apiGroups: [''], resources: [pods], verbs: [get]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: idle}
+rules: [{apiGroups: [''], resources: [pods], verbs: [get]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: idle}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: idle}
+subjects: [{kind: User, name: nobody}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: idle}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: idle}
+subjects: [{kind: User, name: nobody}]
+---
+apiVersion: v1
+kind: Namespace
+metadata: {name: idle}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: idlers.example.com}
+spec:
+  group: example.com
+  scope: Cluster
+  names: {kind: Idler, plural: idlers}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]

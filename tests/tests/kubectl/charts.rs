@@ -1,0 +1,167 @@
+//! The charts of `tests/charts` are installed, upgraded, rolled back and uninstalled, and do their work at each step.
+
+use std::path::Path;
+use std::process::Command;
+
+use tests::cluster::{run, text};
+use tests::{Cluster, ImageRoot, Release, Tools, can_run, machine, wait_for};
+
+use crate::MINUTE;
+
+/// A release of a chart, in the namespace of its name.
+struct Chart<'a> {
+    tools: &'a Tools,
+    name: &'static str,
+}
+
+impl Chart<'_> {
+    fn words(&self, verb: &str, more: &str) -> String {
+        format!("{verb} {0} {more} --namespace {0} --timeout 80s", self.name)
+    }
+
+    fn path(&self) -> String {
+        format!(
+            "'{}'",
+            machine::root().join("tests/charts").join(self.name).display()
+        )
+    }
+
+    fn install(&self) {
+        let more = format!("{} --create-namespace --wait", self.path());
+        self.tools.helm(&self.words("install", &more));
+    }
+
+    fn upgrade(&self, values: &str) {
+        let more = format!("{} --set {values} --wait", self.path());
+        self.tools.helm(&self.words("upgrade", &more));
+    }
+
+    fn roll_back(&self) {
+        self.tools.helm(&self.words("rollback", "1 --wait"));
+    }
+
+    /// Nothing that the chart has made stays.
+    fn uninstall(&self) {
+        self.tools.helm(&self.words("uninstall", "--wait"));
+        let kinds = "all,secrets,configmaps,serviceaccounts,ingresses,networkpolicies,pdb,roles,rolebindings";
+        wait_for("the end of all of the release", MINUTE, || {
+            let left = self.kubectl(&format!("get {kinds} -l app.kubernetes.io/instance -o name"));
+            left.is_empty().then_some(())
+        });
+    }
+
+    #[track_caller]
+    fn kubectl(&self, words: &str) -> String {
+        self.tools.kubectl(&format!("--namespace {} {words}", self.name))
+    }
+}
+
+fn all_live(test: &str, release: Release) {
+    if !can_run(test, &["ip", "nft", "python3", "curl"]) || !release.is_fetched(test) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    let tools = Tools::of(&cluster, release);
+    let chart = |name| Chart { tools: &tools, name };
+    // Side by side: most of their time is helm's waiting.
+    std::thread::scope(|scope| {
+        scope.spawn(|| database(&chart("database")));
+        scope.spawn(|| web(&chart("web")));
+        let image = ImageRoot::new(&cluster, "operator-image");
+        image.add(&release.programs().join("kubectl"), Path::new("/bin/kubectl"));
+        image.import(&cluster, "operator:1");
+        operator(&chart("operator"));
+    });
+}
+
+#[test]
+fn charts_live_their_lives_with_helm_3() {
+    all_live("charts_live_their_lives_with_helm_3", Release::Middle);
+}
+
+#[test]
+fn charts_live_their_lives_with_helm_4() {
+    all_live("charts_live_their_lives_with_helm_4", Release::New);
+}
+
+/// Its volume and its password outlive every step. helm's waiting alone has to see to it that each pod is the new one.
+fn database(chart: &Chart) {
+    chart.install();
+    chart.upgrade("connections=200,replicas=2");
+    assert_eq!(
+        chart.kubectl("get statefulset database -o jsonpath={.status.readyReplicas}"),
+        "2"
+    );
+    chart.roll_back();
+    let starts = chart.kubectl("exec database-0 -- cat /data/starts");
+    let password = starts.split(' ').next().expect("a word");
+    let wanted = [100, 200, 100].map(|count| format!("{password} connections = {count}\n"));
+    assert_eq!((password.len(), &starts), (16, &wanted.concat()));
+    chart.uninstall();
+    assert_eq!(chart.kubectl("get pvc -o name").lines().count(), 2, "claims stay");
+}
+
+fn web(chart: &Chart) {
+    let serves = |page: &str| {
+        wait_for(&format!("the page `{page}`"), MINUTE, || {
+            let node = chart.kubectl("get ingress web -o jsonpath={.status.loadBalancer.ingress[0].ip}");
+            let mut curl = Command::new("curl");
+            curl.args(["-sS", "--max-time", "10", "--resolve"]);
+            curl.args([&format!("shop.example.com:80:{node}"), "http://shop.example.com/"]);
+            (!node.is_empty() && run(&mut curl).stdout == page).then_some(())
+        });
+    };
+    chart.install();
+    serves("hello");
+    let tested = chart.tools.helm(&chart.words("test", "--logs"));
+    assert!(
+        tested.contains("Succeeded") && tested.contains("hello"),
+        "{tested}"
+    );
+    // Its hook fails, and nothing else is touched.
+    let broken = chart.words("upgrade", &format!("{} --set greeting=broken", chart.path()));
+    let broken = run(&mut chart.tools.command("helm", &broken));
+    assert!(
+        broken.code == 1 && broken.stderr.contains("pre-upgrade hooks failed"),
+        "{broken:?}"
+    );
+    chart.upgrade("greeting=welcome,autoscaling=true");
+    serves("welcome");
+    assert_eq!(
+        chart.kubectl("get hpa,jobs -o name"),
+        "horizontalpodautoscaler.autoscaling/web\n"
+    );
+    chart.roll_back();
+    serves("hello");
+    assert_eq!(chart.kubectl("get hpa -o name"), "");
+    chart.uninstall();
+}
+
+fn operator(chart: &Chart) {
+    // Whoever has greeted holds the Lease, which it took from nobody or from a pod that has gone.
+    let greets = |words: &str| {
+        chart.kubectl(&format!(
+            "wait greeting/ann '--for=jsonpath={{.status.text}}={words}' --timeout=60s"
+        ));
+        assert_eq!(chart.kubectl("get configmap ann -o jsonpath={.data.text}"), words);
+        let by = text(&chart.tools.get("greeting ann -n operator"), "/status/by");
+        assert_eq!(
+            chart.kubectl("get lease operator -o jsonpath={.spec.holderIdentity}"),
+            by
+        );
+        by
+    };
+    chart.install();
+    let greeting = "apiVersion: example.com/v1\nkind: Greeting\nmetadata: {name: ann}\nspec: {who: Ann}\n";
+    chart.tools.told("apply -n operator -f -", greeting);
+    let first = greets("Hello, Ann");
+    chart.upgrade("salute=Welcome");
+    assert_ne!(greets("Welcome, Ann"), first);
+    chart.roll_back();
+    greets("Hello, Ann");
+    chart.uninstall();
+    chart.tools.refuses("get clusterrole operator", "NotFound");
+    // helm leaves definitions. With theirs go the objects, and what these own.
+    chart.kubectl("delete crd greetings.example.com");
+    chart.kubectl("wait --for=delete configmap/ann --timeout=60s");
+}

@@ -1,0 +1,100 @@
+//! Kinds that programs bring along.
+
+use tests::{Cluster, Release, Tools, can_run};
+
+const WIDGETS: &str = "\
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: widgets.example.com}
+spec:
+  group: example.com
+  scope: Namespaced
+  names: {kind: Widget, plural: widgets, shortNames: [wd]}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    subresources: {status: {}, scale: {specReplicasPath: .spec.size, statusReplicasPath: .status.size}}
+    additionalPrinterColumns: [{name: Size, type: integer, jsonPath: .spec.size}]
+    schema:
+      openAPIV3Schema:
+        type: object
+        properties:
+          spec:
+            type: object
+            description: What a widget should be.
+            properties: {size: {type: integer, maximum: 9}, color: {type: string, default: red}}
+          status: {type: object, properties: {size: {type: integer}}}
+        x-kubernetes-validations:
+        - rule: self.spec.color == oldSelf.spec.color || !has(self.status)
+          message: is fixed once the widget is built
+          fieldPath: .spec.color
+          reason: FieldValueForbidden
+        - rule: self.?status.size.orValue(0) <= self.spec.size
+          messageExpression: self.metadata.name + ' would have more than it should'
+";
+const WIDGET: &str = "apiVersion: example.com/v1\nkind: Widget\nmetadata: {name: one}\nspec: {size: 3}\n";
+
+/// As an operator is installed and used.
+#[test]
+fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
+    let test = "kubectl_and_ctl_know_the_kinds_that_programs_bring_along";
+    if !can_run(test, &["ip", "nft", "python3"]) || !Release::New.is_fetched(test) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let tools = Tools::of(&cluster, Release::New);
+    let kubectl = |words: &str| tools.kubectl(words);
+    cluster.manifest("crd.yaml", WIDGETS);
+    cluster.manifest("widget.yaml", WIDGET);
+
+    assert!(kubectl("apply -f crd.yaml").contains("created"));
+    kubectl("wait --for=condition=established crd/widgets.example.com --timeout=50s");
+    assert!(kubectl("apply -f widget.yaml").contains("widget.example.com/one created"));
+    assert!(kubectl("apply -f widget.yaml").contains("unchanged"));
+    let table = kubectl("get wd");
+    let rows: Vec<Vec<&str>> = table
+        .lines()
+        .map(|line| line.split_whitespace().collect())
+        .collect();
+    assert_eq!(rows, [["NAME", "SIZE"], ["one", "3"]]);
+    assert!(kubectl("explain widget.spec").contains("What a widget should be."));
+    assert!(kubectl("describe widget one").contains("Color:  red"));
+    kubectl("scale widget/one --replicas=5");
+    cluster.manifest("widget.yaml", &WIDGET.replace("size: 3", "size: 3, color: blue"));
+    assert!(kubectl("apply -f widget.yaml").contains("configured"));
+    kubectl("apply --server-side --force-conflicts -f widget.yaml");
+    kubectl(r#"patch widget one --subresource=status --type=merge -p {"status":{"size":3}}"#);
+    kubectl("wait --for=jsonpath={.status.size}=3 widget/one --timeout=50s");
+    tools.refuses(
+        r#"patch widget one --type=merge -p {"spec":{"size":10}}"#,
+        "must be at most 9",
+    );
+    // Rules see the status, whichever part is written.
+    let green = r#"patch widget one --type=merge -p {"spec":{"color":"green"}}"#;
+    tools.refuses(green, "spec.color: is fixed once the widget is built");
+    tools.refuses(&format!("{green} -v=8"), "FieldValueForbidden");
+    tools.refuses(
+        "scale widget/one --replicas=2",
+        "one would have more than it should",
+    );
+    tools.refuses(
+        r#"patch widget one --subresource=status --type=merge -p {"status":{"size":4}}"#,
+        "one would have more",
+    );
+
+    assert!(cluster.ok(&["get", "widgets"]).contains("one"));
+    assert!(cluster.ok(&["describe", "widget/one"]).contains("color: blue"));
+    assert!(
+        cluster
+            .ok(&["explain", "widget.spec.size"])
+            .contains("size <integer>")
+    );
+    kubectl("delete crd widgets.example.com --timeout=50s");
+    assert_eq!(tools.run("get widgets").code, 1);
+
+    // Both in one file, which `ctl` takes as one.
+    let both = cluster.manifest("both.yaml", &format!("{WIDGET}---\n{WIDGETS}"));
+    cluster.ok(&["apply", both.to_str().expect("a path")]);
+    cluster.ok(&["delete", "widget/one"]);
+}

@@ -1,0 +1,185 @@
+//! What a broken client does at Kubernetes' API: it is refused or left behind, memory stays bounded, and others are served.
+
+use std::future::poll_fn;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use h2::SendStream;
+use serde_json::json;
+use tests::cluster::text;
+use tests::rest::{self, Answer, Rest};
+use tests::{Access, Cluster, can_run, kernel};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::MINUTE;
+
+/// As at the cluster's own API (`abuse.rs`).
+const MEMORY_MIB_MAX: u64 = 384;
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const JSON: &str = "application/json";
+
+#[test]
+fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
+    if !can_run("a_broken_client_takes_nothing_from_others", &["ip", "nft"]) {
+        return Ok(());
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let access = Access::of(&cluster);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let well = |what: &str, outcome: Result<anyhow::Result<()>, _>| {
+        outcome
+            .unwrap_or_else(|late| Err(anyhow::Error::from(late)))
+            .context(what.to_owned())?;
+        ensure!(!cluster.ok(&["events", "-A"]).contains("NodeNotReady"), "{what}");
+        let status = kernel::status(cluster.process("controller-1").pid);
+        let peak = status["VmHWM"].trim_end_matches(" kB").parse::<u64>()? / 1024;
+        println!("{what}: peak of the controller's memory so far {peak} MiB");
+        ensure!(peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
+        Ok(())
+    };
+    runtime.block_on(async {
+        well("a body without end", timeout(MINUTE, endless_body(&access)).await)?;
+        well(
+            "bodies that stall",
+            timeout(MINUTE, stalled_bodies(&access)).await,
+        )?;
+        well("long headers", timeout(MINUTE, long_headers(&access)).await)?;
+        well("many watches", timeout(MINUTE, many_watches(&access)).await)?;
+        well(
+            "watches that nobody reads",
+            timeout(2 * MINUTE, unread_watches(&access)).await,
+        )
+    })
+}
+
+/// Sends so many spaces, or as many as are taken: their number.
+async fn send(stream: &mut SendStream<Bytes>, bytes: usize) -> usize {
+    let (spaces, mut sent) = (Bytes::from(vec![b' '; 64 << 10]), 0);
+    while sent < bytes {
+        stream.reserve_capacity(spaces.len());
+        let Some(Ok(room)) = poll_fn(|context| stream.poll_capacity(context)).await else {
+            break;
+        };
+        let part = spaces.slice(..room.min(spaces.len()));
+        sent += part.len();
+        if stream.send_data(part, false).is_err() {
+            break;
+        }
+    }
+    sent
+}
+
+async fn endless_body(access: &Access) -> anyhow::Result<()> {
+    let rest = Rest::connect(access).await?;
+    let (response, mut stream) = rest.begin("POST", MAPS, &[]).await?;
+    let sent = send(&mut stream, 1 << 30).await;
+    ensure!(sent < 16 << 20, "{sent} bytes were taken");
+    let status = Answer::new(response.await?).json().await?;
+    ensure!(
+        status["code"] == 413 && status["reason"] == "RequestEntityTooLarge",
+        "{status}"
+    );
+    Ok(())
+}
+
+/// Each is below the limit of one, and together they are above that of a user.
+async fn stalled_bodies(access: &Access) -> anyhow::Result<()> {
+    let (mut answers, mut open) = (JoinSet::new(), Vec::new());
+    for _ in 0..12 {
+        let (response, mut stream) = Rest::connect(access).await?.begin("POST", MAPS, &[]).await?;
+        send(&mut stream, 7 << 20).await;
+        answers.spawn(response);
+        open.push(stream);
+    }
+    let first = answers.join_next().await.context("twelve were asked")???;
+    ensure!(
+        first.status() == 429 && first.headers().contains_key("retry-after"),
+        "{first:?}"
+    );
+    Ok(())
+}
+
+async fn long_headers(access: &Access) -> anyhow::Result<()> {
+    let long = "x".repeat(200 << 10);
+    let rest = Rest::connect(access).await?;
+    let (response, _) = rest.begin("GET", "/version", &[("x-long", &long)]).await?;
+    ensure!(
+        !response.await.is_ok_and(|it| it.status() == 200),
+        "HTTP/2 took them"
+    );
+    // The connection may end while they are sent: then nothing says 200.
+    let over_http1 = async |value: &str| {
+        let mut stream = BufReader::new(rest::tls(access).await?);
+        let request = format!("GET /version HTTP/1.1\r\nhost: a\r\nx-long: {value}\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        stream.flush().await?;
+        let mut line = String::new();
+        stream.read_line(&mut line).await?;
+        anyhow::Ok(line.contains(" 200 "))
+    };
+    ensure!(over_http1("short").await?);
+    ensure!(
+        !over_http1(&long).await.is_ok_and(|taken| taken),
+        "HTTP/1.1 took them"
+    );
+    Ok(())
+}
+
+/// Watches of what is to come, 200 on a connection.
+async fn watches(access: &Access, count: usize) -> anyhow::Result<Vec<Answer>> {
+    let mut open = Vec::new();
+    while open.len() < count {
+        let rest = Rest::connect(access).await?;
+        let list = rest.get(MAPS, JSON).await?.json().await?;
+        let path = format!(
+            "{MAPS}?watch=true&resourceVersion={}",
+            text(&list, "/metadata/resourceVersion")
+        );
+        for _ in 0..200 {
+            open.push(rest.get(&path, JSON).await?);
+        }
+    }
+    Ok(open)
+}
+
+async fn write(rest: &Rest, name: &str, bytes: usize) -> anyhow::Result<()> {
+    let map = json!({ "metadata": { "name": name }, "data": { "value": "x".repeat(bytes) } });
+    let answer = rest.post(MAPS, &map).await?;
+    ensure!(answer.code == 201, "{name}: {}", answer.json().await?);
+    Ok(())
+}
+
+async fn many_watches(access: &Access) -> anyhow::Result<()> {
+    let open = watches(access, 2_000).await?;
+    write(&Rest::connect(access).await?, "seen-by-all", 100).await?;
+    for mut events in open {
+        let event = events.event().await?;
+        ensure!(event["object"]["metadata"]["name"] == "seen-by-all", "{event}");
+    }
+    Ok(())
+}
+
+/// Were all kept that they have not read, that would be 2 GiB. One that begins to read has missed nothing, or is told so.
+async fn unread_watches(access: &Access) -> anyhow::Result<()> {
+    const WRITES: usize = 50;
+    let mut open = watches(access, 200).await?;
+    let rest = Rest::connect(access).await?;
+    for number in 0..WRITES {
+        write(&rest, &format!("large-{number}"), 200 << 10).await?;
+    }
+    for number in 0..WRITES {
+        let event = open[0].event().await?;
+        if event["type"] == "ERROR" && event["object"]["code"] == 410 {
+            break;
+        }
+        ensure!(
+            event["object"]["metadata"]["name"] == format!("large-{number}"),
+            "{number} is missing"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! Commands that talk to programs in pods.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::process::Stdio;
+
+use tests::tools::Following;
+use tests::{Tools, wait_for};
+
+use crate::{MINUTE, Row};
+
+pub(crate) const ROWS: &[Row] = &[
+    ("logs", logs),
+    ("exec", exec),
+    ("exec that nobody reads", unread),
+    ("cp", copy),
+    ("attach", attach),
+    ("port-forward", forward),
+];
+
+/// More than any buffer on the way holds.
+fn long() -> String {
+    ".".repeat(1 << 20)
+}
+
+fn logs(tools: &Tools) {
+    assert_eq!(tools.kubectl("logs echo -c main --tail=2"), "two\nthree\n");
+    assert_eq!(tools.kubectl("logs echo --since=1h --limit-bytes=5"), "one\nt");
+    assert_eq!(tools.kubectl("logs deployment/web"), "begun\n");
+    tools.refuses(
+        "logs echo --previous",
+        "(BadRequest): container main has no previous run",
+    );
+    let following = tools.follow("logs echo --follow --timestamps");
+    assert!(following.until("three").ends_with("Z three"));
+    tools.kubectl("exec echo -- sh -c 'echo four > /proc/1/fd/1'");
+    following.until("Z four");
+}
+
+fn exec(tools: &Tools) {
+    assert!(tools.told("exec -i echo -- cat", &long()) == long());
+    let failed = tools.run("exec deployment/web -- sh -c 'echo $COLOUR; echo no >&2; exit 3'");
+    assert_eq!(
+        (failed.code, failed.stdout.as_str(), failed.stderr.lines().next()),
+        (3, "green\n", Some("no"))
+    );
+    tools.refuses("exec echo -- missing", "missing");
+}
+
+/// The program waits; nobody on the way keeps what it says.
+fn unread(tools: &Tools) {
+    let mut command = tools.command("kubectl", "exec echo -- yes");
+    let mut kubectl = command.stdout(Stdio::piped()).spawn().expect("kubectl");
+    let mut output = kubectl.stdout.take().expect("a pipe");
+    output.read_exact(&mut [0; 2]).expect("it has begun");
+    let mut before = 0;
+    wait_for("a program that waits", MINUTE, || {
+        let said = tools.kubectl("exec echo -- sh -c 'grep wchar /proc/$(pidof yes)/io'");
+        let bytes: u64 = said
+            .trim()
+            .trim_start_matches("wchar: ")
+            .parse()
+            .expect("a number");
+        assert!(bytes < 64 << 20, "{bytes} bytes are on their way");
+        (std::mem::replace(&mut before, bytes) == bytes).then_some(())
+    });
+    drop(output);
+    kubectl.wait().expect("it ends with its output");
+}
+
+fn copy(tools: &Tools) {
+    tools.write("sent", &long());
+    tools.kubectl("cp sent echo:/tmp/there");
+    tools.kubectl("cp echo:/tmp/there back");
+    assert!(std::fs::read_to_string(tools.directory().join("back")).expect("a file") == long());
+}
+
+/// `run` attaches to the pod that it makes.
+fn attach(tools: &Tools) {
+    let said = tools.told(
+        "run once -i --rm --restart=Never --image=hello:1 --command -- cat",
+        "heard\n",
+    );
+    assert!(said.contains("heard"), "{said}");
+}
+
+fn connect(forwarding: &Following) -> impl Fn() -> TcpStream + use<> {
+    let line = forwarding.until("Forwarding from");
+    let address = line.split(' ').nth(2).expect("an address").to_owned();
+    move || {
+        let stream = TcpStream::connect(&address).expect("a connection");
+        stream.set_read_timeout(Some(MINUTE)).expect("a limit");
+        stream
+    }
+}
+
+/// What comes back, once all was sent and that was said.
+fn talk(mut stream: TcpStream, text: &str) -> String {
+    let mut answer = String::new();
+    std::thread::scope(|scope| {
+        let mut sending = stream.try_clone().expect("a descriptor");
+        scope.spawn(move || {
+            sending.write_all(text.as_bytes()).expect("somebody listens");
+            sending.shutdown(Shutdown::Write).expect("it is open");
+        });
+        stream.read_to_string(&mut answer).expect("an answer");
+    });
+    answer
+}
+
+fn forward(tools: &Tools) {
+    let to_pod = tools.follow("port-forward pod/echo :7000 --address=127.0.0.1");
+    let echo = connect(&to_pod);
+    // Two at a time, of which one says nothing.
+    let _silent = echo();
+    let answer = talk(echo(), &long());
+    assert!(answer == long() + "end\n", "{} bytes came back", answer.len());
+    for target in ["deployment/web :8080", "service/web :80"] {
+        let forwarding = tools.follow(&format!("port-forward {target} --address=127.0.0.1"));
+        let page = talk(connect(&forwarding)(), "GET / HTTP/1.0\r\n\r\n");
+        assert!(page.contains("Hello from Bulkhead"), "{target}: {page}");
+    }
+}

@@ -1,0 +1,328 @@
+//! Commands that change something.
+
+use serde_json::{Value, json};
+use tests::tools::succeeded;
+use tests::{Release, Tools};
+
+use crate::{KINDS, Row, deployment};
+
+pub(crate) const ROWS: &[Row] = &[
+    ("apply", apply),
+    ("diff", diff),
+    ("apply --server-side", server_side),
+    ("create -f, replace", replace),
+    ("create", create),
+    ("patch, label, annotate, set, edit", patch),
+    ("scale", scale),
+    ("rollout", rollout),
+    ("wait, delete", delete),
+    ("helm", helm),
+    ("every kind", kinds),
+];
+
+/// A Deployment without pods, applied from the file of its name.
+fn applied(tools: &Tools, name: &str) -> String {
+    let manifest = deployment(name, 0);
+    tools.write(name, &manifest);
+    tools.says(&format!("apply -f {name}"), "created");
+    manifest
+}
+
+/// `NAME=VALUE` of each variable of a Deployment's container.
+fn variables(deployment: &Value) -> Vec<String> {
+    let all = deployment.pointer("/spec/template/spec/containers/0/env");
+    let all = all.and_then(Value::as_array).into_iter().flatten();
+    all.map(|one| format!("{}={}", one["name"], one["value"]).replace('"', ""))
+        .collect()
+}
+
+fn apply(tools: &Tools) {
+    let manifest = applied(tools, "applied");
+    tools.says("apply -f applied", "unchanged");
+    // One item of a list goes, one comes before the other, and one of two alternatives takes the other's place.
+    let changed = manifest
+        .replace(", {name: SHAPE, value: round}", "")
+        .replace("env: [", "env: [{name: FIRST, value: a}, ")
+        .replace("  replicas:", "  strategy: {type: Recreate}\n  replicas:");
+    tools.write("applied", &changed);
+    tools.says("apply -f applied", "configured");
+    let now = tools.get("deployment applied");
+    assert_eq!(variables(&now), ["FIRST=a", "COLOUR=green"]);
+    assert_eq!(now["spec"]["strategy"], json!({ "type": "Recreate" }));
+    tools.write("applied", &manifest.replace("image:", "imge:"));
+    tools.refuses("apply -f applied", "imge");
+}
+
+fn diff(tools: &Tools) {
+    let manifest = applied(tools, "compared");
+    assert_eq!(tools.kubectl("diff -f compared"), "");
+    tools.write("compared", &manifest.replace("green", "blue"));
+    let difference = tools.run("diff -f compared");
+    assert!(
+        difference.code == 1 && difference.stdout.contains("+          value: blue"),
+        "{difference:?}"
+    );
+    tools.says("apply --dry-run=server -f compared -o yaml", "value: blue");
+    assert_eq!(variables(&tools.get("deployment compared"))[0], "COLOUR=green");
+}
+
+fn server_side(tools: &Tools) {
+    // It was applied the other way before.
+    let manifest = applied(tools, "shared");
+    tools.write("shared", &manifest.replace("green", "blue"));
+    tools.says("apply --server-side -f shared", "serverside-applied");
+    assert_eq!(
+        variables(&tools.get("deployment shared")),
+        ["COLOUR=blue", "SHAPE=round"]
+    );
+    tools.write("shared", &manifest.replace("green", "red"));
+    tools.refuses("apply --server-side --field-manager=other -f shared", "conflict");
+    tools.says(
+        "apply --server-side --field-manager=other --force-conflicts -f shared -o yaml",
+        "value: red",
+    );
+}
+
+fn replace(tools: &Tools) {
+    let manifest = deployment("replaced", 0);
+    tools.write("replaced", &manifest);
+    tools.write("read", &tools.kubectl("create -f replaced -o yaml"));
+    tools.refuses("create -f replaced", "AlreadyExists");
+    tools.write("replaced", &manifest.replace("green", "blue"));
+    tools.says("replace -f replaced -o yaml", "value: blue");
+    tools.refuses("replace -f read", "Conflict");
+    let unnamed = "{apiVersion: v1, kind: ConfigMap, metadata: {generateName: some-}}";
+    let name = tools.told("create -f - -o name", &format!("---\n{unnamed}"));
+    assert_eq!(name.trim().len(), "configmap/some-12345".len(), "{name}");
+}
+
+/// The new kubectl sends these as protobuf.
+fn create(tools: &Tools) {
+    tools.kubectl("create namespace made");
+    for (words, pointer, wanted) in [
+        ("configmap a --from-literal=k=v", "/data/k", json!("v")),
+        (
+            "secret generic a --from-literal=k=hunter2",
+            "/data/k",
+            json!("aHVudGVyMg=="),
+        ),
+        ("serviceaccount a", "/metadata/namespace", json!("made")),
+        (
+            "role a --verb=get --resource=deployments",
+            "/rules/0/apiGroups/0",
+            json!("apps"),
+        ),
+        (
+            "deployment a --image=hello:1 --replicas=0 --port=80",
+            "/spec/replicas",
+            json!(0),
+        ),
+        (
+            "service clusterip a --tcp=80:8080",
+            "/spec/ports/0/targetPort",
+            json!(8080),
+        ),
+        (
+            "cronjob a --image=hello:1 '--schedule=0 0 1 1 *'",
+            "/spec/schedule",
+            json!("0 0 1 1 *"),
+        ),
+        (
+            "job a --from=cronjob/a --dry-run=server",
+            "/metadata/ownerReferences/0/name",
+            json!("a"),
+        ),
+        (
+            "ingress a --rule=a.example/*=a:80 --dry-run=server",
+            "/spec/rules/0/host",
+            json!("a.example"),
+        ),
+        (
+            "poddisruptionbudget a --selector=app=a --min-available=50%",
+            "/spec/minAvailable",
+            json!("50%"),
+        ),
+        ("quota a --hard=pods=3", "/spec/hard/pods", json!("3")),
+    ] {
+        let made = tools.kubectl(&format!("create {words} -n made -o json"));
+        let made: Value = serde_json::from_str(&made).expect("JSON");
+        assert_eq!(made.pointer(pointer), Some(&wanted), "{words}: {made}");
+    }
+    tools.says("expose deployment a --name=b -n made -o yaml", "targetPort: 80");
+    tools.says("autoscale deployment a --max=3 -n made -o yaml", "maxReplicas: 3");
+    tools.kubectl("delete namespace made --wait=false");
+}
+
+fn patch(tools: &Tools) {
+    applied(tools, "patched");
+    let container = r#"{"name":"main","env":[{"name":"SHAPE","$patch":"delete"}]}"#;
+    tools.kubectl(&format!(
+        r#"patch deployment patched -p {{"spec":{{"template":{{"spec":{{"containers":[{container}]}}}}}}}}"#
+    ));
+    tools.kubectl(r#"patch deployment patched --type=merge -p {"spec":{"minReadySeconds":3}}"#);
+    tools.kubectl(
+        r#"patch deployment patched --type=json -p [{"op":"add","path":"/spec/paused","value":true}]"#,
+    );
+    tools.kubectl("label deployment patched tier=low");
+    tools.kubectl("annotate deployment patched note=kept");
+    tools.kubectl("set env deployment/patched SIZE=small");
+    tools.kubectl("set image deployment/patched main=hello:2");
+    succeeded(
+        tools
+            .command("kubectl", "edit deployment patched")
+            .env("KUBE_EDITOR", "sed -i s/small/large/"),
+    );
+    let now = tools.get("deployment patched");
+    assert_eq!(variables(&now), ["COLOUR=green", "SIZE=large"]);
+    let (meta, spec) = (&now["metadata"], &now["spec"]);
+    assert_eq!(
+        json!([
+            meta["labels"]["tier"],
+            meta["annotations"]["note"],
+            spec["minReadySeconds"],
+            spec["paused"]
+        ]),
+        json!(["low", "kept", 3, true])
+    );
+    assert_eq!(spec["template"]["spec"]["containers"][0]["image"], "hello:2");
+}
+
+fn scale(tools: &Tools) {
+    applied(tools, "scaled");
+    tools.kubectl("scale deployment/scaled --replicas=1");
+    tools.refuses(
+        "scale deployment/scaled --current-replicas=2 --replicas=0",
+        "Expected replicas to be 2, was 1",
+    );
+    // It is refused when the status changes between its two requests, unless it may try again.
+    tools.kubectl("scale deployment/scaled --current-replicas=1 --replicas=0 --timeout=50s");
+    assert_eq!(tools.get("deployment scaled")["spec"]["replicas"], 0);
+}
+
+fn rollout(tools: &Tools) {
+    let rolled_out = || {
+        tools.says(
+            "rollout status deployment/rolled --timeout=50s",
+            "successfully rolled out",
+        )
+    };
+    tools.told("apply -f -", &deployment("rolled", 1));
+    rolled_out();
+    tools.kubectl("rollout pause deployment/rolled");
+    tools.kubectl("set env deployment/rolled COLOUR=blue");
+    assert_eq!(
+        tools
+            .kubectl("get replicasets -l app=rolled -o name")
+            .lines()
+            .count(),
+        1
+    );
+    tools.kubectl("rollout resume deployment/rolled");
+    rolled_out();
+    tools.says("rollout history deployment/rolled --revision=1", "green");
+    tools.says("rollout undo deployment/rolled", "rolled back");
+    rolled_out();
+    assert_eq!(variables(&tools.get("deployment rolled"))[0], "COLOUR=green");
+    tools.kubectl("rollout restart deployment/rolled");
+    rolled_out();
+    let history = tools.kubectl("rollout history deployment/rolled");
+    let revisions = history
+        .lines()
+        .filter_map(|line| line.split(' ').next()?.parse().ok());
+    assert_eq!(revisions.collect::<Vec<u32>>(), [2, 3, 4], "{history}");
+}
+
+fn delete(tools: &Tools) {
+    tools.told("apply -f -", &deployment("deleted", 1));
+    tools.says(
+        "wait --for=condition=Available deployment/deleted --timeout=50s",
+        "condition met",
+    );
+    tools.says(
+        "wait --for=jsonpath={.status.phase}=Running pod -l app=deleted --timeout=50s",
+        "condition met",
+    );
+    tools.refuses(
+        "wait --for=condition=Never deployment/deleted --timeout=100ms",
+        "timed out",
+    );
+    tools.says("delete deployment deleted --dry-run=server", "server dry run");
+    // It waits for as long as the pods are there.
+    tools.says(
+        "delete deployment deleted --cascade=foreground --timeout=50s",
+        "deleted",
+    );
+    assert_eq!(tools.kubectl("get replicasets,pods -l app=deleted -o name"), "");
+
+    let held = "---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: held, labels: {old: a}, finalizers: [example.com/a]}}";
+    tools.told("create -f -", held);
+    let deleting = tools.follow("delete configmap -l old --grace-period=5");
+    deleting.until("deleted");
+    assert!(tools.get("configmap held")["metadata"]["deletionTimestamp"].is_string());
+    tools.kubectl(r#"patch configmap held --type=merge -p {"metadata":{"finalizers":null}}"#);
+    tools.kubectl("wait --for=delete configmap/held --timeout=50s");
+    tools.refuses("get configmap held", "NotFound");
+}
+
+/// `describe` follows pointers to what Kubernetes always has, and what was read is taken back as it is.
+fn kinds(tools: &Tools) {
+    tools.write("kinds", KINDS);
+    tools.kubectl("create namespace kinds");
+    tools.kubectl("apply -n kinds -f kinds");
+    let again = tools.kubectl("apply -n kinds -f kinds");
+    assert!(
+        again.lines().count() > 25 && !again.contains("created"),
+        "{again}"
+    );
+    tools.says("describe -n kinds -f kinds", "192.0.2.1");
+    let read = tools.kubectl("get -n kinds -f kinds -o yaml");
+    // Whatever has become of their status since.
+    let lines = read
+        .lines()
+        .filter(|line| !line.starts_with("    resourceVersion:"));
+    tools.told("replace -f -", &Vec::from_iter(lines).join("\n"));
+    tools.kubectl("delete -n kinds -f kinds --wait=false");
+}
+
+/// What helm keeps of a release; real charts are in [`crate::charts`].
+fn helm(tools: &Tools) {
+    std::fs::create_dir_all(tools.directory().join("chart/templates")).expect("a directory");
+    tools.write(
+        "chart/Chart.yaml",
+        "apiVersion: v2\nname: chart\nversion: 0.1.0\nkubeVersion: '>=1.23.0'\n",
+    );
+    let map =
+        "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: tried}\ndata: {colour: '{{ .Values.colour }}'}\n";
+    tools.write("chart/templates/map.yaml", map);
+    tools.helm("install tried ./chart --set colour=green");
+    tools.helm("upgrade tried ./chart --set colour=red");
+    assert_eq!(tools.get("configmap tried")["data"]["colour"], "red");
+    let deployed = tools.kubectl("get secrets -l owner=helm,name=tried,status=deployed -o name");
+    assert_eq!(deployed, "secret/sh.helm.release.v1.tried.v2\n");
+    assert!(tools.helm("history tried").contains("superseded"));
+    if tools.release > Release::Old {
+        let status = tools.helm("status tried");
+        assert!(status.contains("v1/ConfigMap"), "{status}");
+    }
+    tools.helm("uninstall tried");
+    assert_eq!(tools.helm("list --short"), "");
+    tools.refuses("get configmap tried", "NotFound");
+}
+
+pub(crate) fn drain(tools: &Tools) {
+    tools.kubectl("taint node node-1 looked=at:PreferNoSchedule");
+    tools.kubectl("cordon node-1");
+    tools.says("get node node-1", "Ready,SchedulingDisabled");
+    tools.kubectl("create poddisruptionbudget web --selector=app=web --min-available=1");
+    // Had it deleted instead of evicting, no budget would be asked.
+    tools
+        .follow("drain node-1 --pod-selector=app=web")
+        .until("disruption budget");
+    tools.kubectl("delete poddisruptionbudget web");
+    tools.says("drain node-1 --force --timeout=50s", "pod/echo evicted");
+    assert_eq!(
+        tools.kubectl("get pods -A --field-selector=spec.nodeName=node-1 -o name"),
+        ""
+    );
+    tools.says("uncordon node-1", "uncordoned");
+}
