@@ -1,0 +1,43 @@
+//! Clients that have to be compiled: `tests/run clients` builds them and says where they are.
+
+use std::process::Command;
+
+use tests::tools::{kubeconfig, succeeded};
+use tests::{Cluster, can_run, machine};
+
+const ECHO: &str = "\
+apiVersion: v1
+kind: Pod
+metadata: {name: echo}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: main
+    image: hello:1
+    command: [sh, -c, 'echo begun; exec nc -ll -p 7000 -e cat']
+    readinessProbe: {tcpSocket: {port: 7000}, periodSeconds: 1}
+";
+
+#[test]
+fn the_rust_client_works() {
+    let test = "the_rust_client_works";
+    let Some(program) = std::env::var_os("BULKHEAD_KUBE_CLIENT") else {
+        machine::skip(
+            test,
+            "needs the program of tests/clients/kube: `tests/run clients` builds it",
+        );
+        return;
+    };
+    if !can_run(test, &["ip", "nft"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(ECHO);
+    cluster.ready("echo");
+    let mut command = Command::new("timeout");
+    command
+        .arg("120")
+        .arg(program)
+        .env("KUBECONFIG", kubeconfig(&cluster));
+    assert_eq!(succeeded(&mut command), "done\n");
+}
