@@ -11,7 +11,7 @@ use hyper::body::Frame;
 use model::{Kind, object, patch};
 use proto::Timestamp;
 use proto::v1::Object;
-use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ScaleRequest};
+use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ReviewAccessRequest, ScaleRequest};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::body::Body;
@@ -330,7 +330,22 @@ async fn rescale(
     let replicas =
         number(&wanted).ok_or_else(|| failure::invalid("spec.replicas: must be a number of pods"))?;
     if call.dry_run(std::iter::empty())? {
-        return Ok(shown::json(StatusCode::OK, &wanted));
+        // The API's own call has no dry run: it is asked whether that would be let in.
+        let review = ReviewAccessRequest {
+            verb: "update".to_owned(),
+            group: target.kind.group().to_owned(),
+            resource: format!("{}/scale", target.kind.plural()),
+            namespace: target.namespace.clone(),
+            name: target.name.clone(),
+            ..ReviewAccessRequest::default()
+        };
+        let review = call.api().review_access(call.ask(review)).await?.into_inner();
+        return match review.allowed {
+            true => Ok(shown::json(StatusCode::OK, &wanted)),
+            false => Err(target
+                .subject()
+                .failure(tonic::Status::permission_denied(review.reason))),
+        };
     }
     let request = ScaleRequest {
         key: Some(target.key()),

@@ -591,6 +591,8 @@ mod lease_test;
 #[cfg(test)]
 mod rest_test;
 #[cfg(test)]
+mod rest_writes_test;
+#[cfg(test)]
 mod rights_test;
 #[cfg(test)]
 pub(crate) mod service_test;

@@ -38,7 +38,7 @@ pub(super) enum Who {
     ClusterAdmin,
 }
 
-const ALL: [Who; 6] = [
+pub(super) const ALL: [Who; 6] = [
     Who::Stranger,
     Who::Guest,
     Who::View,
@@ -85,7 +85,7 @@ const ABOUT_ANN: &str = r#"{"spec":{"user":"ann","resourceAttributes":{"verb":"g
 const OWN: &str = r#"{"spec":{"resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
 
 /// Paths that lead to no objects of a kind, and those of one kind for all where a body has to be right first.
-const PLACES: &[(&str, &str, &str, Who)] = &[
+pub(super) const PLACES: &[(&str, &str, &str, Who)] = &[
     ("GET", "/version", "", Who::Stranger),
     ("GET", "/healthz", "", Who::Stranger),
     ("GET", "/livez", "", Who::Stranger),
