@@ -1,0 +1,310 @@
+//! What Kubernetes' API costs: memory of a controller that has nothing to do, a long list against `ctl`'s, and what informers take from
+//! agents and from those who write. Arguments choose among `memory`, `list` and `watches`.
+
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use rpc::v1::ApplyRequest;
+use rpc::v1::api_client::ApiClient;
+use tests::access::config_map;
+use tests::rest::Rest;
+use tests::{Access, Cluster, Release, Tools, can_run, kernel, wait_for};
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+use tonic::transport::Channel;
+
+const PATIENCE: Duration = Duration::from_secs(300);
+/// Each figure is the median of so many, taken in turn with what it is compared to.
+const ROUNDS: usize = 5;
+/// A controller counts as idle after this time.
+const QUIET: Duration = Duration::from_secs(3);
+const MEMORY_BUDGET_MIB: f64 = 3.0;
+const PODS: usize = 10_000;
+const LIST_BUDGET: f64 = 1.3;
+const WATCHES: usize = 1_000;
+/// Informers of one program, on one connection.
+const KINDS: [&str; 10] = [
+    "api/v1/configmaps",
+    "api/v1/pods",
+    "api/v1/nodes",
+    "api/v1/services",
+    "api/v1/secrets",
+    "api/v1/namespaces",
+    "apis/apps/v1/deployments",
+    "apis/apps/v1/statefulsets",
+    "apis/batch/v1/jobs",
+    "apis/discovery.k8s.io/v1/endpointslices",
+];
+/// Writes of a round, and the time from the beginning of one to that of the next.
+const WRITES: usize = 60;
+const PACE: Duration = Duration::from_millis(50);
+/// What the table of `kubectl get` is asked for with.
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+
+fn main() -> anyhow::Result<()> {
+    if !can_run("kubectl", &["ip", "nft", "python3"]) || !Release::New.is_fetched("kubectl") {
+        return Ok(());
+    }
+    let chosen: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|word| !word.starts_with('-'))
+        .collect();
+    let parts = [
+        ("memory", memory as fn() -> _),
+        ("list", list),
+        ("watches", watches),
+    ];
+    for (name, part) in parts {
+        if chosen.is_empty() || chosen.iter().any(|word| word == name) {
+            part()?;
+        }
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Figures(Vec<f64>);
+
+impl Figures {
+    fn at(&self, share: f64) -> f64 {
+        let mut sorted = self.0.clone();
+        sorted.sort_by(f64::total_cmp);
+        sorted[((sorted.len() - 1) as f64 * share).round() as usize]
+    }
+
+    fn median(&self) -> f64 {
+        self.at(0.5)
+    }
+
+    fn add_since(&mut self, begin: Instant) {
+        self.0.push(begin.elapsed().as_secs_f64() * 1e3);
+    }
+}
+
+impl std::fmt::Display for Figures {
+    fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
+        write!(
+            f,
+            "{:.1} ({:.1} to {:.1})",
+            self.median(),
+            self.at(0.0),
+            self.at(1.0)
+        )
+    }
+}
+
+/// Its threads are in the network of the cluster that is there.
+fn runtime() -> std::io::Result<Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(1).enable_all().build()
+}
+
+fn memory() -> anyhow::Result<()> {
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let tools = Tools::of(&cluster, Release::New);
+    let idle = |figures: &mut Figures| {
+        let pid = cluster.process("controller-1").pid;
+        std::thread::sleep(QUIET);
+        let kib: f64 = kernel::status(pid)["VmRSS"].trim_end_matches(" kB").parse()?;
+        figures.0.push(kib / 1024.0);
+        anyhow::Ok(())
+    };
+    let [mut without, mut with, mut used] = <[Figures; 3]>::default();
+    for round in 0..ROUNDS {
+        for (setting, figures) in [("false", &mut without), ("true", &mut with)] {
+            cluster.stop("controller-1");
+            let up = cluster.bring_up_with(&[("BULKHEAD_KUBE_API", setting)]);
+            ensure!(up.code == 0, "{up:?}");
+            idle(figures)?;
+            let answers = tools.run("get --raw /livez").code == 0;
+            ensure!(answers.to_string() == setting, "the setting has no effect");
+        }
+        // It asks for discovery and schemas.
+        let map =
+            format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata: {{round: '{round}'}}\n");
+        tools.told(&format!("apply -f - --cache-dir=cache-{round}"), &map);
+        idle(&mut used)?;
+    }
+    println!(
+        "idle_with_vs_without_kube_api   {with} MiB against {without}: {:.1} more (budget {MEMORY_BUDGET_MIB}); {used} after a kubectl apply",
+        with.median() - without.median()
+    );
+    Ok(())
+}
+
+/// Pods that wait for a node: no machine here runs so many.
+fn list() -> anyhow::Result<()> {
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let tools = Tools::of(&cluster, Release::New);
+    cluster.apply(&format!(
+        "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: many}}\nspec:\n  replicas: {PODS}\n  \
+         selector: {{matchLabels: {{app: many}}}}\n  template:\n    metadata: {{labels: {{app: many}}}}\n    \
+         spec: {{nodeSelector: {{size: none}}, containers: [{{name: main, image: 'hello:1'}}]}}\n"
+    ));
+    let pid = cluster.process("controller-1").pid;
+    wait_for("all pods, and a controller that rests", PATIENCE, || {
+        let rests = kernel::idle_percent(&[pid], Duration::from_secs(1))[0] < 5.0;
+        (rests && cluster.ok(&["get", "pods"]).lines().count() == PODS + 1).then_some(())
+    });
+    ensure!(tools.kubectl("get pods").lines().count() == PODS + 1);
+    let runtime = runtime()?;
+    let rest = runtime.block_on(Rest::connect(&Access::of(&cluster)))?;
+    let timed = |mut command: Command, figures: &mut Figures| {
+        let begin = Instant::now();
+        ensure!(command.stdout(Stdio::null()).status()?.success());
+        figures.add_since(begin);
+        Ok(())
+    };
+    let [mut kubectl, mut ctl, mut start, mut served] = <[Figures; 4]>::default();
+    for _ in 0..ROUNDS {
+        timed(tools.command("kubectl", "get pods"), &mut kubectl)?;
+        timed(cluster.command(&["get", "pods"]), &mut ctl)?;
+        timed(tools.command("kubectl", "get nodes"), &mut start)?;
+        let begin = Instant::now();
+        runtime.block_on(pages(&rest))?;
+        served.add_since(begin);
+    }
+    println!(
+        "get_{PODS}_pods_kubectl_vs_ctl   {kubectl} ms against {ctl}: {:.2} (budget {LIST_BUDGET}); its requests alone {served} ms: {:.2}; \
+         kubectl get of one node {start} ms",
+        kubectl.median() / ctl.median(),
+        served.median() / ctl.median(),
+    );
+    Ok(())
+}
+
+/// What kubectl asks, without what it does with the answers.
+async fn pages(rest: &Rest) -> anyhow::Result<()> {
+    let mut go_on = String::new();
+    loop {
+        let path = format!("/api/v1/namespaces/default/pods?limit=500&continue={go_on}");
+        let page = rest.get(&path, TABLE).await?.bytes().await?;
+        let head = String::from_utf8_lossy(&page[..page.len().min(1024)]);
+        let Some((_, token)) = head.split_once(r#""continue":""#) else {
+            return Ok(());
+        };
+        let token = token.bytes().take_while(|byte| *byte != b'"');
+        go_on = token.map(|byte| format!("%{byte:02X}")).collect();
+    }
+}
+
+/// What one kind of load lets others have.
+#[derive(Default)]
+struct Felt {
+    writes: Figures,
+    /// From the apply of a pod until `ctl` sees it ready: through consensus, an agent, and back.
+    starts: Figures,
+}
+
+fn watches() -> anyhow::Result<()> {
+    let cluster = Cluster::up(3, 2);
+    let access = Access::of(&cluster);
+    let runtime = runtime()?;
+    let mut api = runtime.block_on(async { access.channel(0).map(ApiClient::new) })?;
+    let leader = cluster.leader();
+    let loads: [(&str, &[&str]); 3] = [
+        ("none", &[]),
+        ("of ten kinds", &KINDS),
+        ("all of what is written", &[KINDS[0]; 10]),
+    ];
+    let mut felt = <[Felt; 3]>::default();
+    for round in 0..ROUNDS {
+        for (place, (_, kinds)) in loads.iter().enumerate() {
+            let (name, seen) = (format!("n{round}-{place}"), Arc::new(AtomicUsize::new(0)));
+            let mut readers = runtime.block_on(open(&access, kinds, &seen))?;
+            let Felt { writes, starts } = &mut felt[place];
+            std::thread::scope(|scope| {
+                let writing = scope.spawn(|| runtime.block_on(write(&mut api, &name, writes)));
+                start(&cluster, &name, starts);
+                writing.join().expect("the writer")
+            })?;
+            let watchers = kinds.iter().filter(|kind| **kind == KINDS[0]).count() * WATCHES / KINDS.len();
+            wait_for("every change at every watcher", PATIENCE, || {
+                (seen.load(Ordering::Relaxed) == watchers * WRITES).then_some(())
+            });
+            ensure!(readers.try_join_next().is_none(), "a watch has ended");
+            runtime.block_on(readers.shutdown());
+            cluster.ok(&["delete", &format!("pod/{name}")]);
+        }
+    }
+    ensure!(cluster.leader() == leader, "another member leads");
+    ensure!(
+        !cluster.ok(&["events", "-A"]).contains("NodeNotReady"),
+        "a node was lost"
+    );
+    for ((load, _), Felt { writes, starts }) in loads.iter().zip(&felt).skip(1) {
+        let quiet = &felt[0];
+        println!(
+            "beside_{WATCHES}_watches_vs_none     {load}: a write {:.1} ms against {:.1}, 99th percentile {:.1} against {:.1}; a pod ready \
+             after {starts} ms against {}; watches at controller-1, {leader} led throughout",
+            writes.median(),
+            quiet.writes.median(),
+            writes.at(0.99),
+            quiet.writes.at(0.99),
+            quiet.starts,
+        );
+    }
+    Ok(())
+}
+
+/// Programs that have listed these kinds and watch them from there; they count the changes of ConfigMaps.
+async fn open(
+    access: &Access,
+    kinds: &[&str],
+    seen: &Arc<AtomicUsize>,
+) -> anyhow::Result<JoinSet<anyhow::Error>> {
+    let mut readers = JoinSet::new();
+    while !kinds.is_empty() && readers.len() < WATCHES {
+        let rest = Rest::connect(access).await?;
+        for kind in kinds {
+            let list = rest
+                .get(&format!("/{kind}?limit=1"), "application/json")
+                .await?
+                .json()
+                .await?;
+            let revision = list["metadata"]["resourceVersion"]
+                .as_str()
+                .context("a revision")?;
+            let path = format!("/{kind}?watch=true&resourceVersion={revision}");
+            let mut events = rest.get(&path, "application/json").await?;
+            let (seen, counts) = (seen.clone(), usize::from(*kind == KINDS[0]));
+            readers.spawn(async move {
+                loop {
+                    match events.line().await {
+                        Ok(_) => seen.fetch_add(counts, Ordering::Relaxed),
+                        Err(cause) => return cause,
+                    };
+                }
+            });
+        }
+    }
+    Ok(readers)
+}
+
+async fn write(api: &mut ApiClient<Channel>, name: &str, figures: &mut Figures) -> anyhow::Result<()> {
+    let mut pace = tokio::time::interval(PACE);
+    for number in 0..WRITES {
+        pace.tick().await;
+        let request = ApplyRequest {
+            items: vec![config_map("written", format!("{name} {number:0>500}"))],
+            ..Default::default()
+        };
+        let begin = Instant::now();
+        api.apply(request).await?;
+        figures.add_since(begin);
+    }
+    Ok(())
+}
+
+fn start(cluster: &Cluster, name: &str, figures: &mut Figures) {
+    let begin = Instant::now();
+    cluster.apply(&format!(
+        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  terminationGracePeriodSeconds: 0\n  \
+         containers: [{{name: main, image: 'hello:1', command: [sleep, '3600']}}]\n"
+    ));
+    cluster.ready(name);
+    figures.add_since(begin);
+}
