@@ -12,6 +12,8 @@ pub mod kernel;
 pub mod leaks;
 pub mod machine;
 pub mod power;
+pub mod rest;
+pub mod tools;
 
 pub use access::Access;
 pub use cluster::{Cluster, Output, Process};
@@ -19,3 +21,4 @@ pub use disk::SmallDisk;
 pub use image::ImageRoot;
 pub use machine::{SetAtEnd, can_run, wait_for};
 pub use power::PowerCut;
+pub use tools::{Release, Tools};

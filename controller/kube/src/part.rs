@@ -1,17 +1,19 @@
 //! Parts of objects: what stands behind their names in a path.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use model::{Kind, object, patch};
 use proto::Timestamp;
 use proto::v1::Object;
-use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ScaleRequest};
+use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ReviewAccessRequest, ScaleRequest};
 use serde_json::{Value, json};
+use tonic::Code;
 use tonic::body::Body;
 
 use crate::body::{self, How, Patch};
@@ -22,6 +24,9 @@ use crate::place::Target;
 use crate::review::is_own_audience;
 use crate::shown::Form;
 use crate::{Held, custom, exec, forward, list, shown, write};
+
+/// The answer for a log that is followed begins after this time, also where the container has said nothing.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Group, version and kind.
 pub(crate) type Type = (&'static str, &'static str, &'static str);
@@ -309,7 +314,11 @@ async fn rescale(
     let live = list::get(call, target, false).await?;
     let before = scale(&live);
     let wanted = patch::patched_json(before.clone(), None, &change.value, how);
-    let wanted = wanted.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
+    let mut wanted = wanted.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
+    if !is_patch {
+        // It is whole: replicas that it leaves out are none.
+        wanted["spec"] = change.value["spec"].clone();
+    }
     let version = &wanted["metadata"]["resourceVersion"];
     let named = version.as_str().is_some_and(|version| !version.is_empty());
     if named && *version != before["metadata"]["resourceVersion"] {
@@ -329,7 +338,22 @@ async fn rescale(
     let replicas =
         number(&wanted).ok_or_else(|| failure::invalid("spec.replicas: must be a number of pods"))?;
     if call.dry_run(std::iter::empty())? {
-        return Ok(shown::json(StatusCode::OK, &wanted));
+        // The API's own call has no dry run: it is asked whether that would be let in.
+        let review = ReviewAccessRequest {
+            verb: "update".to_owned(),
+            group: target.kind.group().to_owned(),
+            resource: format!("{}/scale", target.kind.plural()),
+            namespace: target.namespace.clone(),
+            name: target.name.clone(),
+            ..ReviewAccessRequest::default()
+        };
+        let review = call.api().review_access(call.ask(review)).await?.into_inner();
+        return match review.allowed {
+            true => Ok(shown::json(StatusCode::OK, &wanted)),
+            false => Err(target
+                .subject()
+                .failure(tonic::Status::permission_denied(review.reason))),
+        };
     }
     let request = ScaleRequest {
         key: Some(target.key()),
@@ -373,19 +397,29 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     };
     let limit = query.number("limitBytes")?;
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    let chunks = call.api().logs(call.ask(request)).await?.into_inner();
+    let follows = request.follow && !request.previous;
+    let mut chunks = call.api().logs(call.ask(request)).await?.into_inner();
+    // What the node refuses is the first that comes, and an answer that has begun can only break off.
+    let first = tokio::select! {
+        biased;
+        first = chunks.message() => first.map_err(|status| match status.code() {
+            Code::NotFound => failure::bad(status.message()), // the pod is there
+            _ => status.into(),
+        })?,
+        () = tokio::time::sleep(SILENCE_MAX), if follows => None,
+    };
+    let chunks = stream::iter(first.map(Ok)).chain(chunks);
     let frames = stream::unfold((chunks, limit), |(mut chunks, left)| async move {
         if left == 0 {
             return None;
         }
-        match chunks.message().await {
+        match chunks.next().await? {
             Ok(chunk) => {
-                let mut data = Bytes::from(chunk?.data);
+                let mut data = Bytes::from(chunk.data);
                 data.truncate(left);
                 let left = left - data.len();
                 Some((Ok(Frame::data(data)), (chunks, left)))
             }
-            // An answer that has begun can only break off.
             Err(status) => Some((Err(status), (chunks, 0))),
         }
     });
