@@ -2,6 +2,7 @@
 
 mod addresses;
 mod debug;
+mod part;
 mod resize;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -17,6 +17,12 @@ pub(super) fn with_more(state: &State, live: &Object, wanted: &Object) -> Result
     let (Some(Any::Pod(there)), Some(Any::Pod(pod))) = (&live.object, &wanted.object) else {
         return refuse("kind", "only pods have ephemeral containers".to_owned());
     };
+    if let Some(path) = super::part::beside(there, pod) {
+        return refuse(
+            path,
+            "this adds ephemeral containers, and changes nothing else".to_owned(),
+        );
+    }
     let of = |pod: &Pod| pod.spec.clone().unwrap_or_default();
     let (before, after) = (of(there), of(pod));
     let (old, new) = (&before.ephemeral_containers, &after.ephemeral_containers);

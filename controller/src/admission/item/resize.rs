@@ -35,23 +35,8 @@ pub(super) fn refusals(state: &State, live: &Object, wanted: &Object) -> Vec<Fie
         }),
         Err(errors) => return errors,
     };
-    // What others may change of a pod is not for who may only resize it.
-    let init = before.init_containers.iter().zip(&after.init_containers);
-    let mut pairs = init.chain(before.containers.iter().zip(&after.containers));
-    let has_other_image = pairs.any(|(old, new)| old.image != new.image);
-    let (old, new) = (object::meta(live), object::meta(wanted));
-    let others = [
-        ("spec", has_other_image),
-        ("metadata.labels", old.labels != new.labels),
-        ("metadata.annotations", old.annotations != new.annotations),
-        ("metadata.finalizers", old.finalizers != new.finalizers),
-        (
-            "metadata.ownerReferences",
-            old.owner_references != new.owner_references,
-        ),
-    ];
-    match others.into_iter().find(|(_, differs)| *differs) {
-        Some((path, _)) => refuse(
+    match super::part::beside(there, pod) {
+        Some(path) => refuse(
             path,
             "a resize changes cpu and memory of containers, and nothing else",
         ),
