@@ -593,3 +593,19 @@ fn what_is_being_deleted_can_lose_finalizers_alone() {
     assert!(cluster.0.get(&object::key(&map("a", "default", ""))).is_none());
     assert_eq!(results(&cluster.0, &items, "r3", written), gone, "a retry");
 }
+
+#[test]
+fn who_adds_ephemeral_containers_changes_nothing_else() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&[item(pod("web", "web:1"))], "r1");
+    let mut labelled = pod("web", "web:1");
+    object::meta_mut(&mut labelled)
+        .labels
+        .insert("trusted".to_owned(), "yes".to_owned());
+    for (wanted, path) in [(pod("web", "other:1"), "spec"), (labelled, "metadata.labels")] {
+        assert_eq!(
+            cluster.refusals(&[in_mode("DEBUG", wanted)]),
+            [told(0, path, "Invalid")]
+        );
+    }
+}
