@@ -8,6 +8,7 @@ mod check;
 mod fill;
 pub(crate) mod format;
 mod join;
+pub(crate) mod pattern;
 mod rule;
 mod schema;
 mod table;

@@ -74,11 +74,16 @@ fn named(name: &str) -> ObjectMeta {
     }
 }
 
-fn broken_of(metadata: ObjectMeta, spec: Value, before: Option<Value>) -> Vec<String> {
+fn definitions(text: &str) -> Definitions {
     let mut manifests =
-        read::manifests("crd.yaml", ROUTES.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
+        read::manifests("crd.yaml", text.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
     let mut definitions = Definitions::default();
     definitions.expect(manifests.remove(0).object);
+    definitions
+}
+
+fn broken_of(metadata: ObjectMeta, spec: Value, before: Option<Value>) -> Vec<String> {
+    let definitions = definitions(ROUTES);
     let version = definitions
         .get("routes.example.com")
         .and_then(|it| it.kept())
@@ -237,5 +242,40 @@ fn a_rule_that_can_not_be_carried_out_is_refused_with_its_definition() {
         let refusals = read::manifests("crd.yaml", ROUTES.replacen(from, to, 1).as_bytes()).err();
         let told = refusals.map(|refusals| refusals.to_string()).unwrap_or_default();
         assert!(told.contains(words), "{to}: {told}");
+    }
+}
+
+#[test]
+fn patterns_are_read_as_go_reads_them() {
+    for (pattern, right, other) in [
+        (r"^[\w-.]+$", "a-b.c", "a,"),
+        (r"^[a-c[\]]+$", "b[]", "-"),
+        (r"^[][:digit:]&&~~-]+$", "]1&~-", "a"),
+        (r"^[^+--\x41-\x{43}]$", "D", ","),
+        (r"^{{a{2,}b{1}}}{,1}$", "{{aaab}}{,1}", "{{ab}}{,1}"),
+    ] {
+        let rule = json!({ "rule": format!("self.matches(r'{pattern}')") });
+        let schema = json!({ "type": "string", "pattern": pattern, "x-kubernetes-validations": [rule] });
+        let definitions = definitions(&ROUTES.replace(
+            "{type: string, format: duration}",
+            &format!("{{type: string, format: duration}}\n              text: {schema}"),
+        ));
+        let version = definitions
+            .get("routes.example.com")
+            .and_then(|it| it.kept())
+            .expect("it is there");
+        for (text, count) in [(right, 0), (other, 1)] {
+            let said = json!({ "spec": { "text": text } });
+            let broken = version.broken(
+                &version.written(named("one"), said.clone()),
+                None,
+                &mut Meter::default(),
+            );
+            assert_eq!(
+                (version.check(&said).len(), broken.len()),
+                (count, count),
+                "{pattern} {text}"
+            );
+        }
     }
 }

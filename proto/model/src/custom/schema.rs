@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use regex_lite::Regex;
 use serde_json::{Map, Value};
 
+use super::pattern::from_go;
 use super::rule::{self, Rule, Site};
 use crate::read::REFUSALS_MAX;
 use crate::validate::FieldError;
@@ -330,7 +331,7 @@ impl Reader {
         }
         match name {
             "format" => limits.format = self.text(name, value, path),
-            "pattern" => match Regex::new(&self.text(name, value, path)) {
+            "pattern" => match Regex::new(&from_go(&self.text(name, value, path))) {
                 Ok(pattern) => limits.pattern = Some(pattern),
                 Err(cause) => self.refuse(path, name, format!("is no pattern that is known here: {cause}")),
             },

@@ -5,6 +5,7 @@ use regex_lite::{Regex, RegexBuilder};
 use super::Listed;
 use crate::cel::Value::{Bool, Int, Text};
 use crate::cel::{Meter, Outcome, Type, Value, unfit};
+use crate::custom::pattern::from_go;
 use crate::text::shown;
 
 pub(super) const LISTED: Listed = &[
@@ -35,11 +36,15 @@ impl Pattern {
 
 /// Compiles a pattern, in as little room as it fits into: that is all that the library tells of its size.
 pub(crate) fn pattern(text: &str) -> Result<Pattern, String> {
+    let written = from_go(text);
     let mut states = (text.len() / 2)
         .next_power_of_two()
         .clamp(16, Pattern::STATES_MAX);
     loop {
-        match RegexBuilder::new(text).size_limit(states * STATE_BYTES).build() {
+        match RegexBuilder::new(&written)
+            .size_limit(states * STATE_BYTES)
+            .build()
+        {
             Ok(regex) => return Ok(Pattern { regex, states }),
             Err(_) if states < Pattern::STATES_MAX => states *= 2,
             Err(cause) => {
