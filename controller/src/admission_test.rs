@@ -380,8 +380,8 @@ fn what_may_not_change_does_not() {
     let mut cluster = Cluster::new();
     cluster.apply(&[item(pod("p", "hello:1"))], "r1");
     let mut changed = pod("p", "hello:1");
-    if let Some(Any::Pod(Pod { spec: Some(spec), .. })) = &mut changed.object {
-        spec.restart_policy = "Never".to_owned();
+    if let Some(Any::Pod(pod)) = &mut changed.object {
+        pod.spec.get_or_insert_default().restart_policy = "Never".to_owned();
     }
     assert_eq!(
         cluster.refusals(&[item(changed)]),

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use model::{Kind, object};
 use proto::Message;
 use proto::state::v1::command::Kind as Body;
 use rpc::v1::{ApplyRequest, ApplyResponse, ApplyResult, Refusal, Warning};
@@ -163,7 +164,10 @@ async fn decide(
         }
     };
     let bytes: usize = request.items.iter().map(Message::encoded_len).sum();
-    match bytes <= IN_PLACE_BYTES_MAX {
+    // What the rules of a program's own kind take does not go by the size of an object.
+    let objects = request.items.iter().filter_map(|item| item.object.as_ref());
+    let may_have_rules = objects.filter_map(object::try_kind).any(Kind::is_custom);
+    match bytes <= IN_PLACE_BYTES_MAX && !may_have_rules {
         true => Ok(work()),
         false => blocking(work).await,
     }

@@ -52,7 +52,7 @@ fn progressing(cluster: &Cluster, name: &str) -> Condition {
 fn revisions(cluster: &Cluster) -> Vec<ReplicaSet> {
     let sets = cluster.state.list(model::Kind::ReplicaSet, None, None);
     sets.filter_map(|set| match set.object {
-        Some(Any::ReplicaSet(set)) => Some(set),
+        Some(Any::ReplicaSet(set)) => Some(*set),
         _ => None,
     })
     .collect()

@@ -167,7 +167,7 @@ fn no_pod_is_believed_to_run_before_its_node_has_joined() {
         "its node was asked to end it"
     );
     for pod in of_kind(&state, Kind::Pod) {
-        let Some(Any::Pod(Pod { spec, status, .. })) = pod.object.clone() else {
+        let Some(Pod { spec, status, .. }) = model::object::into(pod.clone()) else {
             panic!("{pod:?}")
         };
         let name = &meta(&pod).name;

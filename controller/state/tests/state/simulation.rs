@@ -200,7 +200,7 @@ impl Cluster {
     pub(crate) fn pods(&self) -> Vec<Pod> {
         let pods = self.state.list(model::Kind::Pod, None, None);
         pods.filter_map(|object| match object.object {
-            Some(Any::Pod(pod)) => Some(pod),
+            Some(Any::Pod(pod)) => Some(*pod),
             _ => None,
         })
         .collect()
