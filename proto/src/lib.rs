@@ -17,7 +17,7 @@ pub use wire::{DecodeError, Message};
 /// network, Ingress, budgets, affinity; 11: tokens for pods that name an account, classes of Ingresses by the names that manifests
 /// of others have, quotas and bounds of namespaces, preemption, containers for a look, Leases, kinds that people define, endpoints
 /// that they write, volumes held to their size, encryption between nodes; 12: extended resources, nodes under pressure that take
-/// no pods, pods that are resized in place. Which field came with which level stands behind the field (`since` in
+/// no pods, pods that are resized in place, rules in CEL. Which field came with which level stands behind the field (`since` in
 /// `schema/options.proto`).
 pub const SCHEMA_LEVEL: u32 = 12;
 /// What members and agents know that do not say more, and what a cluster is at before its members agree on more. Versions
