@@ -15,6 +15,7 @@ use super::encryption::interfaces;
 use super::front::{EVERY, Flow, Front, endpoint_key, read_endpoint};
 use super::nft::{Data, Entry, NODE, Netfilter, News, Table};
 use super::node::{VXLAN_PORT, tunnel_name};
+use super::pod::HOST_PREFIX;
 use super::ports::{Map, Ports};
 use super::{NetworkConfig, NetworkError, gateway, name_server};
 
@@ -91,7 +92,7 @@ pub(super) struct Firewall {
     stands: bool,
     /// Others have changed rules of their own.
     others_changed: bool,
-    /// What comes from pods of other nodes in the clear is dropped.
+    /// What comes from pods of other nodes in the clear is dropped, and what would go to them so.
     is_closed: bool,
 }
 
@@ -124,7 +125,7 @@ impl Firewall {
         Ok(self.stands)
     }
 
-    /// Says whether packets of other nodes' pods are taken that come in the clear, from the next `write` on.
+    /// Says whether packets of other nodes' pods, and for them, are dropped unless they are encrypted, from the next `write` on.
     pub(super) fn close(&mut self, is_closed: bool) {
         self.stands &= self.is_closed == is_closed;
         self.is_closed = is_closed;
@@ -194,11 +195,20 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
         ..
     } = config;
     let (tunnel, gateway) = (tunnel_name(bridge), gateway(*range));
-    let (mut guard, untracked) = names(config);
+    let (mut guard, mut chains) = names(config);
     if is_closed {
         let [one, other] = interfaces(bridge);
         let ours = format!("{{ \"{bridge}\", \"{one}\", \"{other}\", \"lo\" }}");
         guard += &format!("    iifname != {ours} ip saddr {cluster} drop\n");
+        // The route that leads nowhere is not enough: who flushes the routes to other nodes (systemd-networkd does so with what
+        // it has not made) takes that one along, and the machine's default route would carry pods' packets as they are.
+        chains += &format!(
+            "  chain closed {{
+    type filter hook postrouting priority 0;
+    oifname != {ours} oifname != \"{HOST_PREFIX}*\" ip daddr {cluster} drop
+  }}
+"
+        );
     }
     // -100 is the priority `dstnat`, a name that the output hook does not take.
     // `fib`: another machine's address is not the node's to give away. Packets for it may only pass through here.
@@ -218,7 +228,7 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
     iifname \"{bridge}\" ip daddr != {cluster} udp dport {VXLAN_PORT} drop
     iifname {{ \"{bridge}\", \"{tunnel}\" }} fib daddr type local udp dport {VXLAN_PORT} drop
 {guard}  }}
-{untracked}  chain ports {{
+{chains}  chain ports {{
     fib daddr type != local return
     dnat ip to ip daddr . meta l4proto . th dport map @{PORTS}
     dnat ip to ip daddr & 0.0.0.0 . meta l4proto . th dport map @{PORTS}

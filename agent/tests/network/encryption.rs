@@ -156,8 +156,16 @@ fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
     let before = cluster.counted("clear");
     assert!(ask(&cluster.pods[0], SocketAddrV4::new(AT_B, 80)).is_err());
     assert_eq!(cluster.counted("clear"), before, "it has sent something");
-    // Nor does it take what comes as it is, from a node that sends by plain routes.
     let [one, two] = &cluster.nodes;
+    one.netns
+        .sh("ip route flush proto 84; ip route replace default via 192.0.2.2");
+    assert!(ask(&cluster.pods[0], SocketAddrV4::new(AT_B, 80)).is_err());
+    assert_eq!(
+        cluster.counted("clear"),
+        before,
+        "the default route has carried it"
+    );
+    // Nor does it take what comes as it is, from a node that sends by plain routes.
     two.netns.sh("ip route replace 10.244.1.0/24 via 192.0.2.1");
     assert!(ask(&cluster.pods[1], SocketAddrV4::new(AT_A, 80)).is_err());
     let dropped = "nft list chain inet bulkhead guard | grep -c 'ip saddr 10.244.0.0/16 drop'";
