@@ -153,6 +153,14 @@ fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
     // Without keys of the other node it is as good as without WireGuard.
     cluster.tell(0, true, true, 0, false);
     assert!(!cluster.is_joined());
+    // Its own pods still reach each other.
+    let beside = Netns::new();
+    let spec = pod(&beside, "uid-beside", Ipv4Addr::new(10, 244, 1, 3));
+    let network = cluster.networks[0].clone();
+    let netns = &cluster.nodes[0].netns;
+    netns.block_on(move || async move { network.attach(&spec).await.expect("attach") });
+    assert!(ask(&beside, SocketAddrV4::new(AT_A, 80)).is_ok());
+    assert!(ask(netns, SocketAddrV4::new(AT_A, 80)).is_ok());
     let before = cluster.counted("clear");
     assert!(ask(&cluster.pods[0], SocketAddrV4::new(AT_B, 80)).is_err());
     assert_eq!(cluster.counted("clear"), before, "it has sent something");
