@@ -143,7 +143,7 @@ impl Daemon {
     /// process of the namespace and reaps what shims leave.
     pub(crate) fn new(test: &str, temp: TempDir, script: &str) -> Daemon {
         let log = fs::File::create(temp.path().join("log")).unwrap();
-        let whole = format!("mount -t tmpfs tmpfs /run && {script} & wait $!");
+        let whole = format!("mount -t tmpfs tmpfs /run && : >entered && {script} & wait $!");
         let mut command = Command::new("setpriv");
         command
             // With us goes unshare, and with it all that it started.
@@ -153,11 +153,15 @@ impl Daemon {
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
-        Daemon {
+        let daemon = Daemon {
             cgroup: cgroup(test),
             unshare: command.spawn().unwrap(),
             temp,
-        }
+        };
+        // Newer kernels (seen on 7.3) let a client join the namespace before the shell: it would be the first process, and take the
+        // daemon along when it ends.
+        wait_for("the daemon's namespaces", || daemon.path("entered").exists());
+        daemon
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
