@@ -41,7 +41,7 @@ use crate::store::os::OsDir;
 use seal::Keys;
 
 /// Longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) struct Controller {
     pub(super) node: Node,

@@ -1,15 +1,18 @@
 //! A session's stories: from a placed pod to a removed one, from a node that joins to one that is deleted.
 
 use model::object;
-use proto::v1::{Deployment, DeploymentSpec, LabelSelector, ObjectMeta, PodStatus, PodTemplateSpec};
+use proto::v1::{
+    Deployment, DeploymentSpec, LabelSelector, NodeStatus, NodeSystemInfo, ObjectMeta, PodStatus,
+    PodTemplateSpec,
+};
 use rcgen::{CertificateParams, KeyPair};
 use rpc::v1::agent_message::Message as Up;
 use rpc::v1::controller_message::Message as Down;
 use rpc::v1::node_client::NodeClient;
-use rpc::v1::{Heartbeat, HeldPod, RenewRequest};
+use rpc::v1::{Heartbeat, HeldPod, Item, Reached, RenewRequest, item};
 use tonic::Code;
 
-use super::cluster_test::{Agent, client, cluster, find_pod, meta, pod, spec};
+use super::cluster_test::{Agent, PATIENCE, client, cluster, find_pod, key, meta, pod, spec};
 use crate::security::ca::Subject;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::unix_now;
@@ -176,6 +179,47 @@ async fn a_node_that_is_deleted_loses_its_session_and_its_certificate() {
     assert_eq!(end.code(), Code::FailedPrecondition);
     let refused = agent.client.renew(RenewRequest { csr }).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
+}
+
+/// Without that it would keep for good the key that it has left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_pods_hears_when_all_know_how_to_encrypt() {
+    let (ca, controllers) = cluster(1).await;
+    let controller = &controllers[0];
+    let (mut agent, _, _) = Agent::begin(&ca, controller, "n1").await;
+    let able = NodeSystemInfo {
+        schema_level: state::SCHEMA_LEVEL,
+        wireguard: true,
+        ..Default::default()
+    };
+    let status = NodeStatus {
+        node_info: Some(able),
+        ..Default::default()
+    };
+    agent.say(Up::Node(status)).await;
+    let system = key("Namespace", "", model::encryption::NAMESPACE);
+    let mut namespace = controller.until("it is there", |state| state.get(&system)).await;
+    let annotations = &mut object::meta_mut(&mut namespace).annotations;
+    annotations.insert(model::encryption::ANNOTATION.to_owned(), "wireguard".to_owned());
+    controller.put(namespace).await;
+
+    let is_encryption = |item: &Item| matches!(item.item, Some(item::Item::Encryption(_)));
+    let heard = async {
+        let mut told = None;
+        loop {
+            match agent.next().await {
+                Down::Desired(desired) if desired.items_revision > 0 => {
+                    let revision = desired.items_revision;
+                    told = told.or(desired.items.iter().any(is_encryption).then_some(revision));
+                    agent.say(Up::Reached(Reached { revision })).await;
+                }
+                Down::Settled(settled) if told.is_some_and(|told| settled.revision >= told) => break,
+                _ => {}
+            }
+        }
+    };
+    let heard = tokio::time::timeout(PATIENCE, heard).await;
+    heard.expect("it hears that all nodes know it");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

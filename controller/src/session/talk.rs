@@ -103,7 +103,7 @@ struct Talk {
     /// None: the agent is older than items.
     known_items: Option<KnownItems>,
     settled: watch::Receiver<u64>,
-    /// Revisions that pods of this node wait for, until all nodes have reached them.
+    /// Revisions that this node waits for, until all nodes have reached them.
     awaited: BTreeSet<u64>,
     /// What goes next, in order.
     parts: VecDeque<Desired>,
@@ -171,7 +171,11 @@ async fn begin(
         peers: desk.peers.clone(),
         items: desk.items.clone(),
         settled: desk.settled.clone(),
-        awaited: BTreeSet::new(),
+        // What it waited for in its last session, nobody knows here.
+        awaited: (items_revision > 0)
+            .then_some(items_revision)
+            .into_iter()
+            .collect(),
         known_items: knows_items.then(|| KnownItems::new(items_revision)),
         seen: Marks::default(),
         known: Known::new(revision, pods),
@@ -353,7 +357,7 @@ impl Talk {
         self.tell_settled();
     }
 
-    /// An agent hears what all nodes have reached only while it has pods that wait for it.
+    /// An agent hears what all nodes have reached only while something there waits for it.
     fn tell_settled(&mut self) {
         let revision = *self.settled.borrow_and_update();
         let waiting = self.awaited.split_off(&revision.saturating_add(1));
@@ -379,8 +383,7 @@ impl Talk {
         };
         let items = self.items.borrow_and_update().clone();
         let parts = known.difference(&items, self.known.revision());
-        // Its pods wait until others let them in, or until their addresses may be given to others.
-        if parts.iter().any(|part| is_about_pods_of(part, &self.name)) {
+        if parts.iter().any(|part| is_awaited_by(part, &self.name)) {
             self.awaited.insert(items.revision());
         }
         self.parts.extend(parts);
@@ -487,10 +490,12 @@ impl Talk {
     }
 }
 
-/// Whether it tells nodes of other pods of this one that policies mean.
-fn is_about_pods_of(part: &Desired, node: &str) -> bool {
+/// Whether something on a node waits until all others know it: pods, until policies let them in or their addresses may be given to
+/// others; a key, which is replaced once nobody sends to it.
+fn is_awaited_by(part: &Desired, node: &str) -> bool {
     let is_told = part.items.iter().any(|item| match &item.item {
         Some(item::Item::Selected(pods)) => pods.node == node,
+        Some(item::Item::Encryption(_)) => true,
         _ => false,
     });
     is_told || part.removed_items.iter().any(|key| is_selected_on(key, node))

@@ -26,6 +26,8 @@ use crate::record::{SETTLED_MS_MAX, millis, timestamp};
 
 /// How long nodes send with the same keys, in milliseconds: a week.
 const KEYS_MS: i64 = 7 * 24 * 3600 * 1000;
+/// How long after a change of keys the next one waits: nodes replace the keys that they have left, and others have to hear of that.
+const REPLACED_MS: i64 = 3 * SETTLED_MS_MAX;
 /// Nodes that are named when something is missing there.
 const NAMED_MAX: usize = 5;
 
@@ -192,7 +194,11 @@ fn renew_keys(look: &mut Look, view: &View, meta: &ObjectMeta, there: &[Conditio
         look.again(Some(due));
         return;
     }
-    // What each node was told to forget has to be replaced first.
+    let ready = since.saturating_add(REPLACED_MS);
+    if conditions::get(there, KEYS).is_some() && (since..ready).contains(&view.now) {
+        look.again(Some(ready));
+        return;
+    }
     if !nodes.without_keys.is_empty() {
         return;
     }

@@ -119,6 +119,17 @@ fn nodes_are_switched_over_step_by_step_and_each_waits_for_all_of_them() {
     assert_eq!(told(&state).0, Some((true, true, 1)));
     look(&mut state, 0);
     assert_eq!(told(&state).0, Some((true, true, 1)), "once for each text");
+    annotate(&mut state, KEYS, "wednesday");
+    look(&mut state, 0);
+    assert_eq!(
+        told(&state).0,
+        Some((true, true, 1)),
+        "the other keys are being replaced"
+    );
+    for command in planned(&state, NOW + 15_000, &World::default()) {
+        applied(&state.apply(&command));
+    }
+    assert_eq!(told(&state).0, Some((true, true, 0)));
 
     annotate(&mut state, ANNOTATION, "none");
     let mut steps = Vec::new();
