@@ -5,15 +5,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tests::{Cluster, ImageRoot, SetAtEnd, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Of a client, between two requests.
-const PAUSE: Duration = Duration::from_millis(10);
+/// Requests a second, of all clients together.
+const RATE: u32 = 500;
 /// Where each node leads to the pods.
 const PLACES: [&str; 3] = ["10.89.0.11:30080", "10.89.0.12:30080", "10.89.0.13:30080"];
 
@@ -96,9 +96,10 @@ struct Seen {
     failed: Vec<String>,
 }
 
-/// A client that goes on with its connection, or takes one for each request.
-fn client(place: &str, keeps: bool, now: &Mutex<&'static str>, stop: &AtomicBool) -> Seen {
+/// A client that goes on with its connection, or takes one for each request. It asks by the clock: slow answers do not lessen the load.
+fn client(place: &str, keeps: bool, every: Duration, now: &Mutex<&'static str>, stop: &AtomicBool) -> Seen {
     let mut seen = Seen::default();
+    let mut next = Instant::now();
     let mut kept = None;
     while !stop.load(Ordering::Relaxed) {
         let before = kept.take();
@@ -124,7 +125,8 @@ fn client(place: &str, keeps: bool, now: &Mutex<&'static str>, stop: &AtomicBool
                     .push(format!("{now}: a {kind} connection to {place}: {why}"));
             }
         }
-        std::thread::sleep(PAUSE);
+        next += every;
+        std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }
     seen
 }
@@ -150,9 +152,11 @@ fn exchange(cluster: &Cluster, rounds: usize, now: &Mutex<&'static str>) {
         cluster.all_ready("app=web", 2, MINUTE);
         cluster.ok(&["scale", "deployment/web", "--replicas", "4"]);
         complete();
-        begin("restart of an agent");
+        begin("rolling update while an agent is restarted");
+        cluster.apply(&manifest(2 * rounds + round));
         cluster.stop("node-2");
         cluster.bring_up();
+        complete();
         begin("drain");
         cluster.ok(&["drain", "node-1"]);
         complete();
@@ -208,13 +212,15 @@ fn under_load(places: &[&str], work: impl FnOnce(&Cluster, &Mutex<&'static str>)
     }
     let (stop, now) = (AtomicBool::new(false), Mutex::new("before"));
     let mut all = Seen::default();
+    let every = Duration::from_secs(2 * places.len() as u64) / RATE;
+    let began = Instant::now();
     std::thread::scope(|scope| {
         let each = places.iter().flat_map(|place| [(*place, false), (*place, true)]);
         let clients: Vec<_> = each
             .map(|(place, keeps)| {
                 scope.spawn({
                     let (now, stop) = (&now, &stop);
-                    move || client(place, keeps, now, stop)
+                    move || client(place, keeps, every, now, stop)
                 })
             })
             .collect();
@@ -229,7 +235,12 @@ fn under_load(places: &[&str], work: impl FnOnce(&Cluster, &Mutex<&'static str>)
             all.failed.extend(seen.failed);
         }
     });
-    println!("{} answers, {} requests sent again", all.answers, all.repeated);
+    println!(
+        "{} answers in {:.1?}, {} requests sent again",
+        all.answers,
+        began.elapsed(),
+        all.repeated
+    );
     assert!(
         all.failed.is_empty(),
         "{} of {}: {:#?}",
