@@ -311,6 +311,19 @@ fn any_view() -> impl Strategy<Value = PolicyView> {
     })
 }
 
+/// A policy under which each pod of a selection decides about some packet; `n` is of ports with names.
+fn naming(id: &str) -> PolicyView {
+    let (mut rule, mut view) = (PeerRule::default(), view(if id == "n" { "b" } else { "c" }));
+    if id == "n" {
+        rule.named.push(id.to_owned());
+        (view.egress, view.to) = (true, vec![rule]);
+    } else {
+        rule.selections.push(id.to_owned());
+        (view.ingress, view.from) = (true, vec![rule]);
+    }
+    view
+}
+
 type Selected = BTreeMap<&'static str, Vec<(Ipv4Addr, u16)>>;
 
 /// Whether a rule lets a packet by UDP through: plainly, as the schema says it.
@@ -355,7 +368,7 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
         ..Config::default()
     };
     let ground = std::cell::RefCell::new(&mut ground);
-    let tried = TestRunner::new(config).run(&strategy, |views| {
+    let agrees = |views: Vec<PolicyView>| {
         let mut ground = ground.borrow_mut();
         ground.tell(&policies(views.clone(), &selected));
         let is_open = |app: &str, from: bool, peer, to| {
@@ -392,7 +405,12 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
             "passed: {more:?}, did not: {less:?}"
         );
         Ok(())
-    });
+    };
+    // Chance alone may never ask for some element of a selection.
+    for id in selected.keys() {
+        agrees(vec![naming(id)]).unwrap();
+    }
+    let tried = TestRunner::new(config).run(&strategy, agrees);
     tried.unwrap_or_else(|failed| panic!("{failed}"));
 }
 
