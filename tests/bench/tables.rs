@@ -29,8 +29,8 @@ const CHANGES: u32 = 2_000;
 const PROXY_CHANGES: u32 = 5;
 const PODS: u8 = 100;
 const CONNECTIONS: usize = 4_000;
-const TRANSFERS: usize = 31;
-const TRANSFER_BYTES: usize = 128 << 20;
+const TRANSFERS: usize = 301;
+const TRANSFER_BYTES: usize = 64 << 20;
 
 const CHANGE_BUDGET_US: f64 = 100.0;
 const START_BUDGET_US: f64 = 300.0;
