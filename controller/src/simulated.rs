@@ -9,8 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 
-/// Where every simulation begins: 2026-01-01.
-const EPOCH: Duration = Duration::from_secs(1_767_225_600);
+/// When clocks in Berlin skip an hour, in seconds since 1970: 2026-03-29T01:00:00Z.
+pub(crate) const SUMMER_TIME: i64 = 1_774_746_000;
+/// Where every simulation begins: so that its trouble lasts into that minute.
+const EPOCH: Duration = Duration::from_secs(SUMMER_TIME.unsigned_abs() - 14);
 
 thread_local! {
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };

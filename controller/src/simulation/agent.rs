@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use proto::v1::{Condition, NodeStatus, Pod, PodStatus, Quantity};
+use proto::v1::{BoundVolume, Condition, NodeStatus, NodeVolume, Pod, PodStatus, Quantity};
 use rpc::v1::agent_message::Message as Up;
 use rpc::v1::controller_message::Message as Down;
 use rpc::v1::node_client::NodeClient;
@@ -19,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::fence::{Clock, deployment_of};
 use super::member::{World, caller};
 use super::network::{AGENTS, Host, Port};
+use super::volumes::{self, Volumes};
 use crate::security::identity::Identity;
 use crate::simulated::Random;
 
@@ -43,6 +44,9 @@ enum Phase {
     /// Runs from then on.
     Starting(Instant),
     Running,
+    /// Of a Job: has ended from then on.
+    Working(Instant),
+    Ended,
     /// Gone from then on.
     Stopping(Instant),
     Gone,
@@ -54,6 +58,9 @@ struct Held {
     phase: Phase,
     /// Of a pod that must not run twice: its Deployment.
     fenced: Option<String>,
+    /// Of a pod of a Job: how long it works, and whether it succeeds.
+    work: Option<(Duration, bool)>,
+    volumes: Vec<BoundVolume>,
 }
 
 /// What a node's disk keeps.
@@ -63,6 +70,19 @@ struct Ledger {
     /// Up to which it has all items.
     items: u64,
     pods: BTreeMap<String, Held>,
+    volumes: Volumes,
+}
+
+impl Ledger {
+    fn tell_volumes(&mut self) -> Vec<NodeVolume> {
+        let pods = self
+            .pods
+            .values()
+            .filter(|held| !matches!(held.phase, Phase::Gone));
+        let held: Vec<&BoundVolume> = pods.flat_map(|held| &held.volumes).collect();
+        self.volumes
+            .tell(|uid| held.iter().any(|volume| volume.uid == uid))
+    }
 }
 
 /// A node. Its agent comes and goes.
@@ -176,8 +196,15 @@ impl Agent {
         let mut sent = BTreeMap::new(); // heartbeats without an answer
         let mut all = true;
         let mut reached = None;
+        let mut told = None;
         loop {
             if let Err(why) = say(&up, Up::Pods(self.report(all))) {
+                return why;
+            }
+            let volumes = self.ledger().tell_volumes();
+            if (told.replace(volumes.clone()).as_ref() != Some(&volumes) || all)
+                && let Err(why) = say(&up, Up::Node(node_status(volumes)))
+            {
                 return why;
             }
             all = false;
@@ -223,26 +250,18 @@ impl Agent {
     }
 
     fn hello(&self) -> Hello {
+        let volumes = self.ledger().tell_volumes();
         let ledger = self.ledger();
         let held = ledger.pods.iter().map(|(uid, held)| HeldPod {
             uid: uid.clone(),
             resource_version: held.version.clone(),
-        });
-        let allocatable = [("cpu", CPUS), ("memory", "8Gi"), ("pods", "110")].map(|(name, text)| {
-            let quantity = Quantity {
-                text: text.to_owned(),
-            };
-            (name.to_owned(), quantity)
         });
         Hello {
             version: "simulated".to_owned(),
             schema_level: SCHEMA_LEVEL,
             revision: ledger.revision,
             pods: held.collect(),
-            node: Some(NodeStatus {
-                allocatable: allocatable.into(),
-                ..NodeStatus::default()
-            }),
+            node: Some(node_status(volumes)),
             address: format!("10.0.0.{}", self.host - AGENTS),
             items_revision: ledger.items,
         }
@@ -272,6 +291,7 @@ impl Agent {
         }
         ledger.revision = ledger.revision.max(desired.revision);
         ledger.items = ledger.items.max(desired.items_revision);
+        ledger.volumes.take_orders(&self.name, &desired);
         if desired.complete {
             ledger.pods.retain(|uid, _| desired.uids.contains(uid));
         }
@@ -293,14 +313,29 @@ impl Agent {
             if !ledger.pods.contains_key(&uid) {
                 self.world.history.runs(&uid, &self.name);
             }
-            let held = ledger.pods.entry(uid).or_insert(Held {
+            let volumes = volumes::of(&pod);
+            for volume in volumes.iter().filter(|_| !ends) {
+                if let Err(what) = ledger.volumes.publish(volume) {
+                    self.world
+                        .history
+                        .violated(format!("pod {uid} on {} is to have {what}", self.name));
+                }
+            }
+            let is_work = pod
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.restart_policy == "Never");
+            let held = ledger.pods.entry(uid).or_insert_with(|| Held {
                 version: String::new(),
                 phase: Phase::Starting(now + starts),
                 fenced: None,
+                work: is_work.then(|| (self.random.millis(50, 2500), !self.random.per_mille(150))),
+                volumes: Vec::new(),
             });
+            held.volumes = volumes;
             held.fenced = deployment_of(&pod);
             held.version = version;
-            if ends && matches!(held.phase, Phase::Starting(_) | Phase::Running) {
+            if ends && !matches!(held.phase, Phase::Stopping(_) | Phase::Gone) {
                 held.phase = Phase::Stopping(now + stops);
             }
         }
@@ -310,9 +345,9 @@ impl Agent {
     fn next_step(&self) -> Instant {
         let ledger = self.ledger();
         let steps = ledger.pods.values().filter_map(|held| match held.phase {
-            Phase::Starting(at) | Phase::Stopping(at) => Some(at),
+            Phase::Starting(at) | Phase::Working(at) | Phase::Stopping(at) => Some(at),
             Phase::Running if held.fenced.is_some() => Some(Instant::now() + LOOK_AGAIN),
-            Phase::Running | Phase::Gone => None,
+            Phase::Running | Phase::Ended | Phase::Gone => None,
         });
         steps.min().unwrap_or(Instant::now() + SILENT_MAX)
     }
@@ -347,7 +382,15 @@ impl Agent {
                 .and_then(|_| self.fenced(uid, &held.phase, now));
             let next = match held.phase {
                 _ if fenced.is_some() => fenced,
-                Phase::Starting(at) if at <= now => Some(Phase::Running),
+                // Nothing is written before the cluster has noted that there is something to be lost.
+                Phase::Starting(at) if at <= now && held.volumes.iter().any(|volume| !volume.made) => {
+                    Some(Phase::Starting(now + LOOK_AGAIN))
+                }
+                Phase::Starting(at) if at <= now => Some(
+                    held.work
+                        .map_or(Phase::Running, |(takes, _)| Phase::Working(now + takes)),
+                ),
+                Phase::Working(at) if at <= now => Some(Phase::Ended),
                 Phase::Stopping(at) if at <= now => Some(Phase::Gone),
                 _ => None,
             };
@@ -358,12 +401,26 @@ impl Agent {
             if moved || all {
                 reports.push(PodReport {
                     uid: uid.clone(),
-                    status: Some(status(&held.phase)),
+                    status: Some(status(held)),
                     gone: matches!(held.phase, Phase::Gone),
                 });
             }
         }
         PodReports { pods: reports }
+    }
+}
+
+fn node_status(volumes: Vec<NodeVolume>) -> NodeStatus {
+    let allocatable = [("cpu", CPUS), ("memory", "8Gi"), ("pods", "110")].map(|(name, text)| {
+        let quantity = Quantity {
+            text: text.to_owned(),
+        };
+        (name.to_owned(), quantity)
+    });
+    NodeStatus {
+        allocatable: allocatable.into(),
+        volumes,
+        ..NodeStatus::default()
     }
 }
 
@@ -384,12 +441,13 @@ fn facts(pod: &Pod) -> (String, String, bool) {
     (meta.uid, meta.resource_version, meta.deletion_timestamp.is_some())
 }
 
-fn status(phase: &Phase) -> PodStatus {
-    let (phase, ready) = match phase {
+fn status(held: &Held) -> PodStatus {
+    let (phase, ready) = match held.phase {
         Phase::Starting(_) => ("Pending", "False"),
-        Phase::Running => ("Running", "True"),
+        Phase::Running | Phase::Working(_) => ("Running", "True"),
+        Phase::Ended if held.work.is_some_and(|(_, succeeds)| succeeds) => ("Succeeded", "False"),
         Phase::Stopping(_) => ("Running", "False"),
-        Phase::Gone => ("Failed", "False"),
+        Phase::Ended | Phase::Gone => ("Failed", "False"),
     };
     PodStatus {
         phase: phase.to_owned(),

@@ -16,7 +16,7 @@ use crate::store::sim::Fault;
 
 type Misfortune = fn(&mut Story);
 
-const MISFORTUNES: [Misfortune; 18] = [
+const MISFORTUNES: [Misfortune; 19] = [
     Story::end_one,
     Story::end_many,
     Story::crash_at_a_write,
@@ -29,6 +29,7 @@ const MISFORTUNES: [Misfortune; 18] = [
     Story::split,
     Story::one_way,
     Story::jump,
+    Story::jump_a_day,
     Story::hand_over,
     Story::hand_over_and_lose_touch,
     Story::place_late,
@@ -39,6 +40,7 @@ const MISFORTUNES: [Misfortune; 18] = [
 /// How often each of them comes in a seed, against the others.
 const SHARES: [u64; 4] = [0, 1, 2, 6];
 
+const DAY_MS: i64 = 24 * 3600 * 1000;
 /// Pods that are placed a second time at once.
 const REBOUND_MAX: usize = 3;
 
@@ -231,7 +233,24 @@ impl Story {
     fn jump(&mut self) {
         let (id, by) = (self.victim(), self.random.below(20_000) as i64 - 8000);
         self.note(format_args!("the clock of {id} jumps by {by} ms"));
+        self.has_wrong_clocks = true;
         simulated::jump(id, by);
+    }
+
+    /// Until somebody corrects it.
+    fn jump_a_day(&mut self) {
+        let (id, by) = (self.victim(), [DAY_MS, -DAY_MS][self.random.below(2) as usize]);
+        let lasts = self.random.millis(500, 10_000);
+        self.note(format_args!(
+            "the clock of {id} is wrong by {by} ms for {lasts:?}"
+        ));
+        self.has_wrong_clocks = true;
+        simulated::jump(id, by);
+        let correcting = async move {
+            tokio::time::sleep(lasts).await;
+            simulated::jump(id, -by);
+        };
+        drop(self.world.network.spawn(0, correcting));
     }
 
     fn hand_over(&mut self) {

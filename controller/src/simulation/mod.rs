@@ -7,14 +7,17 @@
 //! | `network.rs`    | calls between hosts, delayed, broken off, repeated and cut |
 //! | `member.rs`     | a controller's machine and its process                     |
 //! | `agent.rs`      | a node's agent: session, lease, pods                       |
+//! | `volumes.rs`    | the volumes on its disk                                    |
 //! | `fence.rs`      | monitors of pods that must not run twice                   |
 //! | `client.rs`     | who writes, reads and watches                              |
 //! | `operator.rs`   | who runs Deployments, and who is in their way              |
+//! | `workloads.rs`  | who runs the other kinds, and evicts pods                  |
 //! | `members.rs`    | who adds, removes and replaces members                     |
 //! | `story.rs`      | a cluster from its beginning to its end                    |
 //! | `misfortune.rs` | what goes wrong meanwhile                                  |
 //! | `history.rs`    | what clients and agents were told and members applied      |
 //! | `check.rs`      | whether that can be                                        |
+//! | `kinds.rs`      | whether the other kinds have kept their promises           |
 //!
 //! What is real: everything of this crate but TLS, TCP and HTTP/2. What stands in: `store/sim.rs` for the disk, `network.rs`
 //! here, `simulated.rs` for wall clock, ids and threads, the library's seeded generator for election times.
@@ -25,12 +28,15 @@ mod check;
 mod client;
 mod fence;
 mod history;
+mod kinds;
 mod member;
 mod members;
 mod misfortune;
 mod network;
 mod operator;
 mod story;
+mod volumes;
+mod workloads;
 
 use std::cell::RefCell;
 use std::collections::HashMap;

@@ -21,6 +21,7 @@ use super::check;
 use super::client::Client;
 use super::fence::Monitors;
 use super::history::History;
+use super::kinds;
 use super::member::{Ended, Endpoints, Machine, World};
 use super::members::{Keeper, Order};
 use super::misfortune::Fortune;
@@ -87,6 +88,8 @@ pub(super) struct Story {
     level: u32,
     /// Members looked from the beginning whether a pod has room where it is bound.
     has_room: bool,
+    /// A clock has jumped.
+    pub(super) has_wrong_clocks: bool,
 }
 
 pub(super) async fn tell(seed: u64, authority: Arc<Authority>) -> Told {
@@ -163,6 +166,7 @@ impl Story {
         let nodes = (1..=NODES).map(|number| agent::Node::new(number, &mut random));
         Self {
             has_room: level == SCHEMA_LEVEL,
+            has_wrong_clocks: false,
             level,
             nodes: nodes.collect(),
             world,
@@ -290,6 +294,11 @@ impl Story {
         let (at, other) = client(&mut self.random);
         let names = self.nodes.iter().map(|node| node.name.clone()).collect();
         clients.push(self.world.network.spawn(at, other.disturb(names, until)));
+        // Every other story is of Deployments alone: what happens seldom to those would else happen more seldom still.
+        if self.random.below(2) == 0 {
+            let (at, worker) = client(&mut self.random);
+            clients.push(self.world.network.spawn(at, worker.work(until)));
+        }
         let mut watchers = Vec::new();
         for _ in 0..WATCHERS {
             let (at, watcher) = client(&mut self.random);
@@ -470,6 +479,9 @@ impl Story {
             task.await.map_err(|cause| cause.to_string())?;
         }
         let Some(state) = settled else { return Ok(()) };
+        if !self.has_wrong_clocks {
+            kinds::nightly(&state, simulated::SUMMER_TIME)?;
+        }
         invariant::check(&state).map_err(|violation| violation.to_string())
     }
 
@@ -529,6 +541,7 @@ impl Story {
                 return Err(format!("{name} is to have {wanted} replicas: {status:?}"));
             }
         }
+        kinds::unsettled(state, self.nodes.len())?;
         for node in &self.nodes {
             let mut wanted: Vec<String> = state
                 .pod_versions_on(&node.name)
@@ -546,6 +559,7 @@ impl Story {
         let whole = self.world.history.whole();
         let mut violations = self.world.history.violations();
         violations.extend(check::violations(&whole, self.has_room));
+        violations.extend(kinds::violations(&whole));
         Told {
             violations,
             trace: self.world.network.trace(),

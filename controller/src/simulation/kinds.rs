@@ -1,0 +1,219 @@
+//! What StatefulSets, DaemonSets, Jobs, CronJobs and budgets promise: after each change, and when all has come to rest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::kinds::persistent_volume::home;
+use model::{Kind, object};
+use proto::v1::{Condition, CronJob, DaemonSet, Job, Object, PersistentVolume, Pod, StatefulSet};
+use state::State;
+
+use super::history::{Change, Whole};
+use super::workloads::SPARED;
+
+/// What there is at a revision, by uid.
+#[derive(Default)]
+struct There<'a>(BTreeMap<&'a str, &'a Object>);
+
+impl<'a> There<'a> {
+    fn all<T: object::Typed + 'a>(&self) -> impl Iterator<Item = (&'a Object, &'a T)> {
+        self.0
+            .values()
+            .filter_map(|found| Some((*found, object::of(found)?)))
+    }
+
+    /// Pods of an owner that have not ended and are not to.
+    fn active(&self, owner: &'a Object) -> impl Iterator<Item = (&'a Object, &'a Pod)> {
+        let has_ended = |pod: &Pod| {
+            matches!(
+                pod.status.as_ref().map(|it| it.phase.as_str()),
+                Some("Succeeded" | "Failed")
+            )
+        };
+        self.all()
+            .filter(move |(found, pod)| is_of(found, owner) && !is_going(found) && !has_ended(pod))
+    }
+}
+
+/// Everything in a history that they should never have done.
+pub(super) fn violations(whole: &Whole) -> Vec<String> {
+    let (mut there, mut wrong) = (There::default(), Vec::new());
+    for (revision, Change { kind, object, last }) in &whole.changes {
+        let uid = object::meta(object).uid.as_str();
+        let before = match kind.as_str() {
+            "DELETED" => there.0.remove(uid),
+            _ => there.0.insert(uid, object),
+        };
+        if object::kind(object) == Kind::ConfigMap {
+            there.0.remove(uid);
+            continue;
+        }
+        let changed = before.and_then(|before| {
+            counts_fall(before, object).or_else(|| budget_is_passed(before, object, &there))
+        });
+        let found = changed.or_else(|| {
+            last.then(|| too_many(&there).or_else(|| away_from_data(&there)))
+                .flatten()
+        });
+        wrong.extend(found.map(|what| format!("at revision {revision} {what}")));
+    }
+    wrong.truncate(3); // what is wrong stays so for a while
+    wrong
+}
+
+fn counts_fall(before: &Object, now: &Object) -> Option<String> {
+    let status = |job| object::of::<Job>(job)?.status.as_ref();
+    let (was, is) = (status(before)?, status(now)?);
+    let has_both = holds(&is.conditions, "Complete") && holds(&is.conditions, "Failed");
+    (is.succeeded < was.succeeded || is.failed < was.failed || has_both)
+        .then(|| format!("{} was {was:?} and is {is:?}", object::display(now)))
+}
+
+fn budget_is_passed(before: &Object, now: &Object, there: &There<'_>) -> Option<String> {
+    let serves = |found: &Object| {
+        let is_web = object::meta(found)
+            .labels
+            .get("app")
+            .is_some_and(|app| app == "web");
+        is_web && !is_going(found) && holds(conditions(found), "Ready")
+    };
+    let is_evicted = conditions(now)
+        .iter()
+        .any(|it| it.reason == "EvictionByEvictionAPI");
+    let has_budget = there
+        .0
+        .values()
+        .any(|found| object::kind(found) == Kind::PodDisruptionBudget);
+    let left = || there.0.values().filter(|found| serves(found)).count();
+    (is_evicted && serves(before) && has_budget && left() < SPARED)
+        .then(|| format!("{} is evicted, and {} are left", object::display(now), left()))
+}
+
+fn too_many(there: &There<'_>) -> Option<String> {
+    for (owner, job) in there.all::<Job>() {
+        let (most, count) = (
+            job.spec.as_ref()?.parallelism.unwrap_or(1),
+            there.active(owner).count(),
+        );
+        if count > most.unsigned_abs() as usize {
+            return Some(format!("{} has {count} pods", object::display(owner)));
+        }
+    }
+    for (owner, _) in there.all::<DaemonSet>() {
+        let mut nodes = BTreeSet::new();
+        let mut all = there.active(owner).map(|(_, pod)| node_of(pod));
+        if let Some(node) = all.find(|node| !node.is_empty() && !nodes.insert(*node)) {
+            return Some(format!("{} has two pods on {node}", object::display(owner)));
+        }
+    }
+    there.all::<CronJob>().find_map(|(owner, cron)| {
+        let open = there
+            .all::<Job>()
+            .filter(|(found, job)| is_of(found, owner) && !is_over(job));
+        (open.count() > 1 && cron.spec.as_ref()?.concurrency_policy == "Forbid")
+            .then(|| format!("{} has two Jobs at a time", object::display(owner)))
+    })
+}
+
+fn away_from_data(there: &There<'_>) -> Option<String> {
+    there.all::<PersistentVolume>().find_map(|(_, volume)| {
+        let claim = &volume.spec.as_ref()?.claim_ref.as_ref()?;
+        let name = claim
+            .name
+            .strip_prefix("data-")
+            .filter(|_| there.0.contains_key(claim.uid.as_str()))?;
+        let (_, pod) = there
+            .all::<Pod>()
+            .find(|(found, _)| object::meta(found).name == name)?;
+        let (node, home) = (node_of(pod), home(volume)?);
+        (!node.is_empty() && node != home).then(|| format!("pod {name} is on {node}, and its data on {home}"))
+    })
+}
+
+/// What is not as it was asked for yet. `nodes`: how many there are.
+pub(super) fn unsettled(state: &State, nodes: usize) -> Result<(), String> {
+    let all = |kind| state.list(kind, None, None);
+    for set in all(Kind::StatefulSet).filter_map(object::into::<StatefulSet>) {
+        let wanted = set.spec.and_then(|spec| spec.replicas).unwrap_or(1);
+        let status = set.status.unwrap_or_default();
+        if [status.replicas, status.ready_replicas, status.updated_replicas] != [wanted; 3] {
+            return Err(format!(
+                "the StatefulSet is to have {wanted} replicas: {status:?}"
+            ));
+        }
+        let (claims, volumes) = (
+            state.count(Kind::PersistentVolumeClaim),
+            state.count(Kind::PersistentVolume),
+        );
+        // That of a pod which was missing when it was scaled away stays, as in Kubernetes.
+        if claims != volumes || claims < wanted.unsigned_abs() as usize {
+            return Err(format!(
+                "{wanted} replicas have {claims} claims and {volumes} volumes"
+            ));
+        }
+    }
+    for set in all(Kind::DaemonSet).filter_map(object::into::<DaemonSet>) {
+        let status = set.status.unwrap_or_default();
+        if [status.number_ready, status.updated_number_scheduled].map(|count| count.unsigned_abs() as usize)
+            != [nodes; 2]
+        {
+            return Err(format!("the DaemonSet is to have {nodes} pods: {status:?}"));
+        }
+    }
+    let mut jobs = all(Kind::Job).filter_map(object::into::<Job>);
+    match jobs.find(|job| !is_over(job)) {
+        Some(job) => Err(format!(
+            "a Job is not over: {:?} {:?}",
+            job.metadata.map(|meta| meta.name),
+            job.status
+        )),
+        None => Ok(()),
+    }
+}
+
+/// A CronJob whose times count from before 02:30 in Berlin, which that night has not, comes when the clocks have been set: once.
+pub(super) fn nightly(state: &State, set_at: i64) -> Result<(), String> {
+    let Some(cron) = state.get(&object::key_of(Kind::CronJob, "default", "nightly")) else {
+        return Ok(());
+    };
+    let count = state.owned_by(&object::meta(&cron).uid).count();
+    let since = object::into::<CronJob>(cron).and_then(|cron| cron.status?.counts_from);
+    match count == usize::from(since.is_some_and(|since| since.seconds < set_at)) {
+        true => Ok(()),
+        false => Err(format!(
+            "the nightly CronJob counts from {since:?} and has {count} Jobs"
+        )),
+    }
+}
+
+fn is_of(found: &Object, owner: &Object) -> bool {
+    let uid = &object::meta(owner).uid;
+    object::meta(found)
+        .owner_references
+        .iter()
+        .any(|owner| owner.uid == *uid)
+}
+
+fn is_going(found: &Object) -> bool {
+    object::meta(found).deletion_timestamp.is_some()
+}
+
+fn is_over(job: &Job) -> bool {
+    let conditions = job.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    holds(conditions, "Complete") || holds(conditions, "Failed")
+}
+
+/// Of a pod.
+fn conditions(found: &Object) -> &[Condition] {
+    let status = object::of::<Pod>(found).and_then(|pod| pod.status.as_ref());
+    status.map_or(&[], |status| &status.conditions)
+}
+
+fn holds(conditions: &[Condition], name: &str) -> bool {
+    conditions
+        .iter()
+        .any(|it| it.r#type == name && it.status == "True")
+}
+
+fn node_of(pod: &Pod) -> &str {
+    pod.spec.as_ref().map_or("", |spec| &spec.node_name)
+}

@@ -1,0 +1,160 @@
+//! Who runs a database, a daemon and batch work, beside the Deployments; and who evicts pods.
+
+use model::{object, read};
+use proto::state::v1::Evict;
+use rpc::v1::{ApplyItem, ApplyRequest, EvictRequest, ListRequest};
+use tokio::time::Instant;
+
+use super::client::Client;
+use crate::security::new_uuid;
+
+/// At least so many ready pods of the Deployment `web` are left by evictions.
+pub(super) const SPARED: usize = 1;
+/// Most replicas of the StatefulSet.
+const REPLICAS_MAX: u64 = 3;
+/// Most Jobs of a story: they have to come to their ends when it is calm again.
+const JOBS_MAX: u64 = 4;
+
+/// What is there all the time. The simulation begins shortly before clocks in Berlin skip from 2 to 3.
+const STANDING: &str = "
+{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: SPARED, selector: {matchLabels: {app: web}}}}
+---
+{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: urgent}, value: 100}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: often}
+spec: {schedule: '* * * * *', concurrencyPolicy: Forbid, jobTemplate: {spec: {backoffLimit: 0, template: {spec: WORK}}}}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: nightly}
+spec: {schedule: '30 2 * * *', timeZone: Europe/Berlin, jobTemplate: {spec: {backoffLimit: 0, template: {spec: WORK}}}}
+";
+const WORK: &str = "{restartPolicy: Never, containers: [{name: main, image: 'work:1'}]}";
+
+const STORE: &str = "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: store}
+spec:
+  replicas: COUNT
+  selector: {matchLabels: {app: store}}
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}
+  template:
+    metadata: {labels: {app: store}}
+    spec: {containers: [{name: main, image: 'store:VERSION'}]}
+  volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]
+";
+
+const SHIPPER: &str = "
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: shipper}
+spec:
+  selector: {matchLabels: {app: shipper}}
+  template:
+    metadata: {labels: {app: shipper}}
+    spec: {containers: [{name: main, image: 'shipper:VERSION'}]}
+";
+
+const PIECES: &str = "
+apiVersion: batch/v1
+kind: Job
+metadata: {name: pieces-NUMBER}
+spec: {completionMode: Indexed, completions: 5, parallelism: 2, backoffLimit: 2, template: {spec: WORK}}
+";
+
+/// It needs most of a node: others mostly have to end for it.
+const URGENT: &str = "
+apiVersion: batch/v1
+kind: Job
+metadata: {name: urgent-NUMBER}
+spec:
+  backoffLimit: 1
+  template:
+    spec:
+      restartPolicy: Never
+      priorityClassName: urgent
+      containers: [{name: main, image: 'work:1', resources: {requests: {cpu: 2500m}}}]
+";
+
+impl Client {
+    /// Until the time is over. A cluster that is not upgraded yet refuses all of it.
+    pub(super) async fn work(mut self, until: Instant) {
+        let (mut stands, mut jobs) = (false, 0);
+        while Instant::now() < until {
+            stands = stands || self.bring(STANDING, 0).await;
+            self.rest(100, 1200).await;
+            let manifest = match self.random.below(8) {
+                0..3 => STORE,
+                3 => SHIPPER,
+                4 if jobs < JOBS_MAX => PIECES,
+                5 if jobs < JOBS_MAX && stands => URGENT,
+                _ => {
+                    self.evict_all().await;
+                    continue;
+                }
+            };
+            jobs += u64::from(manifest.contains("NUMBER"));
+            self.bring(manifest, jobs).await;
+        }
+    }
+
+    /// Whether it is known to be there.
+    async fn bring(&mut self, manifest: &str, number: u64) -> bool {
+        let text = manifest
+            .replace("WORK", WORK)
+            .replace("SPARED", &SPARED.to_string())
+            .replace("NUMBER", &number.to_string())
+            .replace("COUNT", &(1 + self.random.below(REPLICAS_MAX)).to_string())
+            .replace("VERSION", &self.random.below(2).to_string());
+        let manifests = read::manifests("workloads", text.as_bytes()).expect("manifests of ours");
+        let items = manifests.into_iter().map(|manifest| ApplyItem {
+            object: Some(manifest.object),
+            ..ApplyItem::default()
+        });
+        let request = ApplyRequest {
+            items: items.collect(),
+            request_id: new_uuid(),
+            ..ApplyRequest::default()
+        };
+        let member = self.any_member();
+        let mut api = self.api(member);
+        self.within(api.apply(request)).await.is_ok()
+    }
+
+    /// Asks for all pods of `web` to go, at once and at any members, as drains of several nodes do.
+    async fn evict_all(&mut self) {
+        let request = ListRequest {
+            kind: "Pod".to_owned(),
+            label_selector: "app=web".to_owned(),
+            stale: true,
+            ..ListRequest::default()
+        };
+        let member = self.any_member();
+        let mut api = self.api(member);
+        let Ok(pods) = self.within(api.list(request)).await else {
+            return;
+        };
+        let mut calls = Vec::new();
+        for pod in &pods.items {
+            let evict = Evict {
+                pod: Some(object::key(pod)),
+                ..Evict::default()
+            };
+            let request = EvictRequest {
+                pod: Some(evict),
+                dry_run: false,
+            };
+            let member = self.any_member();
+            let mut api = self.api(member);
+            calls.push(async move { api.evict(request).await });
+        }
+        let all = async { Ok(tonic::Response::new(futures_util::future::join_all(calls).await)) };
+        // Whether or not they go: the checks follow what members apply.
+        if let Err(status) = self.within(all).await {
+            tracing::debug!(%status, "evictions were not answered");
+        }
+    }
+}
