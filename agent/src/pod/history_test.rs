@@ -115,8 +115,11 @@ proptest! {
             let is_over = outcome(wanted.restart, &observed).is_some();
             let (steps, _) = settle(&wanted, &mut observed, now);
             let killed = steps.iter().any(|step| matches!(step, Step::Kill(_)));
-            let started = steps.iter().any(|step| matches!(step, Step::Start(_) | Step::StartSandbox));
-            prop_assert!(!started || wanted.ending().is_none(), "nothing begins in a pod that ends");
+            let started = steps.iter().any(|step| match step {
+                Step::Start(index) => observed.containers[*index].role != Role::Sidecar,
+                step => *step == Step::StartSandbox,
+            });
+            prop_assert!(!started || wanted.ending().is_none(), "nothing but sidecars begins in a pod that ends");
             if let (true, Some(stop)) = (killed, wanted.ending()) {
                 let own = observed.containers.iter().any(|container| container.must_stop.is_some());
                 prop_assert!(own || is_over || now >= stop.since + stop.grace, "killed before the grace's end");

@@ -152,3 +152,65 @@ fn a_sidecar_serves_from_before_the_program_until_after_it_and_does_not_keep_its
         ground.end();
     });
 }
+
+#[test]
+fn a_sidecar_that_crashes_while_its_pod_ends_comes_back_for_the_program() {
+    in_own_network("a_sidecar_that_crashes", |program| async move {
+        let ground = Ground::new(program).await;
+        let ends = "echo > /notes/crash; until test -e /notes/back; do sleep 0.05; done; echo served; exit 0";
+        let script = format!("trap '{ends}' TERM; echo up > /notes/all; while :; do sleep 0.05; done");
+        let mut wanted = noting(&script, Lifecycle::default());
+        let spec = wanted.spec.as_mut().unwrap();
+        let script = "trap 'exit 0' TERM; if test -e /notes/crash; then echo > /notes/back; fi; \
+                      while test -e /notes/back || ! test -e /notes/crash; do sleep 0.05; done; exit 1";
+        spec.init_containers = vec![Container {
+            name: "sidecar".into(),
+            command: ["sh", "-c", script].map(str::to_owned).into(),
+            restart_policy: model::sidecar::ALWAYS.into(),
+            ..spec.containers[0].clone()
+        }];
+        let (sender, handle) = ground.start(&wanted);
+        until(&handle, "ready", is_ready).await;
+        notes(&handle, "up").await;
+        let main = handle.container("main").unwrap();
+        delete(&sender, handle).await;
+        assert_eq!(said(&main), ["served"]);
+        ground.end();
+    });
+}
+
+/// The agent ends after its first word about the pod, the next one after its first, and so on: at each step of both hooks.
+#[test]
+fn hooks_come_once_and_in_order_at_whichever_step_agents_end() {
+    in_own_network("hooks_come_once", |program| async move {
+        let ground = Ground::new(program).await;
+        let script = "trap 'cat /notes/all; exit 0' TERM; echo > /notes/up; while :; do sleep 0.05; done";
+        let mut wanted = noting(
+            script,
+            Lifecycle {
+                post_start: sh("until test -e /notes/up; do sleep 0.05; done; echo post >> /notes/all"),
+                pre_stop: sh("echo pre >> /notes/all; sleep 0.2; echo over >> /notes/all"),
+                ..Lifecycle::default()
+            },
+        );
+        let mut container = None;
+        for is_deleted in [false, true] {
+            wanted.metadata.as_mut().unwrap().deletion_timestamp = is_deleted.then(crate::events::now);
+            let (began, mut is_there) = (Instant::now(), false);
+            while !is_there {
+                assert!(began.elapsed() < PATIENCE, "it gets nowhere");
+                let (sender, handle) = ground.start(&wanted);
+                let mut report = handle.report();
+                let said = tokio::time::timeout(PATIENCE, report.changed());
+                said.await.unwrap().unwrap();
+                drop(sender);
+                container = handle.container("").filter(|it| it.run.is_some()).or(container);
+                handle.join().await;
+                let report = report.borrow();
+                is_there = report.gone || !is_deleted && report.status.as_ref().is_some_and(is_ready);
+            }
+        }
+        assert_eq!(said(&container.unwrap()), ["post", "pre", "over"]);
+        ground.end();
+    });
+}

@@ -152,3 +152,24 @@ fn a_sidecar_that_ends_is_started_again_whatever_the_pod_says() {
     assert_eq!(steps, [Step::Collect(0)]);
     assert_eq!(settle(&wanted, &mut observed, 1_000).0, [Step::Start(0)]);
 }
+
+#[test]
+fn a_sidecar_that_crashes_while_its_pod_ends_is_started_again_until_its_turn() {
+    let mut observed = with_sidecars(1);
+    settle(&RUN, &mut observed, 0);
+    let stop = Some(Stop {
+        since: 0,
+        grace: 9_000,
+    });
+    let wanted = Wanted { stop, ..RUN };
+    settle(&wanted, &mut observed, 0);
+    observed.containers[0].state = State::Ended;
+    let crashed = settle(&wanted, &mut observed, 100);
+    assert_eq!(crashed, (vec![Step::Collect(0)], Next::Wait(Some(1_100))));
+    let starts =
+        |mut observed: Observed, now| settle(&wanted, &mut observed, now).0.contains(&Step::Start(0));
+    assert!(starts(observed.clone(), 1_100));
+    assert!(!starts(observed.clone(), 9_000), "the grace period is over");
+    observed.containers[1].state = State::Ended;
+    assert!(!starts(observed, 1_100), "nobody needs it");
+}

@@ -276,6 +276,9 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
     if let Some(next) = tend(wanted, observed, now, &mut wait) {
         return next;
     }
+    if let Some(step) = revive(wanted, observed, now, &mut wait) {
+        return Next::Do(step);
+    }
     // The rest is for the pod as a whole; when it failed, it waits.
     if let Some(at) = observed.retry_at.filter(|at| *at > now) {
         wait.until(at);
@@ -394,6 +397,31 @@ fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> O
         match again_at(stray.killed, now) {
             Some(at) => wait.until(at),
             None => return Some(Next::Do(Step::KillStray(id))),
+        }
+    }
+    None
+}
+
+/// A sidecar that crashes while its pod is being deleted is started again until its turn has come: those behind it may need it to end well.
+fn revive(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> Option<Step> {
+    let stop = wanted.stop.filter(|_| wanted.rest.is_none())?;
+    if now >= stop.since.saturating_add(stop.grace) || observed.sandbox != Sandbox::Up || !observed.may_start
+    {
+        return None;
+    }
+    for (index, container) in observed.containers.iter().enumerate() {
+        let State::Finished { ok: false, retry_at } = container.state else {
+            continue;
+        };
+        let is_needed = observed.containers[index + 1..].iter().any(Container::runs);
+        if container.role != Role::Sidecar || !container.has_started || !is_needed {
+            continue;
+        }
+        match (retry_at.filter(|at| *at > now), container.image) {
+            (Some(at), _) => wait.until(at),
+            (None, Image::Here) => return Some(Step::Start(index)),
+            (None, Image::Wanted) => return Some(Step::FetchImage(index)),
+            (None, Image::Pulling | Image::Failed { .. }) => {}
         }
     }
     None
