@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rpc::v1::node_client::NodeClient;
-use rpc::v1::{PodTokenRequest, PodTokenResponse};
+use rpc::v1::{AudienceToken, PodTokenRequest, PodTokenResponse};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -23,6 +23,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a pod is given.
 pub(crate) struct Given {
     pub(crate) token: String,
+    /// Those for others than the cluster.
+    pub(crate) others: Vec<AudienceToken>,
     /// How long it is good, from when it was asked for.
     pub(crate) life: Duration,
     /// The cluster's CA, PEM.
@@ -142,9 +144,14 @@ async fn ask_for(channel: Channel, ca: String, asked: Asked) -> bool {
     let mut answered = true;
     let given = match tokio::time::timeout(ANSWER_TIMEOUT, call).await {
         Ok(Ok(answer)) => {
-            let PodTokenResponse { token, life_seconds } = answer.into_inner();
+            let PodTokenResponse {
+                token,
+                life_seconds,
+                others,
+            } = answer.into_inner();
             Ok(Given {
                 token,
+                others,
                 life: Duration::from_secs(u64::from(life_seconds)),
                 ca,
             })

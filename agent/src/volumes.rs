@@ -9,10 +9,13 @@
 //! The directory can be a disk of its own. A file in it says that it is there: while a disk that was there once is away, nothing is
 //! made in its place, and what is to be removed goes when it is back.
 //!
-//! Nothing is held open here: its mounts live in the pods.
+//! Nothing is held open here: mounts live in the pods, and that of an image until no pod has it.
 
+mod image;
+mod label;
 mod quota;
 mod size;
+mod subvolume;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -33,6 +36,7 @@ use crate::objects::Services;
 use crate::pod;
 use crate::settings::Settings;
 
+use self::label::Label;
 use self::quota::Disk;
 use self::size::Size;
 
@@ -177,9 +181,7 @@ impl Volumes {
             if ledger.volume(DISK)?.is_some() {
                 return Ok(false);
             }
-            fs::create_dir_all(&self.directory).map_err(failed("create", &self.directory))?;
-            let mode = fs::Permissions::from_mode(0o711);
-            fs::set_permissions(&self.directory, mode).map_err(failed("set the mode of", &self.directory))?;
+            make_directory(&self.directory, 0o711)?;
             fs::write(&mark, "").map_err(failed("write", &mark))?;
             sync(&self.directory)?;
             sync(self.directory.parent().unwrap_or(&self.directory))?;
@@ -188,11 +190,12 @@ impl Volumes {
         Ok(true)
     }
 
-    /// Has a volume ready for a pod, and makes one that never was.
+    /// Has a volume ready for a pod, and makes one that never was. `claim`: NAMESPACE/NAME.
     pub(crate) fn publish(
         &self,
         ledger: &Ledger,
         pod: &str,
+        claim: &str,
         volume: &BoundVolume,
     ) -> Result<(), VolumeError> {
         let _turn = locked(&self.turn);
@@ -216,19 +219,21 @@ impl Volumes {
         }
         let path = self.directory.join(uid);
         let note = ledger.volume(uid)?;
-        if !path.join(DATA).is_dir() {
+        if !path.join(DATA).is_dir() && !image::is_one(&path) {
             // Also where something of it is left: it was put in place whole.
             if volume.made || note.is_some() || path.exists() {
                 return Err(VolumeError::Missing { path });
             }
-            self.make(uid, &path)?;
+            self.make(claim, volume)?;
         }
         if locked(&self.unsynced).contains(uid) {
             sync(&self.directory)?;
             locked(&self.unsynced).remove(uid);
             self.news.notify_one();
         }
-        self.hold(uid, &path.join(DATA), volume.size);
+        if image::is_one(&path) {
+            image::mount(&path)?;
+        }
         let mut new = locked(&self.new);
         if volume.made {
             new.remove(uid);
@@ -239,41 +244,60 @@ impl Volumes {
         Ok(ledger.note_volume(uid, VolumeNote::Made)?)
     }
 
-    fn make(&self, uid: &str, path: &Path) -> Result<(), VolumeError> {
+    fn make(&self, claim: &str, volume: &BoundVolume) -> Result<(), VolumeError> {
+        let uid = &volume.uid;
         let new = self.directory.join(format!("{NEW}{uid}"));
-        remove_tree(&new)?; // no pod has ever had it
+        remove_whole(&new)?; // no pod has ever had it
+        make_directory(&new, 0o711)?;
+        let mut label = Label {
+            claim: claim.to_owned(),
+            held_bytes: None,
+        };
         let data = new.join(DATA);
-        fs::create_dir_all(&data).map_err(failed("create", &data))?;
-        for (directory, mode) in [(&new, 0o711), (&data, 0o777)] {
-            let set = fs::set_permissions(directory, fs::Permissions::from_mode(mode));
-            set.map_err(failed("set the mode of", directory))?;
+        if volume.image {
+            let bytes = volume.size.max(0).unsigned_abs();
+            label.held_bytes = Some(bytes);
+            // Its room is given back: the claim may be deleted before there is another try.
+            image::make(&new, bytes).or_else(|error| remove_whole(&new).and(Err(error)))?;
+        } else {
+            if subvolume::is_btrfs(&new) && self.disk.keeps_limits(&self.directory) {
+                subvolume::make(&data).map_err(failed("create", &data))?;
+            }
+            make_directory(&data, 0o777)?;
         }
-        sync(&new)?;
-        locked(&self.unsynced).insert(uid.to_owned());
-        fs::rename(&new, path).map_err(failed("put in place", path))
+        label.write(&new)?; // syncs the directory too
+        locked(&self.unsynced).insert(uid.clone());
+        let path = self.directory.join(uid);
+        fs::rename(&new, &path).map_err(failed("put in place", &path))
     }
 
-    /// A pod that has a volume and is not wanted any more. Two that are both wanted may have it together.
-    fn holder(&self, ledger: &Ledger, uid: &str, but: &str) -> Result<Option<String>, VolumeError> {
-        let pods = names(&self.monitors).map_err(failed("look at", &self.monitors))?;
-        for other in pods.into_iter().filter(|other| other != but) {
-            let path = self.monitors.join(&other).join(pod::SEEN);
+    /// Uids and names of the pods of this node that have a volume.
+    fn users(&self, uid: &str) -> Result<Vec<(String, String)>, VolumeError> {
+        let mut users = Vec::new();
+        for pod in names(&self.monitors).map_err(failed("look at", &self.monitors))? {
+            let path = self.monitors.join(&pod).join(pod::SEEN);
             let seen = match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.map_err(failed("read", &path))?,
             };
             // What can't be read was written by an agent that was killed before anything of the pod ran.
             let seen = Pod::decode(&seen).unwrap_or_default();
-            let has_it = seen
-                .spec
-                .as_ref()
-                .is_some_and(|spec| of_pod(spec).any(|volume| volume.uid == uid));
-            if has_it && !ledger.wants(&other)? {
+            if seen.spec.iter().flat_map(of_pod).any(|volume| volume.uid == uid) {
                 let name = seen
                     .metadata
                     .map(|meta| meta.name)
                     .filter(|name| !name.is_empty());
-                return Ok(Some(name.unwrap_or(other)));
+                users.push((pod.clone(), name.unwrap_or(pod)));
+            }
+        }
+        Ok(users)
+    }
+
+    /// A pod that has a volume and is not wanted any more. Two that are both wanted may have it together.
+    fn holder(&self, ledger: &Ledger, uid: &str, but: &str) -> Result<Option<String>, VolumeError> {
+        for (other, name) in self.users(uid)? {
+            if other != but && !ledger.wants(&other)? {
+                return Ok(Some(name));
             }
         }
         Ok(None)
@@ -333,7 +357,7 @@ impl Volumes {
         for name in there.into_iter().filter(|name| name.starts_with(GONE)) {
             let gone = self.directory.join(name);
             let project = quota::project(&gone.join(DATA));
-            remove_tree(&gone)?;
+            remove_whole(&gone)?;
             if let Some(project) = project {
                 let given = quota::give_back(&self.directory, project);
                 given.map_err(failed("give back the quota of", &gone))?;
@@ -349,9 +373,14 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The volumes of a pod's claims.
 pub(crate) fn of_pod(spec: &PodSpec) -> impl Iterator<Item = &BoundVolume> {
+    by_claim(spec).map(|(_, volume)| volume)
+}
+
+/// The same, each with the name of its claim.
+pub(crate) fn by_claim(spec: &PodSpec) -> impl Iterator<Item = (&str, &BoundVolume)> {
     let sources = spec.volumes.iter().filter_map(|volume| volume.source.as_ref());
     sources.filter_map(|source| match source {
-        Source::PersistentVolumeClaim(claim) => claim.volume.as_ref(),
+        Source::PersistentVolumeClaim(claim) => Some((claim.claim_name.as_str(), claim.volume.as_ref()?)),
         _ => None,
     })
 }
@@ -359,6 +388,7 @@ pub(crate) fn of_pod(spec: &PodSpec) -> impl Iterator<Item = &BoundVolume> {
 /// What pods see of a volume: in the directory of all, or where somebody else has made it.
 pub(crate) fn data_of(volumes: &Path, volume: &BoundVolume) -> PathBuf {
     match volume.path.as_str() {
+        "" if image::is_one(&volumes.join(&volume.uid)) => image::data(&volumes.join(&volume.uid)),
         "" => volumes.join(&volume.uid).join(DATA),
         path => PathBuf::from(path),
     }
@@ -384,7 +414,16 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-fn remove_tree(path: &Path) -> Result<(), VolumeError> {
+/// Whatever the agent's umask is.
+fn make_directory(path: &Path, mode: u32) -> Result<(), VolumeError> {
+    fs::create_dir_all(path).map_err(failed("create", path))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed("set the mode of", path))
+}
+
+/// The directory of a volume, of whatever sort that is.
+fn remove_whole(path: &Path) -> Result<(), VolumeError> {
+    image::unmount(path)?;
+    subvolume::remove(&path.join(DATA)).map_err(failed("remove", path))?;
     pod::remove_tree(path).map_err(|error| failed("remove", path)(io::Error::other(error)))
 }
 
@@ -457,6 +496,9 @@ fn carry_out(node: &Node, orders: &BTreeSet<String>) -> Option<Duration> {
     }
 }
 
+#[cfg(test)]
+#[path = "volumes/held_test.rs"]
+mod held_tests;
 #[cfg(test)]
 #[path = "volumes_test.rs"]
 mod tests;

@@ -23,7 +23,7 @@ fn data(node: &Node) -> PathBuf {
 }
 
 fn publish(node: &Node, made: bool) -> Result<(), VolumeError> {
-    node.volumes.publish(&node.ledger, "me", &volume(made))
+    node.volumes.publish(&node.ledger, "me", "shop/db", &volume(made))
 }
 
 #[test]
@@ -34,6 +34,8 @@ fn what_was_there_once_is_never_made_anew() {
     assert!(matches!(publish(node, true), Err(VolumeError::Missing { .. })));
     assert!(!data(node).exists());
     publish(node, false).unwrap();
+    let label = fs::read_to_string(data(node).with_file_name("volume.json")).unwrap();
+    assert_eq!(label, "{\"claim\":\"shop/db\"}\n");
     fs::write(data(node).join("rows"), "1").unwrap();
     publish(node, false).unwrap();
     publish(node, true).unwrap();
@@ -71,7 +73,7 @@ fn while_their_disk_is_away_nothing_is_made_in_its_place_and_orders_are_kept() {
         ..BoundVolume::default()
     };
     for volume in [&volume(true), &other] {
-        let published = node.volumes.publish(&node.ledger, "me", volume);
+        let published = node.volumes.publish(&node.ledger, "me", "shop/db", volume);
         assert!(matches!(published, Err(VolumeError::Away { .. })));
     }
     assert_eq!(carry_out(node, &orders()), Some(LOOK));
@@ -99,7 +101,9 @@ fn a_new_disk_is_taken_when_somebody_says_so() {
         uid: "another".to_owned(),
         ..BoundVolume::default()
     };
-    node.volumes.publish(&node.ledger, "me", &other).unwrap();
+    node.volumes
+        .publish(&node.ledger, "me", "shop/db", &other)
+        .unwrap();
     assert_eq!(
         carry_out(node, &orders()),
         None,
@@ -116,7 +120,7 @@ fn a_directory_that_others_have_made_is_neither_made_nor_removed() {
         path: path.to_str().unwrap().to_owned(),
         ..volume(false)
     };
-    let publish = || node.volumes.publish(&node.ledger, "me", &written);
+    let publish = || node.volumes.publish(&node.ledger, "me", "shop/db", &written);
     assert!(matches!(publish(), Err(VolumeError::NoDirectory { .. })));
     fs::create_dir(&path).unwrap();
     publish().unwrap();
@@ -232,7 +236,10 @@ fn no_uid_leads_out_of_the_directory() {
             uid: uid.to_owned(),
             ..BoundVolume::default()
         };
-        let published = light.node.volumes.publish(&light.node.ledger, "me", &volume);
+        let published = light
+            .node
+            .volumes
+            .publish(&light.node.ledger, "me", "shop/db", &volume);
         assert!(matches!(published, Err(VolumeError::Uid { .. })), "{uid}");
         let removed = light.node.volumes.remove(&light.node.ledger, uid);
         assert!(matches!(removed, Err(VolumeError::Uid { .. })), "{uid}");
@@ -245,9 +252,7 @@ fn the_cluster_hears_of_a_new_volume_only_once_a_power_cut_would_leave_it() {
     let node = &light.node;
     assert!(node.volumes.has_disk(&node.ledger).unwrap());
     // In its place, and that is not synced yet.
-    node.volumes
-        .make(UID, &node.settings.volumes_dir().join(UID))
-        .unwrap();
+    node.volumes.make("shop/db", &volume(false)).unwrap();
     assert!(data(node).is_dir());
     assert_eq!(node.volumes.told(), []);
     publish(node, false).unwrap();

@@ -122,6 +122,9 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     ] {
         cluster.apply(&pod(name, automount));
     }
+    let vault =
+        "volumes: [{name: v, projected: {sources: [{serviceAccountToken: {path: token, audience: vault}}]}}]";
+    cluster.apply(&(pod("vaulted", vault) + "    volumeMounts: [{name: v, mountPath: /vault}]\n"));
     cluster.apply(&pod("silent", "").replace("serviceAccountName: robot", ""));
     let inside = |pod: &str, script: &str| {
         let output = cluster.ok(&["exec", pod, "--", "sh", "-c", script]);
@@ -134,7 +137,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
             "none"
         );
     }
-    for name in ["asking", "naming"] {
+    for name in ["asking", "naming", "vaulted"] {
         cluster.ready(name);
         assert_eq!(
             inside(name, &format!("ls {PATH}")),
@@ -142,6 +145,15 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
             "{name}"
         );
     }
+    // Whoever is shown it can't act as the pod.
+    let for_vault = config(
+        &cluster,
+        "vault.yaml",
+        "token",
+        &inside("vaulted", "cat /vault/token"),
+    );
+    let refused = cluster.ctl_as(&for_vault, &["get", "configmap/app"]);
+    assert!(refused.stderr.contains("another audience"), "{refused:?}");
     assert_eq!(inside("asking", &format!("cat {PATH}/namespace")), "default");
     assert!(inside("asking", &format!("cat {PATH}/ca.crt")).contains("BEGIN CERTIFICATE"));
     let mount = inside("asking", &format!("grep ' {PATH} \\| /run/secrets' /proc/mounts"));

@@ -1,6 +1,7 @@
 //! Data of claims: they outlive pods, rollouts and agents, and go with their claim.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use tests::cluster::text;
@@ -113,4 +114,91 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
         (cluster.list("pv", "").len() == 1).then_some(())
     });
     assert!(data[1].join("rows").exists(), "nobody has deleted this claim");
+}
+
+#[test]
+fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
+    let test = "an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none";
+    if !can_run(test, &["ip", "nft"]) {
+        return;
+    }
+    let kept = tempfile::tempdir().expect("a directory");
+    let [backup, key, disk] =
+        ["backup", "key", "disk"].map(|name| kept.path().join(name).display().to_string());
+    let copy = |from: &str, to: &str| {
+        let copied = Command::new("cp").args(["-aT", from, to]).status();
+        assert!(copied.expect("cp").success());
+    };
+    let old = Cluster::up(1, 1);
+    old.apply(
+        &SET.replace("RELEASE", "one")
+            .replace("replicas: 2", "replicas: 1"),
+    );
+    old.all_ready("app=db", 1, LIMIT);
+    old.ok(&["cluster", "backup", &backup, "--new-key-file", &key]);
+    old.ok(&["scale", "sts/db", "--replicas", "2"]);
+    old.all_ready("app=db", 2, LIMIT);
+    let volumes = |cluster: &Cluster| format!("/var/lib/bulkhead/{}/node-1/data/volumes", cluster.name);
+    let later = directory(&old, "data-db-1");
+    let later = later.strip_prefix(volumes(&old)).expect("it is there");
+    copy(&volumes(&old), &disk);
+    drop(old);
+
+    let new = Cluster::up(1, 1);
+    new.ok(&["cluster", "restore", &backup, "--key-file", &key]);
+    wait_for("the pod to miss its data", LIMIT, || {
+        let why = new.ctl(&["why", "pod/db-0"]);
+        why.stdout.contains("was the disk replaced?").then_some(())
+    });
+    assert!(!directory(&new, "data-db-0").exists());
+    new.stop("node-1");
+    copy(&disk, &volumes(&new));
+    new.bring_up();
+    assert_eq!(rows(&new, "db-0", 2), ["db-0 one", "db-0 one"]);
+
+    // The backup knows nothing of the second volume: it is nobody's, and stays.
+    new.ok(&["scale", "sts/db", "--replicas", "2"]);
+    assert_eq!(rows(&new, "db-1", 1), ["db-1 one"]);
+    let uid = later.parent().expect("its uid").display().to_string();
+    wait_for("the node to name it", LIMIT, || {
+        new.ok(&["why", "node/node-1"]).contains(&uid).then_some(())
+    });
+    assert!(Path::new(&volumes(&new)).join(later).join("rows").exists());
+}
+
+#[test]
+fn a_volume_that_is_an_image_has_its_size_and_outlives_its_agent() {
+    let test = "a_volume_that_is_an_image_has_its_size_and_outlives_its_agent";
+    if !can_run(test, &["ip", "nft", "mkfs.ext4"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(
+        "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: hard}, provisioner: bulkhead.io/local, \
+         parameters: {backing: image}}",
+    );
+    let set = SET
+        .replace("replicas: 2", "replicas: 1")
+        .replace("1Gi}}", "16Mi}}, storageClassName: hard");
+    cluster.apply(&set.replace("RELEASE", "one"));
+    assert_eq!(rows(&cluster, "db-0", 1), ["db-0 one"]);
+    let fill = "dd if=/dev/zero of=/data/much bs=1M count=17 2>&1; rm /data/much";
+    let filled = cluster.ok(&["exec", "db-0", "--", "sh", "-c", fill]);
+    assert!(filled.contains("No space left"), "{filled}");
+    cluster.kill("node-1");
+    cluster.bring_up();
+    cluster.apply(&set.replace("RELEASE", "two"));
+    assert_eq!(rows(&cluster, "db-0", 2), ["db-0 one", "db-0 two"]);
+    wait_for("its size to be told", LIMIT, || {
+        cluster
+            .ok(&["describe", "pvc/data-db-0"])
+            .contains("enforced (image)")
+            .then_some(())
+    });
+    let data = directory(&cluster, "data-db-0");
+    assert!(data.join("rows").exists());
+    cluster.ok(&["delete", "sts/db", "pvc/data-db-0"]);
+    wait_for("the image to go with its claim", LIMIT, || {
+        (!data.with_file_name("image").exists()).then_some(())
+    });
 }

@@ -30,14 +30,32 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A pod that starts waits so long for the first answer, before it says that it waits.
 const FIRST_WAIT: Duration = Duration::from_secs(2);
 
-/// The files by name, or why there are none.
-pub(super) type Content = Result<Arc<BTreeMap<String, Vec<u8>>>, String>;
+/// What a pod was given, or why there is nothing.
+pub(super) type Content = Result<Arc<Tokens>, String>;
+
+/// What a pod was given.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Tokens {
+    /// The volume's files, by name.
+    pub(super) files: BTreeMap<String, Vec<u8>>,
+    /// Tokens for others than the cluster, by audience.
+    pub(super) others: BTreeMap<String, Vec<u8>>,
+}
+
+impl Tokens {
+    pub(super) fn meant_for(&self, audience: &str) -> Option<&Vec<u8>> {
+        match model::audience::is_own(audience) {
+            true => self.files.get(TOKEN),
+            false => self.others.get(audience),
+        }
+    }
+}
 
 /// Files of the volume.
-pub(super) const TOKEN: &str = "token";
+const TOKEN: &str = "token";
 pub(super) const CA: &str = "ca.crt";
 
-/// How long the token of a pod is to be good, in seconds: all that it has in its volumes is one, with the shortest life that is asked
+/// How long the tokens of a pod are to be good, in seconds: all are renewed together, and have the shortest life that is asked
 /// for. None where it has none.
 fn life_seconds(pod: &Pod) -> Option<u32> {
     let usual = u32::try_from(model::default::TOKEN_SECONDS).unwrap_or_default();
@@ -164,7 +182,7 @@ async fn keep(
             Ok(given) => {
                 let due = due_after(given.life, random());
                 let ca = given.ca.clone();
-                content.send_replace(Some(Ok(Arc::new(files(given, &namespace)))));
+                content.send_replace(Some(Ok(Arc::new(tokens(given, &namespace)))));
                 wake.notify_one();
                 pause = PAUSE_FIRST;
                 said.clear();
@@ -211,14 +229,21 @@ fn is_due(asked_ms: u64, now_ms: u64, due: Duration) -> bool {
     Duration::from_millis(now_ms.saturating_sub(asked_ms)) >= due
 }
 
-fn files(given: Given, namespace: &str) -> BTreeMap<String, Vec<u8>> {
-    [
+fn tokens(given: Given, namespace: &str) -> Tokens {
+    let files = [
         (TOKEN, given.token),
         (CA, given.ca),
         ("namespace", namespace.to_owned()),
-    ]
-    .map(|(name, text)| (name.to_owned(), text.into_bytes()))
-    .into()
+    ];
+    let others = given.others.into_iter();
+    Tokens {
+        files: files
+            .map(|(name, text)| (name.to_owned(), text.into_bytes()))
+            .into(),
+        others: others
+            .map(|other| (other.audience, other.token.into_bytes()))
+            .collect(),
+    }
 }
 
 #[cfg(test)]
@@ -308,13 +333,14 @@ mod tests {
         let next = asked.recv().await.unwrap();
         let given = Given {
             token: "t".to_owned(),
+            others: Vec::new(),
             life: Duration::from_secs(3600),
             ca: "CA".to_owned(),
         };
         assert!(next.answer.send(Ok(given)).is_ok());
         wake.notified().await;
         assert!(keeper.has_news() && !keeper.has_news());
-        let files = keeper.content().await.unwrap();
+        let files = keeper.content().await.unwrap().files.clone();
         let file = |name: &str| std::str::from_utf8(&files[name]).unwrap();
         assert_eq!(
             (file("token"), file("ca.crt"), file("namespace")),

@@ -203,11 +203,24 @@ impl Actor {
         };
         let (node, uid, wanted) = (Arc::clone(&self.node), self.uid.clone(), Arc::clone(pod));
         let published = blocking(move || {
-            let mut all = wanted.spec.iter().flat_map(volumes::of_pod);
-            all.try_for_each(|volume| node.volumes.publish(&node.ledger, &uid, volume))
+            let namespace = wanted.metadata.as_ref().map_or("", |meta| &meta.namespace);
+            let mut as_before = Vec::new();
+            for (name, volume) in wanted.spec.iter().flat_map(volumes::by_claim) {
+                let claim = format!("{namespace}/{name}");
+                node.volumes.publish(&node.ledger, &uid, &claim, volume)?;
+                if let Err(error) = node.volumes.hold(volume) {
+                    let cause = runtime::monitor::chain(&error);
+                    as_before.push(format!(
+                        "pvc/{name} stays as large as it was, and the next pod tries again: {cause}"
+                    ));
+                }
+            }
+            Ok::<_, volumes::VolumeError>(as_before)
         });
         let published = published.await?;
-        published.map_err(|error| trouble(MOUNT, "MountVolume.SetUp failed")(&error))?;
+        for message in published.map_err(|error| trouble(MOUNT, "MountVolume.SetUp failed")(&error))? {
+            self.event("Warning", "FileSystemResizeFailed", message);
+        }
         if volumes::of_pod(spec).all(|volume| volume.made || !volume.path.is_empty()) {
             return Ok(true);
         }

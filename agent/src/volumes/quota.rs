@@ -1,4 +1,5 @@
-//! Volumes that the kernel holds to their size: each is a project of its file system, with a quota (ext4, XFS).
+//! Volumes that the kernel holds to their size: each is a project of its file system, with a quota (ext4, XFS), or a subvolume
+//! (`subvolume.rs`).
 //!
 //! Kernels take limits that they never look at. So one is tried: only where a write beyond it was refused is any volume said to be held.
 //! A volume is given its project while it is empty, and keeps it on disk; one that has none is measured.
@@ -14,7 +15,7 @@ use std::sync::Mutex;
 use sys::cred;
 use sys::quota::{self, Quota};
 
-use super::locked;
+use super::{locked, subvolume};
 
 /// The first project of ours. People count theirs from 1 (projid(5)).
 const PROJECTS_BEGIN: u32 = 1 << 30;
@@ -56,7 +57,7 @@ impl Disk {
             Ok(false) => {
                 tracing::info!("volumes are measured: the kernel takes limits and does not keep to them")
             }
-            Err(error) => tracing::info!(%error, "volumes are measured: their disk has no project quotas"),
+            Err(error) => tracing::info!(%error, "volumes are measured: their disk has no quotas for them"),
         }
         let keeps = tried.unwrap_or(false);
         *known = Some((device, keeps));
@@ -67,13 +68,17 @@ impl Disk {
 fn attempt(directory: &Path) -> io::Result<bool> {
     let scratch = directory.join(TRIAL);
     remove(&scratch)?; // of an agent that was killed
-    fs::create_dir(&scratch)?;
-    let found = attempt_in(&scratch);
+    let found = match subvolume::is_btrfs(directory) {
+        true => subvolume::make(&scratch)
+            .and_then(|()| is_refused(&scratch, |bytes| subvolume::hold(&scratch, bytes))),
+        false => fs::create_dir(&scratch).and_then(|()| attempt_in(&scratch)),
+    };
     remove(&scratch)?;
     found
 }
 
 fn remove(scratch: &Path) -> io::Result<()> {
+    subvolume::remove(scratch)?;
     match fs::remove_dir_all(scratch) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -89,17 +94,25 @@ fn attempt_in(scratch: &Path) -> io::Result<bool> {
     if let Err(error) = quota::enforce(directory.as_fd()) {
         tracing::debug!(%error, "limits were not switched on");
     }
+    let limit = |bytes_max| {
+        let limit = Quota {
+            bytes_max,
+            ..Quota::default()
+        };
+        quota::set(directory.as_fd(), project, limit)
+    };
+    let found = is_refused(scratch, limit);
+    limit(0)?;
+    found
+}
+
+/// Whether a write is refused that goes beyond what `limit` sets for a directory.
+fn is_refused(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
     let file = scratch.join("file");
     write_as_a_container(&file)?;
     fs::remove_file(&file)?;
-    let limit = Quota {
-        bytes_max: TRIAL_BYTES as u64 / 4,
-        ..Quota::default()
-    };
-    quota::set(directory.as_fd(), project, limit)?;
-    let written = write_as_a_container(&file);
-    quota::set(directory.as_fd(), project, Quota::default())?;
-    match written {
+    limit(TRIAL_BYTES as u64 / 4)?;
+    match write_as_a_container(&file) {
         Ok(()) => Ok(false),
         // XFS says that the disk is full.
         Err(error)

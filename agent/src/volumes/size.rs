@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{DATA, Volumes, is_uid, locked, names, quota};
+use proto::v1::BoundVolume;
+
+use super::label::Label;
+use super::{DATA, VolumeError, Volumes, failed, image, is_uid, locked, names, quota, subvolume};
 use crate::node::Node;
 use crate::pod::bytes_in;
 
@@ -43,7 +45,12 @@ impl Volumes {
     pub(super) fn measure(&self) {
         let there = names(&self.directory).unwrap_or_default(); // `told` says why not
         let sizes = there.into_iter().filter(|name| is_uid(name)).filter_map(|uid| {
-            match self.size(&self.directory.join(&uid).join(DATA)) {
+            let size = self.size(&uid);
+            if let Err(error) = self.put_away(&uid) {
+                let cause = runtime::monitor::chain(&error);
+                tracing::warn!(uid, cause, "an image that no pod has stays mounted");
+            }
+            match size {
                 Ok(size) => Some((uid, size?)),
                 Err(error) => {
                     tracing::warn!(uid, %error, "a volume was not measured");
@@ -59,43 +66,82 @@ impl Volumes {
         }
     }
 
-    /// None where it has more files than are looked at.
-    fn size(&self, data: &Path) -> io::Result<Option<Size>> {
-        if self.disk.keeps_limits(&self.directory)
-            && let Some(bytes) = quota::held(data)?
-        {
-            return Ok(Some(Size {
-                bytes: coarse(bytes),
-                is_held: true,
-            }));
+    /// Unmounts an image that no pod has.
+    fn put_away(&self, uid: &str) -> Result<(), VolumeError> {
+        let path = self.directory.join(uid);
+        if !image::is_one(&path) {
+            return Ok(());
         }
-        let bytes = bytes_in(data)?;
-        Ok(bytes.map(|bytes| Size {
-            bytes: coarse(bytes),
-            is_held: false,
-        }))
+        let _turn = locked(&self.turn);
+        match self.users(uid)?.is_empty() {
+            true => image::unmount(&path),
+            false => Ok(()),
+        }
     }
 
-    /// Has the kernel keep a volume to its size, where it can. A pod does not wait for that: it is told which of the two holds.
-    pub(super) fn hold(&self, uid: &str, data: &Path, size: i64) {
+    /// None where it has more files than are looked at.
+    fn size(&self, uid: &str) -> io::Result<Option<Size>> {
+        let (path, size) = (self.directory.join(uid), |bytes, is_held| Size { bytes, is_held });
+        if image::is_one(&path) {
+            let last = || locked(&self.sizes).get(uid).map_or(0, |size| size.bytes);
+            return Ok(Some(size(image::used(&path)?.map_or_else(last, coarse), true)));
+        }
+        let (data, keeps) = (path.join(DATA), self.disk.keeps_limits(&self.directory));
+        if keeps
+            && !subvolume::is_btrfs(&data)
+            && let Some(bytes) = quota::held(&data)?
+        {
+            return Ok(Some(size(coarse(bytes), true)));
+        }
+        let is_held = keeps && subvolume::is_one(&data) && Label::of(&path).held_bytes.is_some();
+        Ok(bytes_in(&data)?.map(|bytes| size(coarse(bytes), is_held)))
+    }
+
+    /// Has the kernel keep a volume that is published to its size, where it can. One that can't be given its size stays as it is, and
+    /// its pods go on.
+    pub(crate) fn hold(&self, volume: &BoundVolume) -> Result<(), VolumeError> {
         // Older controllers do not say how large it is.
-        let Some(bytes) = u64::try_from(size).ok().filter(|bytes| *bytes > 0) else {
-            return;
+        let bytes = u64::try_from(volume.size).ok().filter(|bytes| *bytes > 0);
+        let Some(bytes) = bytes.filter(|_| volume.path.is_empty()) else {
+            return Ok(());
         };
-        if !self.disk.keeps_limits(&self.directory) {
-            return;
+        let _turn = locked(&self.turn);
+        let is_held = self.give_size(&volume.uid, bytes)?;
+        let mut sizes = locked(&self.sizes);
+        let size = sizes.entry(volume.uid.clone()).or_default();
+        if size.is_held != is_held {
+            size.is_held = is_held;
+            self.news.notify_one();
         }
-        match quota::hold(data, uid, bytes) {
-            Ok(is_held) => {
-                let mut sizes = locked(&self.sizes);
-                let size = sizes.entry(uid.to_owned()).or_default();
-                if size.is_held != is_held {
-                    size.is_held = is_held;
-                    self.news.notify_one();
-                }
-            }
-            Err(error) => tracing::warn!(uid, %error, "a volume is not held to its size"),
+        Ok(())
+    }
+
+    /// Whether the kernel keeps it to that.
+    fn give_size(&self, uid: &str, bytes: u64) -> Result<bool, VolumeError> {
+        let path = self.directory.join(uid);
+        let (data, is_image) = (path.join(DATA), image::is_one(&path));
+        if !is_image && !self.disk.keeps_limits(&self.directory) {
+            return Ok(false);
         }
+        if !is_image && !subvolume::is_one(&data) {
+            let held = (!subvolume::is_btrfs(&data)).then(|| quota::hold(&data, uid, bytes));
+            return held
+                .unwrap_or(Ok(false))
+                .map_err(failed("set the quota of", &data));
+        }
+        let label = Label::of(&path);
+        let has_it = label.held_bytes.is_some_and(|held| held >= bytes);
+        match is_image {
+            true if has_it => {}
+            true => image::grow(&path, bytes)?,
+            // Each time: limits go when quotas are switched off.
+            false => subvolume::hold(&data, bytes).map_err(failed("set the quota of", &data))?,
+        }
+        if !has_it {
+            let held_bytes = Some(bytes);
+            Label { held_bytes, ..label }.write(&path)?;
+        }
+        Ok(true)
     }
 }
 

@@ -21,7 +21,7 @@ use crate::call::Call;
 use crate::delete::{self, Options};
 use crate::failure::{self, Failure};
 use crate::place::Target;
-use crate::review::is_own_audience;
+use crate::review::audiences;
 use crate::shown::Form;
 use crate::{Held, custom, exec, forward, list, shown, write};
 
@@ -430,12 +430,7 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
 /// A token of a service account.
 async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response<Body>, Failure> {
     let spec = &request["spec"];
-    let audiences = spec["audiences"].as_array().map_or(&[][..], Vec::as_slice);
-    if !audiences.iter().all(is_own_audience) {
-        return Err(failure::invalid(
-            "spec.audiences: not supported yet: tokens are for this cluster, and nobody else can check them",
-        ));
-    }
+    let audiences = audiences(spec)?;
     let seconds = match &spec["expirationSeconds"] {
         Value::Null => Some(0),
         value => value.as_i64().and_then(|seconds| u32::try_from(seconds).ok()),
@@ -454,6 +449,7 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
             .ok_or_else(|| failure::invalid("spec.expirationSeconds: must be a number"))?,
         bound_pod: text("name"),
         bound_pod_uid: text("uid"),
+        audiences: audiences.clone(),
     };
     if call.dry_run(std::iter::empty())? {
         return Err(failure::bad("a token is given or not: there is no dry run of it"));

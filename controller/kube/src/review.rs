@@ -115,16 +115,11 @@ const PATHS: [&str; 10] = [
     "/version",
 ];
 
-/// What clients call this API, where they say for whom a token is.
-const AUDIENCES: [&str; 2] = [
-    "https://kubernetes.default.svc.cluster.local",
-    "https://kubernetes.default.svc",
-];
-
-pub(crate) fn is_own_audience(audience: &Value) -> bool {
-    audience
-        .as_str()
-        .is_some_and(|audience| AUDIENCES.contains(&audience))
+/// Whom a token is to be for, by the spec of a request.
+pub(crate) fn audiences(spec: &Value) -> Result<Vec<String>, Failure> {
+    let said: Result<Option<Vec<String>>, _> = serde_json::from_value(spec["audiences"].clone());
+    let said = said.map_err(|_| failure::invalid("spec.audiences: must be a list of texts"))?;
+    Ok(said.unwrap_or_default())
 }
 
 /// Where kubectl 1.26 and 1.27 ask who they are. Clients are not told of these versions.
@@ -303,22 +298,14 @@ async fn token(call: &Call, spec: &Value) -> Result<Value, Failure> {
     if token.is_empty() {
         return Err(failure::invalid("spec.token is required"));
     }
-    let audiences = spec["audiences"].as_array().map_or(&[][..], Vec::as_slice);
-    let ours: Vec<&Value> = audiences
-        .iter()
-        .filter(|audience| is_own_audience(audience))
-        .collect();
-    if !audiences.is_empty() && ours.is_empty() {
-        let error = format!("tokens are for {}, and for nobody else", AUDIENCES[0]);
-        return Ok(json!({ "authenticated": false, "error": error }));
-    }
     let request = ReviewTokenRequest {
         token: token.to_owned(),
+        audiences: audiences(spec)?,
     };
     let answer = call.api().review_token(call.ask(request)).await?.into_inner();
     Ok(match answer.refused.as_str() {
         "" => json!({
-            "authenticated": true, "audiences": ours,
+            "authenticated": true, "audiences": answer.audiences,
             "user": { "username": answer.name, "uid": answer.uid, "groups": answer.groups },
         }),
         refused => json!({ "authenticated": false, "error": refused }),

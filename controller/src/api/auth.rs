@@ -165,6 +165,13 @@ impl Service {
                 format!("a token lasts from {least} s to {most} s (a day); {seconds} s were asked for");
             return Err(refused_one(Reason::Invalid, message));
         }
+        let (asked, most) = (&request.audiences, model::audience::COUNT_MAX);
+        let too_many = (asked.len() > most).then(|| format!("must be at most {most}"));
+        if let Some(message) =
+            too_many.or_else(|| asked.iter().find_map(|name| model::audience::refusal(name)))
+        {
+            return Err(refused_one(Reason::Invalid, format!("audiences: {message}")));
+        }
         let (_, key) = super::key(Some(&access::account_key(request)))?;
         let state = self.state().await?;
         let pod = match request.bound_pod.as_str() {
@@ -187,7 +194,7 @@ impl Service {
             seconds,
             unix_now(),
         );
-        let claims = claims.map_err(|cause| {
+        let claims = claims.map(|claims| claims.meant_for(asked)).map_err(|cause| {
             let reason = match cause {
                 NotIssued::Unready => return Status::unavailable(cause.to_string()),
                 NotIssued::NoAccount { .. } => Reason::NotFound,

@@ -92,12 +92,23 @@ impl Bearers {
     }
 }
 
-/// Whether a token that this CA's key signed is good, as the state is now.
-pub(super) fn check(claims: &Claims, ca: &str, state: &State, now: u64) -> Result<(), TokenRefused> {
+/// Whether a token that this CA's key signed is good at this cluster, as the state is now.
+fn check(claims: &Claims, ca: &str, state: &State, now: u64) -> Result<(), TokenRefused> {
+    check_for("", claims, ca, state, now)
+}
+
+/// The same for any audience.
+pub(super) fn check_for(
+    audience: &str,
+    claims: &Claims,
+    ca: &str,
+    state: &State,
+    now: u64,
+) -> Result<(), TokenRefused> {
     let retired = |rotation: &Arc<CaRotation>| rotation.phase == FINISHED && rotation.ca != ca;
     match state.ca_rotation().is_some_and(retired) {
         true => Err(TokenRefused::Retired),
-        false => claims.check(state, now),
+        false => claims.check_for(audience, state, now),
     }
 }
 

@@ -545,4 +545,24 @@ async fn rules_and_tokens_are_reviewed() {
     );
     let (code, bad) = post(Who::ClusterAdmin, reviews, json!({ "spec": { "token": "x" } })).await;
     assert_eq!((code, &bad["status"]["authenticated"]), (201, &json!(false)));
+
+    let asked = json!({ "spec": { "audiences": ["vault"] } });
+    let (_, given) = post(Who::Edit, &format!("{account}/robot/token"), asked).await;
+    let (other, api) = (&given["status"]["token"], "https://kubernetes.default.svc");
+    for (token, audiences, good) in [
+        (other, json!(["mesh", "vault", api]), json!(["vault"])),
+        (other, json!([]), json!(null)),
+        (other, json!([api]), json!(null)),
+        (token, json!(["vault"]), json!(null)),
+        (token, json!(["vault", api]), json!([api])),
+    ] {
+        let asked = json!({ "spec": { "token": token, "audiences": audiences } });
+        let (_, said) = post(Who::ClusterAdmin, reviews, asked).await;
+        assert_eq!(
+            said["status"]["authenticated"],
+            !good.is_null(),
+            "{audiences}: {said}"
+        );
+        assert_eq!(said["status"]["audiences"], good, "{audiences}");
+    }
 }

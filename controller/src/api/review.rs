@@ -84,20 +84,28 @@ impl Service {
         request: Request<ReviewTokenRequest>,
     ) -> Result<ReviewTokenResponse, Status> {
         let asker = Asker::of(request.extensions())?;
-        let token = request.into_inner().token;
+        let ReviewTokenRequest { token, audiences } = request.into_inner();
         let needs = access::review_token();
         let admitted = self
             .admit(Call::reads("ReviewToken"), asker, |_| Ok(needs))
             .await?;
-        let answer = self.do_review_token(token.as_bytes()).await;
+        let answer = self.do_review_token(token.as_bytes(), audiences).await;
         admitted.done(answer).await
     }
 
     /// A token that is not good is an answer like others.
-    async fn do_review_token(&self, token: &[u8]) -> Result<ReviewTokenResponse, Status> {
+    async fn do_review_token(
+        &self,
+        token: &[u8],
+        mut audiences: Vec<String>,
+    ) -> Result<ReviewTokenResponse, Status> {
         let state = self.state().await?;
         let opened = self.authorities.open_token(token).and_then(|(claims, ca)| {
-            bearer::check(&claims, &ca, &state, unix_now())?;
+            let first = audiences
+                .iter()
+                .find(|name| claims.is_for(&state, name))
+                .or(audiences.first());
+            bearer::check_for(first.map_or("", String::as_str), &claims, &ca, &state, unix_now())?;
             Ok(claims)
         });
         let claims = match opened {
@@ -113,7 +121,9 @@ impl Service {
             return Err(Status::internal("a token is of nobody"));
         };
         let who = Who::authenticated(name, &groups);
+        audiences.retain(|name| claims.is_for(&state, name));
         Ok(ReviewTokenResponse {
+            audiences,
             refused: String::new(),
             name: who.name,
             uid: claims.account_uid().to_owned(),

@@ -5,7 +5,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
-use model::{Kind, object};
+use model::{Kind, audience, object};
 use proto::v1::{ObjectMeta, Pod};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
@@ -42,8 +42,8 @@ pub(crate) struct AccountKey(hmac::Key);
 pub(crate) struct Claims {
     iss: String,
     sub: String,
-    /// The cluster's id, alone.
-    aud: [String; 1],
+    /// Whom it is for; this cluster by its id.
+    aud: Vec<String>,
     exp: u64,
     iat: u64,
     nbf: u64,
@@ -88,7 +88,7 @@ pub(crate) enum TokenRefused {
     #[error("the bearer token was signed before the cluster changed its CA; ask for a new one")]
     Retired,
     /// For somebody else.
-    #[error("the bearer token is not for this cluster")]
+    #[error("the bearer token is for another audience")]
     Audience,
     /// Not yet.
     #[error("the bearer token is not valid yet: do the clocks differ?")]
@@ -237,7 +237,7 @@ impl Claims {
         let sub = rbac::account_user(namespace, name);
         Ok(Self {
             iss: ISSUER.to_owned(),
-            aud: [audience],
+            aud: vec![audience],
             exp: now + u64::from(life_seconds),
             // Behind what was revoked, or it would be too. It is good from now on all the same.
             iat: revoked::issuing_time(state, &sub, now),
@@ -246,6 +246,33 @@ impl Claims {
             sub,
             about,
         })
+    }
+
+    /// For these instead of this cluster alone, if there are any.
+    pub(crate) fn meant_for(mut self, audiences: &[impl AsRef<str>]) -> Self {
+        if !audiences.is_empty() {
+            let cluster = self.aud.pop().unwrap_or_default();
+            let named = |name: &str| {
+                if audience::is_own(name) {
+                    cluster.clone()
+                } else {
+                    name.to_owned()
+                }
+            };
+            self.aud = audiences.iter().map(AsRef::as_ref).map(named).collect();
+        }
+        self
+    }
+
+    /// Whether it is for somebody, by the name that they have for themselves.
+    pub(crate) fn is_for(&self, state: &State, name: &str) -> bool {
+        let cluster = state.settings().map(|settings| settings.cluster_id.as_str());
+        let name = if audience::is_own(name) {
+            cluster
+        } else {
+            Some(name)
+        };
+        self.aud.iter().any(|audience| Some(audience.as_str()) == name)
     }
 
     /// Seconds since 1970.
@@ -258,16 +285,21 @@ impl Claims {
         &self.about.serviceaccount.uid
     }
 
-    /// Whether the token is good, as the state is now.
+    /// Whether the token is good at this cluster, as the state is now.
+    #[cfg(test)]
     pub(crate) fn check(&self, state: &State, now: u64) -> Result<(), TokenRefused> {
+        self.check_for("", state, now)
+    }
+
+    /// Whether the token is good for an audience, as the state is now.
+    pub(crate) fn check_for(&self, audience: &str, state: &State, now: u64) -> Result<(), TokenRefused> {
         let About {
             namespace,
             serviceaccount: its,
             pod: bound,
             ..
         } = &self.about;
-        let audience = state.settings().map(|settings| &settings.cluster_id);
-        if self.iss != ISSUER || audience != Some(&self.aud[0]) {
+        if self.iss != ISSUER || !self.is_for(state, audience) {
             return Err(TokenRefused::Audience);
         }
         if self.sub != rbac::account_user(namespace, &its.name) {

@@ -261,17 +261,15 @@ fn claims_are_read_strictly() {
         cluster.at(&token, NOW).map(|_| ())
     };
     assert_eq!(with(&|_| {}), Ok(()));
+    assert_eq!(with(&|claims| claims["aud"] = json!(["other", "test"])), Ok(()));
     for (change, refused) in [
         (
             &(|claims: &mut Value| claims["aud"] = json!(["other"])) as &dyn Fn(&mut Value),
             TokenRefused::Audience,
         ),
         (&|claims| claims["iss"] = "other".into(), TokenRefused::Audience),
-        (
-            &|claims| claims["aud"] = json!(["test", "other"]),
-            TokenRefused::Foreign,
-        ),
-        (&|claims| claims["aud"] = json!([]), TokenRefused::Foreign),
+        (&|claims| claims["aud"] = json!("test"), TokenRefused::Foreign),
+        (&|claims| claims["aud"] = json!([]), TokenRefused::Audience),
         (&|claims| claims["exp"] = "later".into(), TokenRefused::Foreign),
         (&|claims| claims["exp"] = (-1).into(), TokenRefused::Foreign),
         (&|claims| claims["groups"] = json!(["x"]), TokenRefused::Foreign),

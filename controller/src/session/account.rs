@@ -1,7 +1,7 @@
 //! What pods of a node have from their service account: a token, and Secrets by which their images are pulled. Pure.
 
-use model::uses::{self, Used};
-use model::{Kind, object};
+use model::uses::Used;
+use model::{Kind, audience, object};
 use proto::v1::{Pod, ServiceAccount};
 use rpc::v1::Puller;
 use state::State;
@@ -17,14 +17,14 @@ pub(super) fn life_seconds(asked: u32) -> u32 {
     }
 }
 
-/// What the token of a pod is to say, for the node that is to have the pod and for no other.
+/// What the tokens of a pod are to say, by their audiences, for the node that is to have the pod and for no other.
 pub(super) fn claims(
     state: &State,
     node: &str,
     uid: &str,
     life_seconds: u32,
     now: u64,
-) -> Result<Claims, Status> {
+) -> Result<Vec<(String, Claims)>, Status> {
     // Bound: a pod may name its node before that is decided. Of a pod of another node nothing is told.
     let bound = state.pod_versions_on(node).any(|(bound, _)| bound == uid);
     let pod = state.by_uid(uid).and_then(object::into::<Pod>);
@@ -32,22 +32,27 @@ pub(super) fn claims(
         .filter(|_| bound)
         .ok_or_else(|| Status::not_found(format!("no pod with the uid {uid} is bound to node {node}")))?;
     let meta = pod.metadata.clone().unwrap_or_default();
-    let is_in_volume = pod.spec.as_ref().and_then(uses::token_seconds).is_some();
-    if !is_in_volume && !is_asked(state, &pod) {
+    let mut audiences = pod.spec.as_ref().map(audience::of).unwrap_or_default();
+    audiences.extend(is_asked(state, &pod).then_some(""));
+    if audiences.is_empty() {
         return Err(Status::permission_denied(format!(
             "pod {} gets no token: neither it nor its service account says automountServiceAccountToken: true",
             meta.name
         )));
     }
     let account = pod.spec.as_ref().map_or("", |spec| &spec.service_account_name);
-    let claims = Claims::new(state, &meta.namespace, account, Some(&pod), life_seconds, now);
-    claims.map_err(|cause| match cause {
-        NotIssued::Unready => Status::unavailable(cause.to_string()),
-        NotIssued::NoAccount { .. } => Status::not_found(cause.to_string()),
-        NotIssued::OfAnother { .. } | NotIssued::Ended { .. } => {
-            Status::failed_precondition(cause.to_string())
-        }
-    })
+    let all = audiences.into_iter().map(|audience| {
+        let claims = Claims::new(state, &meta.namespace, account, Some(&pod), life_seconds, now)?;
+        Ok((audience.to_owned(), claims.meant_for(&[audience])))
+    });
+    all.collect::<Result<_, NotIssued>>()
+        .map_err(|cause| match cause {
+            NotIssued::Unready => Status::unavailable(cause.to_string()),
+            NotIssued::NoAccount { .. } => Status::not_found(cause.to_string()),
+            NotIssued::OfAnother { .. } | NotIssued::Ended { .. } => {
+                Status::failed_precondition(cause.to_string())
+            }
+        })
 }
 
 /// As its node has to know a pod: whether it gets a token stands in it, whoever says so.

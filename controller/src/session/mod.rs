@@ -47,8 +47,8 @@ use futures_util::Stream;
 use proto::state::v1::Key;
 use rpc::v1::node_server::{Node as NodeApi, NodeServer};
 use rpc::v1::{
-    AgentMessage, CarryDown, CarryUp, ControllerMessage, PodTokenRequest, PodTokenResponse, RenewRequest,
-    RenewResponse,
+    AgentMessage, AudienceToken, CarryDown, CarryUp, ControllerMessage, PodTokenRequest, PodTokenResponse,
+    RenewRequest, RenewResponse,
 };
 use state::view::Items;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -238,14 +238,19 @@ impl NodeApi for Service {
         let asked = request.get_ref();
         let life_seconds = account::life_seconds(asked.life_seconds);
         let claims = account::claims(&state, &name, &asked.pod_uid, life_seconds, unix_now())?;
-        Ok(Response::new(PodTokenResponse {
-            token: self
-                .authorities
-                .issuing(state.ca_rotation())
-                .account_key()
-                .sign(&claims),
+        let authority = self.authorities.issuing(state.ca_rotation());
+        let mut answer = PodTokenResponse {
             life_seconds,
-        }))
+            ..PodTokenResponse::default()
+        };
+        for (audience, claims) in claims {
+            let token = authority.account_key().sign(&claims);
+            match audience.is_empty() {
+                true => answer.token = token,
+                false => answer.others.push(AudienceToken { audience, token }),
+            }
+        }
+        Ok(Response::new(answer))
     }
 }
 

@@ -188,7 +188,7 @@ async fn a_node_without_pods_hears_when_all_know_how_to_encrypt() {
     let controller = &controllers[0];
     let (mut agent, _, _) = Agent::begin(&ca, controller, "n1").await;
     let able = NodeSystemInfo {
-        schema_level: state::SCHEMA_LEVEL,
+        agent_version: "test".to_owned(),
         wireguard: true,
         ..Default::default()
     };

@@ -202,6 +202,9 @@ impl Look<'_> {
         );
         // Of what somebody else has made nothing is known.
         let kept = match told {
+            Some(told) if told.held && volume.status.as_ref().is_some_and(|status| status.image) => {
+                "; its size is enforced (image)"
+            }
             Some(told) if told.held => "; its size is enforced (quota)",
             Some(_) => "; its size is measured, not enforced",
             None => "",

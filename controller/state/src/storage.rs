@@ -101,7 +101,7 @@ pub(crate) fn is_bound(volume: &PersistentVolume) -> bool {
 }
 
 /// Bytes that a volume was made for; 0 where it says nothing that can be read.
-fn size_of(volume: &PersistentVolume) -> i64 {
+pub(crate) fn size_of(volume: &PersistentVolume) -> i64 {
     let size = volume.spec.as_ref().and_then(|spec| spec.capacity.get(STORAGE));
     size.and_then(|size| quantity::of(size).ok())
         .map_or(0, |size| size.bytes())
@@ -279,6 +279,7 @@ impl State {
                 made: bound.status.as_ref().is_some_and(|status| status.made),
                 path,
                 size: size_of(bound),
+                image: bound.status.as_ref().is_some_and(|status| status.image),
             });
         }
         let containers = spec.init_containers.iter_mut().chain(&mut spec.containers);

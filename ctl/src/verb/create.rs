@@ -227,6 +227,7 @@ async fn token(args: Token, cluster: &Cluster, out: &mut Output) -> Result<(), C
         expiration_seconds: u32::try_from(args.duration).unwrap_or(u32::MAX),
         bound_pod: args.bound_object_name.unwrap_or_default(),
         bound_pod_uid: args.bound_object_uid.unwrap_or_default(),
+        audiences: Vec::new(),
     };
     // Nothing is kept of a token: one whose answer was lost may be made again.
     let answer = cluster

@@ -7,6 +7,7 @@
 
 pub mod age;
 pub mod at_most_once;
+pub mod audience;
 pub mod cases;
 mod cel;
 pub mod custom;

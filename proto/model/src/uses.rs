@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use proto::v1::{
-    Pod, PodSpec, ProjectedVolumeSource, env_from_source, env_var_source, volume, volume_projection,
+    Pod, PodSpec, ProjectedVolumeSource, ServiceAccountTokenProjection, env_from_source, env_var_source,
+    volume, volume_projection,
 };
 
 use crate::Kind;
@@ -70,16 +71,22 @@ fn projected(volume: &ProjectedVolumeSource) -> impl Iterator<Item = (Kind, &str
     })
 }
 
-/// How long the tokens are to be good that a pod has in its volumes: the shortest of them. None where it has none.
-pub fn token_seconds(pod: &PodSpec) -> Option<u32> {
+/// The tokens that a pod has in its volumes.
+pub(crate) fn tokens(pod: &PodSpec) -> impl Iterator<Item = &ServiceAccountTokenProjection> {
     let volumes = pod.volumes.iter().filter_map(|volume| match &volume.source {
         Some(volume::Source::Projected(volume)) => Some(&volume.sources),
         _ => None,
     });
-    let tokens = volumes.flatten().filter_map(|one| match &one.source {
-        Some(volume_projection::Source::ServiceAccountToken(token)) => Some(token.expiration_seconds),
+    volumes.flatten().filter_map(|one| match &one.source {
+        Some(volume_projection::Source::ServiceAccountToken(token)) => Some(token),
         _ => None,
-    });
-    let shortest = tokens.map(|seconds| seconds.unwrap_or(TOKEN_SECONDS)).min();
+    })
+}
+
+/// How long they are to be good: the shortest of them. None where it has none.
+pub fn token_seconds(pod: &PodSpec) -> Option<u32> {
+    let shortest = tokens(pod)
+        .map(|token| token.expiration_seconds.unwrap_or(TOKEN_SECONDS))
+        .min();
     shortest.and_then(|seconds| u32::try_from(seconds).ok())
 }

@@ -179,6 +179,8 @@ fn a_class_keeps_what_its_volumes_were_made_by() {
     for (new, changed) in [
         (with(", allowVolumeExpansion: true"), &[][..]),
         (with(", reclaimPolicy: Retain"), &["reclaimPolicy"]),
+        (with(", parameters: {backing: directory}"), &[]),
+        (with(", parameters: {backing: image}"), &["parameters"]),
         (
             with(", volumeBindingMode: WaitForFirstConsumer"),
             &["volumeBindingMode"],
@@ -189,8 +191,8 @@ fn a_class_keeps_what_its_volumes_were_made_by() {
         assert_eq!(errors.map(|error| error.path).collect::<Vec<_>>(), changed);
     }
     check(
-        &class("bulkhead.io/local, parameters: {backing: image}"),
+        &class("bulkhead.io/local, parameters: {backing: file}"),
         "parameters",
-        "not supported",
+        "backing must be directory or image",
     );
 }

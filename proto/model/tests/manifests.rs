@@ -77,9 +77,9 @@ fn advice_loses_nothing_that_was_asked_for() {
     for (container, spec, path, message) in [
         (
             "",
-            ", volumes: [{name: v, projected: {sources: [{serviceAccountToken: {path: t, audience: vault}}]}}]",
+            ", volumes: [{name: v, projected: {sources: [{serviceAccountToken: {path: t, audience: 'a b'}}]}}]",
             "volumes[0].projected.sources[0].serviceAccountToken.audience",
-            "not supported yet: remove it; tokens are for this cluster",
+            "must be a name or URL",
         ),
         (
             "",
@@ -286,7 +286,9 @@ parameters: {type: pd-ssd}
     let others = text.replace("k8s.io/minikube-hostpath", "bulkhead.io/local");
     let refusals = manifests("f.yaml", others.as_bytes()).unwrap_err();
     assert!(
-        refusals.to_string().contains("parameters: not supported yet"),
+        refusals
+            .to_string()
+            .contains("parameters: `type` means nothing to bulkhead.io/local"),
         "{refusals}"
     );
 }

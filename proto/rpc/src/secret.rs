@@ -14,6 +14,7 @@ mod tests {
         };
         assert!(!format!("{answer:?}").contains("hunter2"));
         let answer = PodTokenResponse {
+            others: Vec::new(),
             token: "hunter2".to_owned(),
             life_seconds: 600,
         };

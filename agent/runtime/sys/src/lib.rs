@@ -9,8 +9,10 @@
 
 pub mod allocation;
 pub mod bpf;
+pub mod btrfs;
 pub mod cred;
 pub mod fd;
+pub mod image;
 pub mod memory;
 pub mod mount;
 pub mod path;

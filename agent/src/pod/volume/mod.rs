@@ -199,7 +199,7 @@ impl Volumes<'_> {
             self.tmpfs(&path, None, 0o755, self.fs_group())?;
         }
         let content = match (volume.name.as_str(), account) {
-            (account::VOLUME, Ok(files)) => Some(Content::of(files)),
+            (account::VOLUME, Ok(tokens)) => Some(Content::of(&tokens.files)),
             // What is there stays, as of a Secret that has gone.
             (account::VOLUME, Err(_)) if config::has_content(&path) => None,
             (account::VOLUME, Err(reason)) => {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use model::Kind;
 use proto::v1::downward_api_volume_file::Source as From;
 use proto::v1::volume_projection::Source as Projection;
-use proto::v1::{DownwardApiVolumeFile, ObjectMeta, Volume, volume};
+use proto::v1::{DownwardApiVolumeFile, ObjectMeta, ServiceAccountTokenProjection, Volume, volume};
 
 use super::config::{self, Payload};
 use super::{VolumeError, Volumes};
@@ -24,8 +24,8 @@ enum Part<'a> {
     Keys(config::Source<'a>),
     /// Fields of the pod.
     Fields(&'a [DownwardApiVolumeFile]),
-    /// The token of its service account, at this path.
-    Token(&'a str),
+    /// A token of its service account.
+    Token(&'a ServiceAccountTokenProjection),
 }
 
 /// The sources of a volume that is put together here, and the mode of its files. None of others.
@@ -50,7 +50,7 @@ fn parts(volume: &Volume) -> Option<(Vec<Part<'_>>, Option<i32>)> {
                     optional: map.optional == Some(true),
                 }),
                 Projection::DownwardApi(fields) => Part::Fields(&fields.items),
-                Projection::ServiceAccountToken(token) => Part::Token(&token.path),
+                Projection::ServiceAccountToken(token) => Part::Token(token),
             });
             Some((parts.collect(), it.default_mode))
         }
@@ -136,7 +136,7 @@ impl Volumes<'_> {
                 Part::Keys(source) => {
                     let source = source.known_by(self.configs);
                     let given = account.as_ref().ok().filter(|_| source.name == CA_MAP);
-                    let given = given.and_then(|files| files.get_key_value(account::CA));
+                    let given = given.and_then(|tokens| tokens.files.get_key_value(account::CA));
                     let given: BTreeMap<_, _> = given
                         .map(|(key, ca)| (key.clone(), ca.clone()))
                         .into_iter()
@@ -160,11 +160,16 @@ impl Volumes<'_> {
                         payload.insert(PathBuf::from(&file.path), (text.into_bytes(), mode));
                     }
                 }
-                Part::Token(path) => {
-                    let files = account.as_ref().map_err(|reason| VolumeError::Account {
+                Part::Token(ServiceAccountTokenProjection { path, audience, .. }) => {
+                    let tokens = account.as_ref().map_err(|reason| VolumeError::Account {
                         reason: reason.clone(),
                     })?;
-                    let token = files.get(account::TOKEN).cloned().unwrap_or_default();
+                    let token = tokens
+                        .meant_for(audience)
+                        .cloned()
+                        .ok_or_else(|| VolumeError::Account {
+                            reason: format!("the controller gave no token for `{audience}`"),
+                        })?;
                     payload.insert(PathBuf::from(path), (token, config::mode(default_mode, group)));
                 }
             }

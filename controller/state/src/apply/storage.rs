@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use model::kinds::persistent_volume::{HOSTNAME, home, is_own, own_path};
 use model::kinds::persistent_volume_claim::{BOUND, NODE};
+use model::kinds::storage_class;
 use model::{Kind, object};
 use proto::state::v1::BindClaim;
 use proto::v1::persistent_volume_spec::Source;
@@ -435,7 +436,10 @@ fn new_volume(
             generation: 1,
             ..ObjectMeta::default()
         }),
-        status: Some(PersistentVolumeStatus::default()),
+        status: Some(PersistentVolumeStatus {
+            image: storage_class::makes_images(class),
+            ..PersistentVolumeStatus::default()
+        }),
         ..PersistentVolume::default()
     }
 }

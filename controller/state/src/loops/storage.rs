@@ -59,7 +59,7 @@ fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeC
     }
     let node = match offer.there.is_empty() {
         false => String::new(), // wherever that is
-        true => match emptiest(view) {
+        true => match roomiest(view) {
             Some(node) => node,
             None => return look.again(Some(view.now.saturating_add(AGAIN_MS))),
         },
@@ -72,16 +72,25 @@ fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeC
     look.alone(Op::BindClaim(bind), Vec::new());
 }
 
-/// The node with fewest volumes among those that take pods: how large they will be nobody knows.
-fn emptiest(view: &View) -> Option<String> {
+/// Of the nodes that take pods, the one with most room on its disk beside what its volumes were made for.
+fn roomiest(view: &View) -> Option<String> {
     let state = view.state;
     let volumes = state.entries(Kind::PersistentVolume, None, None);
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for home in volumes.filter_map(|(_, record)| home(record.typed::<PersistentVolume>()?)) {
-        *counts.entry(home).or_default() += 1;
+    let mut promised: BTreeMap<&str, i64> = BTreeMap::new();
+    for volume in volumes.filter_map(|(_, record)| record.typed::<PersistentVolume>()) {
+        if let Some(sum) = home(volume).map(|home| promised.entry(home).or_default()) {
+            *sum = sum.saturating_add(storage::size_of(volume));
+        }
     }
     let nodes = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
-    let open = nodes.filter(|name| Slot::of(state, name).is_some_and(|slot| slot.is_open()));
-    let best = open.min_by_key(|name| (counts.get(name).copied().unwrap_or(0), *name));
-    best.map(str::to_owned)
+    let open = nodes.filter_map(|name| Some((name, Slot::of(state, name).filter(Slot::is_open)?)));
+    let lack = |name: &str, slot: &Slot| {
+        promised
+            .get(name)
+            .copied()
+            .unwrap_or(0)
+            .saturating_sub(slot.storage)
+    };
+    let best = open.min_by_key(|(name, slot)| (lack(name, slot), *name));
+    best.map(|(name, _)| name.to_owned())
 }

@@ -39,7 +39,7 @@ pub(crate) struct Slot {
     pub(super) level: u32,
     cpu: i64,
     memory: i64,
-    storage: i64,
+    pub(crate) storage: i64,
     pub(super) pods_max: i64,
     /// What the pods that are on it ask for.
     pub(super) load: Load,

@@ -551,3 +551,40 @@ fn a_claim_for_one_pod_has_one_and_a_claim_that_waits_for_none_gets_its_volume_a
     applied(&state.apply(&gone(5, "a", "n1")));
     assert_eq!(place(&mut state), [""; 0]);
 }
+
+#[test]
+fn a_claim_that_waits_for_no_pod_goes_where_there_is_most_room_and_is_an_image_if_its_class_says_so() {
+    let mut state = nodes(&["n1", "n2"]);
+    for (name, size) in [("n1", "10Gi"), ("n2", "100Gi")] {
+        let disk = Quantity {
+            text: size.to_owned(),
+        };
+        let says = node_says(1, name, |status| {
+            status.allocatable.insert("ephemeral-storage".to_owned(), disk);
+        });
+        applied(&state.apply(&says));
+        make_ready(&mut state, name);
+    }
+    let now = class("now", |class| {
+        "Immediate".clone_into(&mut class.volume_binding_mode);
+        class.parameters.insert("backing".to_owned(), "image".to_owned());
+    });
+    run(&mut state, 1, vec![put(now)]);
+    for (name, size, node) in [("a", "50Gi", "n2"), ("b", "45Gi", "n2"), ("c", "1Gi", "n1")] {
+        let mut claim = claim(name, size);
+        claim.spec.as_mut().unwrap().storage_class_name = Some("now".to_owned());
+        run(
+            &mut state,
+            2,
+            vec![put(from(claim)), put(from(having(name, &[name])))],
+        );
+        settle(&mut state);
+        assert_eq!(place(&mut state), [""; 0]);
+        assert_eq!(node_of(&state, name), node, "{name}");
+        let told = state.with_volumes(get_pod(&state, name)).spec.unwrap();
+        let Some(Source::PersistentVolumeClaim(source)) = &told.volumes[0].source else {
+            panic!("{told:?}");
+        };
+        assert!(source.volume.as_ref().unwrap().image);
+    }
+}

@@ -205,7 +205,7 @@ impl Status for PersistentVolumeStatus {
     fn first() -> Self {
         Self {
             phase: "Available".to_owned(),
-            made: false,
+            ..Self::default()
         }
     }
 

@@ -16,7 +16,10 @@ const LOCAL: [&str; 4] = [
     "docker.io/hostpath",
 ];
 /// Those of them that look at no parameters.
-pub(crate) const WITHOUT_PARAMETERS: [&str; 2] = [LOCAL[2], LOCAL[3]];
+const WITHOUT_PARAMETERS: [&str; 2] = [LOCAL[2], LOCAL[3]];
+/// The one parameter, and what a volume may be by it.
+const BACKING: &str = "backing";
+const BACKINGS: [&str; 2] = ["directory", "image"];
 /// Of classes whose volumes people write.
 const NOBODY: &str = "kubernetes.io/no-provisioner";
 /// A claim gets its volume with its first pod.
@@ -55,6 +58,21 @@ impl Rules for StorageClass {
             );
             errors.add("provisioner", message);
         }
+        // Whatever a class that was written for another one has.
+        if WITHOUT_PARAMETERS.contains(&self.provisioner.as_str()) {
+            return;
+        }
+        for (name, value) in &self.parameters {
+            if name != BACKING || !makes_volumes(self) {
+                let message = format!("`{name}` means nothing to {}: remove it", self.provisioner);
+                errors.add("parameters", message);
+            } else if !BACKINGS.contains(&value.as_str()) {
+                errors.add(
+                    "parameters",
+                    format!("{BACKING} must be directory or image, is `{value}`"),
+                );
+            }
+        }
     }
 
     fn check_change(&self, before: &Self, errors: &mut Errors) {
@@ -76,6 +94,9 @@ impl Rules for StorageClass {
             if is != was {
                 errors.add(field, message);
             }
+        }
+        if makes_images(self) != makes_images(before) {
+            errors.add("parameters", message);
         }
     }
 
@@ -112,6 +133,14 @@ pub fn is_default(class: &StorageClass) -> bool {
 /// Whether claims of the class have volumes made.
 pub fn makes_volumes(class: &StorageClass) -> bool {
     LOCAL.contains(&class.provisioner.as_str())
+}
+
+/// Whether those volumes are file systems in files.
+pub fn makes_images(class: &StorageClass) -> bool {
+    class
+        .parameters
+        .get(BACKING)
+        .is_some_and(|backing| backing == BACKINGS[1])
 }
 
 /// Whether its claims get their volumes before they have pods.

@@ -4,7 +4,6 @@
 use super::Position;
 use super::scalar::{self, Plain};
 use super::tree::{Entry, Node, Value};
-use crate::kinds::storage_class;
 use crate::schema;
 use crate::text::shown;
 
@@ -27,8 +26,7 @@ const MAPS: [&str; 2] = ["overhead", "resources"];
 
 /// Fields that we do not have yet, with the values that ask for what happens anyway: Kubernetes and its tools write their
 /// defaults out. An empty text is no value where Kubernetes has a plain text.
-const DEFAULTS: [(&str, &[&str]); 5] = [
-    ("audience", &[""]),
+const DEFAULTS: [(&str, &[&str]); 4] = [
     ("collisionCount", &["0"]),
     ("finalizers", &["kubernetes"]),
     ("schedulerName", &["", "default-scheduler"]),
@@ -36,11 +34,7 @@ const DEFAULTS: [(&str, &[&str]); 5] = [
 ];
 
 /// What to do about a field that we do not have yet, where that is not to remove it.
-const INSTEAD: [(&str, &str); 5] = [
-    (
-        "audience",
-        "remove it; tokens are for this cluster, and nobody else can check them",
-    ),
+const INSTEAD: [(&str, &str); 4] = [
     ("resources", "write them in each container"),
     (
         "restartPolicy",
@@ -213,11 +207,6 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
         // Up to which size a volume is taken or made: here it is as large as was asked for.
         Value::Map(fields) if key == "limits" && place.message == "VolumeResources" => {
             fields.len() == 1 && fields[0].key == "storage"
-        }
-        // These provisioners look at no parameters, whatever a class that was written for another one has.
-        Value::Map(_) if key == "parameters" && place.message == "StorageClass" => {
-            text(place.entries, "provisioner")
-                .is_some_and(|name| storage_class::WITHOUT_PARAMETERS.contains(&name))
         }
         Value::Map(_) if is_misspelled(&entry.value, key) => true,
         // All nodes are.

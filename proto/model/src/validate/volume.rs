@@ -194,6 +194,9 @@ fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, po
             Some(Source::ServiceAccountToken(token)) => {
                 let path = format!("{path}.serviceAccountToken");
                 place(errors, &path, &token.path, &mut paths);
+                if let Some(message) = crate::audience::refusal(&token.audience) {
+                    errors.add(format!("{path}.audience"), message);
+                }
                 if let Some(seconds) = token.expiration_seconds {
                     let path = format!("{path}.expirationSeconds");
                     errors.range(path, seconds, TOKEN_SECONDS_MIN, i32::MAX);

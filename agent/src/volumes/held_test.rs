@@ -1,0 +1,131 @@
+//! Volumes as images and as subvolumes, on the real kernel.
+
+use std::io::{ErrorKind, Write};
+use std::process::Command;
+
+use super::*;
+use crate::node_test::Light;
+
+const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
+const MIB: i64 = 1 << 20;
+
+fn sh(script: &str) -> Option<String> {
+    let output = Command::new("sh").args(["-ec", script]).output().ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// From now on what this thread mounts goes with it, also when the test fails.
+fn has_own_mounts() -> bool {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_ok()
+        && sh("mount --make-rprivate /; test -e /dev/loop-control").is_some()
+}
+
+fn publish(node: &Node, size: i64, image: bool) -> Result<PathBuf, VolumeError> {
+    let volume = BoundVolume {
+        uid: UID.to_owned(),
+        size,
+        image,
+        ..BoundVolume::default()
+    };
+    node.volumes.publish(&node.ledger, "me", "shop/db", &volume)?;
+    node.volumes.hold(&volume)?;
+    Ok(data_of(&node.settings.volumes_dir(), &volume))
+}
+
+fn write(file: &Path, mib: usize) -> io::Result<()> {
+    let mut file = File::create(file)?;
+    (0..mib).try_for_each(|_| file.write_all(&vec![1; 1 << 20]))?;
+    file.sync_all()
+}
+
+fn remove(node: &Node) {
+    assert_eq!(carry_out(node, &[UID.to_owned()].into()), None);
+    assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
+}
+
+#[test]
+fn an_image_holds_its_size_on_any_disk_and_is_never_attached_twice() {
+    if !has_own_mounts() || sh("command -v mkfs.ext4").is_none() {
+        return println!("skipped: needs root, loop devices and mkfs.ext4");
+    }
+    let light = Light::new();
+    let node = &light.node;
+    let refused = publish(node, i64::MAX >> 8, true).unwrap_err();
+    assert!(
+        runtime::monitor::chain(&refused).contains("its disk has"),
+        "{refused:?}"
+    );
+    assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
+
+    let data = publish(node, 16 * MIB, true).unwrap();
+    assert_eq!(names(&data).unwrap(), [""; 0], "databases want it empty");
+    fs::write(data.join("rows"), "1").unwrap();
+    assert_eq!(
+        write(&data.join("much"), 17).unwrap_err().kind(),
+        ErrorKind::StorageFull
+    );
+    assert!(node.volumes.told()[0].held);
+
+    // No pod has it, but somebody is still in it.
+    let inside = File::open(&data).unwrap();
+    node.volumes.measure();
+    assert!(node.volumes.told()[0].used > 8 * MIB);
+    assert!(!data.exists(), "nobody takes an empty directory for it");
+    publish(node, 16 * MIB, true).unwrap();
+    let file = node.settings.volumes_dir().join(UID).join("image");
+    let devices = sh(&format!("losetup --associated {}", file.display())).unwrap();
+    assert_eq!(devices.lines().count(), 1, "{devices}");
+    assert_eq!(fs::read_to_string(data.join("rows")).unwrap(), "1");
+    drop(inside);
+
+    match publish(node, 64 * MIB, true) {
+        Ok(_) => write(&data.join("much"), 40).unwrap(),
+        // Without CAP_SYS_RESOURCE; the virtual machine has it.
+        Err(VolumeError::File { action, source, .. }) => {
+            assert_eq!((action, source.kind()), ("grow", ErrorKind::PermissionDenied));
+        }
+        Err(error) => panic!("{error:?}"),
+    }
+    remove(node);
+}
+
+#[test]
+fn on_btrfs_a_volume_is_held_once_its_disk_has_quotas() {
+    let (light, disk) = (Light::new(), tempfile::NamedTempFile::new().unwrap());
+    let node = &light.node;
+    let directory = node.settings.volumes_dir();
+    let (file, place) = (disk.path().display(), directory.display());
+    let mount = format!(
+        "truncate -s 256M {file}; mkfs.btrfs -q {file}; mkdir -p {place}; mount -o loop {file} {place}"
+    );
+    if !has_own_mounts() || sh(&mount).is_none() {
+        return println!("skipped: needs root, btrfs and its programs");
+    }
+    assert!(!Disk::default().keeps_limits(&directory));
+    sh(&format!(
+        "btrfs quota enable {place}; btrfs quota rescan -W {place}"
+    ))
+    .unwrap();
+    let data = publish(node, 8 * MIB, false).unwrap();
+    assert_eq!(
+        write(&data.join("much"), 9).unwrap_err().kind(),
+        ErrorKind::QuotaExceeded
+    );
+    let next_agent = Volumes::new(&node.settings);
+    next_agent.measure();
+    assert!(next_agent.told()[0].held);
+    publish(node, 32 * MIB, false).unwrap();
+    write(&data.join("much"), 16).unwrap();
+    // Full, and with a subvolume of a container's own.
+    sh(&format!(
+        "btrfs subvolume create {0}/own; echo > {0}/own/file",
+        data.display()
+    ))
+    .unwrap();
+    write(&data.join("more"), 32).unwrap_err();
+    remove(node);
+    sh(&format!("umount {place}")).unwrap();
+}

@@ -1,0 +1,36 @@
+//! `volume.json` beside the data: whose they are, for whoever has the disk and no cluster; and how large the kernel lets them be.
+
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::{VolumeError, failed};
+use crate::durable;
+
+const NAME: &str = "volume.json";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Label {
+    /// NAMESPACE/NAME of the claim that it was made for.
+    pub(super) claim: String,
+    /// The size that an image or a subvolume was given last. The kernel tells that of a project itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) held_bytes: Option<u64>,
+}
+
+impl Label {
+    /// Of the volume in a directory. Without one that can be read its size is given once more, which does no harm.
+    pub(super) fn of(volume: &Path) -> Self {
+        let text = fs::read(volume.join(NAME)).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    pub(super) fn write(&self, volume: &Path) -> Result<(), VolumeError> {
+        let path = volume.join(NAME);
+        let mut text = serde_json::to_vec(self).expect("a text and a number are JSON");
+        text.push(b'\n');
+        durable::replace(&path, &text, 0o600).map_err(failed("write", &path))
+    }
+}

@@ -1,0 +1,54 @@
+//! Volumes on btrfs, which has no projects: each is a subvolume, whose group of quotas has the limit.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use sys::btrfs;
+
+/// statfs(2), `BTRFS_SUPER_MAGIC`.
+const MAGIC: rustix::fs::FsWord = 0x9123_683e;
+/// The inode of the top of every subvolume (btrfs-subvolume(8), "Inode numbers").
+const TOP: u64 = 256;
+
+/// Whether a directory is on btrfs.
+pub(super) fn is_btrfs(directory: &Path) -> bool {
+    rustix::fs::statfs(directory).is_ok_and(|found| found.f_type == MAGIC)
+}
+
+pub(super) fn is_one(path: &Path) -> bool {
+    is_btrfs(path) && fs::symlink_metadata(path).is_ok_and(|found| found.ino() == TOP)
+}
+
+fn split(path: &Path) -> io::Result<(File, &[u8])> {
+    let name = path.file_name().unwrap_or_default();
+    Ok((File::open(path.parent().unwrap_or(path))?, name.as_bytes()))
+}
+
+pub(super) fn make(path: &Path) -> io::Result<()> {
+    let (parent, name) = split(path)?;
+    btrfs::create(parent.as_fd(), name)
+}
+
+pub(super) fn hold(path: &Path, bytes: u64) -> io::Result<()> {
+    btrfs::limit(File::open(path)?.as_fd(), bytes)
+}
+
+/// If it is one. One that is full lets not even a file be removed, but goes as a whole.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    if !is_one(path) {
+        return Ok(());
+    }
+    let (parent, name) = split(path)?;
+    match btrfs::destroy(parent.as_fd(), name) {
+        // A container has made subvolumes of its own, which go as directories do once they are empty.
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
+            hold(path, u64::MAX)?;
+            fs::remove_dir_all(path)
+        }
+        removed => removed,
+    }
+}
