@@ -7,7 +7,7 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::token_change::Change as TokenKind;
 use proto::state::v1::{
-    Bind, ClusterSettings, NodeJoin, Operation, Precondition, Scale, Token, TokenChange, UseToken,
+    Apply, Bind, ClusterSettings, NodeJoin, Operation, Precondition, Scale, Token, TokenChange, UseToken,
 };
 use proto::v1::object::Object as Any;
 use proto::v1::{Node, NodeSpec, NodeStatus, NodeSystemInfo, ObjectMeta};
@@ -298,11 +298,17 @@ fn a_refusal_of_what_is_too_large_names_the_limit() {
     let mut request = settings();
     request.request_id = text(state::REQUEST_ID_BYTES_MAX);
     let large = put(config("a", &text(state::OBJECT_BYTES_MAX)));
+    let remembered = Op::Apply(Box::new(Apply {
+        object: Some(config("a", "small")),
+        manager: "ctl".to_owned(),
+        said: Some(config("a", &text(state::OBJECT_BYTES_MAX))),
+    }));
     for (command, limit) in [
         (caller, state::ACTOR_BYTES_MAX),
         (verb, state::ACTOR_BYTES_MAX),
         (request, state::REQUEST_ID_BYTES_MAX),
         (transaction(1, vec![large]), state::OBJECT_BYTES_MAX),
+        (transaction(1, vec![remembered]), state::OBJECT_BYTES_MAX),
         (token(TokenKind::Use(joiner)), 512),
     ] {
         let (reason, message) = refused(&state.apply(&command));
