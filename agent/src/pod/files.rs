@@ -398,6 +398,7 @@ pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
 mod tests {
     use super::*;
     use proto::v1::{ObjectMeta, PodSpec};
+    use rustix::process::{Resource, getrlimit, setrlimit};
 
     fn paths(temp: &Path) -> Paths {
         Paths {
@@ -469,6 +470,24 @@ mod tests {
         write_etc(&paths, &pod, None, "cluster.local", &me()).unwrap();
         let node = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
         assert_eq!(fs::read_to_string(paths.etc("hostname")).unwrap(), node);
+    }
+
+    #[test]
+    fn a_lack_of_open_files_is_not_taken_for_a_node_without_resolvers() {
+        // The limit holds for all threads, so the test runs once more in a process of its own.
+        const ALONE: &str = "BULKHEAD_TEST_ALONE";
+        if std::env::var_os(ALONE).is_none() {
+            let mut again = Command::new(std::env::current_exe().unwrap());
+            again.arg("a_lack_of_open_files_is_not_taken").env(ALONE, "1");
+            let said = String::from_utf8(again.output().unwrap().stdout).unwrap();
+            assert!(said.contains("ok. 1 passed"), "{said}");
+            return;
+        }
+        let mut limit = getrlimit(Resource::Nofile);
+        limit.current = Some(0);
+        setrlimit(Resource::Nofile, limit).unwrap();
+        let error = node_resolver(false).expect_err("a pod would keep this for good");
+        assert_eq!(error.source.raw_os_error(), Some(Errno::MFILE.raw_os_error()));
     }
 
     #[test]
