@@ -137,13 +137,33 @@ fn since_ms(lasts: Duration, now_ms: i64) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::time::Instant;
 
-    #[test]
-    fn a_machine_that_stops_leaves_containers_their_grace_whatever_its_clock_says() {
-        let lasts = Duration::from_secs(5);
-        for now_ms in [100_000, 100_000 + 3_600_000, 40_000] {
-            assert_eq!(now_ms - since_ms(lasts, now_ms), 5_000);
+    use tokio::sync::watch;
+
+    use super::super::Desired;
+    use super::super::actor::now;
+    use super::*;
+    use crate::node_test::Light;
+
+    #[tokio::test]
+    async fn a_machine_that_stops_leaves_containers_their_grace_whatever_its_clock_says() {
+        let light = Light::new();
+        let halted = Instant::now() - Duration::from_secs(5);
+        let desired = watch::Sender::new(Desired {
+            halted: Some(halted),
+            ..Desired::default()
+        });
+        let (node, report) = (light.node.clone(), watch::Sender::default());
+        let mut actor = Actor::new(node, "u1".to_owned(), desired.subscribe(), report, Arc::default());
+        for step_ms in [0, 3_600_000, -60_000] {
+            let now_ms = now() + step_ms;
+            let used_ms = now_ms - actor.wanted(now_ms).rest.unwrap().since;
+            let passed_ms = i64::try_from(halted.elapsed().as_millis()).unwrap();
+            assert!(
+                (5_000..=passed_ms).contains(&used_ms),
+                "{used_ms} ms of the grace are used after {passed_ms}"
+            );
         }
     }
 }
