@@ -161,8 +161,8 @@ impl State {
         if old.map(Record::uid) == new.map(Record::uid) {
             return;
         }
-        let former = old.and_then(|old| self.by_uid.remove_with_key(old.uid()));
-        if let Some((uid, _)) = former
+        let former = old.and_then(|old| self.by_uid.remove(old.uid()));
+        if let Some(uid) = former
             && self.by_owner.contains_key(&uid)
         {
             self.ownerless.insert(uid);

@@ -14,6 +14,7 @@ mod apply;
 pub mod autoscaler;
 mod board;
 mod budgets;
+mod by_text;
 mod change;
 mod cidr;
 mod conditions;

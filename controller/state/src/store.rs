@@ -15,6 +15,7 @@ use proto::v1::{Deployment, Job, LabelSelector, Namespace, Node, Object, Pod, Po
 
 use crate::LEASE_MS;
 use crate::apply::restore::Stage;
+use crate::by_text::ByText;
 use crate::history::History;
 use crate::index::{Indices, Tenants};
 use crate::key::ObjectKey;
@@ -40,13 +41,13 @@ pub struct State {
     pub(crate) records: OrdMap<ObjectKey, Record>,
     /// Templates by hash, with the number of pods that use each.
     pub(crate) templates: OrdMap<u64, Vec<(Arc<Template>, usize)>>,
-    pub(crate) by_uid: OrdMap<Arc<str>, ObjectKey>,
+    pub(crate) by_uid: ByText<ObjectKey>,
     /// Dependents by their owners' uids.
-    pub(crate) by_owner: OrdMap<Arc<str>, OrdSet<ObjectKey>>,
+    pub(crate) by_owner: ByText<OrdSet<ObjectKey>>,
     /// Uids in `by_owner` that are not in `by_uid`.
     pub(crate) ownerless: OrdSet<Arc<str>>,
     /// Pods by node; those that are not bound under the empty name.
-    pub(crate) by_node: OrdMap<Arc<str>, Tenants>,
+    pub(crate) by_node: ByText<Tenants>,
     /// Objects whose deletion was asked for.
     pub(crate) deleting: OrdSet<ObjectKey>,
     /// Pods and ReplicaSets that no owner manages.

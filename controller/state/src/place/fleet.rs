@@ -66,12 +66,16 @@ impl Fleet {
     /// A node is there, or is so now.
     pub(crate) fn insert(&mut self, name: Arc<str>, slot: Slot) {
         let place = slot.place();
-        let before = self.slots.insert(name.clone(), slot);
-        let labels = before.as_ref().map(Slot::labels);
-        if labels != self.slots.get(&name).map(Slot::labels) {
+        let Some(there) = self.slots.get_mut(&name) else {
+            self.groupings.clear();
+            self.slots.insert(name.clone(), slot);
+            return move_to(&mut self.order, name, None, place);
+        };
+        // Mostly the node is the very same, and only its pods are others.
+        if !std::ptr::eq(there.labels(), slot.labels()) && there.labels() != slot.labels() {
             self.groupings.clear();
         }
-        let before = before.and_then(|before| before.place());
+        let before = std::mem::replace(there, slot).place();
         move_to(&mut self.order, name, before, place);
     }
 

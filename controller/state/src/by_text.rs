@@ -1,0 +1,103 @@
+//! A map by uids or names, in their order.
+//!
+//! A search among texts follows a pointer at each step, and among 150,000 that is a dozen lines of memory that no cache has. So each key
+//! has its first bytes in the tree itself, and the text is read where those are the same.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use equivalent::{Comparable, Equivalent};
+use imbl::OrdMap;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ByText<V>(OrdMap<Stored, V>);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Stored(u64, Arc<str>);
+
+struct Sought<'a>(u64, &'a str);
+
+/// Eight bytes as a number, which is in the order of the texts.
+fn head(text: &str) -> u64 {
+    let (mut bytes, len) = ([0; 8], text.len().min(8));
+    bytes[..len].copy_from_slice(&text.as_bytes()[..len]);
+    u64::from_be_bytes(bytes)
+}
+
+fn sought(text: &str) -> Sought<'_> {
+    Sought(head(text), text)
+}
+
+impl Equivalent<Stored> for Sought<'_> {
+    fn equivalent(&self, key: &Stored) -> bool {
+        self.compare(key).is_eq()
+    }
+}
+
+impl Comparable<Stored> for Sought<'_> {
+    fn compare(&self, key: &Stored) -> Ordering {
+        self.0.cmp(&key.0).then_with(|| self.1.cmp(&key.1))
+    }
+}
+
+impl<V> Default for ByText<V> {
+    fn default() -> Self {
+        Self(OrdMap::new())
+    }
+}
+
+impl<V: Clone> ByText<V> {
+    pub(crate) fn get(&self, text: &str) -> Option<&V> {
+        self.0.get(&sought(text))
+    }
+
+    pub(crate) fn get_mut(&mut self, text: &str) -> Option<&mut V> {
+        self.0.get_mut(&sought(text))
+    }
+
+    pub(crate) fn contains_key(&self, text: &str) -> bool {
+        self.get(text).is_some()
+    }
+
+    pub(crate) fn insert(&mut self, text: Arc<str>, value: V) {
+        self.0.insert(Stored(head(&text), text), value);
+    }
+
+    /// The key as it was stored.
+    pub(crate) fn remove(&mut self, text: &str) -> Option<Arc<str>> {
+        self.0.remove_with_key(&sought(text)).map(|(key, _)| key.1)
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.0.keys().map(|key| &key.1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_are_in_their_own_order_and_told_apart_behind_their_heads() {
+        let texts = [
+            "",
+            "a",
+            "a\0",
+            "node-100",
+            "node-1000",
+            "node-1001",
+            "node-2",
+            "ü",
+        ];
+        let mut map = ByText::default();
+        for (place, text) in texts.iter().enumerate().rev() {
+            map.insert((*text).into(), place);
+        }
+        assert!(map.keys().map(AsRef::as_ref).eq(texts));
+        for (place, text) in texts.iter().enumerate() {
+            assert_eq!(map.get(text), Some(&place));
+            assert_eq!(map.remove(text).as_deref(), Some(*text));
+            assert!(!map.contains_key(text));
+        }
+    }
+}
