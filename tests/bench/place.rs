@@ -280,15 +280,13 @@ impl Leader {
 
     /// Agents report all pods that do not run yet.
     fn run_pods(&mut self) {
-        let pods: Vec<Pod> = self
+        // One at a time: the allocator would give all of them back to the kernel while the next thing is timed.
+        let pods = self
             .state
             .list(Kind::Pod, None, None)
-            .filter_map(model::object::into)
-            .collect();
-        let waiting = pods
-            .iter()
-            .filter(|pod| pod.status.as_ref().is_none_or(|status| status.phase != "Running"));
-        let reports: Vec<_> = waiting.map(|pod| report(pod, "")).collect();
+            .filter_map(model::object::into::<Pod>);
+        let waiting = pods.filter(|pod| pod.status.as_ref().is_none_or(|status| status.phase != "Running"));
+        let reports: Vec<_> = waiting.map(|pod| report(&pod, "")).collect();
         for pods in reports.chunks(REPORTED) {
             self.apply(Body::Status(StatusBatch {
                 pods: pods.to_vec(),
