@@ -180,11 +180,8 @@ impl Turn<'_> {
     fn commit(&mut self, revisions: &[&Revision], current: Option<(&Revision, u64)>) {
         for revision in revisions {
             let Some(meta) = revision.meta() else { continue };
-            let mut set = revision.set.clone();
-            let spec = set.spec.get_or_insert_default();
-            spec.min_ready_seconds = self.spec.min_ready_seconds;
+            let mut annotations = meta.annotations.clone();
             if let Some((_, number)) = current.filter(|(current, _)| current.key == revision.key) {
-                let annotations = &mut set.metadata.get_or_insert_default().annotations;
                 annotations.insert(REVISION_ANNOTATION.to_owned(), number.to_string());
                 let before = revisions.iter().filter(|other| other.key != revision.key);
                 let before = before.max_by_key(|other| other.number());
@@ -194,8 +191,13 @@ impl Turn<'_> {
                     annotations.insert(CHANGE_CAUSE.to_owned(), cause.clone());
                 }
             }
-            if set != *revision.set {
-                set.spec.get_or_insert_default().replicas = Some(revision.wanted);
+            let waits = revision.set.spec.as_ref().map(|spec| spec.min_ready_seconds);
+            if annotations != meta.annotations || waits != Some(self.spec.min_ready_seconds) {
+                let mut set = revision.set.clone();
+                set.metadata.get_or_insert_default().annotations = annotations;
+                let spec = set.spec.get_or_insert_default();
+                spec.min_ready_seconds = self.spec.min_ready_seconds;
+                spec.replicas = Some(revision.wanted);
                 self.operations.push(Op::Put(Box::new(Put {
                     object: Some(object::from(set)),
                 })));
