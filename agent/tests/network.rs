@@ -20,6 +20,8 @@ mod clients;
 mod connect;
 #[path = "network/encryption.rs"]
 mod encryption;
+#[path = "network/exchanges.rs"]
+mod exchanges;
 #[path = "network/lab.rs"]
 mod lab;
 #[path = "network/mending.rs"]
@@ -28,6 +30,8 @@ mod mending;
 mod names;
 #[path = "network/policy.rs"]
 mod policy;
+#[path = "network/sctp.rs"]
+mod sctp;
 #[path = "network/services.rs"]
 mod services;
 

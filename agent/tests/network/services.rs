@@ -68,6 +68,14 @@ impl Agent {
                 .expect("the agent lives");
         });
     }
+
+    /// And what the first is for TCP for SCTP too.
+    fn serve_both(&mut self, tcp: &ServiceView, udp: &ServiceView) {
+        let mut sctp = tcp.clone();
+        sctp.name = "SCTP".to_owned();
+        sctp.ports[0].protocol = "SCTP".to_owned();
+        self.serve(&[tcp, udp, &sctp]);
+    }
 }
 
 impl Drop for Agent {
@@ -104,21 +112,23 @@ pub(super) fn service(protocol: &str, endpoints: &[(Ipv4Addr, &Node)]) -> Servic
     }
 }
 
-/// Tells each caller the server's name and the caller's address, by TCP and by UDP.
+/// Tells each caller the server's name and the caller's address, by TCP, UDP and, where the kernel has it, SCTP.
 fn serve_as(netns: &Netns, name: &str, address: Ipv4Addr) {
     let name = name.to_owned();
     netns.run(move || {
         let listener = TcpListener::bind((address, TARGET)).expect("listen");
         let socket = UdpSocket::bind((address, TARGET)).expect("bind");
-        let own = name.clone();
-        std::thread::spawn(move || {
-            for stream in listener.incoming() {
-                let mut stream = stream.expect("accept");
-                let caller = stream.peer_addr().expect("caller").ip();
-                // The caller may hang up early. Who sends something keeps the connection.
-                drop(stream.write_all(format!("{own} {caller}").as_bytes()));
-            }
-        });
+        for listener in [listener].into_iter().chain(sctp::listen(at(address, TARGET))) {
+            let own = name.clone();
+            std::thread::spawn(move || {
+                for stream in listener.incoming() {
+                    let mut stream = stream.expect("accept");
+                    let caller = stream.peer_addr().expect("caller").ip();
+                    // The caller may hang up early. Who sends something keeps the connection.
+                    drop(stream.write_all(format!("{own} {caller}").as_bytes()));
+                }
+            });
+        }
         std::thread::spawn(move || {
             let mut text = [0; 16];
             while let Ok((_, caller)) = socket.recv_from(&mut text) {
@@ -150,6 +160,11 @@ fn answers(netns: &Netns, to: SocketAddrV4) -> BTreeSet<String> {
     let tcp: BTreeSet<String> = tcp.collect();
     let udp = (0..40).map(|_| ask_by_udp(netns, to).unwrap_or_else(|error| panic!("UDP to {to}: {error}")));
     assert_eq!(tcp, udp.collect(), "TCP and UDP to {to}");
+    if sctp::is_there() {
+        let sctp =
+            (0..40).map(|_| sctp::ask(netns, to).unwrap_or_else(|error| panic!("SCTP to {to}: {error}")));
+        assert_eq!(tcp, sctp.collect(), "TCP and SCTP to {to}");
+    }
     tcp
 }
 
@@ -228,7 +243,7 @@ fn everybody_reaches_all_endpoints(backend: Backend) {
     let mut agents = [Agent::start(&one), Agent::start(&two)];
     let endpoints = [(AT_A, &one), (AT_B, &two)];
     let (tcp, udp) = (service("TCP", &endpoints), service("UDP", &endpoints));
-    agents.iter_mut().for_each(|agent| agent.serve(&[&tcp, &udp]));
+    agents.iter_mut().for_each(|agent| agent.serve_both(&tcp, &udp));
     // Pods are seen as themselves, but for one that is its own endpoint: its node stands between.
     assert_eq!(answers(&c, at(VIP, 80)), set(["a 10.244.1.3", "b 10.244.1.3"]));
     assert_eq!(answers(&a, at(VIP, 80)), set(["a 10.244.1.1", "b 10.244.1.2"]));
@@ -277,7 +292,7 @@ fn endpoints_may_be_programs_of_the_nodes_themselves() {
     let mut agent = Agent::start(one);
     let endpoints = [(one.config.node_address, one), (two.config.node_address, two)];
     let (tcp, udp) = (service("TCP", &endpoints), service("UDP", &endpoints));
-    agent.serve(&[&tcp, &udp]);
+    agent.serve_both(&tcp, &udp);
     assert_eq!(
         answers(&cluster.a, at(VIP, 80)),
         set(["one 10.244.1.2", "two 192.0.2.1"])
@@ -298,7 +313,7 @@ fn whoever_asks_for_what_nobody_serves_is_told_at_once() {
     let cluster = Cluster::new(Backend::Vxlan);
     let mut agent = Agent::start(&cluster.one);
     let (tcp, udp) = (service("TCP", &[]), service("UDP", &[]));
-    agent.serve(&[&tcp, &udp]);
+    agent.serve_both(&tcp, &udp);
     let node = cluster.one.config.node_address;
     let mut refused = vec![(&cluster.outsider, at(node, NODE_PORT))];
     for netns in [&cluster.a, &cluster.one.netns] {
@@ -323,7 +338,7 @@ fn whoever_asks_for_what_nobody_serves_is_told_at_once() {
         assert!(begun.elapsed() < Duration::from_secs(1), "{to}");
     }
     let tcp = service("TCP", &[(AT_A, &cluster.one)]);
-    agent.serve(&[&tcp, &udp]);
+    agent.serve_both(&tcp, &udp);
     ask(&cluster.c, at(VIP, 80)).expect("there is one now");
 }
 
@@ -339,7 +354,7 @@ fn traffic_that_has_to_stay_on_its_node_does() {
         ..service(protocol, &endpoints)
     };
     let (tcp, udp) = (local("TCP"), local("UDP"));
-    agents.iter_mut().for_each(|agent| agent.serve(&[&tcp, &udp]));
+    agents.iter_mut().for_each(|agent| agent.serve_both(&tcp, &udp));
     let outsider = &cluster.outsider;
     for to in [
         at(one.config.node_address, NODE_PORT),
@@ -385,7 +400,7 @@ fn a_client_stays_with_its_endpoint_while_there_is_one() {
     };
     let all = [(AT_A, one), (AT_B, two), (AT_C, one)];
     let (tcp, udp) = (sticky("TCP", &all), sticky("UDP", &all));
-    agent.serve(&[&tcp, &udp]);
+    agent.serve_both(&tcp, &udp);
     for (netns, to) in [
         (&cluster.a, at(VIP, 80)),
         (&one.netns, at(VIP, 80)),
@@ -393,6 +408,10 @@ fn a_client_stays_with_its_endpoint_while_there_is_one() {
     ] {
         let first = ask(netns, to).unwrap();
         assert!((0..20).all(|_| ask(netns, to).unwrap() == first));
+        if sctp::is_there() {
+            let first = sctp::ask(netns, to).unwrap();
+            assert!((0..20).all(|_| sctp::ask(netns, to).unwrap() == first));
+        }
         let first = ask_by_udp(netns, to).unwrap();
         assert!((0..20).all(|_| ask_by_udp(netns, to).unwrap() == first));
         // Whoever it was has gone.
@@ -409,10 +428,10 @@ fn a_client_stays_with_its_endpoint_while_there_is_one() {
         let second = ask_by_udp(netns, to).expect("another one");
         assert_ne!(first, second);
         assert!((0..20).all(|_| ask_by_udp(netns, to).unwrap() == second));
-        agent.serve(&[&tcp, &udp]);
+        agent.serve_both(&tcp, &udp);
     }
     let (tcp, udp) = (service("TCP", &all), service("UDP", &all));
-    agent.serve(&[&tcp, &udp]);
+    agent.serve_both(&tcp, &udp);
     assert_eq!(answers(&cluster.a, at(VIP, 80)).len(), 3, "it is free again");
 }
 
@@ -513,36 +532,6 @@ fn services_are_back_after_somebody_has_flushed_all_rules() {
             assert!(Instant::now() < end, "{harm}: {error}");
         }
     }
-}
-
-#[test]
-fn no_connection_fails_while_endpoints_are_exchanged() {
-    let cluster = Cluster::new(Backend::Vxlan);
-    let one = &cluster.one;
-    let mut agent = Agent::start(one);
-    let all = [(AT_A, one), (AT_C, one)];
-    agent.serve(&[&service("TCP", &all[..1])]);
-    let (stop, stopped) = std::sync::mpsc::channel::<()>();
-    let asks = std::thread::spawn({
-        let netns = Netns(cluster.c.0.try_clone().unwrap());
-        move || {
-            let mut asked = 0;
-            while let Err(std::sync::mpsc::TryRecvError::Empty) = stopped.try_recv() {
-                ask(&netns, at(VIP, 80)).expect("an answer");
-                asked += 1;
-            }
-            asked
-        }
-    });
-    let rounds = std::env::var("BULKHEAD_EXCHANGES").map_or(1000, |text| text.parse().expect("a number"));
-    for round in 0..rounds {
-        let endpoints = [&all[..1], &all[..], &all[1..]][round % 3];
-        agent.serve(&[&service("TCP", endpoints)]);
-    }
-    drop(stop);
-    let asked = asks.join().expect("none failed");
-    println!("{asked} connections beside {rounds} changes");
-    assert!(asked > 10, "{asked}");
 }
 
 #[test]
