@@ -15,6 +15,8 @@ pub(super) struct Follower {
     pub(super) board: Board,
     /// Changes were missed, or another state took the place of the whole: the board is made anew.
     is_outdated: bool,
+    /// When it decided last, by the wall clock.
+    pub(super) decided_ms: i64,
     applied: watch::Receiver<Applied>,
     changes: broadcast::Receiver<Changed>,
 }
@@ -25,6 +27,7 @@ impl Follower {
         Self {
             board: Board::default(),
             is_outdated: true,
+            decided_ms: i64::MIN,
             // First, so that nothing comes between them and the state.
             changes: node.changes(),
             applied: node.applied(),
@@ -36,9 +39,10 @@ impl Follower {
         self.is_outdated = true;
     }
 
-    /// When the board has something to decide, as [`Board::due`] says it.
+    /// When the board has something to decide, as [`Board::due`] says it. At once where the clock was set back: what it waits for
+    /// was worked out by a time that was wrong.
     pub(super) fn due(&self) -> Option<i64> {
-        if self.is_outdated {
+        if self.is_outdated || clock::now_ms() < self.decided_ms {
             Some(i64::MIN)
         } else {
             self.board.due()
@@ -100,9 +104,9 @@ impl Follower {
         if !self.is_quiet() {
             return true; // something has come meanwhile
         }
-        let world = self.board.world();
+        let (world, now) = (self.board.world(), clock::now_ms());
         let look = move || {
-            let (mut board, now) = (Board::of(&state), clock::now_ms());
+            let mut board = Board::of(&state);
             board.hear(world);
             let mut batches = board.plan(&state, now);
             batches.extend(board.place(&state, now));

@@ -313,12 +313,13 @@ impl Drive {
 async fn decide(follower: &mut Follower, state: State) -> Option<Vec<Batch>> {
     let mut board = std::mem::take(&mut follower.board);
     let work = move || {
-        let batches = board.next(&state, clock::now_ms());
-        (board, batches)
+        let now = clock::now_ms();
+        let batches = board.next(&state, now);
+        (board, now, batches)
     };
     match crate::blocking(work).await {
-        Ok((board, batches)) => {
-            follower.board = board;
+        Ok((board, now, batches)) => {
+            (follower.board, follower.decided_ms) = (board, now);
             Some(batches)
         }
         Err(cause) => {
