@@ -257,7 +257,7 @@ impl Volumes {
         if volume.image {
             let bytes = volume.size.max(0).unsigned_abs();
             label.held_bytes = Some(bytes);
-            // Its room is given back: the claim may be deleted before there is another try.
+            // Its room is given back at once: the next try may be far.
             image::make(&new, bytes).or_else(|error| remove_whole(&new).and(Err(error)))?;
         } else {
             if subvolume::is_btrfs(&new) && self.disk.keeps_limits(&self.directory) {
@@ -342,7 +342,8 @@ impl Volumes {
         }
     }
 
-    /// Removes what was to go while its disk was away, and the files of volumes that are gone, also those that an earlier agent left.
+    /// Removes what was to go while its disk was away, and the files of volumes that are gone or were never finished, also those that an
+    /// earlier agent left.
     /// Whether some wait for their disk.
     fn clear(&self, ledger: &Ledger) -> Result<bool, VolumeError> {
         let late = ledger.volumes_to_remove()?;
@@ -354,7 +355,11 @@ impl Volumes {
             }
         }
         let there = names(&self.directory).map_err(failed("look at", &self.directory))?;
-        for name in there.into_iter().filter(|name| name.starts_with(GONE)) {
+        for name in there.iter().filter(|name| name.starts_with(NEW)) {
+            let _turn = locked(&self.turn); // whoever is still making it has put it in place by then
+            remove_whole(&self.directory.join(name))?;
+        }
+        for name in there.iter().filter(|name| name.starts_with(GONE)) {
             let gone = self.directory.join(name);
             let project = quota::project(&gone.join(DATA));
             remove_whole(&gone)?;

@@ -144,6 +144,17 @@ fn an_agent_that_was_killed_while_it_made_one_begins_again() {
 }
 
 #[test]
+fn what_was_half_made_goes_though_nobody_asks_for_it_again() {
+    let light = Light::new();
+    let node = &light.node;
+    let new = node.settings.volumes_dir().join(format!("{NEW}{UID}"));
+    fs::create_dir_all(&new).unwrap();
+    fs::write(new.join("image"), "all its room").unwrap();
+    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert!(!new.exists());
+}
+
+#[test]
 fn only_an_order_removes_a_volume_and_it_is_told_until_the_order_goes() {
     let light = Light::new();
     let node = &light.node;

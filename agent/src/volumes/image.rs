@@ -164,7 +164,7 @@ fn attach(path: &Path) -> io::Result<(PathBuf, File)> {
     )))
 }
 
-/// One that is mounted. Each step may be done again.
+/// One that is mounted. Each step may be done again; after a failure the room stays taken, as ext4 may have grown into a part of it.
 pub(super) fn grow(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     let path = volume.join(IMAGE);
     take_room(&path, bytes)?;
