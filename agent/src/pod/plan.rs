@@ -3,8 +3,11 @@
 //! Every step's effect shows in what is observed next, so no step is done twice and none relies on another having been
 //! done. `execute` carries steps out; a property test walks random histories.
 
+mod tend;
+
 use serde::{Deserialize, Serialize};
 
+use self::tend::{revive, tend};
 use super::hook::When;
 
 /// Milliseconds since 1970.
@@ -339,173 +342,6 @@ impl Wait {
 
     fn next(self) -> Next {
         Next::Wait(self.0)
-    }
-}
-
-/// What runs and should not, and what has ended: needs no step of the pod to have gone well.
-fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> Option<Next> {
-    if let Some(at) = observed.tend_at.filter(|at| *at > now) {
-        wait.until(at);
-        return None;
-    }
-    let up = observed.sandbox == Sandbox::Up;
-    let is_over = outcome(wanted.restart, observed).is_some();
-    for (index, container) in observed.containers.iter().enumerate() {
-        match container.state {
-            State::Running { stop } if up => {
-                // Sidecars end when those have that they were there for.
-                let ends_with_pod = is_over && matches!(container.role, Role::Sidecar | Role::Ephemeral);
-                let pod = wanted.ending().map(|stop| stop.grace);
-                let pod = pod.or(ends_with_pod.then_some(wanted.grace));
-                let grace = match (pod, container.must_stop) {
-                    (Some(pod), Some(own)) => Some(pod.min(own)),
-                    (pod, own) => pod.or(own),
-                };
-                let later = observed.containers.get(index + 1..).unwrap_or_default();
-                let run = Run {
-                    index,
-                    container,
-                    pod: wanted.ending(),
-                    replaced: pod.is_none(),
-                    is_needed: pod.is_some()
-                        && container.role == Role::Sidecar
-                        && later.iter().any(Container::runs),
-                };
-                let next = match grace {
-                    Some(grace) => run.end(stop, grace, now, wait),
-                    None => run.hook(When::PostStart, container.post_start, wait),
-                };
-                if let Some(next) = next {
-                    return Some(Next::Do(next));
-                }
-            }
-            // Only a monitor that answers, or that there is none, tells that it has ended.
-            State::Ended if matches!(observed.sandbox, Sandbox::Up | Sandbox::Absent) => {
-                return Some(Next::Do(Step::Collect(index)));
-            }
-            _ => {}
-        }
-    }
-    if !up {
-        return None;
-    }
-    for stray in &observed.strays {
-        let id = stray.id.clone();
-        if !stray.running {
-            return Some(Next::Do(Step::RemoveStray(id)));
-        }
-        match again_at(stray.killed, now) {
-            Some(at) => wait.until(at),
-            None => return Some(Next::Do(Step::KillStray(id))),
-        }
-    }
-    None
-}
-
-/// A sidecar that crashes while its pod is being deleted is started again until its turn has come: those behind it may need it to end well.
-fn revive(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> Option<Step> {
-    let stop = wanted.stop.filter(|_| wanted.rest.is_none())?;
-    if now >= stop.since.saturating_add(stop.grace) || observed.sandbox != Sandbox::Up || !observed.may_start
-    {
-        return None;
-    }
-    for (index, container) in observed.containers.iter().enumerate() {
-        let State::Finished { ok: false, retry_at } = container.state else {
-            continue;
-        };
-        let is_needed = observed.containers[index + 1..].iter().any(Container::runs);
-        if container.role != Role::Sidecar || !container.has_started || !is_needed {
-            continue;
-        }
-        match (retry_at.filter(|at| *at > now), container.image) {
-            (Some(at), _) => wait.until(at),
-            (None, Image::Here) => return Some(Step::Start(index)),
-            (None, Image::Wanted) => return Some(Step::FetchImage(index)),
-            (None, Image::Pulling | Image::Failed { .. }) => {}
-        }
-    }
-    None
-}
-
-/// When SIGKILL is to be sent again; none for now.
-fn again_at(killed: Option<Millis>, now: Millis) -> Option<Millis> {
-    killed
-        .map(|killed| killed.saturating_add(KILL_AGAIN_MS))
-        .filter(|at| *at > now)
-}
-
-/// A container that runs.
-struct Run<'a> {
-    index: usize,
-    container: &'a Container,
-    /// The end of all of them, if it was asked for.
-    pod: Option<Stop>,
-    /// It is to end although its pod goes on.
-    replaced: bool,
-    /// Others that were started after it have not ended.
-    is_needed: bool,
-}
-
-impl Run<'_> {
-    /// The next step of a hook that is not over.
-    fn hook(&self, when: When, hook: Hook, wait: &mut Wait) -> Option<Step> {
-        match hook {
-            Hook::Due => {
-                return Some(Step::Hook {
-                    container: self.index,
-                    when,
-                });
-            }
-            Hook::Runs { until: Some(until) } => wait.until(until),
-            Hook::Runs { until: None } | Hook::Over => {}
-        }
-        None
-    }
-
-    /// The next step on its way to its end: its hook, the signal, SIGKILL.
-    fn end(&self, stop: Option<Stopping>, grace: Millis, now: Millis, wait: &mut Wait) -> Option<Step> {
-        let waits = self.is_needed || self.container.pre_stop != Hook::Over;
-        let Some(stopping) = stop else {
-            let signal = if waits && grace > 0 {
-                Signal::Waits
-            } else {
-                Signal::AtOnce
-            };
-            return Some(Step::Stop {
-                container: self.index,
-                grace,
-                replaced: self.replaced,
-                signal,
-            });
-        };
-        // A pod's end counts from when it was asked for; its grace may have been shortened since, never stretched.
-        let mut deadline = match self.pod {
-            Some(pod) => {
-                let own = stopping.since.saturating_add(stopping.grace);
-                own.min(pod.since.saturating_add(pod.grace).max(stopping.since))
-            }
-            None => stopping.since.saturating_add(stopping.grace.min(grace)),
-        };
-        match stopping.signal {
-            Signal::Waits if waits && now < deadline => {
-                wait.until(deadline);
-                return self.hook(When::PreStop, self.container.pre_stop, wait);
-            }
-            Signal::Waits => return Some(Step::Signal(self.index)),
-            Signal::Late(at) => deadline = deadline.max(at.saturating_add(LAST_WORDS_MS)),
-            Signal::AtOnce => {}
-        }
-        if now < deadline {
-            wait.until(deadline);
-            return None;
-        }
-        match again_at(stopping.killed, now) {
-            Some(at) => {
-                wait.until(at);
-                None
-            }
-            None => Some(Step::Kill(self.index)),
-        }
     }
 }
 
