@@ -45,6 +45,9 @@ pub mod run;
 mod session;
 pub mod settings;
 pub mod share;
+#[cfg(test)]
+#[path = "../runtime/oci/tests/skip/mod.rs"]
+mod skip;
 mod subsystems;
 mod unverified;
 pub mod volumes;

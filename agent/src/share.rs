@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn a_share_that_can_not_be_had_says_what_to_do() {
         if !nix::unistd::geteuid().is_root() {
-            println!("skipped: needs root");
+            crate::skip::skip("a_share_that_can_not_be_had_says_what_to_do", "needs root");
             return;
         }
         // In a network of its own, in which nobody serves anything.

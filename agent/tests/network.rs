@@ -34,6 +34,8 @@ mod policy;
 mod sctp;
 #[path = "network/services.rs"]
 mod services;
+#[path = "../runtime/oci/tests/skip/mod.rs"]
+mod skip;
 
 impl Node {
     /// Opens the network, links to `peer` and attaches one pod; twice, as a restarted agent does.
@@ -307,7 +309,10 @@ fn pods_reach_neither_the_nodes_loopback_nor_its_end_of_tunnels() {
 #[test]
 fn a_firewall_that_drops_what_is_forwarded_spares_pods() {
     if Command::new("iptables").arg("--version").output().is_err() {
-        eprintln!("skipped: a_firewall_that_drops_what_is_forwarded_spares_pods: needs the program iptables");
+        skip::skip(
+            "a_firewall_that_drops_what_is_forwarded_spares_pods",
+            "needs the program iptables",
+        );
         return;
     }
     let (_link, [one, two]) = nodes(Backend::Vxlan);

@@ -422,7 +422,7 @@ fn no_layer_of_the_corpus_reaches_out_or_brings_what_it_may_not() {
 #[test]
 fn nothing_is_removed_of_what_is_mounted_in_a_tree() {
     if !nix::unistd::geteuid().is_root() {
-        println!("skipped: needs root");
+        crate::skip::skip("nothing_is_removed_of_what_is_mounted_in_a_tree", "needs root");
         return;
     }
     // In a namespace of its own, which takes the mount away.

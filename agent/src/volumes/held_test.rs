@@ -5,9 +5,11 @@ use std::process::Command;
 
 use super::*;
 use crate::node_test::Light;
+use crate::skip::skip;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
 const MIB: i64 = 1 << 20;
+const IMAGES_NEED: &str = "needs root, loop devices and mkfs.ext4";
 
 fn sh(script: &str) -> Option<String> {
     let output = Command::new("sh").args(["-ec", script]).output().ok()?;
@@ -49,7 +51,7 @@ fn remove(node: &Node) {
 #[test]
 fn an_image_holds_its_size_on_any_disk_and_is_never_attached_twice() {
     if !has_own_mounts() || sh("command -v mkfs.ext4").is_none() {
-        return println!("skipped: needs root, loop devices and mkfs.ext4");
+        return skip("an_image_holds_its_size", IMAGES_NEED);
     }
     let light = Light::new();
     let node = &light.node;
@@ -80,16 +82,20 @@ fn an_image_holds_its_size_on_any_disk_and_is_never_attached_twice() {
     assert_eq!(devices.lines().count(), 1, "{devices}");
     assert_eq!(fs::read_to_string(data.join("rows")).unwrap(), "1");
     drop(inside);
-
-    match publish(node, 64 * MIB, true) {
-        Ok(_) => write(&data.join("much"), 40).unwrap(),
-        // Without CAP_SYS_RESOURCE; the virtual machine has it.
-        Err(VolumeError::File { action, source, .. }) => {
-            assert_eq!((action, source.kind()), ("grow", ErrorKind::PermissionDenied));
-        }
-        Err(error) => panic!("{error:?}"),
-    }
     remove(node);
+}
+
+#[test]
+fn an_image_grows_while_it_is_mounted() {
+    let may_grow = sh("setpriv --dump | grep -q 'bounding set:.*sys_resource'").is_some();
+    if !may_grow || !has_own_mounts() || sh("command -v mkfs.ext4").is_none() {
+        return skip("an_image_grows", &format!("{IMAGES_NEED}, and CAP_SYS_RESOURCE"));
+    }
+    let light = Light::new();
+    let data = publish(&light.node, 16 * MIB, true).unwrap();
+    publish(&light.node, 64 * MIB, true).unwrap();
+    write(&data.join("much"), 40).unwrap();
+    remove(&light.node);
 }
 
 #[test]
@@ -102,7 +108,7 @@ fn on_btrfs_a_volume_is_held_once_its_disk_has_quotas() {
         "truncate -s 256M {file}; mkfs.btrfs -q {file}; mkdir -p {place}; mount -o loop {file} {place}"
     );
     if !has_own_mounts() || sh(&mount).is_none() {
-        return println!("skipped: needs root, btrfs and its programs");
+        return skip("on_btrfs_a_volume_is_held", "needs root, btrfs and its programs");
     }
     assert!(!Disk::default().keeps_limits(&directory));
     sh(&format!(

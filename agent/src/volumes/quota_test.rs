@@ -53,7 +53,10 @@ fn a_volume_holds_what_it_was_asked_for_and_no_more_until_it_grows() {
     // Without `prjquota` limits are counted, and refuse nothing until they are switched on.
     for options in ["prjquota", "rw"] {
         let Some(disk) = Ext4::mounted(options) else {
-            println!("skipped: needs root and a kernel with quotas (CONFIG_QFMT_V2)");
+            crate::skip::skip(
+                "a_volume_holds_what_it_was_asked_for",
+                "needs root and a kernel with quotas (CONFIG_QFMT_V2)",
+            );
             return;
         };
         let root = disk.root();

@@ -34,7 +34,7 @@ struct Ground {
 /// Runs a test where it can reach itself alone, on a clock of its own.
 fn alone<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + 'static) {
     if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: {name}: needs root");
+        crate::skip::skip(name, "needs root");
         return;
     }
     let thread = std::thread::spawn(move || {
