@@ -190,9 +190,11 @@ fn a_class_keeps_what_its_volumes_were_made_by() {
         let errors = validate::update(&with(""), &new).into_iter();
         assert_eq!(errors.map(|error| error.path).collect::<Vec<_>>(), changed);
     }
-    check(
-        &class("bulkhead.io/local, parameters: {backing: file}"),
-        "parameters",
-        "backing must be directory or image",
-    );
+    for provisioner in ["bulkhead.io/local", "docker.io/hostpath"] {
+        check(
+            &class(&format!("{provisioner}, parameters: {{backing: file}}")),
+            "parameters",
+            "backing must be directory or image",
+        );
+    }
 }

@@ -15,7 +15,7 @@ const LOCAL: [&str; 4] = [
     "k8s.io/minikube-hostpath",
     "docker.io/hostpath",
 ];
-/// Those of them that look at no parameters.
+/// Those of them that have no parameters where they come from, and let be whatever a class that was written for another one has.
 const WITHOUT_PARAMETERS: [&str; 2] = [LOCAL[2], LOCAL[3]];
 /// The one parameter, and what a volume may be by it.
 const BACKING: &str = "backing";
@@ -58,11 +58,12 @@ impl Rules for StorageClass {
             );
             errors.add("provisioner", message);
         }
-        // Whatever a class that was written for another one has.
-        if WITHOUT_PARAMETERS.contains(&self.provisioner.as_str()) {
-            return;
-        }
-        for (name, value) in &self.parameters {
+        let lets_be = WITHOUT_PARAMETERS.contains(&self.provisioner.as_str());
+        for (name, value) in self
+            .parameters
+            .iter()
+            .filter(|(name, _)| *name == BACKING || !lets_be)
+        {
             if name != BACKING || !makes_volumes(self) {
                 let message = format!("`{name}` means nothing to {}: remove it", self.provisioner);
                 errors.add("parameters", message);
