@@ -60,6 +60,53 @@ pub(super) fn violations(whole: &Whole) -> Vec<String> {
     wrong
 }
 
+/// Its name, and whether a changed object shows it.
+type Feat = (&'static str, fn(&Object) -> bool);
+
+/// What has to happen in some stories, or the promises would be kept by nobody doing anything.
+pub(super) const FEATS: [Feat; 8] = [
+    ("a StatefulSet has several pods ready", |found| {
+        let status = object::of::<StatefulSet>(found).and_then(|set| set.status.as_ref());
+        status.is_some_and(|status| status.ready_replicas > 1)
+    }),
+    ("a DaemonSet has pods ready", |found| {
+        let status = object::of::<DaemonSet>(found).and_then(|set| set.status.as_ref());
+        status.is_some_and(|status| status.number_ready > 0)
+    }),
+    ("a volume is to go", |found| {
+        object::kind(found) == Kind::PersistentVolume && is_going(found)
+    }),
+    ("an indexed Job is complete", |found| {
+        is_job(found, "pieces", "Complete")
+    }),
+    ("a Job has failed", |found| is_job(found, "", "Failed")),
+    ("the nightly Job is complete", |found| {
+        is_job(found, "nightly", "Complete")
+    }),
+    ("a pod is evicted", |found| {
+        is_disrupted(found, "EvictionByEvictionAPI")
+    }),
+    ("a pod makes room for another", |found| {
+        is_disrupted(found, "PreemptionByScheduler")
+    }),
+];
+
+/// Those that a history has.
+pub(super) fn feats(whole: &Whole) -> Vec<&'static str> {
+    let changes = || whole.changes.iter().map(|(_, change)| &change.object);
+    let seen = FEATS.into_iter().filter(|(_, shows)| changes().any(shows));
+    seen.map(|(name, _)| name).collect()
+}
+
+fn is_job(found: &Object, name: &str, condition: &str) -> bool {
+    let status = object::of::<Job>(found).and_then(|job| job.status.as_ref());
+    object::meta(found).name.starts_with(name) && status.is_some_and(|it| holds(&it.conditions, condition))
+}
+
+fn is_disrupted(pod: &Object, reason: &str) -> bool {
+    conditions(pod).iter().any(|it| it.reason == reason)
+}
+
 fn counts_fall(before: &Object, now: &Object) -> Option<String> {
     let status = |job| object::of::<Job>(job)?.status.as_ref();
     let (was, is) = (status(before)?, status(now)?);
@@ -76,9 +123,7 @@ fn budget_is_passed(before: &Object, now: &Object, there: &There<'_>) -> Option<
             .is_some_and(|app| app == "web");
         is_web && !is_going(found) && holds(conditions(found), "Ready")
     };
-    let is_evicted = conditions(now)
-        .iter()
-        .any(|it| it.reason == "EvictionByEvictionAPI");
+    let is_evicted = is_disrupted(now, "EvictionByEvictionAPI");
     let has_budget = there
         .0
         .values()

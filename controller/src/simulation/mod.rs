@@ -39,7 +39,7 @@ mod volumes;
 mod workloads;
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Once, OnceLock};
@@ -150,8 +150,12 @@ fn part(part: u64) {
     };
     let mut failed = Vec::new();
     let (mut calls, mut changes, mut ended, mut led) = (0, 0, 0, 0);
-    for seed in seeds.filter(|seed| seed % 4 == part) {
+    let mut feats = BTreeMap::from(kinds::FEATS.map(|(name, _)| (name, 0)));
+    for seed in seeds.clone().filter(|seed| seed % 4 == part) {
         let told = run(seed);
+        for feat in told.feats {
+            *feats.entry(feat).or_default() += 1;
+        }
         (calls, changes) = (calls + told.calls, changes + told.changes);
         (ended, led) = (ended + told.ended, led + told.led);
         if std::env::var_os("BULKHEAD_TRACE").is_some() {
@@ -169,6 +173,12 @@ fn part(part: u64) {
         "{calls} calls were answered, {changes} changes applied, {ended} processes ended, {led} terms had a leader"
     );
     assert!(failed.is_empty(), "seeds {failed:?} show what should never be");
+    eprintln!("stories in which it came about: {feats:?}");
+    let has_all = feats.values().all(|stories| *stories > 0);
+    assert!(
+        has_all || seeds.end - seeds.start < SEEDS,
+        "the stories have become too tame"
+    );
 }
 
 #[test]

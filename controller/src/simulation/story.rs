@@ -68,6 +68,8 @@ pub(super) struct Told {
     pub(super) changes: usize,
     pub(super) ended: usize,
     pub(super) led: usize,
+    /// Those of `kinds::FEATS` that came about.
+    pub(super) feats: Vec<&'static str>,
 }
 
 pub(super) struct Story {
@@ -567,6 +569,7 @@ impl Story {
             changes: whole.changes.len(),
             ended: self.ends,
             led: self.world.history.terms(),
+            feats: kinds::feats(&whole),
         }
     }
 }
