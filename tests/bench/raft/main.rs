@@ -15,14 +15,18 @@ use std::time::Duration;
 use load::{Figures, Load, Peer, largest_mib};
 use tests::{can_run, kernel};
 
+/// The generator shares the processors with what it measures, and should take little of them.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Connections that many clients share, as in etcd's own benchmark.
 const CONNECTIONS_MAX: usize = 100;
 const CLIENTS: [usize; 3] = [1, 64, 1000];
 const VALUE_BYTES: [usize; 2] = [256, 1024];
-/// Each configuration is measured so often, the two in turn.
-const ROUNDS: usize = 2;
+/// Each configuration is measured so often, the two in turn: the machine's speed changes within seconds.
+const ROUNDS: usize = 5;
 const WARM_UP: Duration = Duration::from_millis(500);
-const MEASURED: Duration = Duration::from_secs(3);
+const MEASURED: Duration = Duration::from_millis(1500);
 /// Who watches everything while 64 clients write.
 const WATCHERS: usize = 100;
 /// How long nothing is done while it is measured what an idle member takes.
