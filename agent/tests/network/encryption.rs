@@ -141,7 +141,7 @@ fn can_encrypt(test: &str) -> bool {
         made.is_ok_and(|made| made.status.success())
     });
     if !can {
-        crate::skip::skip(test, "this kernel has no WireGuard");
+        skip::skip(test, "this kernel has no WireGuard");
     }
     can
 }
