@@ -93,7 +93,7 @@ pub(super) const FEATS: [Feat; 8] = [
 
 /// Those that a history has.
 pub(super) fn feats(whole: &Whole) -> Vec<&'static str> {
-    let changes = || whole.changes.iter().map(|(_, change)| &change.object);
+    let changes = || whole.changes.values().map(|change| &change.object);
     let seen = FEATS.into_iter().filter(|(_, shows)| changes().any(shows));
     seen.map(|(name, _)| name).collect()
 }
