@@ -16,7 +16,7 @@ use tokio::sync::{broadcast, watch};
 
 use super::log::WriteBy;
 use super::snapshot::{SnapshotFile, Snapshots};
-use super::types::{Answer, LogId, SnapshotMeta, StoredMembership, Types};
+use super::types::{Answer, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
 use crate::store::Dir;
 
 /// Steps that are applied before readers see them together: bounds how long an answer waits for those behind it.
@@ -104,14 +104,16 @@ impl<D: Dir> StateMachine<D> {
     }
 
     /// The commands of an entry.
-    fn commands(&self, bytes: &[u8]) -> io::Result<Vec<Command>> {
-        let command = self.decode(bytes)?;
-        match command.kind {
-            Some(command::Kind::Batch(batch)) => {
-                batch.commands.iter().map(|bytes| self.decode(bytes)).collect()
-            }
-            _ => Ok(vec![command]),
+    fn commands(&self, proposal: &Proposal) -> io::Result<Vec<Command>> {
+        let (level, encoded) = proposal.commands().map_err(undecodable)?;
+        self.knows("a committed command", level)?;
+        let mut commands = Vec::with_capacity(encoded.len());
+        for bytes in encoded {
+            let command = Command::decode(&bytes).map_err(undecodable)?;
+            self.knows("a committed command", command.level)?;
+            commands.push(command);
         }
+        Ok(commands)
     }
 
     /// Carries out what waits. Readers see it first, then the answers are given: who was answered finds their write.
@@ -180,18 +182,6 @@ impl<D: Dir> StateMachine<D> {
         }
     }
 
-    fn decode(&self, bytes: &[u8]) -> io::Result<Command> {
-        // Every member has to come to the same state: one that can't read an entry must not go on.
-        let command = Command::decode(bytes).map_err(|cause| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("a committed command can't be decoded: {cause}"),
-            )
-        })?;
-        self.knows("a committed command", command.level)?;
-        Ok(command)
-    }
-
     fn knows(&self, what: &str, level: u32) -> io::Result<()> {
         match level > self.level {
             false => Ok(()),
@@ -201,6 +191,12 @@ impl<D: Dir> StateMachine<D> {
             ))),
         }
     }
+}
+
+/// Every member has to come to the same state: one that can't read an entry must not go on.
+fn undecodable(cause: proto::DecodeError) -> io::Error {
+    let message = format!("a committed command can't be decoded: {cause}");
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 /// Entries that are carried out together.
@@ -223,7 +219,11 @@ impl Pending {
         let mut done = Done::default();
         for (commands, responder) in self.entries {
             let mut replies = Vec::new();
-            for outcome in applied.state.apply_all(&commands) {
+            for command in commands {
+                let outcome = match responder {
+                    Some(_) => applied.state.apply(&command),
+                    None => applied.state.apply_unanswered(&command),
+                };
                 if outcome.replaced {
                     done.changes.push(Changed::All);
                 } else if !outcome.changes.is_empty() {
@@ -275,7 +275,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
         while let Some((entry, responder)) = entries.try_next().await? {
             let commands = match &entry.payload {
                 EntryPayload::Blank => Vec::new(),
-                EntryPayload::Normal(proposal) => self.commands(&proposal.0)?,
+                EntryPayload::Normal(proposal) => self.commands(proposal)?,
                 EntryPayload::Membership(_) => {
                     if let Some(membership) = entry.payload.get_membership() {
                         self.membership = StoredMembership::new(Some(entry.log_id), membership);

@@ -91,6 +91,33 @@ impl Proposal {
         };
         Self(batch.encode_to_vec().into())
     }
+
+    /// The schema level of the whole, and the commands, still encoded and not copied.
+    pub(super) fn commands(&self) -> Result<(u32, Vec<Bytes>), proto::DecodeError> {
+        let Outline { level, batch } = prost::Message::decode(self.0.clone())?;
+        Ok((
+            level,
+            batch.map_or_else(|| vec![self.0.clone()], |batch| batch.commands),
+        ))
+    }
+}
+
+/// Of a `Command`, what tells a batch from a single one.
+#[derive(prost::Message)]
+#[prost(skip_debug)]
+struct Outline {
+    #[prost(uint32, tag = "3")]
+    level: u32,
+    #[prost(message, optional, tag = "11")]
+    batch: Option<Slices>,
+}
+
+/// A `CommandBatch` whose commands stay where they are.
+#[derive(prost::Message)]
+#[prost(skip_debug)]
+struct Slices {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    commands: Vec<Bytes>,
 }
 
 impl fmt::Debug for Proposal {
@@ -149,5 +176,25 @@ impl<'de> Deserialize<'de> for Answer {
             .map(|reply| CommandReply::decode(reply.as_slice()))
             .collect();
         replies.map(Self).map_err(serde::de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proposal_comes_apart_into_what_it_was_made_of() {
+        let command = |level| {
+            Command {
+                level,
+                ..Command::default()
+            }
+            .encode_to_vec()
+        };
+        for (commands, level) in [(vec![command(7)], 7), (vec![command(7), command(8)], BATCH_LEVEL)] {
+            let slices = commands.iter().cloned().map(Bytes::from).collect();
+            assert_eq!(Proposal::of(commands).commands(), Ok((level, slices)));
+        }
     }
 }

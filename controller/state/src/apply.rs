@@ -112,7 +112,7 @@ struct Trial {
     savepoint: Option<Savepoint>,
     changes: Vec<Change>,
     /// What the reply shows.
-    objects: Vec<Object>,
+    objects: Vec<Arc<Object>>,
     /// Likewise.
     deleted: Vec<Key>,
     /// The state was replaced by another one.
@@ -125,14 +125,31 @@ impl State {
     /// takes any command, also a senseless one; only a `level` above [`SCHEMA_LEVEL`] the caller has to stop at, since other
     /// members may understand it.
     pub fn apply(&mut self, command: &Command) -> Outcome {
+        let (mut outcome, shown) = self.take_in(command);
+        if let Some(Reply::Applied(applied)) = &mut outcome.reply.reply {
+            applied
+                .objects
+                .extend(shown.into_iter().map(Arc::unwrap_or_clone));
+        }
+        outcome
+    }
+
+    /// The same where nobody waits for the reply, as on all members but one: it may lack its objects, which would be copied for it.
+    pub fn apply_unanswered(&mut self, command: &Command) -> Outcome {
+        self.take_in(command).0
+    }
+
+    /// With the objects that belong into its reply.
+    fn take_in(&mut self, command: &Command) -> (Outcome, Vec<Arc<Object>>) {
         if !command.request_id.is_empty()
             && let Some(reply) = self.replies.get(&command.request_id)
         {
-            return Outcome {
+            let outcome = Outcome {
                 reply,
                 changes: Vec::new(),
                 replaced: false,
             };
+            return (outcome, Vec::new());
         }
         let savepoint = (!self.never_half_done(command)).then(|| Savepoint::of(self));
         let mut trial = Trial {
@@ -149,7 +166,7 @@ impl State {
         let reply = match result {
             Ok(()) => Reply::Applied(Applied {
                 revision: self.revision,
-                objects: trial.objects,
+                objects: Vec::new(),
                 deleted: trial.deleted,
             }),
             Err(refusal) => Reply::Refused(refusal.into()),
@@ -173,14 +190,10 @@ impl State {
         }
         // For a retry.
         if !command.request_id.is_empty() && !is_dry_run(command) {
-            self.replies.push(&command.request_id, &outcome.reply);
+            self.replies
+                .push(&command.request_id, &outcome.reply, &trial.objects);
         }
-        outcome
-    }
-
-    /// Carries commands out one after the other, each as [`State::apply`] does.
-    pub fn apply_all(&mut self, commands: &[Command]) -> Vec<Outcome> {
-        commands.iter().map(|command| self.apply(command)).collect()
+        (outcome, trial.objects)
     }
 
     /// Whether a command that is refused is so before it changes anything. Most are: one object is written.

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use imbl::Vector;
 use proto::Message;
 use proto::state::v1::CommandReply;
+use proto::state::v1::command_reply::Reply;
+use proto::v1::Object;
 
 use crate::key::Lookup;
 
@@ -12,6 +14,9 @@ use crate::key::Lookup;
 pub(crate) const REPLIES_MAX: usize = 4096;
 /// Bytes of answers kept; the oldest go first. The newest stays whatever its size, which the proposer bounds.
 pub(crate) const REPLY_BYTES_MAX: usize = 16 << 20;
+/// What `CommandReply.applied` and `Applied.objects` begin with: their numbers, and that a length follows.
+const APPLIED: u8 = 1 << 3 | 2;
+const OBJECTS: u8 = 2 << 3 | 2;
 
 /// The last answers by request, oldest first.
 #[derive(Clone, Debug, Default)]
@@ -34,13 +39,13 @@ impl Replies {
             .filter_map(|id| Some((id.as_ref(), self.get(id)?)))
     }
 
-    /// Remembers the answer to a request that was not answered before.
-    pub(crate) fn push(&mut self, id: &str, reply: &CommandReply) {
+    /// Remembers the answer to a request that was not answered before. `shown`: objects that belong into it, behind its own.
+    pub(crate) fn push(&mut self, id: &str, reply: &CommandReply, shown: &[Arc<Object>]) {
         if self.by_id.contains_key(id) {
             return;
         }
         let id: Arc<str> = id.into();
-        let reply: Arc<[u8]> = reply.encode_to_vec().into();
+        let reply = encoded(reply, shown);
         self.bytes += reply.len() + id.len();
         self.by_id.insert(id.clone(), reply);
         self.order.push_back(id);
@@ -52,5 +57,45 @@ impl Replies {
                 self.bytes -= reply.len() + oldest.len();
             }
         }
+    }
+}
+
+/// As long as if the objects were in it, and decoded to the same: fields may stand in any order (protobuf.dev, "Encoding").
+fn encoded(reply: &CommandReply, shown: &[Arc<Object>]) -> Arc<[u8]> {
+    let Some(Reply::Applied(applied)) = &reply.reply else {
+        return reply.encode_to_vec().into();
+    };
+    let mut fields = applied.encode_to_vec();
+    for object in shown {
+        fields.push(OBJECTS);
+        fields.extend(object.encode_length_delimited_to_vec());
+    }
+    let mut head = vec![APPLIED];
+    prost::encode_length_delimiter(fields.len(), &mut head).expect("a vector has room");
+    head.into_iter().chain(fields).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{Kind, object};
+    use proto::state::v1::Applied;
+
+    use super::*;
+
+    #[test]
+    fn objects_that_are_handed_in_beside_a_reply_are_kept_as_its_own() {
+        let objects = ["a", &"b".repeat(200)].map(|name| object::named(Kind::Secret, "shop", name));
+        let reply = |objects: &[Object]| CommandReply {
+            reply: Some(Reply::Applied(Applied {
+                revision: 7,
+                objects: objects.to_vec(),
+                deleted: vec![object::key_of(Kind::Pod, "shop", "c")],
+            })),
+        };
+        let mut replies = Replies::default();
+        replies.push("r", &reply(&[]), &objects.clone().map(Arc::new));
+        assert_eq!(replies.get("r"), Some(reply(&objects)));
+        // Members of all versions forget the same ones.
+        assert_eq!(replies.bytes, "r".len() + reply(&objects).encoded_len());
     }
 }

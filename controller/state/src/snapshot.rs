@@ -302,7 +302,7 @@ impl Decoder {
                 self.state.rotation = Some(Arc::new(rotation));
             }
             Part::Reply(StoredReply { request_id, reply }) => match reply {
-                Some(reply) => self.state.replies.push(&request_id, &reply),
+                Some(reply) => self.state.replies.push(&request_id, &reply, &[]),
                 None => return broken("an answer is missing"),
             },
             Part::Said(said) => self.said(&said)?,

@@ -22,7 +22,9 @@ pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
             is_selected(state, applied, "spec", &template)
         }
         _ => {
-            let path = object::try_kind(applied)?.template_path();
+            let path = object::try_kind(applied)
+                .filter(|kind| kind.makes_pods())?
+                .template_path();
             let mut workload = applied.clone();
             let template = object::pods(&mut workload)?.template.take()?;
             is_selected(state, applied, &format!("{path}.spec"), &template)

@@ -1,5 +1,7 @@
 //! Transactions: preconditions first, then operations in order.
 
+use std::sync::Arc;
+
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{Bind, Command, Key, Precondition, Scale, Transaction};
@@ -240,9 +242,13 @@ impl Trial {
 
     /// Adds the object to the reply: as it is now, or as it was when it went with this operation.
     pub(super) fn show(&mut self, key: &ObjectKey) {
-        let object: Option<Object> = match self.state.records.get(key) {
-            Some(record) => Some(record.object(key)),
-            None => self.changes.last().map(|change| change.object().clone()),
+        let object = match self.state.records.get(key) {
+            Some(Record::Whole(object)) => Some(object.clone()),
+            Some(pod) => Some(Arc::new(pod.object(key))),
+            None => self
+                .changes
+                .last()
+                .map(|change| Arc::new(change.object().clone())),
         };
         self.objects.extend(object);
     }

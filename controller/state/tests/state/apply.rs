@@ -71,13 +71,10 @@ fn a_refused_command_takes_nothing_of_its_neighbours_along() {
     let one = |name: &str| transaction(1, vec![put(config(name, "1"))]);
     let half = transaction(1, vec![put(config("half", "1")), delete("ConfigMap", "missing")]);
     let commands = [one("a"), half.clone(), one("b"), half, one("c")];
-    let (mut together, mut apart) = (cluster(), cluster());
-    let outcomes = together.apply_all(&commands);
-    for (outcome, command) in outcomes.iter().zip(&commands) {
-        assert_eq!(*outcome, apart.apply(command));
-    }
-    assert_eq!(bytes(&together), bytes(&apart));
-    assert_eq!(together.count(model::Kind::ConfigMap), 3);
+    let mut state = cluster();
+    let applied = commands.map(|command| state.apply(&command).applied());
+    assert_eq!(applied, [true, false, true, false, true]);
+    assert_eq!(state.count(model::Kind::ConfigMap), 3);
 }
 
 #[test]

@@ -266,11 +266,15 @@ proptest! {
         let mut together = one_by_one.clone();
         let outcomes: Vec<Outcome> = commands.iter().map(|command| one_by_one.apply(command)).collect();
         let (first, second) = commands.split_at(cut.min(commands.len()));
-        let mut all = together.apply_all(first);
+        let follow = |state: &mut State, commands: &[Command]| -> Vec<Outcome> {
+            commands.iter().map(|command| state.apply_unanswered(command)).collect()
+        };
+        let mut all = follow(&mut together, first);
         let between = together.clone();
         let between_bytes = bytes(&between);
-        all.extend(together.apply_all(second));
-        prop_assert_eq!(all, outcomes);
+        all.extend(follow(&mut together, second));
+        let told = |outcome: Outcome| (outcome.applied(), outcome.changes, outcome.replaced);
+        prop_assert!(all.into_iter().map(told).eq(outcomes.into_iter().map(told)));
         invariant::check(&together).unwrap();
         prop_assert_eq!(bytes(&together), bytes(&one_by_one));
         prop_assert_eq!(bytes(&between), between_bytes, "a snapshot never changes");
