@@ -36,8 +36,8 @@ pub(crate) struct Decision {
     pub(crate) results: Vec<ApplyResult>,
     /// The revision after it.
     pub(crate) revision: u64,
-    /// The state if it is written.
-    pub(crate) after: State,
+    /// The state if it is written; none where that was not tried.
+    pub(crate) after: Option<State>,
 }
 
 /// What is asked for.
@@ -105,20 +105,17 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         }
     }
     // A new word of a manager is written in any case. Then the state itself is the trial: on a copy it takes as long as all else here.
-    if let [one] = admitted.as_slice()
-        && asked.unseen
-        && refusals.is_empty()
-        && one.said.is_some()
-    {
+    let is_sure = asked.unseen && refusals.is_empty() && admitted.len() == 1;
+    if let Some(one) = admitted.pop_if(|one| is_sure && one.said.is_some()) {
         return Ok(Decision {
             transaction: Transaction {
                 preconditions: vec![one.as_decided()],
-                operations: vec![one.operation(asked)],
+                operations: vec![one.into_operation(asked)],
                 ..Transaction::default()
             },
             results: Vec::new(),
             revision: state.revision(),
-            after: state.clone(),
+            after: None,
         });
     }
     let trial = try_out(state, &admitted, asked, now, &mut refusals);
@@ -159,7 +156,7 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         transaction,
         results,
         revision: trial.state.revision(),
-        after: trial.state,
+        after: Some(trial.state),
     })
 }
 
@@ -177,7 +174,17 @@ impl Admitted {
     }
 
     fn operation(&self, asked: &Asked<'_>) -> Operation {
-        let object = Some(self.object.clone());
+        let copy = Admitted {
+            object: self.object.clone(),
+            live: None,
+            said: self.said.clone(),
+            ..*self
+        };
+        copy.into_operation(asked)
+    }
+
+    fn into_operation(self, asked: &Asked<'_>) -> Operation {
+        let object = Some(self.object);
         if self.is_status {
             let remove_conditions = Vec::new();
             return Operation {
@@ -187,11 +194,11 @@ impl Admitted {
                 }))),
             };
         }
-        let operation = match (&self.said, asked.undo) {
+        let operation = match (self.said, asked.undo) {
             (Some(said), _) => Op::Apply(Box::new(Apply {
                 object,
                 manager: asked.manager.to_owned(),
-                said: Some(said.clone()),
+                said: Some(said),
             })),
             (None, Some(said)) => Op::Undo(Box::new(Undo {
                 object,

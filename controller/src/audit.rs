@@ -30,6 +30,8 @@ const ROOM_TIMEOUT: Duration = Duration::from_secs(1);
 const GATHER: Duration = Duration::from_millis(10);
 /// Objects named in one line; of the others only their number.
 const OBJECTS_MAX: usize = 100;
+/// What most lines have at most.
+const LINE_BYTES: usize = 384;
 /// Longest text of a line: names come from callers.
 const TEXT_BYTES_MAX: usize = 512;
 
@@ -189,7 +191,14 @@ impl Audit {
     /// Notes a call; waits a bounded time for room.
     pub(crate) async fn record(&self, entry: Entry) {
         let Some(line) = self.line(entry) else { return };
-        if self.lines.send_timeout(line, ROOM_TIMEOUT).await.is_err() {
+        let line = match self.lines.try_send(line) {
+            Ok(()) => return,
+            Err(refused) => refused.into_inner(),
+        };
+        if Box::pin(self.lines.send_timeout(line, ROOM_TIMEOUT))
+            .await
+            .is_err()
+        {
             self.lose("the writer is too slow");
         }
     }
@@ -211,8 +220,9 @@ impl Audit {
             "allowed"
         };
         entry.refused = entry.refused.map(|reason| cut(&reason));
-        match serde_json::to_vec(&entry) {
-            Ok(mut line) => {
+        let mut line = Vec::with_capacity(LINE_BYTES);
+        match serde_json::to_writer(&mut line, &entry) {
+            Ok(()) => {
                 line.push(b'\n');
                 Some(line)
             }

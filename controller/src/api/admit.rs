@@ -104,11 +104,17 @@ impl Service {
         needs: impl FnOnce(&State) -> Result<Vec<Need>, Status>,
     ) -> Result<Admitted, Status> {
         // Administrators need no role; their calls look at the state by themselves.
-        let state = match asker.who.is_admin() {
-            true => self.node.stale(),
-            false => self.state().await?,
-        };
-        self.admit_at(state, call, asker, needs).await
+        if asker.who.is_admin() {
+            let needs = needs(&self.node.stale())?;
+            return Ok(self.let_in(call, asker, &needs));
+        }
+        // Boxed: each call would hold the room for it for as long as it takes.
+        Box::pin(async {
+            let state = self.state().await?;
+            let needs = needs(&state)?;
+            self.admit_at(state, call, asker, needs).await
+        })
+        .await
     }
 
     /// As [`Self::admit`], on what this member has: for calls that are made while nobody leads.
@@ -118,7 +124,7 @@ impl Service {
         asker: Asker,
         needs: Vec<Need>,
     ) -> Result<Admitted, Status> {
-        self.admit_at(self.node.stale(), call, asker, |_| Ok(needs)).await
+        self.admit_at(self.node.stale(), call, asker, needs).await
     }
 
     async fn admit_at(
@@ -126,32 +132,36 @@ impl Service {
         state: State,
         call: Call<'_>,
         asker: Asker,
-        needs: impl FnOnce(&State) -> Result<Vec<Need>, Status>,
+        needs: Vec<Need>,
     ) -> Result<Admitted, Status> {
-        let needs = needs(&state)?;
+        let mut admitted = self.let_in(call, asker, &needs);
+        if admitted.who.is_admin() {
+            return Ok(admitted);
+        }
+        let who = admitted.who.clone();
+        let refusals = blocking(move || refusals(&state, &who, &needs)).await?;
+        let Some(first) = refusals.first() else {
+            return Ok(admitted);
+        };
+        admitted.entry.refused = Some(first.message.clone());
+        self.audit.record(admitted.entry).await;
+        Err(refused(refusals))
+    }
+
+    /// The call as it goes on where nothing speaks against it.
+    fn let_in(&self, call: Call<'_>, asker: Asker, needs: &[Need]) -> Admitted {
         let Asker { who, address, real } = asker;
         let by = real.as_ref().unwrap_or(&who);
         let mut entry = Entry::new(call.name, &by.name, &by.groups, address);
         call.request_id.clone_into(&mut entry.request_id);
         // What is done in another's name is noted also where it only reads.
-        entry.noted = (call.effect == Effect::Writes && !access::renews(&needs)) || real.is_some();
+        entry.noted = (call.effect == Effect::Writes && !access::renews(needs)) || real.is_some();
         if real.is_some() {
             entry.acts_as(&who.name, &who.groups);
         }
         entry.touches(needs.iter().filter_map(touched));
-        let refusals = if who.is_admin() {
-            Vec::new()
-        } else {
-            let who = who.clone();
-            blocking(move || refusals(&state, &who, &needs)).await?
-        };
-        if refusals.is_empty() {
-            let audit = self.audit.clone();
-            return Ok(Admitted { who, audit, entry });
-        }
-        entry.refused = refusals.first().map(|refusal| refusal.message.clone());
-        self.audit.record(entry).await;
-        Err(refused(refusals))
+        let audit = self.audit.clone();
+        Admitted { who, audit, entry }
     }
 
     /// The answer to an apply, without the values of Secrets that whoever made it may not read: a Secret may have more keys

@@ -3,11 +3,14 @@
 //! The first look is at what this member has: whatever is newer elsewhere shows when it is proposed. An answer that writes
 //! nothing is given only after a look at everything that was acknowledged.
 
+use std::future::ready;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use model::{Kind, object};
 use proto::Message;
 use proto::state::v1::command::Kind as Body;
+use proto::state::v1::{Applied, Transaction};
 use rpc::v1::{ApplyRequest, ApplyResponse, ApplyResult, Refusal, Warning};
 use state::State;
 use state::advice::{self, Advice};
@@ -58,119 +61,147 @@ impl Service {
             MANAGER.clone_into(&mut request.manager);
         }
         let request = Arc::new(request);
-        // What is pruned is found by looking at everything.
-        let quick = !request.dry_run && request.prune.is_none();
         for attempt in 0..ATTEMPTS_MAX {
-            let early = match attempt == 0 && quick {
-                true => {
-                    let state = self.node.stale();
-                    // What speaks against it here may be over elsewhere: the look at the newest state tells.
-                    let decided = decide(&state, &request, &id, true).await?.ok();
-                    decided
-                        .filter(|decision| !decision.transaction.operations.is_empty())
-                        .map(|decision| (state, decision))
-                }
-                false => None,
+            let early = (attempt == 0).then(|| self.decide_at_once(&request, &id, who));
+            let transaction = match early.transpose()?.flatten() {
+                Some(transaction) => transaction,
+                // Boxed, as all that few calls need: each would hold the room for it while it waits.
+                None => match Box::pin(self.decide_anew(&request, &id, who)).await? {
+                    Next::Write(transaction) => transaction,
+                    Next::Answer(answer) => return Ok(answer),
+                },
             };
-            let (state, decision) = match early {
-                Some(early) => early,
-                None => {
-                    let state = self.state().await?;
-                    if let Some(applied) = answered(&state, &id) {
-                        let revision = applied.revision;
-                        let results = admission::results(&state, &request.items, &id, applied);
-                        return answer(state, who, results, revision).await;
-                    }
-                    let decision = decide(&state, &request, &id, false).await?.map_err(refused)?;
-                    (state, decision)
-                }
-            };
-            admit::check_apply(&state, who, &request, &decision)?;
-            if request.dry_run || decision.transaction.operations.is_empty() {
-                let revision = match request.dry_run {
-                    true => state.revision(),
-                    false => decision.revision,
-                };
-                return answer(decision.after, who, decision.results, revision).await;
-            }
-            // Whoever holds a state makes each change copy what it touches.
-            drop((state, decision.after));
-            let body = Body::Transaction(decision.transaction);
-            match self.propose(&by, attempt_id(&id, attempt), body).await? {
-                Ok(applied) => {
-                    let state = self.node.stale();
-                    let revision = applied.revision;
-                    let results = admission::results(&state, &request.items, &id, applied);
-                    return answer(state, who, results, revision).await;
-                }
+            match self
+                .propose(&by, attempt_id(&id, attempt), Body::Transaction(transaction))
+                .await?
+            {
+                Ok(applied) => return answer_with(self.node.stale(), &request, &id, who, applied).await,
                 // Something came between: the next look tells whether it matters.
                 Err(refusal) => tracing::debug!(attempt, ?refusal, "an apply is decided anew"),
             }
         }
         Err(contended("an object"))
     }
+
+    /// What a small request is to write, by what this member has. None where anything speaks against it here, which may be over
+    /// elsewhere, or where nothing is to be written.
+    fn decide_at_once(
+        &self,
+        request: &ApplyRequest,
+        id: &str,
+        who: &Who,
+    ) -> Result<Option<Transaction>, Status> {
+        // What is pruned is found by looking at everything.
+        if request.dry_run || request.prune.is_some() || !is_small(request) {
+            return Ok(None);
+        }
+        let state = self.node.stale();
+        let decision = decide(&state, request, id, true).ok();
+        let Some(decision) = decision.filter(|decision| !decision.transaction.operations.is_empty()) else {
+            return Ok(None);
+        };
+        admit::check_apply(&state, who, request, &decision)?;
+        Ok(Some(decision.transaction))
+    }
+
+    /// By everything that was acknowledged.
+    async fn decide_anew(&self, request: &Arc<ApplyRequest>, id: &str, who: &Who) -> Result<Next, Status> {
+        let state = self.state().await?;
+        if let Some(applied) = answered(&state, id) {
+            return answer_with(state, request, id, who, applied)
+                .await
+                .map(Next::Answer);
+        }
+        let decided = if is_small(request) {
+            decide(&state, request, id, false)
+        } else {
+            let (state, request, id) = (state.clone(), request.clone(), id.to_owned());
+            blocking(move || decide(&state, &request, &id, false)).await?
+        };
+        let decision = decided.map_err(refused)?;
+        admit::check_apply(&state, who, request, &decision)?;
+        let revision = match request.dry_run {
+            true => state.revision(),
+            false if decision.transaction.operations.is_empty() => decision.revision,
+            false => return Ok(Next::Write(decision.transaction)),
+        };
+        let after = decision.after.unwrap_or(state);
+        answer(after, who, decision.results, revision)
+            .await
+            .map(Next::Answer)
+    }
+}
+
+/// What follows from a look at the state.
+enum Next {
+    Write(Transaction),
+    Answer(ApplyResponse),
+}
+
+/// To a request that was written.
+fn answer_with(
+    state: State,
+    request: &ApplyRequest,
+    id: &str,
+    who: &Who,
+    applied: Applied,
+) -> impl Future<Output = Result<ApplyResponse, Status>> + use<> {
+    let revision = applied.revision;
+    let results = admission::results(&state, &request.items, id, applied);
+    answer(state, who, results, revision)
 }
 
 /// With what is to be said of the objects as they are in `state`.
-async fn answer(
+fn answer(
     state: State,
     who: &Who,
     results: Vec<ApplyResult>,
     revision: u64,
-) -> Result<ApplyResponse, Status> {
-    let few = results.len() <= IN_PLACE_MAX;
+) -> impl Future<Output = Result<ApplyResponse, Status>> + use<> {
+    if results.len() <= IN_PLACE_MAX {
+        return ready(Ok(advised(&state, who, results, revision))).left_future();
+    }
     let who = who.clone();
-    let work = move || {
-        let applied = results.iter();
-        let applied = applied.map(|result| result.object.as_ref().filter(|_| result.outcome != "pruned"));
-        let applied: Vec<_> = applied.collect();
-        let warning = |advice: Advice| Warning {
-            item: u32::try_from(advice.item).unwrap_or(u32::MAX),
-            path: advice.path,
-            message: advice.message,
-        };
-        let warnings = advice::on(&state, &who, &applied).into_iter().map(warning);
-        ApplyResponse {
-            warnings: warnings.collect(),
-            results,
-            revision,
-        }
+    blocking(move || advised(&state, &who, results, revision))
+        .boxed()
+        .right_future()
+}
+
+fn advised(state: &State, who: &Who, results: Vec<ApplyResult>, revision: u64) -> ApplyResponse {
+    let applied = results.iter();
+    let applied = applied.map(|result| result.object.as_ref().filter(|_| result.outcome != "pruned"));
+    let applied: Vec<_> = applied.collect();
+    let warning = |advice: Advice| Warning {
+        item: u32::try_from(advice.item).unwrap_or(u32::MAX),
+        path: advice.path,
+        message: advice.message,
     };
-    match few {
-        true => Ok(work()),
-        false => blocking(work).await,
+    let warnings = advice::on(state, who, &applied).into_iter().map(warning);
+    ApplyResponse {
+        warnings: warnings.collect(),
+        results,
+        revision,
     }
 }
 
-async fn decide(
-    state: &State,
-    request: &Arc<ApplyRequest>,
-    id: &str,
-    unseen: bool,
-) -> Result<Result<Decision, Vec<Refusal>>, Status> {
-    let now = clock::timestamp(clock::now_ms());
-    let work = {
-        let (state, request, id) = (state.clone(), request.clone(), id.to_owned());
-        move || {
-            let asked = Asked {
-                items: &request.items,
-                id: &id,
-                manager: &request.manager,
-                prune: request.prune.as_ref(),
-                undo: None,
-                unseen,
-            };
-            admission::decide(&state, &asked, now)
-        }
+fn decide(state: &State, request: &ApplyRequest, id: &str, unseen: bool) -> Result<Decision, Vec<Refusal>> {
+    let asked = Asked {
+        items: &request.items,
+        id,
+        manager: &request.manager,
+        prune: request.prune.as_ref(),
+        undo: None,
+        unseen,
     };
+    admission::decide(state, &asked, clock::timestamp(clock::now_ms()))
+}
+
+/// Whether it is decided on in place.
+fn is_small(request: &ApplyRequest) -> bool {
     let bytes: usize = request.items.iter().map(Message::encoded_len).sum();
     // What the rules of a program's own kind take does not go by the size of an object.
     let objects = request.items.iter().filter_map(|item| item.object.as_ref());
-    let may_have_rules = objects.filter_map(object::try_kind).any(Kind::is_custom);
-    match bytes <= IN_PLACE_BYTES_MAX && !may_have_rules {
-        true => Ok(work()),
-        false => blocking(work).await,
-    }
+    bytes <= IN_PLACE_BYTES_MAX && !objects.filter_map(object::try_kind).any(Kind::is_custom)
 }
 
 /// What the history calls it.

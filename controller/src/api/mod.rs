@@ -31,9 +31,10 @@ pub(crate) mod wire;
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use proto::state::v1::command_reply::Reply;
-use proto::state::v1::{Applied, Command, CommandReply, Refused, command};
+use proto::state::v1::{Applied, Command, Refused, command};
 use proto::v1::Object;
 use rpc::v1::api_server::{Api, ApiServer};
 use rpc::v1::{
@@ -146,12 +147,12 @@ impl Service {
     }
 
     /// Writes; the inner result is the state's own.
-    async fn propose(
+    fn propose(
         &self,
         by: &By,
         request_id: String,
         kind: command::Kind,
-    ) -> Result<Result<Applied, Refused>, Status> {
+    ) -> impl Future<Output = Result<Result<Applied, Refused>, Status>> {
         let command = Command {
             request_id,
             time: Some(clock::timestamp(clock::now_ms())),
@@ -160,12 +161,13 @@ impl Service {
             verb: by.verb.clone(),
             ..Default::default()
         };
-        let CommandReply { reply } = self.node.propose(command).await.map_err(proposing)?;
-        match reply {
-            Some(Reply::Applied(applied)) => Ok(Ok(applied)),
-            Some(Reply::Refused(refused)) => Ok(Err(refused)),
-            None => Err(Status::internal("the state gave no answer")),
-        }
+        self.node
+            .propose(command)
+            .map(|told| match told.map_err(proposing)?.reply {
+                Some(Reply::Applied(applied)) => Ok(Ok(applied)),
+                Some(Reply::Refused(refused)) => Ok(Err(refused)),
+                None => Err(Status::internal("the state gave no answer")),
+            })
     }
 }
 

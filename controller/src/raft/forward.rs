@@ -172,7 +172,15 @@ fn failed<T>(status: &Status) -> Try<T> {
 impl<D: Dir> Node<D> {
     /// Commits a command, here or at the leader, and gives what applying it answered. A command with a request id is
     /// tried again until its fate is known; one without is not, once it may have happened.
-    pub async fn propose(&self, mut command: Command) -> Result<CommandReply, ProposeError> {
+    pub fn propose(&self, command: Command) -> impl Future<Output = Result<CommandReply, ProposeError>> {
+        let repeatable = !command.request_id.is_empty();
+        // At once: thousands may wait, and its bytes take a fraction of what it does.
+        let encoded = self.encoded(command);
+        async move { self.commit(encoded?, repeatable).await }
+    }
+
+    /// With the schema level that it needs, unless that or its size is too much.
+    fn encoded(&self, mut command: Command) -> Result<Vec<u8>, ProposeError> {
         command.level = 0;
         let mut encoded = command.encode_to_vec();
         command.level = level::of_encoded(&command, &encoded);
@@ -194,7 +202,10 @@ impl<D: Dir> Node<D> {
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
-        let repeatable = !command.request_id.is_empty();
+        Ok(encoded)
+    }
+
+    async fn commit(&self, encoded: Vec<u8>, repeatable: bool) -> Result<CommandReply, ProposeError> {
         let began = Instant::now();
         let deadline = began + DEADLINE;
         let mut hint = None;
@@ -216,7 +227,7 @@ impl<D: Dir> Node<D> {
                 Try::NearlyFull(cause) => return Err(ProposeError::NearlyFull { cause }),
                 Try::Stopped(cause) => return Err(ProposeError::Stopped { cause }),
             }
-            match self.pause(deadline).await {
+            match Box::pin(self.pause(deadline)).await {
                 Pause::Again => {}
                 Pause::TimeOver => {
                     return Err(

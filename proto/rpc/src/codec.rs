@@ -5,7 +5,13 @@ use std::marker::PhantomData;
 use bytes::{Buf, BufMut};
 use proto::Message;
 use tonic::Status;
-use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
+
+/// What each call's two buffers begin with, and grow by: most messages are smaller, and tonic's own 8 KiB were most of what a call took of
+/// memory.
+const BUFFER_BYTES: usize = 1 << 10;
+/// So much of a stream is gathered before it is sent, where more is ready: tonic's own value.
+const GATHER_BYTES: usize = 32 << 10;
 
 /// Of calls that take one message and answer with another.
 #[derive(Debug)]
@@ -44,6 +50,10 @@ impl<T: Message, U> Encoder for Codec<T, U> {
         out.put_slice(&item.encode_to_vec());
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, GATHER_BYTES)
+    }
 }
 
 impl<T, U: Message> Decoder for Codec<T, U> {
@@ -60,6 +70,10 @@ impl<T, U: Message> Decoder for Codec<T, U> {
         // As gRPC has it for what cannot be read (grpc, doc/statuscodes.md).
         read.map(Some)
             .map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, GATHER_BYTES)
     }
 }
 
