@@ -147,7 +147,8 @@ impl Drive {
             let (now, due) = (clock::now_ms(), turn.follower.due());
             let wait = due.map_or(i64::MAX, |due| due.saturating_sub(now));
             let wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
-            let next = Instant::now() + wait.clamp(pause, INTERVAL);
+            let longest = if due.is_some() { INTERVAL } else { LEVEL_INTERVAL };
+            let next = Instant::now() + wait.clamp(pause, longest);
             let end = turn.heard.as_ref().and_then(|heard| heard.end);
             tokio::select! {
                 biased;

@@ -8,6 +8,7 @@ use super::cluster_test::{Cluster, applied, arrives, has, large_write, open_dirs
 use super::log::{LogError, WriteBy};
 use super::*;
 use crate::store::sim::{Fault, SimDir};
+use crate::store::{Dir, File};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_log_keeps_the_member_from_starting() {
@@ -144,6 +145,47 @@ async fn few_large_entries_do_not_fill_the_disk_for_ever() {
     let written = tokio::time::timeout(Duration::from_secs(60), writes).await;
     written.expect("the log makes room for what is new");
     node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_refuses_writes_while_the_disks_of_most_are_nearly_full() {
+    const DISK_BYTES: usize = 64 << 20;
+    let mut cluster = Cluster::new(1000);
+    let first = cluster.start(1).await;
+    first.node.initialize(cluster.member(1)).await.unwrap();
+    let disk = SimDir::new(Fault::Capacity(DISK_BYTES as u64), 1);
+    let second = cluster
+        .start_on(2, disk.clone(), SimDir::new(Fault::None, 2))
+        .await
+        .unwrap();
+    first.node.add_learner(2, cluster.member(2)).await.unwrap();
+    first.node.promote(2).await.unwrap();
+    let free = usize::try_from(disk.room().unwrap().free).unwrap();
+    let of_others = vec![1; free - DISK_BYTES / 20];
+    disk.create("of-others").unwrap().write_at(&of_others, 0).unwrap();
+    let until = async |is_full: bool| {
+        for i in 0.. {
+            match first.node.propose(write(&format!("{is_full}{i}"))).await {
+                Ok(_) if !is_full => return,
+                Err(ProposeError::NearlyFull { cause }) if is_full => {
+                    return assert!(cause.contains("most controllers"));
+                }
+                Ok(_) | Err(ProposeError::NearlyFull { .. }) => {
+                    tokio::time::sleep(Duration::from_millis(50)).await
+                }
+                Err(cause) => panic!("{cause}"),
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), until(true))
+        .await
+        .expect("it learns of it");
+    disk.remove("of-others").unwrap();
+    tokio::time::timeout(Duration::from_secs(60), until(false))
+        .await
+        .expect("and of its end");
+    second.kill().await;
+    first.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

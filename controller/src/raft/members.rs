@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{Stream, StreamExt, stream};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use state::SCHEMA_LEVEL_MIN;
@@ -42,6 +44,21 @@ impl<D: Dir> Node<D> {
     /// Everyone in the cluster, by number.
     pub fn members(&self) -> Vec<MemberInfo> {
         infos(&self.membership())
+    }
+
+    /// Yields at once, and then, with a pause between, when members or the state may be other ones. Ends with consensus.
+    pub(crate) fn moves(&self, pause: Duration) -> impl Stream<Item = ()> + use<D> {
+        let sources = (self.raft().server_metrics(), self.applied());
+        let later = stream::unfold(sources, move |(mut members, mut applied)| async move {
+            tokio::time::sleep(pause).await;
+            let is_there = tokio::select! {
+                biased;
+                changed = members.changed() => changed.is_ok(),
+                changed = applied.changed() => changed.is_ok(),
+            };
+            is_there.then_some(((), (members, applied)))
+        });
+        stream::iter([()]).chain(later)
     }
 
     /// Who is in the cluster by the log of this member: others may not have that entry yet.

@@ -1,9 +1,11 @@
 //! Tells sessions what changed: each looks only when something of its own may have.
 
 use std::net::{SocketAddr, SocketAddrV4};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use model::{Kind, object};
 use proto::v1::Node as NodeObject;
 use state::view::{Items, View};
@@ -18,7 +20,7 @@ use super::registry::Sessions;
 use crate::raft::{Changed, Node};
 use crate::rest;
 
-/// How often this member looks whether it still is one.
+/// How often at most this member looks whether it still is one, and where the others are.
 const MEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Changes of items are gathered for this time: a Deployment of a thousand pods must not cost each node a thousand transactions of
@@ -38,7 +40,7 @@ pub(crate) async fn dispatch(
     peers.send_replace(Arc::new(known.clone()));
     let mut gathered = Gathered::new(&state, controllers(&node), sessions.clone(), items);
     drop(state);
-    let mut tick = tokio::time::interval(MEMBER_INTERVAL);
+    let mut moved = pin!(node.moves(MEMBER_INTERVAL));
     let mut member = false;
     loop {
         tokio::select! {
@@ -60,7 +62,7 @@ pub(crate) async fn dispatch(
                 Err(RecvError::Closed) => return,
             },
             () = gathered.due() => gathered.look(node.stale()),
-            _ = tick.tick() => {
+            Some(()) = moved.next() => {
                 let now = node.members().iter().any(|info| info.id == node.id());
                 if member && !now {
                     tracing::info!("this controller was removed from the cluster; agents have to go to another one");
