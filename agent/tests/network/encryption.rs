@@ -112,19 +112,25 @@ RULES");
 
     /// Does something while one pod asks the other again and again; returns how many questions had no answer.
     fn lost_during(&mut self, work: impl FnOnce(&mut Self)) -> u64 {
+        let [near, far] = [0, 1].map(|index| {
+            let socket = self.pods[index].run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+            // Less than WireGuard waits before it repeats a handshake.
+            socket.set_read_timeout(Some(Duration::from_secs(4))).unwrap();
+            socket
+        });
+        let to = SocketAddrV4::new(AT_B, far.local_addr().unwrap().port());
         let (ask, done) = std::sync::mpsc::channel::<()>();
-        let pod = Netns(self.pods[0].0.try_clone().unwrap());
         let asking = std::thread::spawn(move || {
+            let there_and_back = || {
+                near.send_to(b"?", to)?;
+                far.send_to(b"!", far.recv_from(&mut [0])?.1)?;
+                near.recv(&mut [0])
+            };
             let mut lost = 0;
             while done.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
-                let shown = pod.sh(&format!("ping -q -i 0.01 -c 50 {AT_B} || true"));
-                let numbers: Vec<u64> = shown
-                    .split_whitespace()
-                    .filter_map(|word| word.parse().ok())
-                    .collect();
-                lost += numbers[numbers.len() - 2] - numbers[numbers.len() - 1];
+                lost += u64::from(there_and_back().is_err());
             }
-            lost
+            lost + u64::from(there_and_back().is_err())
         });
         work(self);
         drop(ask);
