@@ -22,6 +22,7 @@ mod plan;
 mod pod;
 pub mod policy;
 mod ports;
+mod room;
 pub mod services;
 mod shape;
 mod wireguard;
@@ -224,6 +225,7 @@ impl Network {
         network.put_right(&handle, &mut state, &[]).await?.whole()?;
         state.is_obeyed = true;
         drop(state);
+        room::make(); // the rules have had the kernel load what follows connections
         Ok(network)
     }
 

@@ -1,0 +1,61 @@
+//! Room for connections in the kernel, which follows each of them, for two minutes after its end too, and drops new ones when it has no
+//! room. It goes by the machine's memory: one of 1 GiB has 8,192, which 70 new connections a second fill.
+
+use std::path::Path;
+use std::{fs, io};
+
+/// The least of kube-proxy too (`--conntrack-min`). Only those that there are take memory, some 300 bytes each.
+const CONNECTIONS_MIN: u64 = 131_072;
+/// Settings of the kernel (Documentation/networking/nf_conntrack-sysctl.rst) with their least values. Without more lists each would be long.
+const LEAST: [(&str, u64); 2] = [
+    ("nf_conntrack_max", CONNECTIONS_MIN),
+    ("nf_conntrack_buckets", CONNECTIONS_MIN / 2),
+];
+
+/// Raises what is less, and lowers nothing. The node works without it, and says when it runs out.
+pub(super) fn make() {
+    match raise(Path::new("/proc/sys/net/netfilter")) {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            tracing::info!(
+                "how many connections the kernel follows is set in the machine's own network namespace alone"
+            );
+        }
+        Err(error) => {
+            tracing::warn!(%error, "failed to have the kernel follow {CONNECTIONS_MIN} connections")
+        }
+    }
+}
+
+fn raise(settings: &Path) -> io::Result<()> {
+    for (name, least) in LEAST {
+        let path = settings.join(name);
+        let now: u64 = fs::read_to_string(&path)?
+            .trim()
+            .parse()
+            .map_err(io::Error::other)?;
+        // Older kernels take none for no limit.
+        if (1..least).contains(&now) {
+            fs::write(&path, least.to_string())?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_too_little_is_raised_and_nothing_is_lowered() {
+        let settings = tempfile::tempdir().unwrap();
+        let [max, buckets] = LEAST.map(|(name, _)| settings.path().join(name));
+        fs::write(&max, "1000000\n").unwrap();
+        fs::write(&buckets, "8192\n").unwrap();
+        raise(settings.path()).unwrap();
+        assert_eq!(
+            [max, buckets].map(|path| fs::read_to_string(path).unwrap()),
+            ["1000000\n", "65536"]
+        );
+    }
+}
