@@ -18,9 +18,9 @@ use service::owner::work_as;
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A member under load spends a fifth of its time in the C library's allocator, and a tenth in this one.
+/// docs/design/control-plane.md says why this one; `sys::memory` has its settings.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Where `init` and `join` leave what the unit runs with.
 const DATA_DIR: &str = "/var/lib/bulkhead/controller";

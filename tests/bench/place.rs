@@ -22,7 +22,7 @@ use state::{Board, Lease, State, World};
 
 /// The controller's.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const NODES: usize = 5_000;
 const ZONES: usize = 3;

@@ -17,7 +17,7 @@ use tests::{can_run, kernel};
 
 /// The generator shares the processors with what it measures, and should take little of them.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Connections that many clients share, as in etcd's own benchmark.
 const CONNECTIONS_MAX: usize = 100;

@@ -14,6 +14,12 @@ const STACK_BYTES: usize = 128 << 10;
 /// Heaps that threads share.
 const ARENAS_MAX: libc::c_int = 2;
 
+/// What jemalloc reads in the programs that have it (jemalloc(3), "TUNING"). Without a thread of its own it gives memory back only while it
+/// is used: not after a burst of work, when it should.
+// SAFETY: jemalloc has a weak symbol of this name for programs to replace, a pointer to text that ends with a zero.
+#[unsafe(export_name = "malloc_conf")]
+static JEMALLOC_SETTINGS: &[u8; 48] = b"background_thread:true,max_background_threads:1\0";
+
 /// Keeps a long-lived process small between its bursts of work: few heaps, and what is freed of a burst goes back to the
 /// kernel (mallopt(3)). To be called before threads are made.
 pub fn keep_small() -> io::Result<()> {
