@@ -180,7 +180,7 @@ impl Cluster {
         for _ in 0..2000 {
             quiet = if self.step() { 0 } else { quiet + 1 };
             each(self);
-            if quiet > 30 {
+            if quiet > 30 + self.end_ms / STEP_MS {
                 self.rests();
                 return;
             }
