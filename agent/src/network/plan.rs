@@ -249,8 +249,21 @@ pub(super) fn steps(wanted: &Wanted, found: &Found) -> Vec<Step> {
         let is_stale = !wanted.entries.contains(entry) && stands(entry) && !is_replaced;
         is_stale && goes(entry, wanted, &attached)
     });
-    steps.extend(stale.cloned().map(Step::Delete));
+    // Until then it needs what finds the far end of its tunnel.
+    let ends = found.entries.iter().filter_map(|entry| match entry {
+        Entry::Route {
+            to,
+            way: Way::Tunnel { far, .. },
+        } if replaced.contains(to) && !wanted.entries.contains(entry) => Some(mac(*far)),
+        _ => None,
+    });
+    let ends: BTreeSet<Mac> = ends.collect();
+    let (late, early): (Vec<&Entry>, Vec<&Entry>) = stale.partition(|entry| {
+        matches!(entry, Entry::Neighbour { mac, .. } | Entry::Forward { mac, .. } if ends.contains(mac))
+    });
+    steps.extend(early.into_iter().cloned().map(Step::Delete));
     steps.extend(missing.into_iter().cloned().map(Step::Add));
+    steps.extend(late.into_iter().cloned().map(Step::Delete));
     steps
 }
 

@@ -284,10 +284,20 @@ fn routes_to_nodes_move_from_one_interface_to_another_without_a_gap() {
     let moving = steps(&second, &Kernel::right(&first).0);
     let is_add = |step: &Step| matches!(step, Step::Add(Entry::Route { .. }));
     assert!(moving.len() == 2 && moving.iter().all(is_add), "{moving:?}");
-    // From the plain tunnel too: what else belonged to it goes.
+    // From the plain tunnel too: what else belonged to it goes, once no route needs it.
     let moving = steps(&first, &Kernel::right(&wanted()).0);
     let is_gap = |step: &Step| matches!(step, Step::Delete(Entry::Route { .. }));
     assert!(!moving.iter().any(is_gap), "{moving:?}");
+    let is_delete = |step: &Step| {
+        matches!(
+            step,
+            Step::Delete(Entry::Neighbour { .. } | Entry::Forward { .. })
+        )
+    };
+    assert!(
+        moving.iter().rposition(is_add) < moving.iter().position(is_delete),
+        "{moving:?}"
+    );
 }
 
 #[test]
