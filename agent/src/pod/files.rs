@@ -200,7 +200,7 @@ pub(super) fn prepare_small(paths: &Paths, owner: &Owner, fresh: bool) -> Result
     let small = paths.small();
     if fresh {
         remove_tree(&paths.runs())?;
-        if small.exists() && is_mounted(&small)? {
+        if is_mounted(&small).map_err(failed("look at", &small))? {
             unmount_below(&small)?;
         }
     }
@@ -313,17 +313,14 @@ pub(super) fn read_some(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Whether something is mounted on a directory.
-fn is_mounted(path: &Path) -> Result<bool, FileError> {
-    let device = |path: &Path| -> Result<u64, FileError> {
-        Ok(fs::metadata(path).map_err(failed("look at", path))?.dev())
-    };
+pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     let above = path.parent().unwrap_or(path);
-    Ok(device(path)? != device(above)?)
+    Ok(path.exists() && fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
 }
 
 /// Mounts a tmpfs on a directory, which is made, unless something is mounted there: that stays as its containers have it.
 pub(super) fn mount_tmpfs(path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
-    if path.exists() && is_mounted(path)? {
+    if is_mounted(path).map_err(failed("look at", path))? {
         return Ok(());
     }
     make_dir(path, 0o755)?;

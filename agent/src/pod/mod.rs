@@ -77,7 +77,7 @@ use tokio::sync::watch;
 use crate::configs::Configs;
 use crate::node::Node;
 
-pub(crate) use files::{SEEN, remove_tree};
+pub(crate) use files::{SEEN, is_mounted, remove_tree};
 pub use isolation::IsolationError;
 pub(crate) use leave::Leaving;
 pub(crate) use size::{Allotments, requested};

@@ -21,6 +21,7 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 use sys::image::{self, BLOCK_BYTES};
 
 use super::{DATA, VolumeError, failed, make_directory, names};
+use crate::pod::is_mounted;
 
 const IMAGE: &str = "image";
 const MOUNT: &str = "mount";
@@ -102,15 +103,11 @@ fn format(path: &Path, content: &Path) -> io::Result<()> {
     }
 }
 
-fn is_mounted(volume: &Path) -> io::Result<bool> {
-    Ok(fs::metadata(volume.join(MOUNT))?.dev() != fs::metadata(volume)?.dev())
-}
-
 /// Unless it is mounted.
 pub(super) fn mount(volume: &Path) -> Result<(), VolumeError> {
     let (path, place) = (volume.join(IMAGE), volume.join(MOUNT));
     let mount = || -> io::Result<()> {
-        if is_mounted(volume)? {
+        if is_mounted(&place)? {
             return Ok(());
         }
         // A container may still have it: a second mount of the same device is the same file system.
@@ -181,7 +178,7 @@ pub(super) fn grow(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
 /// If it is mounted. Its device goes with the last container that has it.
 pub(super) fn unmount(volume: &Path) -> Result<(), VolumeError> {
     let place = volume.join(MOUNT);
-    let unmount = || match place.exists() && is_mounted(volume)? {
+    let unmount = || match is_mounted(&place)? {
         true => Ok(nix::mount::umount2(&place, MntFlags::MNT_DETACH)?),
         false => Ok(()),
     };
@@ -190,7 +187,7 @@ pub(super) fn unmount(volume: &Path) -> Result<(), VolumeError> {
 
 /// What its files take; none while it is not mounted.
 pub(super) fn used(volume: &Path) -> io::Result<Option<u64>> {
-    if !is_mounted(volume)? {
+    if !is_mounted(&volume.join(MOUNT))? {
         return Ok(None);
     }
     let found = rustix::fs::statvfs(volume.join(MOUNT))?;
