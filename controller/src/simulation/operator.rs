@@ -66,21 +66,28 @@ impl Client {
         }
     }
 
-    async fn delete_any_pod(&mut self) {
+    /// Those with these labels, as any member has them; none where it does not answer.
+    pub(super) async fn pods(&mut self, labels: &str) -> Vec<Object> {
         let request = ListRequest {
             kind: "Pod".to_owned(),
+            label_selector: labels.to_owned(),
             stale: true,
             ..ListRequest::default()
         };
         let member = self.any_member();
         let mut api = self.api(member);
-        let Ok(pods) = self.within(api.list(request)).await else {
-            return;
-        };
-        if pods.items.is_empty() {
+        let listed = self.within(api.list(request)).await;
+        listed.map_or_else(|_| Vec::new(), |pods| pods.items)
+    }
+
+    async fn delete_any_pod(&mut self) {
+        let pods = self.pods("").await;
+        if pods.is_empty() {
             return;
         }
-        let pod = &pods.items[self.random.below(pods.items.len() as u64) as usize];
+        let pod = &pods[self.random.below(pods.len() as u64) as usize];
+        let member = self.any_member();
+        let mut api = self.api(member);
         let target = DeleteOp {
             key: Some(key("Pod", "default", &object::meta(pod).name)),
             grace_period_seconds: (self.random.below(3) == 0).then_some(0),

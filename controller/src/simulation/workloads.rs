@@ -2,7 +2,7 @@
 
 use model::{object, read};
 use proto::state::v1::Evict;
-use rpc::v1::{ApplyItem, ApplyRequest, EvictRequest, ListRequest};
+use rpc::v1::{ApplyItem, ApplyRequest, EvictRequest};
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -126,19 +126,8 @@ impl Client {
 
     /// Asks for all pods of `web` to go, at once and at any members, as drains of several nodes do.
     async fn evict_all(&mut self) {
-        let request = ListRequest {
-            kind: "Pod".to_owned(),
-            label_selector: "app=web".to_owned(),
-            stale: true,
-            ..ListRequest::default()
-        };
-        let member = self.any_member();
-        let mut api = self.api(member);
-        let Ok(pods) = self.within(api.list(request)).await else {
-            return;
-        };
         let mut calls = Vec::new();
-        for pod in &pods.items {
+        for pod in &self.pods("app=web").await {
             let evict = Evict {
                 pod: Some(object::key(pod)),
                 ..Evict::default()
