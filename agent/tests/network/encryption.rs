@@ -25,11 +25,11 @@ impl Cluster {
     fn new() -> Self {
         let (link, nodes) = nodes(Backend::Vxlan);
         link.sh("nft -f - <<'RULES'
-table bridge wire {
+table netdev wire {
   counter clear { }
   counter sealed { }
   chain frames {
-    type filter hook forward priority 0;
+    type filter hook ingress devices = { v1, v2 } priority 0;
     udp dport 4789 counter name clear
     ip saddr 10.244.0.0/16 counter name clear
     udp dport { 51820, 51821 } counter name sealed
@@ -104,7 +104,7 @@ RULES");
     }
 
     fn counted(&self, counter: &str) -> u64 {
-        let shown = self.link.sh(&format!("nft list counter bridge wire {counter}"));
+        let shown = self.link.sh(&format!("nft list counter netdev wire {counter}"));
         let words: Vec<&str> = shown.split_whitespace().collect();
         let at = words.iter().position(|word| *word == "packets").unwrap();
         words[at + 1].parse().unwrap()
@@ -156,6 +156,7 @@ fn can_encrypt(test: &str) -> bool {
 fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
     let mut cluster = Cluster::new();
     assert!(cluster.is_joined());
+    assert!(cluster.counted("clear") > 0, "nobody looks at the wire");
     // Without keys of the other node it is as good as without WireGuard.
     cluster.tell(0, true, true, 0, false);
     assert!(!cluster.is_joined());
