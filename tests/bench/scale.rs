@@ -20,6 +20,10 @@ use proto::v1::{
 };
 use state::State;
 
+/// The controller's.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 const PODS: usize = 150_000;
 const NODES: usize = 5_000;
 /// Pods of one ReplicaSet.
