@@ -1,13 +1,19 @@
 //! Netlink in small steps: find, name, remove.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkMessage, State};
 use rtnetlink::Handle;
+use tokio::time::Instant;
 
 use super::NetworkError;
+
+/// The kernel sees to a carrier at least once a second.
+const CARRIER_WAIT_MAX: Duration = Duration::from_secs(2);
+const CARRIER_PAUSE: Duration = Duration::from_millis(1);
 
 /// A connection in the network namespace of the calling thread. It ends with its last handle.
 pub(super) fn connect() -> Result<Handle, NetworkError> {
@@ -35,6 +41,33 @@ pub(super) async fn index(handle: &Handle, name: &str) -> Result<u32, NetworkErr
             std::io::ErrorKind::NotFound.into(),
         )),
     }
+}
+
+/// Waits until an interface that has just got its carrier takes packets. It drops them until a worker of the kernel has seen to it
+/// (net/core/link_watch.c), which on a busy machine is later than a program sends its first. From Linux 6.8 on, asking for the
+/// interface does that work.
+pub(super) async fn carries(
+    handle: &Handle,
+    name: &str,
+    is_up: fn(State) -> bool,
+) -> Result<(), NetworkError> {
+    let is_up =
+        |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::OperState(state) if is_up(*state));
+    let end = Instant::now() + CARRIER_WAIT_MAX;
+    while Instant::now() < end {
+        match find(handle, name).await? {
+            Some(link) if link.header.flags.contains(LinkFlags::Up) && !link.attributes.iter().any(is_up) => {
+                tokio::time::sleep(CARRIER_PAUSE).await;
+            }
+            // Also where somebody has taken it away or down: no waiting puts that right.
+            _ => return Ok(()),
+        }
+    }
+    tracing::warn!(
+        name,
+        "an interface has no carrier yet: a pod's first packets may be lost"
+    );
+    Ok(())
 }
 
 /// Every interface.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use netlink_packet_route::link::{InfoData, InfoVeth};
+use netlink_packet_route::link::{InfoData, InfoVeth, State};
 use nix::sched::CloneFlags;
 use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
@@ -113,6 +113,10 @@ pub(super) async fn plug(
     let joined = join(handle, port, bridge, mtu).await;
     joined.map_err(NetworkError::netlink(what()))?;
     in_netns(&pod.netns, move || inside.set_up()).await??;
+    // A port's state is unknown until the kernel has first looked; a bridge's for as long as it has never been without a carrier.
+    link::carries(handle, &host, |state| state == State::Up).await?;
+    let is_up = |state| matches!(state, State::Up | State::Unknown);
+    link::carries(handle, &config.bridge, is_up).await?;
     Ok(Plugged {
         fresh: true,
         bridge,

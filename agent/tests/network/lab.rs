@@ -84,6 +84,12 @@ pub(crate) fn nodes(backend: Backend) -> (Netns, [Node; 2]) {
         netns.sh(&format!(
             "ip link set lo up; ip addr add 192.0.2.{number}/24 dev eth0; ip link set eth0 up"
         ));
+        // Until the kernel has seen to a new carrier it drops what comes; at the latest it does so within a second.
+        for name in [format!("v{number}"), "br0".to_owned()] {
+            link.sh(&format!(
+                "timeout 10 sh -c 'until ip link show {name} | grep -q \"state UP\"; do :; done'"
+            ));
+        }
         let config = NetworkConfig {
             bridge: "bulkhead0".to_owned(),
             backend,

@@ -15,8 +15,10 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// Longest that a packet is under way between two namespaces.
+/// How long a packet that is not to come is waited for.
 const UNDER_WAY: Duration = Duration::from_millis(60);
+/// Likewise one that is to come.
+const PATIENCE: Duration = Duration::from_secs(5);
 const PORTS: [u16; 3] = [5001, 5002, 5003];
 
 /// An agent's part in policies, until it is dropped.
@@ -152,6 +154,9 @@ fn policies(views: Vec<PolicyView>, selected: &BTreeMap<&str, Vec<(Ipv4Addr, u16
     }
 }
 
+/// Packets that have come: from whom, to whom, at which port.
+type Heard = BTreeSet<(Ipv4Addr, Ipv4Addr, u16)>;
+
 /// Four pods, two on each node; `a` and `c` are called so by their labels too, the others `b`.
 struct Ground {
     nodes: [Node; 2],
@@ -190,8 +195,8 @@ impl Ground {
             .for_each(|agent| agent.tell(policies.clone()));
     }
 
-    /// Each pod sends to each port of each other one by UDP: who has heard whom, and where.
-    fn heard(&self) -> BTreeSet<(Ipv4Addr, Ipv4Addr, u16)> {
+    /// Each pod sends to each port of each other one by UDP: who has heard whom, and where. Those that are `wanted` are waited for.
+    fn heard(&self, wanted: &Heard) -> Heard {
         let bound = self.pods.iter().flat_map(|(address, _, netns)| {
             let address = *address;
             PORTS.map(|port| {
@@ -213,13 +218,19 @@ impl Ground {
                 }
             });
         }
-        std::thread::sleep(UNDER_WAY);
-        let mut heard = BTreeSet::new();
+        let (sent, mut heard) = (Instant::now(), Heard::new());
         for (to, port, socket) in &bound {
-            socket.set_nonblocking(true).unwrap();
-            while let Ok((_, from)) = socket.recv_from(&mut [0; 8]) {
-                let std::net::SocketAddr::V4(from) = from else {
-                    continue;
+            loop {
+                let mut due = wanted.difference(&heard);
+                let is_due = due.any(|(_, at, at_port)| (at, at_port) == (to, port));
+                let longest = if is_due { PATIENCE } else { UNDER_WAY };
+                let left = longest.saturating_sub(sent.elapsed());
+                socket.set_nonblocking(left.is_zero()).unwrap();
+                socket
+                    .set_read_timeout(Some(left).filter(|left| !left.is_zero()))
+                    .unwrap();
+                let Ok((_, std::net::SocketAddr::V4(from))) = socket.recv_from(&mut [0; 8]) else {
+                    break;
                 };
                 if from.ip() != to {
                     heard.insert((*from.ip(), *to, *port));
@@ -351,8 +362,6 @@ fn lets(rule: &PeerRule, from: bool, peer: Ipv4Addr, to: (Ipv4Addr, u16), select
 #[test]
 fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
     let mut ground = Ground::new();
-    let all = PORTS.len() * ground.pods.len() * (ground.pods.len() - 1);
-    assert_eq!(ground.heard().len(), all, "without policies");
     let at = |third, last| Ipv4Addr::new(10, 244, third, last);
     let selected: Selected = [
         ("x", vec![(at(1, 2), 0), (at(2, 3), 0)]),
@@ -395,7 +404,7 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
                 }
             }
         }
-        let heard = ground.heard();
+        let heard = ground.heard(&wanted);
         let (more, less): (Vec<_>, Vec<_>) = (
             heard.difference(&wanted).collect(),
             wanted.difference(&heard).collect(),
@@ -406,6 +415,7 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
         );
         Ok(())
     };
+    agrees(Vec::new()).expect("without policies");
     // Chance alone may never ask for some element of a selection.
     for id in selected.keys() {
         agrees(vec![naming(id)]).unwrap();
@@ -468,6 +478,7 @@ fn a_pod_sends_as_itself_alone() {
         heard.recv_from(&mut [0; 8]).map(|(_, from)| from.ip())
     };
     send(forged).expect_err("nobody hears it");
+    heard.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(send(own).expect("its own address"), own);
     // Its node does not hear it either.
     let node = &ground.nodes[0];
