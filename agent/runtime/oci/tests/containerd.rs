@@ -286,7 +286,8 @@ fn containerd_sees_through_the_life_of_a_container() {
     wait_for("the end", || ctr.status("killed") == "STOPPED");
     let (_, text) = outcome(ctr.call(&["tasks", "delete", "killed"]));
     assert!(text.contains("non-zero exit code 137"), "{text}");
-    let hungry = ctr.run(&["--memory-limit", "16777216"], "hungry", &["sh", "-c", GLUTTON]);
+    ctr.background("hungry", &["--memory-limit", "33554432"]);
+    let hungry = exec("g", &["hungry", "sh", "-c", GLUTTON]);
     assert_eq!(hungry.0, 137, "{}", hungry.1);
     let mut wanted = vec![
         "/tasks/oom",
@@ -306,6 +307,7 @@ fn containerd_sees_through_the_life_of_a_container() {
     }
     events.kill().unwrap();
     events.wait().unwrap();
+    ctr.succeed(&["tasks", "delete", "--force", "hungry"]);
     // Nothing of them is left in our own state.
     assert_eq!(fs::read_dir(ctr.0.path("oci/default")).unwrap().count(), 0);
 }

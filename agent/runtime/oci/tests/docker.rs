@@ -91,6 +91,14 @@ impl Docker {
         });
     }
 
+    /// All that has happened, a word a line.
+    fn events(&self) -> String {
+        // Up to the next full second, or what came in this one is left out.
+        let until = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1).to_string();
+        let window = ["events", "--since", "0", "--until", &until];
+        self.succeed(&[&window[..], &["--format", "{{.Action}}"]].concat())
+    }
+
     fn inspect(&self, name: &str, field: &str) -> String {
         self.succeed(&["inspect", "--format", field, name])
             .trim()
@@ -253,18 +261,16 @@ fn docker_sees_through_the_life_of_a_container() {
     docker.succeed(&["restart", "--time", "30", "life"]);
     docker.succeed(&["kill", "--signal", "KILL", "life"]);
     assert_eq!(docker.succeed(&["wait", "life"]), "137\n");
-    let flags = ["--name", "hungry", "--memory", "16m", "--memory-swap", "16m"];
-    let (code, text) = docker.run(&flags, &["sh", "-c", GLUTTON]);
+    docker.background("hungry", &["--memory", "32m", "--memory-swap", "32m"]);
+    let (code, text) = exec(&["hungry", "sh", "-c", GLUTTON]);
     assert_eq!(code, 137, "{text}");
+    wait_for("the lack of memory is told", || {
+        docker.events().lines().any(|line| line == "oom")
+    });
+    docker.succeed(&["stop", "--time", "30", "hungry"]);
     assert_eq!(docker.inspect("hungry", "{{.State.OOMKilled}}"), "true");
-    // Up to the next full second, or what came in this one is left out.
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let until = (now + 1).to_string();
-    let window = ["events", "--since", "0", "--until", &until];
-    let events = docker.succeed(&[&window[..], &["--format", "{{.Action}}"]].concat());
-    for action in [
-        "create", "start", "pause", "unpause", "update", "die", "kill", "oom",
-    ] {
+    let events = docker.events();
+    for action in ["create", "start", "pause", "unpause", "update", "die", "kill"] {
         assert!(
             events.lines().any(|line| line == action),
             "{action} not in {events}"

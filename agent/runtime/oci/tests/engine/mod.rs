@@ -25,7 +25,8 @@ pub(crate) use crate::program::runtime;
 /// Goes on until it is told to end, and then ends with 5.
 pub(crate) const SERVICE: &str = "echo started; trap 'exit 5' TERM; while :; do sleep 0.1; done";
 
-/// Takes memory until there is none.
+/// Takes memory until there is none. containerd hears of that and of a container's end on two ways, and tells the first only if it comes
+/// before the group is gone: who wants it told has this run beside a first process that stays.
 pub(crate) const GLUTTON: &str = "dd if=/dev/zero of=/dev/null bs=512M count=1";
 
 /// Programs that cannot be executed, and the words by which engines know why.
