@@ -1,7 +1,8 @@
 //! Processes are killed without warning; what was promised goes on.
 
+use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -71,9 +72,14 @@ fn a_write_succeeds_within_two_seconds_of_the_leaders_death() {
 }
 
 /// A pod that counts, and who reads its log.
-struct Counted(std::process::Child);
+struct Counted {
+    reader: Child,
+    lines: BufReader<ChildStdout>,
+    read: String,
+}
 
 impl Counted {
+    /// Returns when the first line has come: who finds no agent or controller at the start says so, and does not wait for one.
     fn begin(cluster: &Cluster) -> Self {
         let script = "i=0; while :; do i=$((i+1)); echo $i; [ $((i % 20)) -ne 0 ] || sleep 1; done";
         cluster.apply(&format!(
@@ -81,24 +87,27 @@ impl Counted {
              containers:\n    - name: main\n      image: hello:1\n      command: [sh, -c, '{script}']\n"
         ));
         cluster.ready("count");
-        let logs = cluster
-            .command(&["logs", "-f", "count"])
-            .stdout(std::process::Stdio::piped())
-            .spawn();
-        Self(logs.expect("ctl logs"))
+        let mut logs = cluster.command(&["logs", "-f", "count"]);
+        let mut reader = logs.stdout(Stdio::piped()).spawn().expect("ctl logs");
+        let mut lines = BufReader::new(reader.stdout.take().expect("piped"));
+        let mut read = String::new();
+        lines.read_line(&mut read).expect("text");
+        assert_eq!(read, "1\n");
+        Self { reader, lines, read }
     }
 
     /// Each line was read once, and the reader ends with the container.
     #[track_caller]
-    fn end(self, cluster: &Cluster) {
+    fn end(mut self, cluster: &Cluster) {
         let last: usize = cluster
             .ok(&["logs", "--tail", "1", "count"])
             .trim()
             .parse()
             .expect("a number");
         cluster.ok(&["delete", "pod/count"]);
-        let read = self.0.wait_with_output().expect("ctl logs");
-        let read = String::from_utf8(read.stdout).expect("text");
+        self.lines.read_to_string(&mut self.read).expect("text");
+        self.reader.wait().expect("ctl logs");
+        let read = self.read;
         let numbers: Vec<usize> = read.lines().filter_map(|line| line.parse().ok()).collect();
         assert!(numbers.len() >= last, "{last} lines were written: {read}");
         assert!(numbers.iter().copied().eq(1..=numbers.len()), "{read}");
