@@ -192,6 +192,7 @@ impl Watching {
 fn line(event: &Value) -> Bytes {
     let mut line = event.to_string();
     line.push('\n');
+    line.shrink_to_fit(); // it is held for as long as the client does not read
     Bytes::from(line)
 }
 
