@@ -355,20 +355,27 @@ impl Volumes {
             }
         }
         let there = names(&self.directory).map_err(failed("look at", &self.directory))?;
-        for name in there.iter().filter(|name| name.starts_with(NEW)) {
+        // Each is tried: one that can't be removed keeps no other's room.
+        let cleared: Vec<_> = there.iter().map(|name| self.clear_one(name)).collect();
+        cleared.into_iter().collect::<Result<(), _>>()?;
+        Ok(waits)
+    }
+
+    /// Removes an entry of the volumes' directory if it is what is left of one.
+    fn clear_one(&self, name: &str) -> Result<(), VolumeError> {
+        let path = self.directory.join(name);
+        if name.starts_with(NEW) {
             let _turn = locked(&self.turn); // whoever is still making it has put it in place by then
-            remove_whole(&self.directory.join(name))?;
-        }
-        for name in there.iter().filter(|name| name.starts_with(GONE)) {
-            let gone = self.directory.join(name);
-            let project = quota::project(&gone.join(DATA));
-            remove_whole(&gone)?;
+            remove_whole(&path)?;
+        } else if name.starts_with(GONE) {
+            let project = quota::project(&path.join(DATA));
+            remove_whole(&path)?;
             if let Some(project) = project {
                 let given = quota::give_back(&self.directory, project);
-                given.map_err(failed("give back the quota of", &gone))?;
+                given.map_err(failed("give back the quota of", &path))?;
             }
         }
-        Ok(waits)
+        Ok(())
     }
 }
 

@@ -1,4 +1,5 @@
 use proto::v1::{ObjectMeta, PersistentVolumeClaimVolumeSource, Volume};
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
 use super::*;
 use crate::ledger::Change;
@@ -152,6 +153,22 @@ fn what_was_half_made_goes_though_nobody_asks_for_it_again() {
     fs::write(new.join("image"), "all its room").unwrap();
     assert_eq!(carry_out(node, &BTreeSet::new()), None);
     assert!(!new.exists());
+}
+
+#[test]
+fn what_can_not_be_removed_keeps_nothing_else() {
+    let light = Light::new();
+    let node = &light.node;
+    let left = [NEW, GONE].map(|prefix| node.settings.volumes_dir().join(format!("{prefix}{UID}")));
+    for (stays, goes) in [(&left[0], &left[1]), (&left[1], &left[0])] {
+        left.iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        let file = File::create(stays.join("file")).unwrap();
+        let flags = ioctl_getflags(&file).unwrap();
+        ioctl_setflags(&file, flags | IFlags::IMMUTABLE).unwrap();
+        let again = carry_out(node, &BTreeSet::new());
+        ioctl_setflags(&file, flags).unwrap();
+        assert_eq!((again, stays.exists(), goes.exists()), (Some(AGAIN), true, false));
+    }
 }
 
 #[test]
