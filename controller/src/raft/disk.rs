@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::Instant;
 
 use super::log;
 use super::node::{Inner, Node};
@@ -16,8 +15,6 @@ use crate::store::{Dir, Watched};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Likewise one that a busy log could fill meanwhile.
 const INTERVAL_NEAR: Duration = Duration::from_millis(200);
-/// How often a leader asks the others about theirs while nothing is written: it was a tenth of what an idle one did.
-const INTERVAL_QUIET: Duration = Duration::from_secs(10);
 const NEAR_BYTES: u64 = 1 << 30;
 /// A log of more segments is made shorter, however few entries it has: a gibibyte of them.
 const SEGMENTS_MAX: usize = 64;
@@ -26,8 +23,6 @@ const SEGMENTS_MAX: usize = 64;
 pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
     let mut pause = INTERVAL_NEAR;
     let mut asked = None;
-    // At which end of the log, and when, most voters had room.
-    let mut roomy: Option<(u64, Instant)> = None;
     loop {
         tokio::time::sleep(pause).await;
         let Some(inner) = member.upgrade() else { return };
@@ -42,16 +37,10 @@ pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
         shorten(&inner, &mut asked).await;
         let node = Node { inner };
         let leads = node.leadership().borrow().is_me;
-        let (end, now) = (node.progress().last_log_index, Instant::now());
-        let is_known = roomy.is_some_and(|(at, since)| at == end && now < since + INTERVAL_QUIET);
-        if leads && is_known && !near {
-            continue;
-        }
         let full = match leads {
             true => lead(&node).await,
             false => None,
         };
-        roomy = (leads && full.is_none()).then_some((end, now));
         node.inner.full_majority.store(full.map(Arc::new));
     }
 }
