@@ -1,10 +1,13 @@
 //! Many calls in few messages: commands that are proposed at the same time become one entry of the log, and reads that begin
 //! at the same time ask once who leads. What comes while one is under way goes with the next.
 
+use std::ops::Range;
 use std::sync::Weak;
+use std::time::Duration;
 
 use proto::state::v1::CommandReply;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use super::forward::Try;
 use super::node::{Inner, LEADER_TIMEOUT, Node};
@@ -17,6 +20,11 @@ const QUEUE_MAX: usize = 4096;
 const BATCH_COMMANDS_MAX: usize = 256;
 /// Bytes after which nothing more is added to an entry; a single command may be larger.
 const BATCH_BYTES_MAX: usize = 256 << 10;
+/// Sizes of entries for which it is worth waiting: single callers are not kept, and in larger ones each command's share of the cost is small.
+const COMPANY: Range<usize> = 4..64;
+const COMPANY_WAIT_MAX: Duration = Duration::from_millis(10);
+/// The runtime's timers end at the next whole one of these.
+const TICK: Duration = Duration::from_millis(1);
 
 /// A call that waits for its answer.
 pub(super) struct Asked<Q, A> {
@@ -101,7 +109,25 @@ async fn proposals<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<Pro
         };
         let (batch, rest) = batch(first, &mut queue);
         held = rest;
+        let (answered, begun) = (batch.len(), Instant::now());
         propose(Node { inner }, batch).await;
+        if held.is_none() {
+            company(&queue, answered, begun.elapsed()).await;
+        }
+    }
+}
+
+/// Waits for callers that were just answered: most come again at once. Else they miss the next entry and wait for all of it, and two
+/// groups take turns with entries of half the size. Not for longer than their entry `took`, which is what it can save them.
+pub(super) async fn company<T>(queue: &mpsc::Receiver<T>, answered: usize, took: Duration) {
+    let expected = queue.len() + answered * 3 / 4;
+    if !COMPANY.contains(&answered) || expected >= COMPANY.end {
+        return;
+    }
+    let end = Instant::now() + took.min(COMPANY_WAIT_MAX);
+    // By the clock: to be woken by each that comes would cost more than is gained.
+    while queue.len() < expected && Instant::now() + TICK <= end {
+        tokio::time::sleep(Duration::from_nanos(1)).await;
     }
 }
 

@@ -1,9 +1,14 @@
 //! Commands that are proposed together, through a follower and at the leader.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use proto::state::v1::{CommandReply, command_reply};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::cluster_test::{Cluster, applied, large_write, write};
+use super::gather::company;
 
 /// Commands at a time.
 const COMMANDS: u64 = 200;
@@ -54,5 +59,35 @@ async fn large_commands_among_small_ones_all_arrive() {
             .await
             .into_iter()
             .for_each(|reply| applied(reply.unwrap()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn those_that_were_answered_together_are_waited_for_and_no_longer_than_it_gains() {
+    // So many were answered after so long, and one comes again each millisecond, up to so many.
+    for (answered, took_ms, again, waited_ms) in [
+        (1, 8, 0, 0..=0),
+        (3, 8, 3, 0..=0),
+        (4, 8, 4, 3..=4),
+        (4, 0, 4, 0..=0),
+        (20, 8, 0, 7..=8),
+        (20, 5000, 0, 9..=10),
+        (200, 8, 200, 0..=0),
+    ] {
+        let (callers, queue) = mpsc::channel(256);
+        tokio::spawn(async move {
+            for _ in 0..again {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                // Nobody may wait any more.
+                callers.send(()).await.ok();
+            }
+        });
+        let begun = Instant::now();
+        company(&queue, answered, Duration::from_millis(took_ms)).await;
+        let waited = begun.elapsed().as_millis();
+        assert!(
+            waited_ms.contains(&waited),
+            "{answered} after {took_ms} ms: {waited} ms"
+        );
     }
 }

@@ -51,10 +51,12 @@ pub(super) enum Op {
 pub(super) enum Writer<D: Dir> {
     Queue {
         ops: Option<mpsc::Sender<Op>>,
+        /// What is committed is written with the next write, and goes to the writer ahead of that: alone it would wake it for nothing.
+        committed: Option<Op>,
         /// None for a task: it ends with the queue.
         thread: Option<JoinHandle<()>>,
     },
-    Caller(Box<Mutex<Hand<D>>>),
+    Caller(Box<Hand<D>>),
 }
 
 /// Core and index together: what carries out a batch.
@@ -73,7 +75,7 @@ impl<D: Dir> Writer<D> {
     ) -> Result<Self, LogError> {
         let mut hand = Hand { core, index, writes };
         match write_by {
-            WriteBy::Caller => Ok(Self::Caller(Box::new(Mutex::new(hand)))),
+            WriteBy::Caller => Ok(Self::Caller(Box::new(hand))),
             WriteBy::Thread => {
                 hand.core.spare = Some(Spare::Wanted);
                 let (ops, queue) = mpsc::channel(QUEUE_MAX);
@@ -83,6 +85,7 @@ impl<D: Dir> Writer<D> {
                     .map_err(LogError::Thread)?;
                 Ok(Self::Queue {
                     ops: Some(ops),
+                    committed: None,
                     thread: Some(thread),
                 })
             }
@@ -91,29 +94,36 @@ impl<D: Dir> Writer<D> {
                 tokio::spawn(hand.run_in_simulated_time(queue));
                 Ok(Self::Queue {
                     ops: Some(ops),
+                    committed: None,
                     thread: None,
                 })
             }
         }
     }
 
-    pub(super) async fn send(&self, op: Op) -> Result<(), io::Error> {
+    pub(super) async fn send(&mut self, op: Op) -> Result<(), io::Error> {
         match self {
             Self::Caller(hand) => {
-                hand.lock().expect("no holder panics").carry_out(vec![op]);
+                hand.carry_out(vec![op]);
                 Ok(())
             }
-            Self::Queue { ops, .. } => {
+            Self::Queue { committed, .. } if matches!(op, Op::Committed(_)) => {
+                *committed = Some(op);
+                Ok(())
+            }
+            Self::Queue { ops, committed, .. } => {
                 let ops = ops.as_ref().expect("taken only when dropped");
-                ops.send(op)
-                    .await
-                    .map_err(|_| io::Error::other("the log's writer has ended"))
+                for op in committed.take().into_iter().chain([op]) {
+                    let sent = ops.send(op).await;
+                    sent.map_err(|_| io::Error::other("the log's writer has ended"))?;
+                }
+                Ok(())
             }
         }
     }
 
     /// Waits until it is on disk.
-    pub(super) async fn durably(&self, op: impl FnOnce(Done) -> Op) -> Result<(), io::Error> {
+    pub(super) async fn durably(&mut self, op: impl FnOnce(Done) -> Op) -> Result<(), io::Error> {
         let (sender, receiver) = oneshot::channel();
         self.send(op(Done::Told(sender))).await?;
         receiver
@@ -125,8 +135,17 @@ impl<D: Dir> Writer<D> {
 impl<D: Dir> Drop for Writer<D> {
     fn drop(&mut self) {
         match self {
-            Self::Caller(hand) => hand.get_mut().expect("no holder panics").finish(),
-            Self::Queue { ops, thread } => {
+            Self::Caller(hand) => hand.finish(),
+            Self::Queue {
+                ops,
+                committed,
+                thread,
+            } => {
+                if let (Some(ops), Some(committed)) = (ops.as_ref(), committed.take())
+                    && ops.try_send(committed).is_err()
+                {
+                    tracing::debug!("what is committed was not noted; the next start asks the leader");
+                }
                 drop(ops.take()); // whoever writes ends after what is queued
                 if let Some(thread) = thread.take()
                     && thread.join().is_err()
