@@ -171,7 +171,7 @@ pub(crate) async fn many(
     let mut targets = Vec::new();
     let mut next = list::request(call, target)?;
     loop {
-        let page = list::page(call, target, next.clone()).await?;
+        let page = list::page(call, target, next.clone()).await?.into_inner();
         targets.extend(page.items.iter().map(|object| {
             let uid = &object::meta(object).uid;
             options.of(object::key(object), uid)

@@ -1,10 +1,11 @@
 //! GET: one object, or a list of them, whole or in pages.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use http::{Response, StatusCode};
+use http::{Extensions, Response, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use proto::v1::Object;
@@ -20,6 +21,28 @@ use crate::shown;
 
 /// Objects that are written in place; more take the processor for a while, off the threads that serve connections.
 const IN_PLACE_MAX: usize = 50;
+/// How often, and how far apart, a page in the middle of an answer is asked for while its caller has too much that is not read.
+const TRIES_MAX: u32 = 30;
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Text that was made of an answer of the API. That counts against its caller for as long as there are its extensions: until this is sent.
+struct Unsent {
+    text: Vec<u8>,
+    _count: Extensions,
+}
+
+impl Unsent {
+    fn bytes(mut text: Vec<u8>, count: Extensions) -> Bytes {
+        text.shrink_to_fit();
+        Bytes::from_owner(Self { text, _count: count })
+    }
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
 
 /// Which state of the cluster a client wants to see (Kubernetes, "API Concepts", resource versions).
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -75,19 +98,22 @@ impl Wanted {
 
 pub(crate) async fn one(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     let stale = Wanted::parse(&call.query)? == Wanted::Any;
-    let object = get(call, target, stale).await?;
-    Ok(shown::json(StatusCode::OK, &target.shown(call, object)))
+    let (_, object, count) = ask_one(call, target, stale).await?.into_parts();
+    let text = Unsent::bytes(target.shown(call, object).to_string().into_bytes(), count);
+    Ok(shown::response(StatusCode::OK, "application/json", text))
 }
 
 pub(crate) async fn get(call: &Call, target: &Target, stale: bool) -> Result<Object, Failure> {
+    Ok(ask_one(call, target, stale).await?.into_inner())
+}
+
+async fn ask_one(call: &Call, target: &Target, stale: bool) -> Result<tonic::Response<Object>, Failure> {
     let request = GetRequest {
         key: Some(target.key()),
         stale,
     };
     let answer = call.api().get(call.ask(request)).await;
-    answer
-        .map(tonic::Response::into_inner)
-        .map_err(|status| target.subject().failure(status))
+    answer.map_err(|status| target.subject().failure(status))
 }
 
 /// What a list or a watch asks for, beside where it begins.
@@ -115,7 +141,7 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
         r#continue: go_on.to_owned(),
         ..request(call, target)?
     };
-    let first = page(call, target, request.clone()).await?;
+    let (_, first, count) = page(call, target, request.clone()).await?.into_parts();
     // A page that follows is of the revision of the first, whatever else is said.
     if go_on.is_empty() {
         wanted.check(first.revision)?;
@@ -133,11 +159,12 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
     text.extend(items(call, target, first.items, true).await?);
     if rest.is_empty() {
         text.extend(b"]}");
+        let text = Unsent::bytes(text, count);
         return Ok(shown::response(StatusCode::OK, "application/json", text));
     }
     // The next pages are read as the client reads them.
     let (call, target) = (call.clone(), target.clone());
-    let begun = stream::once(async move { Ok(Frame::data(Bytes::from(text))) });
+    let begun = stream::once(async move { Ok(Frame::data(Unsent::bytes(text, count))) });
     let more = stream::unfold(Some(rest), move |rest| {
         let (call, target, request) = (call.clone(), target.clone(), request.clone());
         async move {
@@ -164,24 +191,32 @@ async fn following(
     target: &Target,
     request: ListRequest,
 ) -> Result<(Bytes, Option<String>), Failure> {
-    let next = page(call, target, request).await?;
+    // A client can ask again for what was refused, but not for the rest of an answer.
+    let mut tries = 1;
+    let (_, next, count) = loop {
+        match page(call, target, request.clone()).await {
+            Err(failure) if failure.code() == StatusCode::TOO_MANY_REQUESTS && tries < TRIES_MAX => {
+                tries += 1
+            }
+            answer => break answer?.into_parts(),
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
     let mut text = items(call, target, next.items, false).await?;
     let rest = Some(next.r#continue).filter(|rest| !rest.is_empty());
     if rest.is_none() {
         text.extend(b"]}");
     }
-    Ok((Bytes::from(text), rest))
+    Ok((Unsent::bytes(text, count), rest))
 }
 
 pub(crate) async fn page(
     call: &Call,
     target: &Target,
     request: ListRequest,
-) -> Result<ListResponse, Failure> {
+) -> Result<tonic::Response<ListResponse>, Failure> {
     let answer = call.api().list(call.ask(request)).await;
-    answer
-        .map(tonic::Response::into_inner)
-        .map_err(|status| target.subject().failure(status))
+    answer.map_err(|status| target.subject().failure(status))
 }
 
 async fn items(call: &Call, target: &Target, objects: Vec<Object>, first: bool) -> Result<Vec<u8>, Failure> {

@@ -101,7 +101,7 @@ pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<
                 limit: 1,
                 ..list::request(call, target)?
             };
-            list::page(call, target, one).await?.revision
+            list::page(call, target, one).await?.get_ref().revision
         }
     };
     let request = WatchRequest {

@@ -17,7 +17,7 @@ use tower::Service;
 use super::bearer::{self, Bearers, Cut, End};
 use super::intake::{Held, Intake, collect, streamed};
 use super::wire::{self, Frames, MESSAGE_BYTES_MAX};
-use super::{authorize, impersonate};
+use super::{authorize, impersonate, unread};
 use crate::audit::{Audit, Entry};
 use crate::figures::Figures;
 use crate::security::identity::Identity;
@@ -31,6 +31,8 @@ pub(crate) struct Guard<S> {
     audit: Audit,
     figures: Figures,
     intake: Intake,
+    /// Apart from requests: who does not read can still write.
+    answers: Intake,
 }
 
 impl<S> Guard<S> {
@@ -42,6 +44,7 @@ impl<S> Guard<S> {
             audit,
             figures,
             intake: Intake::default(),
+            answers: Intake::default(),
         }
     }
 }
@@ -68,23 +71,29 @@ where
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let (bearers, audit, figures) = (self.bearers.clone(), self.audit.clone(), self.figures.clone());
-        let intake = self.intake.clone();
+        let (intake, answers) = (self.intake.clone(), self.answers.clone());
         Box::pin(async move {
             let (began, path) = (Instant::now(), request.uri().path().to_owned());
+            let call = wire::input(&path).and_then(|_| path.rsplit('/').next());
             let answer = match admit(request, &bearers, &audit, &intake).await {
                 Ok((request, end, held)) => {
+                    let reader = request.extensions().get::<Identity>();
+                    let reader = reader.filter(|_| call.is_some_and(unread::counts));
+                    let room = reader.map(|reader| answers.hold(reader.to_string()));
                     let answer = inner.call(request).await?;
                     drop(held);
-                    match end {
-                        Some(end) => answer.map(|body| bearer::cut(body, end, Cut::Answer)),
-                        None => answer,
+                    match (end, room) {
+                        (Some(end), _) => answer.map(|body| bearer::cut(body, end, Cut::Answer)),
+                        (None, Some(room)) => unread::counted(answer, room)
+                            .await
+                            .unwrap_or_else(Status::into_http),
+                        (None, None) => answer,
                     }
                 }
                 Err(status) => status.into_http(),
             };
             // One that is refused has its status in front.
             let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code());
-            let call = wire::input(&path).and_then(|_| path.rsplit('/').next());
             figures.answered(call.unwrap_or("unknown"), &format!("{code:?}"), began.elapsed());
             Ok(answer)
         })

@@ -26,6 +26,7 @@ mod review;
 mod rotation;
 pub(crate) mod status;
 mod top;
+mod unread;
 mod watch;
 pub(crate) mod wire;
 

@@ -13,6 +13,7 @@ use proto::v1::Object;
 use rpc::v1::{GetRequest, ListRequest, ListResponse, WhyResponse};
 use state::State;
 use state::view::slices::{self, Slices};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -25,6 +26,8 @@ use crate::{clock, why};
 const PAGE_BYTES_MAX: usize = 16 << 20;
 /// Objects of one page.
 const PAGE_OBJECTS_MAX: usize = 10_000;
+/// Pages that are put together at a time: each is a copy of its objects, which counts against nobody before it is an answer.
+const MADE_MAX: usize = 4;
 /// Lists that can be gone on with at the revision at which they began.
 const PAGES_MAX: usize = 32;
 /// How long: a page follows the other within seconds.
@@ -143,9 +146,19 @@ fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>
 }
 
 /// What lists in pages are read from, until they are read.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Pages {
     kept: Arc<Mutex<VecDeque<(Instant, Source)>>>,
+    turns: Arc<Semaphore>,
+}
+
+impl Default for Pages {
+    fn default() -> Self {
+        Self {
+            kept: Arc::default(),
+            turns: Arc::new(Semaphore::new(MADE_MAX)),
+        }
+    }
 }
 
 impl Pages {
@@ -214,7 +227,11 @@ impl Service {
         };
         let read = source.clone();
         let controllers = controllers(&self.node);
-        let (items, last) = blocking(move || read.page(&filter, after.as_ref(), limit, &controllers)).await?;
+        let turn = self.pages.turns.clone().acquire_owned().await;
+        let turn = turn.expect("never closed");
+        // The turn goes with the work, which goes on when its caller has gone.
+        let make = move || (read.page(&filter, after.as_ref(), limit, &controllers), turn);
+        let ((items, last), _turn) = blocking(make).await?;
         let revision = source.revision();
         let next = last.map_or_else(String::new, |key| go_on(revision, &key));
         if !next.is_empty() {

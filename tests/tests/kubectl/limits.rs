@@ -5,6 +5,8 @@ use std::future::poll_fn;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use h2::SendStream;
+use prost::Message;
+use rpc::v1::ListRequest;
 use serde_json::json;
 use tests::cluster::text;
 use tests::rest::{self, Answer, Rest};
@@ -43,8 +45,7 @@ fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
             .unwrap_or_else(|late| Err(anyhow::Error::from(late)))
             .context(what.to_owned())?;
         ensure!(!cluster.ok(&["events", "-A"]).contains("NodeNotReady"), "{what}");
-        let status = kernel::status(cluster.process("controller-1").pid);
-        let peak = status["VmHWM"].trim_end_matches(" kB").parse::<u64>()? / 1024;
+        let peak = peak_mib(&cluster)?;
         println!("{what}: peak of the controller's memory so far {peak} MiB");
         ensure!(peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
         Ok(())
@@ -190,4 +191,90 @@ async fn unread_watches(access: &Access) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Were all kept, that would be 2 GiB at either door.
+#[test]
+fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
+    if !can_run("lists_that_nobody_reads_are_bounded", &["ip", "nft"]) {
+        return Ok(());
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let access = Access::of(&cluster);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let both = async {
+        let reader = Rest::connect(&access).await?;
+        for number in 0..50 {
+            write(&reader, &format!("large-{number}"), 200 << 10).await?;
+        }
+        for by_grpc in [false, true] {
+            let unread = unread_lists(&access, by_grpc).await?;
+            // What is small has room, and the rest once they are gone.
+            reader.get(&format!("{MAPS}/large-0"), JSON).await?.json().await?;
+            drop(unread);
+            let mut list = loop {
+                let (answer, _) = reader.begin("GET", MAPS, &[]).await?;
+                let answer = Answer::new(answer.await?);
+                if answer.code != 429 {
+                    break answer.json().await?;
+                }
+            };
+            ensure!(
+                list["items"]
+                    .take()
+                    .as_array()
+                    .is_some_and(|items| items.len() >= 50),
+                "{list}"
+            );
+        }
+        Ok(())
+    };
+    runtime.block_on(async { timeout(4 * MINUTE, both).await })??;
+    let peak = peak_mib(&cluster)?;
+    println!("peak of the controller's memory: {peak} MiB");
+    ensure!(peak < MEMORY_MIB_MAX, "{peak} MiB");
+    Ok(())
+}
+
+/// Asks for 200 lists at once: most are refused, and the others stay open.
+async fn unread_lists(access: &Access, by_grpc: bool) -> anyhow::Result<Vec<http::Response<h2::RecvStream>>> {
+    let rest = Rest::connect(access).await?;
+    let mut asked = Vec::new();
+    for _ in 0..200 {
+        if by_grpc {
+            let headers = [("content-type", "application/grpc")];
+            let (answer, mut stream) = rest.begin("POST", "/bulkhead.rpc.v1.Api/List", &headers).await?;
+            let request = ListRequest {
+                kind: "ConfigMap".to_owned(),
+                ..ListRequest::default()
+            };
+            let message = request.encode_to_vec();
+            let length = u32::try_from(message.len())?.to_be_bytes();
+            stream.send_data([&[0][..], &length, &message].concat().into(), true)?;
+            asked.push(answer);
+        } else {
+            asked.push(rest.begin("GET", MAPS, &[]).await?.0);
+        }
+    }
+    let mut open = Vec::new();
+    for answer in asked {
+        let answer = answer.await?;
+        let status = tonic::Status::from_header_map(answer.headers());
+        if answer.status() != 429 && status.is_none_or(|it| it.code() != tonic::Code::ResourceExhausted) {
+            open.push(answer);
+        }
+    }
+    ensure!(
+        (1..=6).contains(&open.len()),
+        "{} lists of 10 MiB are held",
+        open.len()
+    );
+    Ok(open)
+}
+
+fn peak_mib(cluster: &Cluster) -> anyhow::Result<u64> {
+    let status = kernel::status(cluster.process("controller-1").pid);
+    Ok(status["VmHWM"].trim_end_matches(" kB").parse::<u64>()? / 1024)
 }
