@@ -279,6 +279,21 @@ proptest! {
     }
 }
 
+/// The thread is told it only with the next write, and here there is none.
+#[test]
+fn what_is_committed_is_known_after_a_clean_end() {
+    block_on(async {
+        let dir = SimDir::new(Fault::None, 1);
+        let committed = Some(LogId::new_term_index(1, 0));
+        let mut store = LogStore::open(dir.clone(), SEGMENT, keys(), WriteBy::Thread).unwrap();
+        append(&mut store, vec![entry(1, 0, 10)]).await.unwrap();
+        store.save_committed(committed).await.unwrap();
+        drop(store);
+        let mut store = LogStore::open(dir, SEGMENT, keys(), WriteBy::Caller).unwrap();
+        assert_eq!(store.read_committed().await.unwrap(), committed);
+    });
+}
+
 /// Others may have entries first, so that they are known to be committed before they are on this disk. A start applies what is
 /// committed: it has to be there, also when the crash came as a new segment began.
 #[test]
