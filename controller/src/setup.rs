@@ -29,7 +29,7 @@ use service::attempt::{self, Attempt};
 use state::{LEASE_MS, SCHEMA_LEVEL};
 
 use crate::audit::Audit;
-use crate::raft::{Member, MemberId, Node, NodeConfig, ProposeError, StartError};
+use crate::raft::{Member, MemberId, Node, NodeConfig, ProposeError, StartError, Thread};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, CaError, Subject};
 use crate::security::live::LiveCertificate;
@@ -405,45 +405,52 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
 
     let (log, snapshots) = places.open_store()?;
     let tls = live.client_config(authorities.trust());
-    let node = Node::start(NodeConfig::new(identity.id, keys), log, snapshots, tls).await?;
-    node.initialize(identity.member()).await?;
-    let command = |kind| Command {
-        request_id: new_uuid(),
-        time: Some(proto::Timestamp {
-            seconds: unix_now() as i64,
-            nanos: 0,
-        }),
-        kind: Some(kind),
-        ..Default::default()
-    };
-    // There is no other member to ask what it knows. Before the settings: what they make is what a cluster of this level has.
-    let level = SCHEMA_LEVEL;
-    node.propose(command(command::Kind::RaiseLevel(RaiseLevel { level })))
-        .await?;
+    let (config, me) = (NodeConfig::new(identity.id, keys), identity.member());
+    let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
+    // Tasks of the library hold the directories beyond its end. They go with their thread: the member can be run at once.
+    let consensus = Thread::start().map_err(|cause| failed(&cause))?;
+    let written = consensus.spawn(async move {
+        let node = Node::start(config, log, snapshots, tls).await?;
+        let written = write_first_entries(&node, me, settings).await;
+        node.shutdown().await;
+        written
+    });
+    written.await.map_err(|cause| failed(&cause))??;
+    drop(consensus);
+    let file = places.admin_file();
+    write_admin(&authorities, &identity.address, "admin", &file)?;
+    places.write_identity(&identity)?;
+    Ok(file)
+}
+
+async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings) -> Result<(), SetupError> {
+    node.initialize(me).await?;
     let encryption = Transaction {
         operations: vec![Operation {
             operation: Some(state::offer_encryption(crate::clock::now_ms())),
         }],
         ..Default::default()
     };
-    let settled = async {
-        for kind in [
-            command::Kind::Settings(settings),
-            command::Kind::Transaction(encryption),
-        ] {
-            if let Some(command_reply::Reply::Refused(refused)) = node.propose(command(kind)).await?.reply {
-                return Err(SetupError::Settings(refused.message));
-            }
+    for kind in [
+        // There is no other member to ask what it knows. Before the settings: what they make is what a cluster of this level has.
+        command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }),
+        command::Kind::Settings(settings),
+        command::Kind::Transaction(encryption),
+    ] {
+        let command = Command {
+            request_id: new_uuid(),
+            time: Some(proto::Timestamp {
+                seconds: unix_now() as i64,
+                nanos: 0,
+            }),
+            kind: Some(kind),
+            ..Default::default()
+        };
+        if let Some(command_reply::Reply::Refused(refused)) = node.propose(command).await?.reply {
+            return Err(SetupError::Settings(refused.message));
         }
-        Ok(())
-    };
-    let settled = settled.await;
-    node.shutdown().await;
-    settled?;
-    let file = places.admin_file();
-    write_admin(&authorities, &identity.address, "admin", &file)?;
-    places.write_identity(&identity)?;
-    Ok(file)
+    }
+    Ok(())
 }
 
 /// Makes an administrator with what this member has on its disk: the way back in when nobody has a certificate any more.

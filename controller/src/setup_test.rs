@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use proto::Message;
 use proto::state::v1::{Command, Token, TokenChange, UseToken, command, token_change};
 use rcgen::{CertificateParams, KeyPair};
@@ -101,9 +102,11 @@ impl Controller {
     fn run(&self) -> Running {
         let (stop, stopped) = oneshot::channel::<()>();
         let stopped = async { stopped.await.unwrap_or(()) };
+        // Else who waits for its answers only says that none came.
+        let running = run(self.options(), stopped).inspect_err(|cause| eprintln!("it has ended: {cause:?}"));
         Running {
             stop,
-            ended: tokio::spawn(run(self.options(), stopped)),
+            ended: tokio::spawn(running),
         }
     }
 
@@ -411,6 +414,12 @@ async fn a_controller_is_set_up_once_and_notices_that_its_log_is_gone() {
     std::fs::remove_dir_all(controller.places.data.join("log")).unwrap();
     let lost = run(controller.options(), std::future::pending()).await;
     assert!(matches!(lost, Err(RunError::LogLost { .. })), "{lost:?}");
+}
+
+/// On one thread: whatever was left to other tasks is not done before this one waits.
+#[tokio::test]
+async fn a_cluster_that_was_begun_holds_none_of_its_directories() {
+    Controller::begun().await.places.open_store().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
