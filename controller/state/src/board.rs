@@ -242,12 +242,16 @@ impl Board {
         for (key, time) in again {
             self.queue.add(key.clone(), time);
         }
+        // Whatever has become of the pod that stood for them: others were to get nodes with it, or found that room taken.
+        let is_refused_pod = |key: &ObjectKey| key.kind == Kind::Pod && self.refused.contains_key(key);
+        if due.iter().any(is_refused_pod) {
+            self.places.add(self.classes.waiting());
+        }
         for key in due {
             if changed.contains(&key) {
                 self.lately.insert(key, now);
             } else {
                 self.refused.remove(&key);
-                self.places.wake(state, &key);
             }
         }
         batches

@@ -10,7 +10,7 @@ use proto::v1::Event;
 
 use super::Board;
 use super::batch::{Batch, Batches};
-use super::classes::{Class, ClassKey, ClassMap, ClassSet, waits};
+use super::classes::{Class, ClassKey, ClassMap, ClassSet};
 use crate::event;
 use crate::key::ObjectKey;
 use crate::loops::{BATCH_MAX, Step};
@@ -72,15 +72,6 @@ impl Parked {
 impl Places {
     pub(super) fn add(&mut self, classes: impl IntoIterator<Item = ClassKey>) {
         self.due.extend(classes);
-    }
-
-    /// Pods like this one are due, if it waits.
-    pub(super) fn wake(&mut self, state: &State, key: &ObjectKey) {
-        if let Some(pod) = state.records.get(key).and_then(|record| record.pod())
-            && waits(pod)
-        {
-            self.due.insert(ClassKey::of(key, pod));
-        }
     }
 
     /// Claims, volumes or classes have changed: whoever waits for some is due.
@@ -397,7 +388,7 @@ impl<'a> Turn<'a> {
         self.step(first, bind, event::placed(key, pod, node, self.now));
     }
 
-    /// One that is refused is due again with all of its class, of which this is the `first`.
+    /// `first`: the pod that stands for its class. After a refusal all that wait are due again.
     fn step(&mut self, first: &ObjectKey, operation: Op, event: Event) {
         let step = Step {
             operations: vec![operation],

@@ -101,8 +101,14 @@ impl Leader {
 
     /// One turn. Whether there was something to propose.
     pub(crate) fn turn(&mut self) -> bool {
+        self.overtaken_turn(|_| {})
+    }
+
+    /// One in which something comes between the decision and the log.
+    fn overtaken_turn(&mut self, meanwhile: impl FnOnce(&mut Self)) -> bool {
         self.board.hear(self.world());
         let batches = self.board.next(&self.state, self.now);
+        meanwhile(self);
         for batch in &batches {
             match self.apply(&batch.command) {
                 true => self.events.extend(batch.events.iter().cloned()),
@@ -635,6 +641,22 @@ proptest! {
         leader.rest();
     }
 
+    /// What is decided may be out of date when it comes into the log.
+    #[test]
+    fn who_is_overtaken_overlooks_nothing(incidents in prop::collection::vec((any_incident(), 0..3), 1..40)) {
+        let mut leader = Leader::with_nodes(&NODES);
+        for (incident, turns) in &incidents {
+            for _ in 0..*turns {
+                leader.turn();
+            }
+            match incident {
+                Incident::Turns(_) | Incident::Rest => leader.happen(incident),
+                _ => drop(leader.overtaken_turn(|leader| leader.happen(incident))),
+            }
+        }
+        leader.rest();
+    }
+
     /// Whatever is written.
     #[test]
     fn whatever_comes_nothing_is_overlooked(
@@ -706,6 +728,19 @@ fn what_is_refused_is_tried_again_ever_later_and_by_itself() {
         waits.push(leader.board.due().unwrap() - since);
     }
     assert_eq!(waits, [10, 20, 40, 80, 160, 320, 640, 1000, 1000, 1000]);
+}
+
+#[test]
+fn room_that_a_refused_step_had_taken_goes_to_who_found_none() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.rest();
+    for name in ["a", "b"] {
+        let spec = Some(pod_spec("big:1", &[("cpu", "1500m"), ("memory", if name == "a" { "1Mi" } else { "2Mi" })]));
+        leader.run(vec![put(from(Pod { spec, ..pod(name) }))]);
+    }
+    leader.overtaken_turn(|leader| assert!(leader.run(vec![delete("Pod", "a")])));
+    leader.rest();
+    assert_eq!(leader.pod(0).unwrap().spec.unwrap().node_name, "n1");
 }
 
 type Told = (String, String, String);
