@@ -190,6 +190,8 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
         .http1()
         .timer(TokioTimer::new())
         .max_buf_size(HEAD_BYTES_MAX)
+        // Else it copies each answer, whatever its size, and lets go of the one that is counted (`api/unread.rs`).
+        .writev(true)
         .header_read_timeout(IDLE_TIMEOUT);
     server
         .http2()

@@ -32,6 +32,12 @@ pub fn status(pid: i32) -> BTreeMap<String, String> {
         .collect()
 }
 
+/// The most that it has had in memory, in MiB.
+pub fn peak_mib(pid: i32) -> u64 {
+    let kib = status(pid)["VmHWM"].trim_end_matches(" kB").parse::<u64>();
+    kib.expect("a number of KiB") / 1024
+}
+
 /// Whether it runs: not gone and no zombie. One whose first thread has ended before others still holds its files.
 pub fn runs(pid: i32) -> bool {
     let status = status(pid);

@@ -83,11 +83,7 @@ impl Target {
         );
         let events = self.cluster.ok(&["events", "-A"]);
         assert!(!events.contains("NodeNotReady"), "{what}: {events}");
-        let pid = self.cluster.process("controller-1").pid;
-        let peak = kernel::status(pid)["VmHWM"]
-            .trim_end_matches(" kB")
-            .parse::<u64>();
-        let peak = peak.expect("a number") / 1024;
+        let peak = kernel::peak_mib(self.cluster.process("controller-1").pid);
         println!("{what}: peak of the controller's memory so far {peak} MiB");
         assert!(peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
     }

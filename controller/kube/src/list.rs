@@ -21,9 +21,10 @@ use crate::shown;
 
 /// Objects that are written in place; more take the processor for a while, off the threads that serve connections.
 const IN_PLACE_MAX: usize = 50;
-/// How often, and how far apart, a page in the middle of an answer is asked for while its caller has too much that is not read.
+/// How often, and how far apart, a page in the middle of an answer is asked for while too much is not read, or nobody leads.
 const TRIES_MAX: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
+const PASSING: [StatusCode; 2] = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
 
 /// Text that was made of an answer of the API. That counts against its caller for as long as there are its extensions: until this is sent.
 struct Unsent {
@@ -195,9 +196,7 @@ async fn following(
     let mut tries = 1;
     let (_, next, count) = loop {
         match page(call, target, request.clone()).await {
-            Err(failure) if failure.code() == StatusCode::TOO_MANY_REQUESTS && tries < TRIES_MAX => {
-                tries += 1
-            }
+            Err(failure) if PASSING.contains(&failure.code()) && tries < TRIES_MAX => tries += 1,
             answer => break answer?.into_parts(),
         }
         tokio::time::sleep(PAUSE).await;

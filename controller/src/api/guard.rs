@@ -79,12 +79,14 @@ where
                 Ok((request, end, held)) => {
                     let reader = request.extensions().get::<Identity>();
                     let reader = reader.filter(|_| call.is_some_and(unread::counts));
-                    let room = reader.map(|reader| answers.hold(reader.to_string()));
+                    let reader = reader.zip(request.extensions().get::<Caller>());
+                    let room =
+                        reader.map(|(who, caller)| (answers.hold(who.to_string()), caller.dismissed.clone()));
                     let answer = inner.call(request).await?;
                     drop(held);
                     match (end, room) {
                         (Some(end), _) => answer.map(|body| bearer::cut(body, end, Cut::Answer)),
-                        (None, Some(room)) => unread::counted(answer, room)
+                        (None, Some((room, dismissed))) => unread::counted(answer, room, dismissed)
                             .await
                             .unwrap_or_else(Status::into_http),
                         (None, None) => answer,

@@ -199,7 +199,7 @@ async fn ask_with(
         }),
         address: ([127, 0, 0, 1], 1).into(),
         stranger: None,
-        told_of_end: Arc::new(Notify::new()),
+        dismissed: Arc::new(Notify::new()),
     };
     let media_type = match method {
         "PATCH" if path.contains("fieldManager=") => "application/apply-patch+yaml",

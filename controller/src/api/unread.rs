@@ -3,10 +3,13 @@
 
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
 use http_body_util::{BodyExt, Full};
+use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -15,13 +18,23 @@ use super::intake::Held;
 /// Calls whose one answer can be large, and can be refused when it is there: nothing was done for it.
 const READS: [&str; 7] = ["Get", "List", "History", "Why", "Describe", "Inspect", "Top"];
 
+/// A caller has this long to take an answer, as at Kubernetes' API server (`--request-timeout`), and what it needs over the slowest link.
+const TAKING: Duration = Duration::from_secs(60);
+/// Bytes a second of that link.
+const LINK_BYTES: usize = 256 << 10;
+
 pub(super) fn counts(call: &str) -> bool {
     READS.contains(&call)
 }
 
 /// An answer that counts against its caller until it is sent, or a refusal in its place. Whoever makes another answer of it in this
-/// process keeps its extensions for as long: they hold the count too.
-pub(super) async fn counted(answer: Response<Body>, mut held: Held) -> Result<Response<Body>, Status> {
+/// process keeps its extensions for as long: they hold the count too. One that is not taken in time ends its connection
+/// (`dismissed`), which is the only way to get it back from the server.
+pub(super) async fn counted(
+    answer: Response<Body>,
+    mut held: Held,
+    dismissed: Arc<Notify>,
+) -> Result<Response<Body>, Status> {
     if answer.headers().contains_key(Status::GRPC_STATUS) {
         return Ok(answer); // a refusal, which has no body
     }
@@ -30,9 +43,17 @@ pub(super) async fn counted(answer: Response<Body>, mut held: Held) -> Result<Re
     let trailers = whole.trailers().cloned();
     let bytes = whole.to_bytes();
     held.more(bytes.len()).map_err(refusal)?;
-    let held = Arc::new(held);
-    parts.extensions.insert(held.clone());
-    let bytes = Bytes::from_owner(Counted { bytes, _held: held });
+    let time = TAKING + Duration::from_secs((bytes.len() / LINK_BYTES) as u64);
+    let limit = tokio::spawn(async move {
+        tokio::time::sleep(time).await;
+        dismissed.notify_one();
+    });
+    let count = Arc::new(Count {
+        _held: held,
+        _limit: AbortOnDropHandle::new(limit),
+    });
+    parts.extensions.insert(count.clone());
+    let bytes = Bytes::from_owner(Counted { bytes, _count: count });
     let body = Full::new(bytes).with_trailers(ready(trailers.map(Ok)));
     Ok(Response::from_parts(parts, Body::new(body)))
 }
@@ -47,9 +68,14 @@ fn refusal(full: Status) -> Status {
     Status::new(full.code(), message)
 }
 
+struct Count {
+    _held: Held,
+    _limit: AbortOnDropHandle<()>,
+}
+
 struct Counted {
     bytes: Bytes,
-    _held: Arc<Held>,
+    _count: Arc<Count>,
 }
 
 impl AsRef<[u8]> for Counted {
@@ -68,7 +94,7 @@ mod tests {
         let (intake, large) = (Intake::default(), Bytes::from(vec![0; 40 << 20]));
         let ask = async |caller: &str| {
             let answer = Response::new(Body::new(Full::new(large.clone())));
-            counted(answer, intake.hold(caller.to_owned())).await
+            counted(answer, intake.hold(caller.to_owned()), Arc::default()).await
         };
         let (parts, mut body) = ask("ann").await.unwrap().into_parts();
         let last = body
@@ -87,5 +113,22 @@ mod tests {
         assert_eq!(ask("ann").await.unwrap_err().code(), Code::ResourceExhausted);
         drop(parts);
         ask("ann").await.expect("all is let go");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_is_not_taken_in_time_ends_its_connection_and_one_that_is_does_not() {
+        let (intake, dismissed) = (Intake::default(), Arc::new(Notify::new()));
+        let ask = async || {
+            let answer = Response::new(Body::new(Full::new(Bytes::from(vec![0; 10 * LINK_BYTES]))));
+            counted(answer, intake.hold("ann".to_owned()), dismissed.clone())
+                .await
+                .unwrap()
+        };
+        let ends_within = async |time| tokio::time::timeout(time, dismissed.notified()).await.is_ok();
+        drop(ask().await);
+        assert!(!ends_within(10 * TAKING).await);
+        let _unread = ask().await;
+        assert!(!ends_within(TAKING + Duration::from_secs(9)).await);
+        assert!(ends_within(Duration::from_secs(2)).await);
     }
 }

@@ -1,6 +1,7 @@
 //! Real handshakes over loopback: who gets in, who does not, and what a certificate can be made to say.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use rustls::ClientConfig;
@@ -9,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_stream::StreamExt;
+use tonic::transport::server::Connected;
 
 use super::ca::{Authority, Issued, SHORT_LIFE, Subject};
 use super::identity::{ADMINS, Authenticated, Identity, member_server_name};
@@ -56,7 +58,6 @@ pub(super) async fn serve_those(trust: &Trust, shown: &Issued, auth: ClientAuth)
     tokio::spawn(async move {
         while let Some(connection) = connections.next().await {
             let mut connection = connection.unwrap();
-            use tonic::transport::server::Connected;
             let Caller { authenticated, .. } = connection.connect_info();
             connection
                 .write_all(authenticated.identity.to_string().as_bytes())
@@ -107,6 +108,27 @@ async fn each_role_is_recognised_by_its_certificate() {
         connect(&server, anonymous, NAME).await.unwrap(),
         "system:anonymous"
     );
+}
+
+#[tokio::test]
+async fn a_dismissed_caller_is_cut_off_though_it_reads_nothing() {
+    let ca = authority();
+    let live = LiveCertificate::new(&ca.issue(&member(1), unix_now()).unwrap()).unwrap();
+    let tls = live.server_tls(&Trust::new(ca.certificate()).unwrap(), ClientAuth::Optional);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut connections = listen::accept(listener, tls.unwrap(), 1, Revoked::nothing());
+    let connector = TlsConnector::from(Arc::new(rpc::tls::client_config(ca.certificate(), None).unwrap()));
+    let _deaf = connector.connect(NAME.try_into().unwrap(), stream).await.unwrap();
+    let mut connection = connections.next().await.unwrap().unwrap();
+    connection.connect_info().dismissed.notify_one();
+    let mut endless = tokio::io::repeat(0);
+    let writing = tokio::time::timeout(
+        Duration::from_secs(30),
+        tokio::io::copy(&mut endless, &mut connection),
+    );
+    let cause = writing.await.expect("it ends").unwrap_err();
+    assert_eq!(cause.kind(), std::io::ErrorKind::TimedOut);
 }
 
 #[tokio::test]

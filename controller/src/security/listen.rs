@@ -58,8 +58,8 @@ pub struct Caller {
     pub address: SocketAddr,
     /// Of a connection without a certificate.
     pub(crate) stranger: Option<Arc<Stranger>>,
-    /// A call was told that the certificate of the connection has ended.
-    pub(crate) told_of_end: Arc<Notify>,
+    /// Ends the connection, after a last answer: its certificate has ended, or it does not take what it asked for.
+    pub(crate) dismissed: Arc<Notify>,
 }
 
 /// A connection that showed no certificate. It is anybody's, and for a short time, until a token says whose it is.
@@ -81,7 +81,7 @@ impl Caller {
             authenticated: Arc::new(bearer),
             address: self.address,
             stranger: self.stranger.clone(),
-            told_of_end: self.told_of_end.clone(),
+            dismissed: self.dismissed.clone(),
         })
     }
 }
@@ -181,7 +181,7 @@ pub fn identity_in(extensions: &tonic::Extensions) -> Result<Identity, Status> {
     match caller.authenticated.current(super::unix_now()) {
         Ok(identity) => Ok(identity.clone()),
         Err(ended) => {
-            caller.told_of_end.notify_one();
+            caller.dismissed.notify_one();
             Err(Status::unauthenticated(ended.to_string()))
         }
     }
@@ -250,7 +250,7 @@ async fn run(
                     };
                     authenticated.revoked = revoked.includes(&authenticated);
                     let authenticated = Arc::new(authenticated);
-                    let told_of_end = Arc::new(Notify::new());
+                    let dismissed = Arc::new(Notify::new());
                     let mut stranger = None;
                     let mut known = None;
                     let end: Pin<Box<dyn Future<Output = ()> + Send>> = match &*authenticated {
@@ -264,7 +264,7 @@ async fn run(
                                 counted: Mutex::new(counted),
                                 until,
                             }));
-                            Box::pin(stay(end))
+                            Box::pin(either(stay(end), last_answer(dismissed.clone())))
                         }
                         certified => {
                             known = Some(counted);
@@ -276,7 +276,7 @@ async fn run(
                                         revoked.wait_for(authenticated.clone()),
                                         trusted.end_of_trust_in(chain),
                                     );
-                                    Box::pin(either(refused, last_answer(told_of_end.clone())))
+                                    Box::pin(either(refused, last_answer(dismissed.clone())))
                                 }
                             }
                         }
@@ -285,7 +285,7 @@ async fn run(
                         authenticated,
                         address,
                         stranger,
-                        told_of_end,
+                        dismissed,
                     };
                     Connection {
                         stream,
@@ -312,8 +312,8 @@ async fn run(
     }
 }
 
-async fn last_answer(told_of_end: Arc<Notify>) {
-    told_of_end.notified().await;
+async fn last_answer(dismissed: Arc<Notify>) {
+    dismissed.notified().await;
     tokio::time::sleep(LAST_ANSWER_TIME).await;
 }
 
@@ -353,32 +353,59 @@ impl Connected for Connection {
     }
 }
 
+impl Connection {
+    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.end.as_mut().poll(cx).is_ready() {
+            // Not to be polled again, and over all the same.
+            self.end = Box::pin(std::future::ready(()));
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(())
+    }
+
+    /// A server that can't write reads no more: it has to hear of the end here.
+    fn or_end<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if written.is_pending() {
+            self.check(cx)?;
+        }
+        written
+    }
+}
+
 impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.end.as_mut().poll(cx).is_ready() {
-            // Not to be polled again, and over all the same.
-            self.end = Box::pin(std::future::ready(()));
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
+        self.check(cx)?;
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.or_end(cx, written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.or_end(cx, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let written = Pin::new(&mut self.stream).poll_flush(cx);
+        self.or_end(cx, written)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        let written = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.or_end(cx, written)
     }
 }
 
@@ -411,7 +438,7 @@ mod tests {
                 counts: counts.clone(),
                 until,
             })),
-            told_of_end: Arc::default(),
+            dismissed: Arc::default(),
         };
         assert_eq!(of("system:anonymous"), 1);
         let known = caller.recognised(bearer("robot", 101), 100).unwrap();

@@ -79,7 +79,7 @@ pub(super) fn caller(identity: Identity) -> Caller {
         }),
         address: ([127, 0, 0, 1], 1).into(),
         stranger: None,
-        told_of_end: Arc::default(),
+        dismissed: Arc::default(),
     }
 }
 

@@ -45,7 +45,7 @@ fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
             .unwrap_or_else(|late| Err(anyhow::Error::from(late)))
             .context(what.to_owned())?;
         ensure!(!cluster.ok(&["events", "-A"]).contains("NodeNotReady"), "{what}");
-        let peak = peak_mib(&cluster)?;
+        let peak = kernel::peak_mib(cluster.process("controller-1").pid);
         println!("{what}: peak of the controller's memory so far {peak} MiB");
         ensure!(peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
         Ok(())
@@ -229,10 +229,10 @@ fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
                 "{list}"
             );
         }
-        Ok(())
+        unread_lists_of_http_1(&access).await
     };
     runtime.block_on(async { timeout(4 * MINUTE, both).await })??;
-    let peak = peak_mib(&cluster)?;
+    let peak = kernel::peak_mib(cluster.process("controller-1").pid);
     println!("peak of the controller's memory: {peak} MiB");
     ensure!(peak < MEMORY_MIB_MAX, "{peak} MiB");
     Ok(())
@@ -274,7 +274,24 @@ async fn unread_lists(access: &Access, by_grpc: bool) -> anyhow::Result<Vec<http
     Ok(open)
 }
 
-fn peak_mib(cluster: &Cluster) -> anyhow::Result<u64> {
-    let status = kernel::status(cluster.process("controller-1").pid);
-    Ok(status["VmHWM"].trim_end_matches(" kB").parse::<u64>()? / 1024)
+/// The same with a connection for each, as Python's client asks.
+async fn unread_lists_of_http_1(access: &Access) -> anyhow::Result<()> {
+    let mut open = Vec::new();
+    for _ in 0..20 {
+        let mut stream = BufReader::new(rest::tls(access).await?);
+        stream
+            .write_all(format!("GET {MAPS} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes())
+            .await?;
+        let mut line = String::new();
+        stream.read_line(&mut line).await?;
+        if line.starts_with("HTTP/1.1 200") {
+            open.push(stream);
+        }
+    }
+    ensure!(
+        (1..=6).contains(&open.len()),
+        "{} lists of 10 MiB are held for HTTP/1.1",
+        open.len()
+    );
+    Ok(())
 }
