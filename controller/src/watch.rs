@@ -1,10 +1,10 @@
 //! Recent changes, for watches: a bounded ring by revision. A reader that is behind the oldest of them lists again; nothing
 //! is kept for it, so that a slow one costs nobody anything.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use model::object;
+use model::{Kind, object};
 use proto::v1::Object;
 use state::{Change, Happened};
 use tokio::sync::broadcast::error::RecvError;
@@ -47,18 +47,53 @@ pub(crate) struct TooOld {
     oldest: u64,
 }
 
-/// The ring; clones are the same one.
+/// The ring; clones are the same one. Readers name the kind that they follow, or `None` for all.
 #[derive(Clone)]
 pub(crate) struct Ring {
     kept: Arc<Mutex<Kept>>,
-    head: watch::Sender<u64>,
 }
 
 struct Kept {
-    changes: VecDeque<(Change, usize)>,
+    changes: VecDeque<Entry>,
     bytes: usize,
-    /// Every change after this revision is in here.
-    floor: u64,
+    /// The revision at which it was empty.
+    began: u64,
+    /// The one that it has reached.
+    head: u64,
+    kinds: BTreeMap<Option<Kind>, Track>,
+}
+
+struct Entry {
+    change: Change,
+    /// Of the change, at hand for who passes over thousands.
+    kind: Option<Kind>,
+    bytes: usize,
+}
+
+/// The changes of one kind. Who follows it is neither woken by those of others, nor left behind by them.
+#[derive(Default)]
+struct Track {
+    /// The last one that is no longer kept.
+    gone: u64,
+    newest: u64,
+    news: watch::Sender<u64>,
+}
+
+impl Track {
+    fn reach(&mut self, revision: u64) {
+        self.newest = revision;
+        if !self.news.is_closed() {
+            self.news.send_replace(revision);
+        }
+    }
+}
+
+/// Changes that follow each other.
+#[derive(Debug)]
+pub(crate) struct Part {
+    pub(crate) changes: Vec<Change>,
+    /// There are no others of their kind up to this revision.
+    pub(crate) reached: u64,
 }
 
 impl Ring {
@@ -67,35 +102,35 @@ impl Ring {
         let kept = Kept {
             changes: VecDeque::new(),
             bytes: 0,
-            floor: revision,
+            began: revision,
+            head: revision,
+            kinds: BTreeMap::new(),
         };
-        let (head, _) = watch::channel(revision);
         Self {
             kept: Arc::new(Mutex::new(kept)),
-            head,
         }
     }
 
     /// Adds changes, in the order of their revisions; the oldest go. Readers are shown all of these or none.
     pub(crate) fn push(&self, changes: impl IntoIterator<Item = Change>) {
         let mut kept = self.lock();
-        let mut last = None;
         for change in changes {
-            let bytes = change.bytes();
-            last = Some(change.revision);
+            let (kind, bytes) = (change.kind(), change.bytes());
+            kept.head = change.revision;
+            for kind in [kind, None] {
+                kept.kinds.entry(kind).or_default().reach(change.revision);
+            }
             kept.bytes += bytes;
-            kept.changes.push_back((change, bytes));
+            kept.changes.push_back(Entry { change, kind, bytes });
         }
         while kept.changes.len() > CHANGES_MAX || kept.bytes > BYTES_MAX {
-            let Some((oldest, bytes)) = kept.changes.pop_front() else {
+            let Some(oldest) = kept.changes.pop_front() else {
                 break;
             };
-            kept.bytes -= bytes;
-            kept.floor = oldest.revision;
-        }
-        drop(kept);
-        if let Some(last) = last {
-            self.head.send_replace(last);
+            kept.bytes -= oldest.bytes;
+            for kind in [oldest.kind, None] {
+                kept.kinds.entry(kind).or_default().gone = oldest.change.revision;
+            }
         }
     }
 
@@ -103,31 +138,47 @@ impl Ring {
     pub(crate) fn reset(&self, revision: u64) {
         let mut kept = self.lock();
         kept.changes.clear();
-        kept.bytes = 0;
-        kept.floor = revision;
-        drop(kept);
-        self.head.send_replace(revision);
+        (kept.bytes, kept.began, kept.head) = (0, revision, revision);
+        for track in kept.kinds.values_mut() {
+            track.gone = revision;
+            track.reach(revision);
+        }
     }
 
     /// Up to `count` changes after a revision; none yet when it is the newest or is still to come.
-    pub(crate) fn after(&self, revision: u64, count: usize) -> Result<Vec<Change>, TooOld> {
+    pub(crate) fn after(&self, revision: u64, kind: Option<Kind>, count: usize) -> Result<Part, TooOld> {
         let kept = self.lock();
-        if revision < kept.floor {
+        let track = kept.kinds.get(&kind);
+        let oldest = kept.began.max(track.map_or(0, |track| track.gone));
+        if revision < oldest {
             return Err(TooOld {
                 after: revision,
-                oldest: kept.floor,
+                oldest,
             });
         }
-        let start = kept
-            .changes
-            .partition_point(|(change, _)| change.revision <= revision);
-        let next = kept.changes.range(start..).take(count);
-        Ok(next.map(|(change, _)| change.clone()).collect())
+        let behind = |revision| {
+            kept.changes
+                .partition_point(|entry| entry.change.revision <= revision)
+        };
+        let newest = track.map_or(0, |track| track.newest).max(revision);
+        let next = kept.changes.range(behind(revision)..behind(newest));
+        let next = next.filter(|entry| kind.is_none() || entry.kind == kind);
+        let changes: Vec<_> = next.take(count).map(|entry| entry.change.clone()).collect();
+        let reached = match changes.last() {
+            Some(last) if changes.len() == count => last.revision,
+            _ => kept.head.max(revision),
+        };
+        Ok(Part { changes, reached })
     }
 
-    /// The newest revision, as it moves.
-    pub(crate) fn head(&self) -> watch::Receiver<u64> {
-        self.head.subscribe()
+    /// The revision that it has reached.
+    pub(crate) fn head(&self) -> u64 {
+        self.lock().head
+    }
+
+    /// Changes when there is something to be read.
+    pub(crate) fn news(&self, kind: Option<Kind>) -> watch::Receiver<u64> {
+        self.lock().kinds.entry(kind).or_default().news.subscribe()
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {

@@ -56,18 +56,18 @@ fn an_object_that_begins_to_match_is_added_and_one_that_stops_is_deleted() {
 #[test]
 fn a_reader_behind_the_oldest_change_lists_again() {
     let ring = Ring::new(10);
-    assert!(ring.after(10, 100).unwrap().is_empty());
-    assert!(ring.after(9, 100).is_err());
+    assert!(ring.after(10, None, 100).unwrap().changes.is_empty());
+    assert!(ring.after(9, None, 100).is_err());
     ring.push([put(11, map("a", "red"), None)]);
-    assert_eq!(ring.after(10, 100).unwrap().len(), 1);
-    assert!(ring.after(11, 100).unwrap().is_empty());
+    assert_eq!(ring.after(10, None, 100).unwrap().changes.len(), 1);
+    assert!(ring.after(11, None, 100).unwrap().changes.is_empty());
     assert!(
-        ring.after(500, 100).unwrap().is_empty(),
+        ring.after(500, None, 100).unwrap().changes.is_empty(),
         "what is to come is waited for"
     );
     ring.reset(20);
     assert_eq!(
-        ring.after(11, 100).unwrap_err(),
+        ring.after(11, None, 100).unwrap_err(),
         TooOld {
             after: 11,
             oldest: 20
@@ -80,8 +80,11 @@ fn the_ring_is_bounded() {
     let ring = Ring::new(0);
     let many = CHANGES_MAX as u64 + 100;
     ring.push((1..=many).map(|revision| put(revision, map("a", "red"), None)));
-    assert!(ring.after(99, 1).is_err());
-    assert_eq!(ring.after(100, usize::MAX).unwrap().len(), CHANGES_MAX);
+    assert!(ring.after(99, None, 1).is_err());
+    assert_eq!(
+        ring.after(100, None, usize::MAX).unwrap().changes.len(),
+        CHANGES_MAX
+    );
     let big = object::from(ConfigMap {
         data: [("key".to_owned(), "x".repeat(BYTES_MAX / 4))].into(),
         ..Default::default()
@@ -89,8 +92,37 @@ fn the_ring_is_bounded() {
     for revision in 1..=8 {
         ring.push([put(many + revision, big.clone(), None)]);
     }
-    assert!(ring.after(many + 4, 10).is_err());
+    assert!(ring.after(many + 4, None, 10).is_err());
     assert!(ring.lock().bytes <= BYTES_MAX);
+}
+
+#[test]
+fn who_follows_a_kind_is_neither_woken_nor_left_behind_by_others() {
+    let (ring, secrets) = (Ring::new(0), Some(Kind::Secret));
+    let secret = |revision| put(revision, object::named(Kind::Secret, "default", "a"), None);
+    let read = |from, count| {
+        let part = ring.after(from, secrets, count)?;
+        let revisions: Vec<_> = part.changes.iter().map(|change| change.revision).collect();
+        Ok::<_, TooOld>((revisions, part.reached))
+    };
+    ring.push([secret(1)]);
+    let news = ring.news(secrets);
+    let last = CHANGES_MAX as u64 + 100;
+    ring.push((2..=last).map(|revision| put(revision, map("a", "red"), None)));
+    assert!(!news.has_changed().unwrap());
+    assert_eq!(read(1, 10), Ok((vec![], last)));
+    assert!(read(0, 10).is_err(), "one of its own is gone");
+    ring.push([
+        secret(last + 1),
+        secret(last + 2),
+        put(last + 3, map("a", "red"), None),
+    ]);
+    assert!(news.has_changed().unwrap());
+    assert_eq!(read(1, 1), Ok((vec![last + 1], last + 1)));
+    assert_eq!(read(1, 10), Ok((vec![last + 1, last + 2], last + 3)));
+    let news = ring.news(Some(Kind::Node));
+    ring.reset(last + 9);
+    assert!(news.has_changed().unwrap() && ring.after(last, Some(Kind::Node), 1).is_err());
 }
 
 /// A state with what it was told to do, and the sets of changes that came of it.
@@ -186,7 +218,7 @@ async fn a_ring_follows_what_is_applied() {
     let (changes, _) = broadcast::channel(2);
     let ring = Ring::new(0);
     let feeding = tokio::spawn(feed(ring.clone(), receiver, changes.subscribe()));
-    let mut head = ring.head();
+    let mut head = ring.news(None);
     let start = told.state.revision();
     head.wait_for(|head| *head == start).await.unwrap();
     told.put("a", "red");
@@ -197,11 +229,11 @@ async fn a_ring_follows_what_is_applied() {
     });
     changes.send(Changed::By(set.clone())).unwrap();
     head.wait_for(|head| *head == start + 1).await.unwrap();
-    assert_eq!(ring.after(start, 10).unwrap().len(), 1);
+    assert_eq!(ring.after(start, None, 10).unwrap().changes.len(), 1);
     // A snapshot took the place of everything.
     changes.send(Changed::All).unwrap();
     drop(changes);
     feeding.await.unwrap();
-    assert!(ring.after(start, 10).is_err());
-    assert!(ring.after(start + 1, 10).unwrap().is_empty());
+    assert!(ring.after(start, None, 10).is_err());
+    assert!(ring.after(start + 1, None, 10).unwrap().changes.is_empty());
 }

@@ -13,6 +13,7 @@ use rpc::v1::{WatchEvent, WatchRequest};
 use state::State;
 use state::view::slices;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status};
 
@@ -20,7 +21,7 @@ use super::admit::{self, Asker, Call};
 use super::made::Made;
 use super::read::{Filter, PAGES_LIFE};
 use super::{Service, access};
-use crate::watch::{Ring, shown};
+use crate::watch::{Part, Ring, shown};
 
 /// Changes or objects looked at in one step.
 const STEP: usize = 256;
@@ -62,7 +63,9 @@ impl Listing {
 /// One watch.
 struct Watching {
     ring: Ring,
-    head: watch::Receiver<u64>,
+    /// Whose changes it reads: of all, where its own is made of others.
+    kind: Option<Kind>,
+    news: watch::Receiver<u64>,
     filter: Filter,
     listing: Option<Listing>,
     /// Everything up to this revision was shown, or is in `next`.
@@ -124,9 +127,11 @@ impl Service {
             }
             (revision, _) => (None, revision),
         };
+        let kind = made.is_none().then_some(filter.kind);
         let watching = Watching {
-            head: ring.head(),
             ring: ring.clone(),
+            kind,
+            news: ring.news(kind),
             filter,
             listing,
             revision,
@@ -137,7 +142,7 @@ impl Service {
             stopped: self.stopped.clone(),
         };
         // In the stream, as whatever ends a watch: readers list again at one place.
-        if events && revision > *watching.head.borrow() {
+        if events && revision > ring.head() {
             let foreign = Status::out_of_range(format!(
                 "revision {revision} of events is another member's: list again"
             ));
@@ -183,6 +188,7 @@ fn stopping() -> Status {
 /// The next event and the watch after it; no watch after the last.
 async fn step(watching: Option<Watching>) -> Option<(Result<WatchEvent, Status>, Option<Watching>)> {
     let mut watching = watching?;
+    let mut mark = Instant::now() + watching.bookmarks;
     loop {
         if let Some(event) = watching.next.pop_front() {
             watching.told = event.revision;
@@ -195,24 +201,26 @@ async fn step(watching: Option<Watching>) -> Option<(Result<WatchEvent, Status>,
             continue;
         }
         // Seen before the look: what comes after it wakes us.
-        watching.head.borrow_and_update();
+        watching.news.borrow_and_update();
         match watching.look() {
             Err(status) => return Some((Err(status), None)),
             Ok(true) => {}
+            Ok(false) if mark <= Instant::now() => {
+                mark = Instant::now() + watching.bookmarks;
+                if watching.told < watching.revision {
+                    watching.next.push_back(bookmark(watching.revision));
+                }
+            }
             Ok(false) => tokio::select! {
                 biased;
                 // Whoever stops the member, or an end of the ring: nothing more comes from here.
                 _ = watching.stopped.wait_for(|stopped| *stopped) => return Some((Err(stopping()), None)),
-                changed = watching.head.changed() => {
+                changed = watching.news.changed() => {
                     if changed.is_err() {
                         return Some((Err(stopping()), None));
                     }
                 }
-                () = tokio::time::sleep(watching.bookmarks) => {
-                    if watching.told < watching.revision {
-                        watching.next.push_back(bookmark(watching.revision));
-                    }
-                }
+                () = tokio::time::sleep_until(mark) => {}
             },
         }
     }
@@ -264,13 +272,13 @@ impl Watching {
 
     /// Some of what changed; whether there was anything.
     fn look(&mut self) -> Result<bool, Status> {
-        let changes = self.ring.after(self.revision, STEP).map_err(expired)?;
+        let Part { changes, reached } = self.ring.after(self.revision, self.kind, STEP).map_err(expired)?;
+        self.revision = reached;
         if let Some(made) = &mut self.made {
             let events = made.events(&changes, |object| self.filter.matches(object))?;
             self.next.extend(events);
         }
         for change in &changes {
-            self.revision = change.revision;
             if let Some((happened, object)) = shown(change, |object| self.filter.matches(object)) {
                 self.next.push_back(WatchEvent {
                     r#type: happened.as_str().to_owned(),
@@ -316,7 +324,8 @@ mod tests {
         let (stop, stopped) = watch::channel(false);
         let watching = Watching {
             ring: ring.clone(),
-            head: ring.head(),
+            kind: Some(Kind::ConfigMap),
+            news: ring.news(Some(Kind::ConfigMap)),
             filter: Filter::parse("ConfigMap", namespace, "", "").unwrap(),
             listing: None,
             revision,
@@ -344,6 +353,24 @@ mod tests {
         ring.push(vec![added(13, "web")]);
         let (next, _) = step(watch).await.unwrap();
         assert_eq!(next.unwrap().revision, 13);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_says_how_far_it_is_while_others_change_without_a_pause() {
+        let ring = Ring::new(10);
+        let (mut watch, _stop) = watching(&ring, 10, "web");
+        watch.bookmarks = BOOKMARK_INTERVAL;
+        let others = async {
+            for revision in 11..20 {
+                ring.push(vec![added(revision, "other")]);
+                tokio::time::sleep(BOOKMARK_INTERVAL * 2 / 5).await;
+            }
+        };
+        let told = tokio::select! {
+            told = step(Some(watch)) => told.unwrap().0.unwrap(),
+            () = others => panic!("it says nothing"),
+        };
+        assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 13));
     }
 
     /// What a reader is shown of its namespace until it has read `count` events, and where it then is.
