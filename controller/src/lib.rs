@@ -25,6 +25,7 @@ mod simulated;
 mod status;
 pub mod storage_keys;
 pub mod store;
+mod thread;
 mod watch;
 mod why;
 

@@ -24,7 +24,7 @@ use crate::events::Events;
 use crate::figures::Figures;
 use crate::leases::{self, Leases, Renewals};
 use crate::metrics::Sources;
-use crate::raft::{Member, MemberId, Node, NodeConfig, StartError, Thread, log};
+use crate::raft::{Member, MemberId, Node, NodeConfig, StartError, log};
 use crate::rest::{self, Rest};
 use crate::security::authorities::Authorities;
 use crate::security::join::{self, JoinService};
@@ -36,6 +36,7 @@ use crate::security::unix_now;
 use crate::session::{self, Desk, Sessions};
 use crate::setup::{Identity, Loaded, Places, SetupError, member_subject};
 use crate::status::Reports;
+use crate::thread::Thread;
 use crate::{api, autoscale, relay, storage_keys};
 
 /// Connections to the API: thousands of agents and some people.
@@ -155,7 +156,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         ..NodeConfig::new(identity.id, keys.clone())
     };
     let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
-    let consensus = Thread::start().map_err(|cause| failed(&cause))?;
+    let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
     let starting = consensus.spawn(Node::start(config, log, snapshots, live.client_config(trust)));
     let node = starting.await.map_err(|cause| failed(&cause))??;
     if identity.began && node.is_new().await? {
@@ -205,8 +206,10 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let rest_port = rest::port(options.api.port()).filter(|_| options.rest);
     let rest = rest_port.map(|port| {
         let address = SocketAddr::new(options.api.ip(), port);
-        tokio::spawn(rest.serve(address, stopped.clone()))
+        let thread = Thread::start("kubernetes").map_err(|cause| RunError::Part(cause.to_string()))?;
+        Ok::<_, RunError>((thread.spawn(rest.serve(address, stopped.clone())), thread))
     });
+    let rest = rest.transpose()?;
     let api_tls = live.server_tls(trust, ClientAuth::Optional)?;
     let revoked = Revoked::new(node.revocations());
     let incoming = listen::accept(api_listener, api_tls, API_CONNECTIONS_MAX, revoked);
@@ -249,7 +252,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     // One after the other: a call that is still answered may wait for what the new leader has to bring to this member.
     stopping.send_replace(true);
     drain("API", api, DRAIN_TIMEOUT).await?;
-    if let Some(rest) = rest {
+    if let Some((rest, _thread)) = rest {
         drain("Kubernetes' API", rest, DRAIN_TIMEOUT).await?;
     }
     leaving.send_replace(true);

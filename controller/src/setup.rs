@@ -29,7 +29,7 @@ use service::attempt::{self, Attempt};
 use state::{LEASE_MS, SCHEMA_LEVEL};
 
 use crate::audit::Audit;
-use crate::raft::{Member, MemberId, Node, NodeConfig, ProposeError, StartError, Thread};
+use crate::raft::{Member, MemberId, Node, NodeConfig, ProposeError, StartError};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, CaError, Subject};
 use crate::security::live::LiveCertificate;
@@ -37,6 +37,7 @@ use crate::security::{new_uuid, unix_now};
 use crate::storage_keys::StorageKeysError;
 use crate::store::Disk;
 use crate::store::os::OsDir;
+use crate::thread::Thread;
 use seal::Keys;
 
 /// Nothing that we read here is larger.
@@ -408,7 +409,7 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
     let (config, me) = (NodeConfig::new(identity.id, keys), identity.member());
     let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
     // Tasks of the library hold the directories beyond its end. They go with their thread: the member can be run at once.
-    let consensus = Thread::start().map_err(|cause| failed(&cause))?;
+    let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
     let written = consensus.spawn(async move {
         let node = Node::start(config, log, snapshots, tls).await?;
         let written = write_first_entries(&node, me, settings).await;

@@ -9,6 +9,7 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 
 use crate::failure::{self, Failure};
+use crate::lines::Lines;
 use crate::query::Query;
 use crate::shown::Form;
 use crate::{Channel, Door};
@@ -54,6 +55,10 @@ impl Call {
 
     pub(crate) fn api(&self) -> ApiClient<Channel> {
         self.door.api.clone()
+    }
+
+    pub(crate) fn lines(&self) -> &Lines {
+        &self.door.lines
     }
 
     /// Seconds since 1970.

@@ -16,6 +16,7 @@ mod discovery;
 mod exec;
 mod failure;
 mod forward;
+mod lines;
 mod list;
 mod metrics;
 mod openapi;
@@ -63,6 +64,7 @@ pub type Held = Box<dyn FnMut(usize) -> Result<(), tonic::Status> + Send>;
 pub struct Door {
     api: ApiClient<Channel>,
     process: Arc<dyn Process>,
+    lines: Arc<lines::Lines>,
 }
 
 /// What the process knows and no call says.
@@ -84,6 +86,7 @@ impl Door {
             // Both ends are in this process, and the API has limits of its own.
             api: ApiClient::new(api).max_decoding_message_size(usize::MAX),
             process: Arc::new(process),
+            lines: Arc::default(),
         }
     }
 

@@ -11,16 +11,17 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use model::object;
 use rpc::v1::{ListRequest, WatchEvent, WatchRequest};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status, Streaming};
 
 use crate::call::Call;
 use crate::failure::{self, Failure};
+use crate::list;
 use crate::place::Target;
 use crate::query::Query;
-use crate::{list, shown};
+use crate::shown::{self, Form};
 
 /// Where a watch begins, and which marks it has.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -146,8 +147,8 @@ impl Watching {
             };
             match event {
                 Ok(Some(event)) => {
-                    if let Some(event) = self.shown(event) {
-                        return Some((line(&event), Some(self)));
+                    if let Some(line) = self.shown(event) {
+                        return Some((line, Some(self)));
                     }
                 }
                 Ok(None) => return None,
@@ -157,41 +158,47 @@ impl Watching {
                 }
                 Err(status) => {
                     let status = Failure::from(status).status();
-                    return Some((line(&json!({ "type": "ERROR", "object": status })), None));
+                    return Some((line("ERROR", &status), None));
                 }
             }
         }
     }
 
     /// None: it is of no interest.
-    fn shown(&mut self, event: WatchEvent) -> Option<Value> {
+    fn shown(&mut self, event: WatchEvent) -> Option<Bytes> {
         let form = self.call.form;
-        let object = match event.object {
-            Some(mut object) => {
-                // Clients go on from what the object says: that of one that is gone is what it was when it went.
-                if event.r#type == "DELETED" && event.revision > 0 {
-                    object::meta_mut(&mut object).resource_version = event.revision.to_string();
-                }
-                self.target.shown(&self.call, object)
+        if event.object.is_none() {
+            let over = std::mem::take(&mut self.asked.initial_end);
+            if !over && !self.asked.bookmarks {
+                return None;
             }
-            None => {
-                let over = std::mem::take(&mut self.asked.initial_end);
-                if !over && !self.asked.bookmarks {
-                    return None;
-                }
-                match &self.target.custom {
-                    Some(custom) => custom.bookmark(form, event.revision, over),
-                    None => form.bookmark(self.target.kind, event.revision, over),
-                }
-            }
-        };
-        Some(json!({ "type": event.r#type, "object": object }))
+            let mark = match &self.target.custom {
+                Some(custom) => custom.bookmark(form, event.revision, over),
+                None => form.bookmark(self.target.kind, event.revision, over),
+            };
+            return Some(line(&event.r#type, &mark));
+        }
+        // Each reads what there was at its own time. Tables show ages, and a program's own kinds are as their definition was.
+        let is_own = event.revision == 0 || matches!(form, Form::Table(_)) || self.target.custom.is_some();
+        Some(match is_own {
+            true => self.written(event),
+            false => self.call.lines().of(form, event, |event| self.written(event)),
+        })
+    }
+
+    fn written(&self, event: WatchEvent) -> Bytes {
+        let mut object = event.object.unwrap_or_default();
+        // Clients go on from what the object says: that of one that is gone is what it was when it went.
+        if event.r#type == "DELETED" && event.revision > 0 {
+            object::meta_mut(&mut object).resource_version = event.revision.to_string();
+        }
+        line(&event.r#type, &self.target.shown(&self.call, object))
     }
 }
 
-fn line(event: &Value) -> Bytes {
-    let mut line = event.to_string();
-    line.push('\n');
+/// Not by `json!`, which would copy the object.
+fn line(happened: &str, object: &Value) -> Bytes {
+    let mut line = format!("{{\"type\":{},\"object\":{object}}}\n", Value::from(happened));
     line.shrink_to_fit(); // it is held for as long as the client does not read
     Bytes::from(line)
 }

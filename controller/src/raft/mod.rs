@@ -15,7 +15,6 @@ pub mod peers;
 mod serve;
 mod service;
 mod snapshot;
-mod thread;
 mod timer;
 pub mod types;
 
@@ -25,7 +24,6 @@ pub use members::MemberInfo;
 pub use node::{ELECTION_MS, HEARTBEAT_MS, Leadership, Node, NodeConfig, StartError, Timings};
 pub use peers::{Channel, Peers};
 pub use snapshot::SnapshotError;
-pub(crate) use thread::Thread;
 pub use types::{Member, MemberId};
 
 #[cfg(test)]

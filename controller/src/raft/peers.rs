@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use http::{Request, Response};
 use rpc::tls::TlsError;
 use rustls::ClientConfig;
+use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt;
@@ -99,14 +100,16 @@ impl Peers {
 /// With the certificate that we show to others.
 impl From<ClientConfig> for Peers {
     fn from(tls: ClientConfig) -> Self {
-        Self::new(Tls(Arc::new(tls)))
+        Self::new(Tls(Arc::new(tls), Handle::current()))
     }
 }
 
-struct Tls(Arc<ClientConfig>);
+/// With where connections are served: they are everybody's, whichever thread asks for one first.
+struct Tls(Arc<ClientConfig>, Handle);
 
 impl Transport for Tls {
     fn channel(&self, id: MemberId, member: &Member, _: Lane) -> Result<Channel, TlsError> {
+        let _there = self.1.enter();
         let endpoints = [member.peer_address.clone()];
         let channel = rpc::tls::channel_with(&endpoints, self.0.clone(), &member_server_name(id))?;
         Ok(Channel::new(

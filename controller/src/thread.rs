@@ -1,7 +1,8 @@
-//! The thread of consensus: the library, the state machine and the members' port have one of their own.
+//! A thread with tasks of its own, which neither wait behind others nor make them wait.
 //!
-//! So no number of calls and watches holds up a heartbeat; and a heartbeat wakes one thread, where a runtime of several wakes a second
-//! one each time to look for more work, which was half of what an idle member did.
+//! Consensus has one, for the library, the state machine and the members' port: so no number of calls and watches holds up a heartbeat; and
+//! a heartbeat wakes one thread, where a runtime of several wakes a second one each time to look for more work, which was half of what an
+//! idle member did. Kubernetes' API has another: a change wakes all informers of its kind at once, and agents would be behind them.
 
 use std::io;
 
@@ -17,14 +18,12 @@ pub(crate) struct Thread {
 }
 
 impl Thread {
-    pub(crate) fn start() -> io::Result<Self> {
+    pub(crate) fn start(name: &str) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         let run = move || drop(runtime.block_on(stopped));
-        let thread = std::thread::Builder::new()
-            .name("consensus".to_owned())
-            .spawn(run)?;
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
         Ok(Self {
             runtime: handle,
             stop: Some(stop),
@@ -46,7 +45,7 @@ impl Drop for Thread {
     fn drop(&mut self) {
         drop(self.stop.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread of consensus panicked");
+            tracing::error!("a thread of tasks panicked");
         }
     }
 }
