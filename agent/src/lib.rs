@@ -21,6 +21,7 @@ pub mod events;
 mod garbage;
 mod halt;
 mod health;
+mod huge_pages;
 pub mod identity;
 mod idmap;
 pub mod image;

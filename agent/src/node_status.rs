@@ -9,6 +9,7 @@ use proto::Timestamp;
 use proto::v1::{Condition, NodeAddress, NodeStatus, NodeSystemInfo, Quantity};
 
 use crate::events::now;
+use crate::huge_pages;
 use crate::network::encryption;
 use crate::pressure::Pressure;
 use crate::settings::Settings;
@@ -30,19 +31,39 @@ const CONNECTIONS_PERCENT: u64 = 80;
 pub(crate) struct Room {
     pub(crate) cpu_millis: i64,
     pub(crate) memory_bytes: i64,
+    /// Known where [`Room::with_disk`] was asked.
+    pub(crate) disk_bytes: i64,
 }
 
 impl Room {
     /// Of this machine.
     pub(crate) fn here() -> Self {
-        let memory = meminfo("MemTotal")
-            .unwrap_or_default()
-            .saturating_sub(MEMORY_RESERVED);
+        let memory = memory_for_pods(meminfo("MemTotal").unwrap_or_default());
         Self {
             cpu_millis: i64::try_from(cpus().saturating_mul(1000)).unwrap_or(i64::MAX),
             memory_bytes: i64::try_from(memory).unwrap_or(i64::MAX),
+            disk_bytes: 0,
         }
     }
+
+    /// With that of the disk on which this lies.
+    pub(crate) fn with_disk(self, directory: &Path) -> Self {
+        let disk_bytes = i64::try_from(disk_for_pods(disk_bytes(directory))).unwrap_or(i64::MAX);
+        Self { disk_bytes, ..self }
+    }
+}
+
+fn memory_for_pods(all: u64) -> u64 {
+    let pages = huge_pages::set_aside().into_iter().map(|(_, bytes)| bytes);
+    pages.fold(all.saturating_sub(MEMORY_RESERVED), u64::saturating_sub)
+}
+
+fn disk_for_pods(all: u64) -> u64 {
+    all - all / 100 * DISK_RESERVED_PERCENT
+}
+
+fn disk_bytes(directory: &Path) -> u64 {
+    rustix::fs::statvfs(directory).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
 fn cpus() -> u64 {
@@ -93,6 +114,7 @@ impl NodeStatuses {
     pub(crate) async fn look(&mut self, pressure: &Pressure) -> NodeStatus {
         let measured = measure(&self.settings.data_dir);
         self.conditions = conditions(&self.conditions, &measured, pressure, now());
+        let pages = huge_pages::offered();
         let quantities = |memory: u64, disk: u64| -> BTreeMap<String, Quantity> {
             let quantity = |text: String| Quantity { text };
             let besides = self.settings.resources.iter();
@@ -106,15 +128,15 @@ impl NodeStatuses {
                 ),
                 ("pods".to_owned(), quantity(PODS_MAX.to_string())),
             ];
-            own.into_iter().chain(besides).collect()
+            let pages = pages
+                .iter()
+                .map(|(size, bytes)| (size.resource.to_owned(), quantity(format!("{}Ki", bytes >> 10))));
+            own.into_iter().chain(pages).chain(besides).collect()
         };
         let disk = measured.disk_bytes;
         NodeStatus {
             capacity: quantities(self.memory, disk),
-            allocatable: quantities(
-                self.memory.saturating_sub(MEMORY_RESERVED),
-                disk - disk / 100 * DISK_RESERVED_PERCENT,
-            ),
+            allocatable: quantities(memory_for_pods(self.memory), disk_for_pods(disk)),
             conditions: self.conditions.clone(),
             addresses: self.addresses.clone(),
             node_info: Some(self.info.clone()),
@@ -188,8 +210,6 @@ fn conditions(
 }
 
 fn measure(data_dir: &Path) -> Measured {
-    let disk = rustix::fs::statvfs(data_dir);
-    let bytes = disk.map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
     // proc_loadavg(5), fourth field: RUNNABLE/ALL.
     let tasks = text("/proc/loadavg");
     let tasks = tasks
@@ -197,7 +217,7 @@ fn measure(data_dir: &Path) -> Measured {
         .nth(3)
         .and_then(|field| field.split_once('/')?.1.parse().ok());
     Measured {
-        disk_bytes: bytes,
+        disk_bytes: disk_bytes(data_dir),
         tasks: tasks.unwrap_or_default(),
         tasks_max: text("/proc/sys/kernel/pid_max")
             .trim()

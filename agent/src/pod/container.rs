@@ -146,7 +146,7 @@ impl Build<'_> {
             host_ip,
             pod_ip,
             node_name: self.node_name,
-            room: Room::here(),
+            room: Room::here().with_disk(&self.settings.data_dir),
         };
         let name = PodName::new(self.pod, self.domain, files::node_name);
         let (args, environment) =

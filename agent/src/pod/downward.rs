@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use model::huge_pages::Size;
 use model::quantity::{self, Amount};
 use proto::v1::{ObjectMeta, Pod, PodSpec, ResourceFieldSelector};
 
@@ -73,7 +74,8 @@ pub(super) fn resource(
     let (units, all): (fn(Amount) -> i64, i64) = match resource {
         "cpu" => (Amount::cpu_millis, room.cpu_millis),
         "memory" => (Amount::bytes, room.memory_bytes),
-        _ => return None,
+        "ephemeral-storage" => (Amount::bytes, room.disk_bytes),
+        pages => Size::of(pages).map(|_| (Amount::bytes as _, 0))?,
     };
     let written = container.resources.as_ref().and_then(|resources| match whose {
         "limits" => resources.limits.get(resource),
@@ -165,6 +167,7 @@ mod tests {
         let room = Room {
             cpu_millis: 4000,
             memory_bytes: 8 << 30,
+            disk_bytes: 50 << 30,
         };
         for (container, name, divisor, text) in [
             ("", "limits.cpu", "", Some("2")),
@@ -176,6 +179,8 @@ mod tests {
             ("free", "limits.cpu", "", Some("4")),
             ("free", "limits.memory", "1Mi", Some("8192")),
             ("free", "requests.memory", "", Some("0")),
+            ("free", "limits.ephemeral-storage", "1Gi", Some("50")),
+            ("free", "limits.hugepages-2Mi", "", Some("0")),
             ("gone", "limits.cpu", "", None),
         ] {
             let from = ResourceFieldSelector {

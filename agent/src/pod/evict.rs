@@ -90,7 +90,7 @@ fn volumes<'a>(spec: &'a PodSpec, paths: &'a Paths) -> impl Iterator<Item = (Pat
                 | Source::Ephemeral(_),
             ) => return None,
         };
-        if source.medium == "Memory" {
+        if !source.medium.is_empty() {
             return None;
         }
         let path = paths.volume(&volume.name);

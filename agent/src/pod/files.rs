@@ -204,7 +204,7 @@ pub(super) fn prepare_small(paths: &Paths, owner: &Owner, fresh: bool) -> Result
             unmount_below(&small)?;
         }
     }
-    mount_tmpfs(&small, &format!("mode=755,size={SMALL_BYTES}"), owner)
+    mount_memory("tmpfs", &small, &format!("mode=755,size={SMALL_BYTES}"), owner)
 }
 
 /// Settles how a new pod resolves names, for as long as its sandbox lasts. Where the cluster has no names of its own that is left to
@@ -318,8 +318,8 @@ pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     Ok(path.exists() && fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
 }
 
-/// Mounts a tmpfs on a directory, which is made, unless something is mounted there: that stays as its containers have it.
-pub(super) fn mount_tmpfs(path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
+/// Mounts a tmpfs or a hugetlbfs on a directory, which is made, unless something is mounted there: that stays as its containers have it.
+pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
     if is_mounted(path).map_err(failed("look at", path))? {
         return Ok(());
     }
@@ -327,8 +327,8 @@ pub(super) fn mount_tmpfs(path: &Path, options: &str, owner: &Owner) -> Result<(
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let label = owner.label.as_ref().map(|label| format!(",context=\"{label}\""));
     let options = format!("{options}{}", label.unwrap_or_default());
-    let mounted = nix::mount::mount(Some("tmpfs"), path, Some("tmpfs"), flags, Some(options.as_str()));
-    mounted.map_err(|error| failed("mount a tmpfs on", path)(error.into()))
+    let mounted = nix::mount::mount(Some(kind), path, Some(kind), flags, Some(options.as_str()));
+    mounted.map_err(|error| failed("mount memory on", path)(error.into()))
 }
 
 /// Unmounts whatever is mounted below a directory, the innermost first.

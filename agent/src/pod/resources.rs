@@ -15,6 +15,8 @@ use oci_spec::runtime::{
 use proto::v1::{Container, PodSpec, Quantity, ResourceRequirements};
 use runtime::cgroup::{Values, weight_of_shares};
 
+use crate::huge_pages;
+
 /// Period of CPU limits, in microseconds: the kernel's and Kubernetes' own.
 const PERIOD_US: u64 = 100_000;
 /// Least quota that the kernel takes.
@@ -136,6 +138,9 @@ pub(super) fn container(
 ) -> Result<LinuxResources, ResourceError> {
     let mut resources = sized(container)?;
     resources.set_pids(Some(pids(PIDS_MAX)));
+    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::offered(), |size| {
+        size.of_container(container)
+    }));
     if let Some(block) = block_io(container, device)? {
         resources.set_block_io(Some(block));
     }
@@ -272,6 +277,15 @@ pub(super) fn pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
         memory.set_limit(Some(limit));
         resources.set_memory(Some(memory));
     }
+    Ok(resources)
+}
+
+/// The same as it is made: with its huge pages, which files of a volume keep beyond the container that wrote them.
+pub(super) fn new_pod(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
+    let mut resources = pod(spec)?;
+    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::offered(), |size| {
+        size.of_pod(spec)
+    }));
     Ok(resources)
 }
 

@@ -80,6 +80,7 @@ pub(super) fn room(spec: &PodSpec) -> Room {
     Room {
         cpu_millis: requested(spec, "cpu").cpu_millis(),
         memory_bytes: requested(spec, "memory").bytes(),
+        ..Room::default()
     }
 }
 
@@ -165,6 +166,7 @@ mod tests {
         Room {
             cpu_millis,
             memory_bytes,
+            ..Room::default()
         }
     }
 

@@ -93,7 +93,7 @@ pub(super) fn sandbox(
         },
         cgroup: CgroupSpec {
             path: cgroup,
-            resources: resources::pod(&spec)?,
+            resources: resources::new_pod(&spec)?,
         },
         sysctls: sysctls(&spec, users.map_or(GROUPS_MAX, |range| range.count)),
         fence: fence::is_asked(pod).then(|| FenceSpec {

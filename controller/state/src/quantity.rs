@@ -20,7 +20,7 @@ pub(crate) struct Requests {
     pub(crate) storage: i64,
     /// Ports of the node.
     pub(crate) ports: Vec<HostPort>,
-    /// What nodes have besides, by name; none is 0.
+    /// Huge pages and what nodes have besides, by name; none is 0.
     pub(crate) extended: Vec<(Arc<str>, i64)>,
 }
 
@@ -112,7 +112,7 @@ impl Requests {
         let containers = spec.init_containers.iter().chain(&spec.containers);
         let resources = containers.filter_map(|container| container.resources.as_ref());
         let names = resources.flat_map(|resources| resources.limits.keys().chain(resources.requests.keys()));
-        let names: BTreeSet<&String> = names.filter(|name| extended::is_one(name)).collect();
+        let names: BTreeSet<&String> = names.filter(|name| extended::is_unshared(name)).collect();
         let amounts = names
             .into_iter()
             .map(|name| (name.as_str().into(), all(name, bytes)));

@@ -36,7 +36,7 @@ pub const REQUESTED: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 /// Whether a resource is one of those, or one that nodes have besides.
 pub(crate) fn is_requested(resource: &str) -> bool {
-    REQUESTED.contains(&resource) || extended::is_one(resource)
+    REQUESTED.contains(&resource) || extended::is_unshared(resource)
 }
 
 /// Fills in what was not written. A second time changes nothing. What must be written (a spec, a template) is left out, so

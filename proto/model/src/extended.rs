@@ -1,6 +1,7 @@
 //! Extended resources: what nodes have besides cpu, memory and disk, under a name of somebody's own, as `example.com/gpu`
 //! (Kubernetes, "Resource Management for Pods and Containers"). They are counted in whole numbers, and never given out twice.
 
+use crate::huge_pages::Size;
 use crate::name;
 
 /// Stands for all of them among the `values` of a map in the schema.
@@ -17,6 +18,11 @@ pub fn is_one(resource: &str) -> bool {
     resource
         .split_once('/')
         .is_some_and(|(domain, _)| !is_taken(domain))
+}
+
+/// Whether a resource is given out once, so that a request is the limit: an extended one, or huge pages.
+pub fn is_unshared(resource: &str) -> bool {
+    is_one(resource) || Size::of(resource).is_some()
 }
 
 fn is_taken(domain: &str) -> bool {

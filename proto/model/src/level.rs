@@ -167,9 +167,10 @@ mod tests {
             "ephemeral-storage",
             "bulkhead.io/read-bps",
             "example.com/gpu",
+            "hugepages-2Mi",
         ]
         .map(|name| of(&stores(name), "bulkhead.v1.PodSpec"));
-        assert_eq!(levels, [0, 10, 0, 12], "a key of a map");
+        assert_eq!(levels, [0, 10, 0, 12, 13], "a key of a map");
         let pod = from(Pod {
             spec: Some(spec(Some(true))),
             ..Default::default()

@@ -17,6 +17,7 @@ pub mod dispute;
 pub mod encryption;
 pub mod explain;
 pub mod extended;
+pub mod huge_pages;
 pub mod image;
 pub mod indexes;
 pub mod jsonpath;

@@ -2,6 +2,7 @@
 
 mod refusals;
 
+use model::huge_pages::{SIZES, Size};
 use model::{default, extended, object, read, resize};
 use proto::v1::{Pod, PodSpec};
 use refusals::{check, pod};
@@ -22,6 +23,49 @@ fn the_limit_of_an_extended_resource_is_its_request() {
     let spec = spec(", resources: {limits: {example.com/gpu: 2}}", "");
     let resources = spec.containers[0].resources.as_ref().expect("resources");
     assert_eq!(resources.requests["example.com/gpu"].text, "2");
+}
+
+#[test]
+fn huge_pages_are_not_shared_and_a_volume_has_those_of_its_pod() {
+    let text = pod(
+        ", resources: {requests: {hugepages-2Mi: 2Mi}, limits: {hugepages-2Mi: 4Mi}}",
+        "",
+    );
+    check(
+        &text,
+        &format!("{RESOURCES}.requests[hugepages-2Mi]"),
+        "is never shared: must be the limit, 4Mi",
+    );
+    let [small, large] = SIZES;
+    let size = |limits: &str, medium: &str| {
+        Size::of_medium(
+            medium,
+            &spec(&format!(", resources: {{limits: {{{limits}}}}}"), ""),
+        )
+    };
+    let both = "hugepages-2Mi: 2Mi, hugepages-1Gi: 1Gi";
+    assert_eq!(size(both, "Memory"), Ok(None));
+    assert_eq!(size(both, "HugePages-1Gi"), Ok(Some(large)));
+    assert_eq!(
+        size("hugepages-2Mi: 2Mi, hugepages-1Gi: 0", "HugePages"),
+        Ok(Some(small))
+    );
+    assert!(
+        size(both, "HugePages")
+            .unwrap_err()
+            .contains("name one, as HugePages-2Mi")
+    );
+    assert!(
+        size("hugepages-2Mi: 2Mi", "HugePages-1Gi")
+            .unwrap_err()
+            .contains("write hugepages-1Gi")
+    );
+    let text = pod("", ", volumes: [{name: v, emptyDir: {medium: HugePages}}]");
+    check(
+        &text,
+        "spec.volumes[0].emptyDir.medium",
+        "needs pages: write hugepages-2Mi",
+    );
 }
 
 #[test]

@@ -604,10 +604,10 @@ fn what_kubernetes_takes_is_taken() {
 #[test]
 fn resources_of_nobody_are_unknown() {
     let refused = refused(&pod(
-        "resources: {limits: {hugepages-2Mi: 1Gi, example.com/gpu: 1, gpus: 1}}",
+        "resources: {limits: {hugepages-3Mi: 1Gi, example.com/gpu: 1, gpus: 1}}",
     ));
     let starts = [
-        "f.yaml:9:26: spec.containers[0].resources.limits[hugepages-2Mi]: not supported yet",
+        "f.yaml:9:26: spec.containers[0].resources.limits[hugepages-3Mi]: no node has pages of this size",
         "f.yaml:9:66: spec.containers[0].resources.limits[gpus]: unknown resource",
     ];
     assert_eq!(refused.len(), starts.len(), "{refused:#?}");

@@ -145,7 +145,7 @@ const SPEC: &[(&str, &str, &str)] = &[
     (
         "volumes: [{name: v, emptyDir: {medium: memory}}]",
         "volumes[0].emptyDir.medium",
-        "must be Memory, is `memory`; did you mean `Memory`?",
+        "must be Memory, HugePages, HugePages-2Mi or HugePages-1Gi, is `memory`; did you mean `Memory`?",
     ),
     (
         "volumes: [{name: v, configMap: {name: m, defaultMode: 644}}]",

@@ -119,7 +119,7 @@ impl Layout {
     }
 
     /// The mount that has a controller.
-    pub(super) fn controller(&self, name: &str) -> Option<&Path> {
+    pub fn controller(&self, name: &str) -> Option<&Path> {
         match self {
             Layout::V2 { mount } => Some(mount),
             Layout::V1 { hierarchies, .. } => hierarchies

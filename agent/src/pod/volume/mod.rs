@@ -14,6 +14,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use model::Kind;
+use model::huge_pages::Size;
 use oci_spec::runtime::Mount;
 use proto::v1::volume::Source;
 use proto::v1::{
@@ -66,6 +67,8 @@ pub(super) enum VolumeError {
     Users,
     #[error("the pod has no volume `{name}`")]
     Unknown { name: String },
+    #[error("medium: {0}")]
+    Pages(String),
     #[error("invalid sizeLimit")]
     SizeLimit(#[source] model::quantity::QuantityError),
 }
@@ -213,11 +216,14 @@ impl Volumes<'_> {
 
     fn prepare_empty(&self, name: &str, source: &EmptyDirVolumeSource) -> Result<(), VolumeError> {
         let path = self.paths.volume(name);
-        if source.medium == "Memory" {
+        if !source.medium.is_empty() {
             let limit = source.size_limit.as_ref().map(model::quantity::of).transpose();
             let limit = limit.map_err(VolumeError::SizeLimit)?;
             let bytes = limit.filter(|limit| !limit.is_zero()).map(|limit| limit.bytes());
-            return self.tmpfs(&path, bytes, 0o777, self.fs_group());
+            return match Size::of_medium(&source.medium, self.spec).map_err(VolumeError::Pages)? {
+                Some(size) => self.hugetlbfs(&path, size, bytes),
+                None => self.tmpfs(&path, bytes, 0o777, self.fs_group()),
+            };
         }
         if path.is_dir() {
             return Ok(());
@@ -248,14 +254,38 @@ impl Volumes<'_> {
         mode: u32,
         group: Option<u32>,
     ) -> Result<(), VolumeError> {
-        let root = self.owner.root;
-        let group_mode = if group.is_some() { mode | 0o2000 } else { mode };
-        let gid = root.saturating_add(group.unwrap_or(0));
-        let mut data = format!("mode={group_mode:o},uid={root},gid={gid}");
-        if let Some(bytes) = bytes {
-            data.push_str(&format!(",size={bytes}"));
+        Ok(files::mount_memory(
+            "tmpfs",
+            path,
+            &self.options(bytes, mode, group),
+            self.owner,
+        )?)
+    }
+
+    fn hugetlbfs(&self, path: &Path, size: Size, bytes: Option<i64>) -> Result<(), VolumeError> {
+        // The kernel rounds down, to nothing too.
+        let bytes = bytes.map(|bytes| bytes.saturating_add(size.bytes - 1));
+        let options = format!(
+            "pagesize={},{}",
+            size.bytes,
+            self.options(bytes, 0o777, self.fs_group())
+        );
+        files::mount_memory("hugetlbfs", path, &options, self.owner)?;
+        // Its `mode` takes no set-id bits (Linux, fs/hugetlbfs/inode.c, hugetlbfs_parse_param).
+        match self.fs_group() {
+            Some(_) => Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o2777))
+                .map_err(files::failed("set the mode of", path))?),
+            None => Ok(()),
         }
-        Ok(files::mount_tmpfs(path, &data, self.owner)?)
+    }
+
+    /// Those that both know.
+    fn options(&self, bytes: Option<i64>, mode: u32, group: Option<u32>) -> String {
+        let root = self.owner.root;
+        let mode = if group.is_some() { mode | 0o2000 } else { mode };
+        let gid = root.saturating_add(group.unwrap_or(0));
+        let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
+        format!("mode={mode:o},uid={root},gid={gid}{size}")
     }
 
     /// Whether containers see one /dev/shm: POSIX shared memory goes with the IPC namespace, which is the pod's.

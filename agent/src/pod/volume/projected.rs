@@ -183,7 +183,9 @@ impl Volumes<'_> {
             From::FieldRef(field) => {
                 downward::field(self.pod.metadata.as_ref().unwrap_or(&none), &field.field_path)
             }
-            From::ResourceFieldRef(from) => downward::resource(self.spec, "", from, Room::here()),
+            From::ResourceFieldRef(from) => {
+                downward::resource(self.spec, "", from, Room::here().with_disk(&self.paths.data))
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use model::huge_pages::Size;
 use model::object;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, ObjectMeta, Pod, PodStatus};
@@ -215,11 +216,17 @@ pub(super) fn tell(misfit: &Misfit, slots: &[&Slot], template: &Template, bonds:
             show_bytes(most(Slot::free_storage))
         ),
         Misfit::Extended(name, _) if slots.iter().all(|slot| slot.extended(name) == 0) => {
-            format!("have no {name} (`--resource` of their agents says what they have)")
+            match Size::of(name) {
+                Some(_) => format!("have no {name} (their kernels set pages aside: docs/workloads.md)"),
+                None => format!("have no {name} (`--resource` of their agents says what they have)"),
+            }
         }
         Misfit::Extended(name, need) => {
             let free = slots.iter().map(|slot| slot.free_extended(name));
-            let most = free.fold(0, i64::max);
+            let [need, most] = [*need, free.fold(0, i64::max)].map(|amount| match Size::of(name) {
+                Some(_) => show_bytes(amount),
+                None => amount.to_string(),
+            });
             format!("lack {name} (need {need}, most free {most})")
         }
         Misfit::Pressure(condition) => format!("with {condition} (`ctl why node/NAME`)"),

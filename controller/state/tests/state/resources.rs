@@ -19,9 +19,9 @@ fn asking(name: &str, requests: &[(&str, &str)]) -> Pod {
     }
 }
 
-/// What the agent of a node with two processors says: of this level, with so many GPUs, and with these conditions true.
-fn says(node: &str, level: u32, gpus: &str, conditions: &[&str]) -> proto::state::v1::Command {
-    let amounts = [("cpu", "2"), ("memory", "4Gi"), (GPU, gpus)];
+/// What the agent of a node with two processors says: of this level, with so much of something besides, and with these conditions true.
+fn says(node: &str, level: u32, besides: (&str, &str), conditions: &[&str]) -> proto::state::v1::Command {
+    let amounts = [("cpu", "2"), ("memory", "4Gi"), besides];
     let mut command = node_status(1, node, &amounts);
     let Some(Body::Status(batch)) = &mut command.kind else {
         panic!("no status");
@@ -49,7 +49,7 @@ fn why(state: &State, pod: &str) -> String {
 
 impl Leader {
     fn hear(&mut self, node: &str, gpus: &str, conditions: &[&str]) {
-        assert!(self.apply(&says(node, SCHEMA_LEVEL, gpus, conditions)));
+        assert!(self.apply(&says(node, SCHEMA_LEVEL, (GPU, gpus), conditions)));
         self.rest();
     }
 
@@ -95,6 +95,22 @@ fn an_extended_resource_is_given_out_once_and_again_when_there_is_more() {
     leader.apply(&report(2, "a", "n2", ended));
     leader.rest();
     assert_eq!(node_of(&leader.state, "b"), "n2");
+}
+
+#[test]
+fn huge_pages_are_given_out_once() {
+    const PAGES: &str = "hugepages-2Mi";
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.hear("n1", "0", &[]);
+    leader.make(asking("a", &[(PAGES, "4Mi")]));
+    assert!(why(&leader.state, "a").starts_with("have no hugepages-2Mi (their kernels"));
+    assert!(leader.apply(&says("n1", SCHEMA_LEVEL, (PAGES, "6144Ki"), &[])));
+    leader.make(asking("b", &[(PAGES, "4Mi")]));
+    assert_eq!(node_of(&leader.state, "a"), "n1");
+    assert_eq!(
+        why(&leader.state, "b"),
+        "lack hugepages-2Mi (need 4Mi, most free 2Mi)"
+    );
 }
 
 #[test]
@@ -162,7 +178,7 @@ fn pressure_keeps_no_pod_away_while_a_member_would_not_know_that() {
         let mut state = cluster();
         raise(&mut state, level);
         applied(&state.apply(&join(0, "n1")));
-        applied(&state.apply(&says("n1", level, "0", &["DiskPressure"])));
+        applied(&state.apply(&says("n1", level, (GPU, "0"), &["DiskPressure"])));
         make_ready(&mut state, "n1");
         run(&mut state, 1, vec![put(from(pod("a")))]);
         let outcome = state.apply(&transaction(2, vec![bind("a", "n1")]));
@@ -244,6 +260,6 @@ fn a_resize_keeps_to_its_class_its_node_and_the_bounds_of_its_namespace() {
     has(&state, "1600m", "LimitRange");
     applied(&state.apply(&report(4, "a", "n1", running(true))));
     has(&state, "500m", "has not taken it up yet");
-    applied(&state.apply(&says("n1", 11, "0", &[])));
+    applied(&state.apply(&says("n1", 11, (GPU, "0"), &[])));
     has(&state, "500m", "upgrade it first");
 }

@@ -88,7 +88,7 @@ impl Measure {
         }
         let is_requested = |name: &&str| REQUESTED.contains(name);
         // What nodes have besides can't be taken twice, so that its requests are its limits.
-        let is_extended = |name: &&str| name.starts_with("hugepages-") || name.contains('/');
+        let is_extended = |name: &&str| name.starts_with(crate::huge_pages::PREFIX) || name.contains('/');
         match text {
             "pods" => return Ok(Measure::Pods),
             "services.loadbalancers" => return Ok(Measure::LoadBalancers),
@@ -99,8 +99,8 @@ impl Measure {
         let requested = text
             .strip_prefix("requests.")
             .filter(|name| is_requested(name) || is_extended(name));
-        let requested =
-            requested.or(Some(text).filter(|name| is_requested(name) || name.starts_with("hugepages-")));
+        let requested = requested
+            .or(Some(text).filter(|name| is_requested(name) || name.starts_with(crate::huge_pages::PREFIX)));
         let limited = text.strip_prefix("limits.").filter(is_requested);
         match (requested, limited) {
             (Some(name), _) => Ok(Measure::Requests(name.to_owned())),

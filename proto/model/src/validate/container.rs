@@ -9,6 +9,7 @@ use proto::v1::{
 use super::probe::{self, Purpose};
 use super::{Errors, downward, lifecycle, limits, security, volume};
 use crate::default::{REQUESTED, is_requested};
+use crate::huge_pages::{self, Size};
 use crate::{extended, image, name, quantity, resize, sidecar};
 
 /// Block I/O limits, under our own names.
@@ -248,7 +249,7 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
         .collect();
     amounts(errors, &format!("{path}.requests"), &own, &[]);
     for (name, request) in &resources.requests {
-        let is_whole = extended::is_one(name);
+        let is_whole = extended::is_unshared(name);
         let Some(limit) = resources.limits.get(name) else {
             if is_whole {
                 let message = "is never shared, and needs a limit: write it among the limits";
@@ -278,16 +279,23 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
 fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>, more: &[&str]) {
     for (name, written) in amounts {
         let path = format!("{path}[{name}]");
+        let pages = Size::of(name);
         if extended::is_one(name) {
             errors.check(&path, extended::check(name));
-        } else if !REQUESTED.contains(&name.as_str()) && !more.contains(&name.as_str()) {
+        } else if pages.is_none() && !REQUESTED.contains(&name.as_str()) && !more.contains(&name.as_str()) {
             let mut allowed = REQUESTED.to_vec();
             allowed.extend(more);
             let hint = crate::schema::nearest(name, allowed.iter().copied());
             let message = match hint {
                 Some(near) => format!("unknown resource; did you mean `{near}`?"),
                 None if IO_LIMITS.contains(&name.as_str()) => "can be a limit only".to_owned(),
-                None if name.starts_with("hugepages-") => "not supported yet: remove it".to_owned(),
+                None if name.starts_with(huge_pages::PREFIX) => {
+                    let sizes = huge_pages::SIZES.map(|size| size.resource);
+                    format!(
+                        "no node has pages of this size: write {}",
+                        crate::schema::list(&sizes)
+                    )
+                }
                 None => format!(
                     "unknown resource: only {} are possible, and names with a domain of their own, as example.com/gpu",
                     crate::schema::list(&allowed).replace(" or ", " and ")
@@ -313,7 +321,16 @@ fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>
             Ok(amount) if extended::is_one(name) && !amount.is_whole() => {
                 errors.add(path, "must be a whole number");
             }
-            Ok(_) => {}
+            Ok(amount) => {
+                if let Some(size) =
+                    pages.filter(|size| !amount.is_whole() || amount.bytes() % size.bytes != 0)
+                {
+                    errors.add(
+                        path,
+                        format!("must be whole pages: a multiple of {}", size.text()),
+                    );
+                }
+            }
         }
     }
 }

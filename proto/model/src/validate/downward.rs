@@ -49,7 +49,7 @@ pub(super) fn resource(errors: &mut Errors, path: &str, from: &ResourceFieldSele
     match quantity::of(divisor) {
         Err(error) => errors.add(path, error.to_string()),
         Ok(amount) if amount.is_negative() => errors.add(path, "must not be negative"),
-        Ok(amount) if from.resource.ends_with(".memory") && !amount.is_whole() => {
+        Ok(amount) if !from.resource.ends_with(".cpu") && !amount.is_whole() => {
             errors.add(path, "must be a whole number of bytes, as 1Mi");
         }
         Ok(_) => {}

@@ -9,6 +9,7 @@ use proto::v1::{
 };
 
 use super::{Errors, downward, limits, written_metadata};
+use crate::huge_pages::Size;
 use crate::kinds::persistent_volume_claim;
 use crate::{name, quantity};
 
@@ -35,7 +36,7 @@ pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
             }
         }
         match &volume.source {
-            Some(Source::EmptyDir(empty)) => empty_dir(errors, &format!("{path}.emptyDir"), empty),
+            Some(Source::EmptyDir(empty)) => empty_dir(errors, &format!("{path}.emptyDir"), empty, pod),
             Some(Source::HostPath(host)) => host_path(errors, &format!("{path}.hostPath.path"), host),
             Some(Source::Nfs(share)) => {
                 let path = format!("{path}.nfs");
@@ -101,9 +102,8 @@ fn ephemeral(errors: &mut Errors, path: &str, source: &EphemeralVolumeSource) {
     }
 }
 
-fn empty_dir(errors: &mut Errors, path: &str, empty: &EmptyDirVolumeSource) {
-    if empty.medium.starts_with("HugePages") {
-        let message = format!("{} is not supported yet", empty.medium);
+fn empty_dir(errors: &mut Errors, path: &str, empty: &EmptyDirVolumeSource, pod: &PodSpec) {
+    if let Err(message) = Size::of_medium(&empty.medium, pod) {
         errors.add(format!("{path}.medium"), message);
     }
     match empty.size_limit.as_ref().map(quantity::of) {

@@ -36,7 +36,7 @@ spec:
         resources:
           limits:
             nvidia.com/gpu: 1
-            hugepages-2Mi: 1Gi # refused
+            hugepages-2Mi: 1Gi
         readinessProbe:
           grpc:
             port: 9000

@@ -89,9 +89,9 @@ pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
         "512 is less than a page of memory; write a unit, as 512Mi",
     ),
     (
-        "resources: {limits: {hugepages-2Mi: 2Mi}}",
+        "resources: {limits: {hugepages-2Mi: 3Mi}}",
         "resources.limits[hugepages-2Mi]",
-        "not supported yet",
+        "must be whole pages: a multiple of 2Mi",
     ),
     (
         "resources: {limits: {memry: 1Gi}}",

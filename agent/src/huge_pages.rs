@@ -1,0 +1,81 @@
+//! The huge pages that this machine has set aside (Linux, admin-guide/mm/hugetlbpage.rst), and the limits that keep each pod to its own
+//! (admin-guide/cgroup-v1/hugetlb.rst, cgroup-v2.rst).
+
+use std::fs;
+
+use model::huge_pages::{SIZES, Size};
+use oci_spec::runtime::LinuxHugepageLimit;
+use runtime::cgroup::Layout;
+
+/// Bytes of each size of which there are some. They are no memory for anything else.
+pub(crate) fn set_aside() -> Vec<(Size, u64)> {
+    let all = SIZES.into_iter().filter_map(|size| {
+        let bytes = size.bytes.unsigned_abs();
+        // A kernel or a processor without that size has no such file.
+        let count = fs::read_to_string(format!(
+            "/sys/kernel/mm/hugepages/hugepages-{}kB/nr_hugepages",
+            bytes >> 10
+        ));
+        let count: u64 = count.ok()?.trim().parse().ok()?;
+        (count > 0).then_some((size, count.saturating_mul(bytes)))
+    });
+    all.collect()
+}
+
+/// Those that pods can ask for: none where no group can be held to a number of them.
+pub(crate) fn offered() -> Vec<(Size, u64)> {
+    let all = set_aside();
+    match !all.is_empty() && are_counted() {
+        true => all,
+        false => Vec::new(),
+    }
+}
+
+fn are_counted() -> bool {
+    match Layout::detect() {
+        Ok(Layout::V2 { mount }) => fs::read_to_string(mount.join("cgroup.controllers"))
+            .is_ok_and(|all| all.split_whitespace().any(|name| name == "hugetlb")),
+        Ok(layout) => layout.controller("hugetlb").is_some(),
+        Err(_) => false, // no pod starts then, and each says why
+    }
+}
+
+/// Of a group that has `asked` for so many bytes. Who asks for none of what is `offered` gets none.
+pub(crate) fn limits(
+    offered: &[(Size, u64)],
+    asked: impl Fn(Size) -> i64,
+) -> Option<Vec<LinuxHugepageLimit>> {
+    let is_held = |size: &Size| asked(*size) > 0 || offered.iter().any(|(there, _)| there == size);
+    let limits = SIZES.into_iter().filter(is_held).map(|size| {
+        let mut limit = LinuxHugepageLimit::default();
+        // The kernel's name for 2Mi is 2MB.
+        limit
+            .set_page_size(size.text().replace('i', "B"))
+            .set_limit(asked(size));
+        limit
+    });
+    Some(limits.collect::<Vec<_>>()).filter(|limits| !limits.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_is_held_to_what_it_asks_for_and_to_none_of_the_rest() {
+        let [small, large] = SIZES;
+        let held = |offered: &[(Size, u64)], bytes: i64| -> Vec<(String, i64)> {
+            let all = limits(offered, |size| if size == small { bytes } else { 0 })
+                .into_iter()
+                .flatten();
+            all.map(|limit| (limit.page_size().clone(), limit.limit()))
+                .collect()
+        };
+        assert_eq!(held(&[], 0), []);
+        assert_eq!(held(&[], 4 << 20), [("2MB".to_owned(), 4 << 20)]);
+        assert_eq!(
+            held(&[(large, 1 << 30)], 4 << 20),
+            [("2MB".to_owned(), 4 << 20), ("1GB".to_owned(), 0)]
+        );
+    }
+}
