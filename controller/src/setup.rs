@@ -10,6 +10,12 @@
 //! | `DATA/log`, `snapshots` | the Raft log and snapshot                                     |
 //! | `DATA/audit`            | the audit log, see `audit.rs`                                 |
 
+mod init;
+mod join;
+
+pub use init::{init, issue_admin};
+pub use join::join;
+
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -17,27 +23,19 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::{fmt, fs};
 
-use proto::state::v1::{
-    ClusterSettings, Command, Operation, RaiseLevel, Transaction, command, command_reply,
-};
 use rpc::tls::TlsError;
-use rpc::token::{JoinToken, TokenError};
-use rpc::v1::JoinMemberRequest;
-use rpc::v1::join_client::JoinClient;
+use rpc::token::TokenError;
 use serde::{Deserialize, Serialize};
-use service::attempt::{self, Attempt};
-use state::{LEASE_MS, SCHEMA_LEVEL};
 
 use crate::audit::Audit;
-use crate::raft::{Member, MemberId, Node, NodeConfig, ProposeError, StartError};
+use crate::raft::{Member, MemberId, ProposeError, StartError};
 use crate::security::authorities::Authorities;
-use crate::security::ca::{Authority, CaError, Subject};
+use crate::security::ca::{CaError, Subject};
 use crate::security::live::LiveCertificate;
-use crate::security::{new_uuid, unix_now};
+use crate::security::unix_now;
 use crate::storage_keys::StorageKeysError;
 use crate::store::Disk;
 use crate::store::os::OsDir;
-use crate::thread::Thread;
 use seal::Keys;
 
 /// Nothing that we read here is larger.
@@ -365,216 +363,6 @@ pub fn member_subject(identity: &Identity) -> Subject {
 
 /// What is long, and of a nameless type otherwise: whoever waits for that compiles it, with all of consensus in it, once more.
 type Setup<'a, T> = Pin<Box<dyn Future<Output = Result<T, SetupError>> + Send + 'a>>;
-
-/// Begins a cluster of one: CA, log, settings, administrator. Gives the file with the client configuration.
-pub fn init<'a>(places: &'a Places, new: &'a NewCluster) -> Setup<'a, PathBuf> {
-    Box::pin(async move {
-        places.begin()?;
-        let done = begin_cluster(places, new).await;
-        if done.is_err() {
-            places.undo();
-        }
-        done
-    })
-}
-
-async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, SetupError> {
-    let cluster_id = new_uuid();
-    let settings = ClusterSettings {
-        cluster_id: cluster_id.clone(),
-        pod_cidr: new.pod_cidr.clone(),
-        service_cidr: new.service_cidr.clone(),
-        cluster_domain: new.cluster_domain.clone(),
-        node_prefix: NODE_PREFIX,
-        // Older controllers understand a cluster that has nothing else than they know.
-        lease_ms: if new.lease_ms == LEASE_MS { 0 } else { new.lease_ms },
-    };
-    state::services::check_range(&settings).map_err(SetupError::Settings)?;
-    let ca = Authority::generate(&cluster_id, unix_now())?;
-    let authorities = Authorities::given(ca.certificate(), ca.key(), &places.config)?;
-    let identity = Identity {
-        cluster_id,
-        id: 1,
-        name: new.name.clone(),
-        address: new.address.clone(),
-        peer_address: new.peer_address.clone(),
-        began: true,
-    };
-    let live = LiveCertificate::new(&ca.issue(&member_subject(&identity), unix_now())?)?;
-    authorities.write()?;
-    let keys = places.storage_keys()?;
-
-    let (log, snapshots) = places.open_store()?;
-    let tls = live.client_config(authorities.trust());
-    let (config, me) = (NodeConfig::new(identity.id, keys), identity.member());
-    let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
-    // Tasks of the library hold the directories beyond its end. They go with their thread: the member can be run at once.
-    let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
-    let written = consensus.spawn(async move {
-        let node = Node::start(config, log, snapshots, tls).await?;
-        let written = write_first_entries(&node, me, settings).await;
-        node.shutdown().await;
-        written
-    });
-    written.await.map_err(|cause| failed(&cause))??;
-    drop(consensus);
-    let file = places.admin_file();
-    write_admin(&authorities, &identity.address, "admin", &file)?;
-    places.write_identity(&identity)?;
-    Ok(file)
-}
-
-async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings) -> Result<(), SetupError> {
-    node.initialize(me).await?;
-    let encryption = Transaction {
-        operations: vec![Operation {
-            operation: Some(state::offer_encryption(crate::clock::now_ms())),
-        }],
-        ..Default::default()
-    };
-    for kind in [
-        // There is no other member to ask what it knows. Before the settings: what they make is what a cluster of this level has.
-        command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }),
-        command::Kind::Settings(settings),
-        command::Kind::Transaction(encryption),
-    ] {
-        let command = Command {
-            request_id: new_uuid(),
-            time: Some(proto::Timestamp {
-                seconds: unix_now() as i64,
-                nanos: 0,
-            }),
-            kind: Some(kind),
-            ..Default::default()
-        };
-        if let Some(command_reply::Reply::Refused(refused)) = node.propose(command).await?.reply {
-            return Err(SetupError::Settings(refused.message));
-        }
-    }
-    Ok(())
-}
-
-/// Makes an administrator with what this member has on its disk: the way back in when nobody has a certificate any more.
-pub fn issue_admin(places: &Places, name: &str, file: &Path) -> Result<(), SetupError> {
-    if file.exists() {
-        return Err(SetupError::InTheWay {
-            path: file.to_owned(),
-        });
-    }
-    write_admin(&places.authorities()?, &places.identity()?.address, name, file)
-}
-
-fn write_admin(authorities: &Authorities, address: &str, name: &str, file: &Path) -> Result<(), SetupError> {
-    let subject = Subject::Admin {
-        name: name.to_owned(),
-    };
-    // Nothing here says how far a change of the CA is: the newest is good before its end and after, and so is trust in both.
-    let admin = authorities.newest().issue(&subject, unix_now())?;
-    let config = client_config(
-        address,
-        &authorities.certificates(),
-        &admin.certificate,
-        &admin.key,
-    );
-    write(file, config.as_bytes())
-}
-
-/// A client configuration, as `ctl` reads it.
-fn client_config(address: &str, ca: &str, certificate: &str, key: &str) -> String {
-    let block = |pem: &str| {
-        pem.lines()
-            .map(|line| format!("      {line}\n"))
-            .collect::<String>()
-    };
-    format!(
-        "current-context: bulkhead\ncontexts:\n  - name: bulkhead\n    endpoints:\n      - \"{address}\"\n    ca: |\n{}    \
-         cert: |\n{}    key: |\n{}",
-        block(ca),
-        block(certificate),
-        block(key)
-    )
-}
-
-/// Enters the cluster that `server` belongs to.
-pub fn join<'a>(
-    places: &'a Places,
-    server: &'a str,
-    token: &'a str,
-    name: &'a str,
-    address: &'a str,
-    peer_address: &'a str,
-) -> Setup<'a, Identity> {
-    Box::pin(enter(places, server, token, name, address, peer_address))
-}
-
-async fn enter(
-    places: &Places,
-    server: &str,
-    token: &str,
-    name: &str,
-    address: &str,
-    peer_address: &str,
-) -> Result<Identity, SetupError> {
-    places.begin()?;
-    let parsed: JoinToken = token.parse()?;
-    let channel = rpc::tls::channel_pinned(server, parsed.ca_sha256)?;
-    let noting = |source| SetupError::Io {
-        what: "note an attempt to join in",
-        path: places.config.clone(),
-        source,
-    };
-    let attempt = Attempt::begin(&places.config, &parsed.id).map_err(noting)?;
-    let request = JoinMemberRequest {
-        token: token.trim().to_owned(),
-        name: name.to_owned(),
-        address: address.to_owned(),
-        peer_address: peer_address.to_owned(),
-        schema_level: SCHEMA_LEVEL,
-        machine: attempt.machine().to_owned(),
-    };
-    let answer = match JoinClient::new(channel).join_member(request).await {
-        Ok(answer) => answer.into_inner(),
-        Err(status) => {
-            if rpc::token::is_untouched(&status) {
-                attempt.came_to_nothing().map_err(noting)?;
-            }
-            return Err(SetupError::Refused {
-                server: server.to_owned(),
-                message: status_text(&status),
-            });
-        }
-    };
-    let authorities = Authorities::given(&answer.ca, &answer.ca_key, &places.config)?;
-    if authorities.get(&hex::encode(parsed.ca_sha256)).is_none() {
-        return Err(SetupError::OtherCa {
-            server: server.to_owned(),
-        });
-    }
-    authorities.write()?;
-    places.storage_keys()?;
-    let identity = Identity {
-        cluster_id: answer.cluster_id,
-        id: answer.member_id,
-        name: name.to_owned(),
-        address: address.to_owned(),
-        peer_address: peer_address.to_owned(),
-        began: false,
-    };
-    places.write_identity(&identity)?;
-    attempt::succeeded(&places.config).map_err(noting)?;
-    Ok(identity)
-}
-
-/// What a call failed with, down to the cause when no answer came.
-fn status_text(status: &tonic::Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut source = std::error::Error::source(status);
-    while let Some(cause) = source {
-        text = cause.to_string();
-        source = cause.source();
-    }
-    text
-}
 
 /// What `run` needs of all this.
 pub struct Loaded {

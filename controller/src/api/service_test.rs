@@ -3,21 +3,27 @@
 use std::time::Duration;
 
 use bytes::{Buf, BufMut};
+use futures_util::stream::BoxStream;
 use http::uri::PathAndQuery;
 use model::{Kind, object};
 use proto::state::v1::{ClusterSettings, DeleteOp, RaiseLevel, command};
-use proto::v1::{ConfigMap, ObjectMeta};
+use proto::v1::{ConfigMap, Object, ObjectMeta};
 use rpc::tls::CONTROLLER_NAME;
 use rpc::v1::api_client::ApiClient;
 use rpc::v1::api_server::Api;
-use rpc::v1::{ApplyItem, MembersRequest};
+use rpc::v1::{
+    ApplyItem, ApplyRequest, ApplyResponse, CreateTokenRequest, DeleteRequest, DeleteResponse, GetRequest,
+    HistoryRequest, ListRequest, ListResponse, ListTokensRequest, MembersRequest, RevokeTokenRequest,
+    VersionRequest, WatchEvent, WatchRequest,
+};
+use state::SCHEMA_LEVEL;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
-use tonic::Code;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Server};
+use tonic::{Code, Request, Response};
 
 use super::*;
 use crate::figures::Figures;

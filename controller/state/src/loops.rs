@@ -7,7 +7,7 @@
 //! 2. Its line in [`LOOPS`]. From then on it is called when the object changes, or one that it owns, or what counts of its pods.
 //! 3. Pods are judged by [`View::classes`], whose sums cost the same for ten as for ten thousand.
 //! 4. What only time brings is said by [`Look::again`]; what else wakes it, a line in `board/news.rs`.
-//! 5. `tests/state/board.rs` compares it with a look at everything: let its random steps make some.
+//! 5. `tests/state/board.rs` compares it with a look at everything: let its random steps (`board/incident.rs`) make some.
 
 mod budget;
 mod cron_job;

@@ -1,0 +1,143 @@
+//! The first member of a cluster, and its first administrator.
+
+use super::{Identity, NODE_PREFIX, NewCluster, Places, Setup, SetupError, member_subject, write};
+use crate::raft::{Member, Node, NodeConfig, StartError};
+use crate::security::authorities::Authorities;
+use crate::security::ca::{Authority, Subject};
+use crate::security::live::LiveCertificate;
+use crate::security::{new_uuid, unix_now};
+use crate::thread::Thread;
+use proto::state::v1::{
+    ClusterSettings, Command, Operation, RaiseLevel, Transaction, command, command_reply,
+};
+use state::{LEASE_MS, SCHEMA_LEVEL};
+use std::path::{Path, PathBuf};
+
+/// Begins a cluster of one: CA, log, settings, administrator. Gives the file with the client configuration.
+pub fn init<'a>(places: &'a Places, new: &'a NewCluster) -> Setup<'a, PathBuf> {
+    Box::pin(async move {
+        places.begin()?;
+        let done = begin_cluster(places, new).await;
+        if done.is_err() {
+            places.undo();
+        }
+        done
+    })
+}
+
+async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, SetupError> {
+    let cluster_id = new_uuid();
+    let settings = ClusterSettings {
+        cluster_id: cluster_id.clone(),
+        pod_cidr: new.pod_cidr.clone(),
+        service_cidr: new.service_cidr.clone(),
+        cluster_domain: new.cluster_domain.clone(),
+        node_prefix: NODE_PREFIX,
+        // Older controllers understand a cluster that has nothing else than they know.
+        lease_ms: if new.lease_ms == LEASE_MS { 0 } else { new.lease_ms },
+    };
+    state::services::check_range(&settings).map_err(SetupError::Settings)?;
+    let ca = Authority::generate(&cluster_id, unix_now())?;
+    let authorities = Authorities::given(ca.certificate(), ca.key(), &places.config)?;
+    let identity = Identity {
+        cluster_id,
+        id: 1,
+        name: new.name.clone(),
+        address: new.address.clone(),
+        peer_address: new.peer_address.clone(),
+        began: true,
+    };
+    let live = LiveCertificate::new(&ca.issue(&member_subject(&identity), unix_now())?)?;
+    authorities.write()?;
+    let keys = places.storage_keys()?;
+
+    let (log, snapshots) = places.open_store()?;
+    let tls = live.client_config(authorities.trust());
+    let (config, me) = (NodeConfig::new(identity.id, keys), identity.member());
+    let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
+    // Tasks of the library hold the directories beyond its end. They go with their thread: the member can be run at once.
+    let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
+    let written = consensus.spawn(async move {
+        let node = Node::start(config, log, snapshots, tls).await?;
+        let written = write_first_entries(&node, me, settings).await;
+        node.shutdown().await;
+        written
+    });
+    written.await.map_err(|cause| failed(&cause))??;
+    drop(consensus);
+    let file = places.admin_file();
+    write_admin(&authorities, &identity.address, "admin", &file)?;
+    places.write_identity(&identity)?;
+    Ok(file)
+}
+
+async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings) -> Result<(), SetupError> {
+    node.initialize(me).await?;
+    let encryption = Transaction {
+        operations: vec![Operation {
+            operation: Some(state::offer_encryption(crate::clock::now_ms())),
+        }],
+        ..Default::default()
+    };
+    for kind in [
+        // There is no other member to ask what it knows. Before the settings: what they make is what a cluster of this level has.
+        command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }),
+        command::Kind::Settings(settings),
+        command::Kind::Transaction(encryption),
+    ] {
+        let command = Command {
+            request_id: new_uuid(),
+            time: Some(proto::Timestamp {
+                seconds: unix_now() as i64,
+                nanos: 0,
+            }),
+            kind: Some(kind),
+            ..Default::default()
+        };
+        if let Some(command_reply::Reply::Refused(refused)) = node.propose(command).await?.reply {
+            return Err(SetupError::Settings(refused.message));
+        }
+    }
+    Ok(())
+}
+
+/// Makes an administrator with what this member has on its disk: the way back in when nobody has a certificate any more.
+pub fn issue_admin(places: &Places, name: &str, file: &Path) -> Result<(), SetupError> {
+    if file.exists() {
+        return Err(SetupError::InTheWay {
+            path: file.to_owned(),
+        });
+    }
+    write_admin(&places.authorities()?, &places.identity()?.address, name, file)
+}
+
+fn write_admin(authorities: &Authorities, address: &str, name: &str, file: &Path) -> Result<(), SetupError> {
+    let subject = Subject::Admin {
+        name: name.to_owned(),
+    };
+    // Nothing here says how far a change of the CA is: the newest is good before its end and after, and so is trust in both.
+    let admin = authorities.newest().issue(&subject, unix_now())?;
+    let config = client_config(
+        address,
+        &authorities.certificates(),
+        &admin.certificate,
+        &admin.key,
+    );
+    write(file, config.as_bytes())
+}
+
+/// A client configuration, as `ctl` reads it.
+fn client_config(address: &str, ca: &str, certificate: &str, key: &str) -> String {
+    let block = |pem: &str| {
+        pem.lines()
+            .map(|line| format!("      {line}\n"))
+            .collect::<String>()
+    };
+    format!(
+        "current-context: bulkhead\ncontexts:\n  - name: bulkhead\n    endpoints:\n      - \"{address}\"\n    ca: |\n{}    \
+         cert: |\n{}    key: |\n{}",
+        block(ca),
+        block(certificate),
+        block(key)
+    )
+}
