@@ -416,7 +416,6 @@ async fn a_controller_is_set_up_once_and_notices_that_its_log_is_gone() {
     assert!(matches!(lost, Err(RunError::LogLost { .. })), "{lost:?}");
 }
 
-/// On one thread: whatever was left to other tasks is not done before this one waits.
 #[tokio::test]
 async fn a_cluster_that_was_begun_holds_none_of_its_directories() {
     Controller::begun().await.places.open_store().unwrap();

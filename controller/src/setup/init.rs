@@ -55,7 +55,7 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
     let tls = live.client_config(authorities.trust());
     let (config, me) = (NodeConfig::new(identity.id, keys), identity.member());
     let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
-    // Tasks of the library hold the directories beyond its end. They go with their thread: the member can be run at once.
+    // Tasks may hold the directories beyond the end of consensus. They go with their thread: the member can be run at once.
     let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
     let written = consensus.spawn(async move {
         let node = Node::start(config, log, snapshots, tls).await?;

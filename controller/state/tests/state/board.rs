@@ -273,20 +273,18 @@ fn what_is_refused_is_tried_again_ever_later_and_by_itself() {
 #[test]
 fn room_that_a_refused_step_had_taken_goes_to_who_found_none() {
     let mut leader = Leader::with_nodes(&["n1"]);
-    leader.rest();
-    for name in ["a", "b"] {
-        let spec = Some(pod_spec(
-            "big:1",
-            &[
-                ("cpu", "1500m"),
-                ("memory", if name == "a" { "1Mi" } else { "2Mi" }),
-            ],
-        ));
+    // Each of a class of its own, and the node has room for one.
+    for name in ["a", "b", "c"] {
+        let spec = Some(pod_spec(name, &[("cpu", "1500m")]));
         leader.run(vec![put(from(Pod { spec, ..pod(name) }))]);
+        leader.rest();
     }
-    leader.overtaken_turn(|leader| assert!(leader.run(vec![delete("Pod", "a")])));
+    leader.run(vec![delete("Pod", "a")]);
+    leader.apply(&report_by_uid(leader.now, &uid("a"), "n1", None, true));
+    // Nothing new is said of c: it lacks what it lacked before.
+    assert!(leader.overtaken_turn(|leader| assert!(leader.run(vec![delete("Pod", "b")]))));
     leader.rest();
-    assert_eq!(leader.pod(0).unwrap().spec.unwrap().node_name, "n1");
+    assert_eq!(get_pod(&leader.state, "c").spec.unwrap().node_name, "n1");
 }
 
 type Told = (String, String, String);
