@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::default::SERVICE_ACCOUNT;
-use model::kinds::priority_class::NEVER;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodSpec, PolicyRule, RoleRef, Subject};
@@ -238,16 +237,11 @@ impl Look<'_> {
         if name.is_empty() {
             return None;
         }
-        let message = match self.state.priority_class(name) {
-            Some(class) if class.preemption_policy == NEVER => return None,
-            // Only a cluster knows which there are.
-            None if self.state.settings().is_some() => {
-                format!("there is no priority class {name}: no pod is made until there is one")
-            }
-            _ => "pods that wait for a node go first by it, but none that runs is ended to make room for them yet, unlike in \
-                  Kubernetes"
-                .to_owned(),
-        };
+        // Only a cluster knows which there are.
+        if self.state.settings().is_none() || self.state.priority_class(name).is_some() {
+            return None;
+        }
+        let message = format!("there is no priority class {name}: no pod is made until there is one");
         Some((format!("{path}.priorityClassName"), message))
     }
 

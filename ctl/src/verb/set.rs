@@ -24,7 +24,7 @@ pub(crate) struct Set {
 enum What {
     /// Set the images of containers
     Image {
-        /// The Deployment or Pod, as deployment/web, then CONTAINER=IMAGE; * for every container
+        /// The pod or what makes pods, as deployment/web, then CONTAINER=IMAGE; * for every container
         #[arg(required = true, value_name = "KIND/NAME CONTAINER=IMAGE")]
         words: Vec<String>,
         /// server: let the cluster decide everything and change nothing

@@ -211,7 +211,7 @@ fn roles_that_are_not_there_and_rules_without_effect_are_told() {
 }
 
 #[test]
-fn whoever_counts_on_a_priority_is_told_what_it_does() {
+fn whoever_names_a_priority_class_that_is_missing_is_told() {
     let class = |policy: &str| {
         format!(
             "kind: PriorityClass\napiVersion: scheduling.k8s.io/v1\nmetadata: {{name: high}}\nvalue: 1000\n\
@@ -221,7 +221,7 @@ fn whoever_counts_on_a_priority_is_told_what_it_does() {
     let web = WEB.replace("serviceAccountName: default", "priorityClassName: high");
     let path = "spec.template.spec.priorityClassName: ";
     let said = told(&mut cluster(), &admin(), &[&class("PreemptLowerPriority"), &web]);
-    one(&said, 1, &[path, "none that runs is ended"]);
+    assert_eq!(said, []);
     assert_eq!(told(&mut cluster(), &admin(), &[&class("Never"), &web]), []);
     let said = told(&mut cluster(), &admin(), &[&web]);
     one(&said, 0, &[path, "there is no priority class high"]);
