@@ -208,6 +208,33 @@ fn on_node(pid: i32, command: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
+/// Here nobody tells the agent to look; all that one look puts right is in `agent/tests/network/mending.rs`.
+#[test]
+fn a_running_agent_makes_the_way_to_a_pod_again() {
+    if !can_run(
+        "a_running_agent_makes_the_way_to_a_pod_again",
+        &["ip", "nft", "tc", "nsenter"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(HELD);
+    let address = text(&cluster.ready("held"), "/status/podIP");
+    let agent = cluster.process("node-1").pid;
+    let route = || on_node(agent, &["ip", "route", "show", &address]);
+    let before = route();
+    let mut words = before.split_whitespace().skip_while(|word| *word != "dev");
+    let bridge = words.nth(1).expect("a route to the pod");
+    // As a restart of the machine's network does: the kernel drops the bridge's routes.
+    for state in ["down", "up"] {
+        on_node(agent, &["ip", "link", "set", bridge, state]);
+    }
+    // 10 s is the promise on a machine of its own; this one also runs other tests.
+    wait_for("the route to the pod", Duration::from_secs(20), || {
+        (route() == before).then_some(())
+    });
+}
+
 /// Layers that a process has for life (namespaces, ids, seccomp, capabilities) cannot be weakened from outside; that they
 /// are named too is tested where weaker containers can be built, in `agent/runtime/oci/tests/weakened.rs`.
 #[test]

@@ -145,6 +145,41 @@ async fn life(node: Arc<Node>, uid: String, mut pod: Pod) {
     assert!(gone.is_ok(), "it can be deleted");
 }
 
+/// Looking for an image that may not be pulled is a step that waits for nothing.
+#[tokio::test]
+async fn others_have_their_turn_between_steps_that_wait_for_nothing() {
+    let light = Light::new();
+    let pod = Pod {
+        metadata: Some(ObjectMeta {
+            name: "many".to_owned(),
+            uid: "u1".to_owned(),
+            ..ObjectMeta::default()
+        }),
+        spec: Some(PodSpec {
+            containers: containers(CONTAINERS_MAX, 0, 0),
+            ..PodSpec::default()
+        }),
+        ..Pod::default()
+    };
+    let (sender, desired) = watch::channel(Desired {
+        pod: Some(Arc::new(pod)),
+        ..Desired::default()
+    });
+    let handle = spawn(light.node.clone(), "u1".to_owned(), desired);
+    let (mut report, mut looked_for) = (handle.report(), 0);
+    let first = report.wait_for(|report| {
+        let all = report.status.iter().flat_map(|status| &status.container_statuses);
+        let waiting = all.filter_map(|container| container.state.as_ref()?.waiting.as_ref());
+        looked_for = waiting.filter(|it| it.reason == "ErrImageNeverPull").count();
+        looked_for > 0
+    });
+    assert!(tokio::time::timeout(PATIENCE, first).await.is_ok());
+    assert!(looked_for <= 2, "{looked_for} steps before anybody else's turn");
+    sender.send_modify(|desired| desired.pod = None);
+    let gone = tokio::time::timeout(PATIENCE, report.wait_for(|report| report.gone)).await;
+    assert!(gone.is_ok(), "it can be deleted");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2, ..ProptestConfig::default() })]
 
