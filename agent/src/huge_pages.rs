@@ -1,7 +1,7 @@
 //! The huge pages that this machine has set aside (Linux, admin-guide/mm/hugetlbpage.rst), and the limits that keep each pod to its own
 //! (admin-guide/cgroup-v1/hugetlb.rst, cgroup-v2.rst).
 
-use std::fs;
+use std::{fs, io};
 
 use model::huge_pages::{SIZES, Size};
 use oci_spec::runtime::LinuxHugepageLimit;
@@ -11,12 +11,15 @@ use runtime::cgroup::Layout;
 pub(crate) fn set_aside() -> Vec<(Size, u64)> {
     let all = SIZES.into_iter().filter_map(|size| {
         let bytes = size.bytes.unsigned_abs();
-        // A kernel or a processor without that size has no such file.
-        let count = fs::read_to_string(format!(
-            "/sys/kernel/mm/hugepages/hugepages-{}kB/nr_hugepages",
-            bytes >> 10
-        ));
-        let count: u64 = count.ok()?.trim().parse().ok()?;
+        let path = format!("/sys/kernel/mm/hugepages/hugepages-{}kB/nr_hugepages", bytes >> 10);
+        let count = fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(io::Error::other));
+        let count: u64 = count.unwrap_or_else(|error| {
+            // A kernel or a processor without that size has no such file.
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, path, "failed to read how many huge pages there are; none are offered");
+            }
+            0
+        });
         (count > 0).then_some((size, count.saturating_mul(bytes)))
     });
     all.collect()
