@@ -5,6 +5,7 @@
 //! needed from elsewhere: pods find each other while no controller answers.
 
 mod answer;
+mod datagrams;
 mod forward;
 mod holder;
 mod listen;
@@ -14,6 +15,7 @@ mod names_test;
 mod resolvers;
 #[cfg(test)]
 mod run_test;
+mod said;
 mod server;
 mod sockets;
 mod zone;

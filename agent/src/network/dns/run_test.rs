@@ -1,5 +1,6 @@
 //! The whole server with real sockets, in network namespaces of the tests' own: nothing leaves them.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::Names;
-use super::names_test::{question, records, services, view};
+use super::names_test::{endpoint, question, records, services, view};
 use crate::node::ClusterFacts;
 use crate::objects::Services;
 
@@ -244,6 +245,26 @@ fn pods_have_the_names_of_services_at_both_addresses_and_both_ways() {
             .await
             .unwrap();
         assert_eq!(ground.ask(web).await, Some((Rcode::NXDOMAIN, Vec::new())));
+    });
+}
+
+#[test]
+fn the_same_question_again_has_endpoints_in_another_order() {
+    alone("the_same_question_again", || async {
+        let mut ground = Ground::new(&[]).await;
+        let mut headless = view("default", "db", "");
+        headless.endpoints = ["10.244.1.5", "10.244.1.6"]
+            .map(|address| endpoint(address, "", &[]))
+            .into();
+        let mut next = Services::clone(&services([headless]));
+        next.revision = 2;
+        ground.services.send_replace(Arc::new(next));
+        ground.reached.wait_for(|reached| *reached == 2).await.unwrap();
+        let mut orders = BTreeSet::new();
+        for _ in 0..64 {
+            orders.insert(ground.ask("db.default.svc.cluster.local").await.unwrap().1);
+        }
+        assert_eq!(orders.len(), 2, "{orders:?}");
     });
 }
 

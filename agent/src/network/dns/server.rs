@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::answer::{Answer, answer};
+use super::datagrams::{Inbox, QUESTION_BYTES_MAX, send};
 use super::forward::{Forwarder, Known};
 use super::message::{Asked, Query, Unreadable};
+use super::said::Said;
 use super::zone::Zone;
 use crate::link::random;
 
-/// Largest question that is read: a name has 255 bytes, and what goes with it is less.
-const QUESTION_BYTES_MAX: usize = 4_096;
 /// Questions that wait for the node's resolvers: each has a task and its text, a few KiB.
 const WAITING_MAX: usize = 1_000;
 /// Those of one pod: a few that ask for ever leave room for all others.
@@ -51,6 +51,8 @@ pub(super) struct Server {
 enum Step {
     /// It is answered at once.
     Told(Bytes),
+    /// Likewise, and so again as long as the zone is this one.
+    Lasting(Bytes),
     /// It waits for the node's resolvers.
     Waits {
         query: Query,
@@ -83,30 +85,44 @@ impl Server {
 
     /// Answers datagrams until the task is dropped.
     pub(super) async fn datagrams(self: Arc<Self>, socket: Arc<UdpSocket>) {
-        let mut buffer = [0; QUESTION_BYTES_MAX];
+        let (mut inbox, mut said, mut answers) = (Inbox::new(), Said::default(), Vec::new());
         loop {
-            let (length, from) = match socket.recv_from(&mut buffer).await {
-                Ok(received) => received,
+            let questions = match inbox.receive(&socket).await {
+                Ok(questions) => questions,
                 Err(error) => {
                     tracing::debug!(%error, "failed to receive a question");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
             };
-            if !self.knows(from.ip()) {
-                continue;
-            }
-            match self.begin(buffer.get(..length).unwrap_or_default(), None) {
-                Step::Ignored => {}
-                Step::Told(reply) => tell(&socket, &reply, from).await,
-                Step::Waits { query, aliases, room } => {
-                    let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
-                    tokio::spawn(async move {
-                        let reply = server.ask(&query, aliases, room, from.ip()).await;
-                        tell(&socket, &reply, from).await;
-                    });
+            let zone = self.zone.load_full();
+            said.follow(&zone);
+            for (question, from) in questions {
+                let pod = IpAddr::V4(*from.ip());
+                if !self.knows(pod) {
+                    continue;
+                }
+                let again = said.again(question).map(Step::Told);
+                match again.unwrap_or_else(|| self.begin(question, &zone, None)) {
+                    Step::Ignored => {}
+                    Step::Told(reply) => answers.push((reply, from)),
+                    Step::Lasting(reply) => {
+                        said.keep(question, &reply);
+                        answers.push((reply, from));
+                    }
+                    Step::Waits { query, aliases, room } => {
+                        let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
+                        tokio::spawn(async move {
+                            let reply = server.ask(&query, aliases, room, pod).await;
+                            send(&socket, &[(reply, from)]).await;
+                        });
+                    }
                 }
             }
+            send(&socket, &answers).await;
+            answers.clear();
+            // Under a flood too, news of Services is heard and what resolvers say is passed on.
+            tokio::task::yield_now().await;
         }
     }
 
@@ -145,9 +161,10 @@ impl Server {
                 return Ok(());
             }
             timeout(IDLE, stream.read_exact(&mut question)).await??;
-            let reply = match self.begin(&question, Some(usize::from(u16::MAX))) {
+            let step = self.begin(&question, &self.zone.load(), Some(usize::from(u16::MAX)));
+            let reply = match step {
                 Step::Ignored => return Ok(()),
-                Step::Told(reply) => reply,
+                Step::Told(reply) | Step::Lasting(reply) => reply,
                 Step::Waits { query, aliases, room } => self.ask(&query, aliases, room, from).await,
             };
             let length = u16::try_from(reply.len()).map_err(io::Error::other)?;
@@ -157,15 +174,18 @@ impl Server {
     }
 
     /// `room`: of the answer; none by a datagram, whose sender says it.
-    fn begin(&self, bytes: &[u8], room: Option<usize>) -> Step {
+    fn begin(&self, bytes: &[u8], zone: &Zone, room: Option<usize>) -> Step {
         let query = match Query::read(bytes) {
             Ok(query) => query,
             Err(Unreadable::Answered(reply)) => return Step::Told(reply),
             Err(Unreadable::Ignored) => return Step::Ignored,
         };
         let room = room.unwrap_or_else(|| query.room());
-        let zone = self.zone.load();
-        match answer(&query, &zone, random()) {
+        match answer(&query, zone, random()) {
+            Answer::Own(reply) if reply.records.len() < 2 => {
+                Step::Lasting(query.reply(&reply, &zone.facts, room))
+            }
+            // In another order each time.
             Answer::Own(reply) => Step::Told(query.reply(&reply, &zone.facts, room)),
             Answer::Elsewhere { aliases } => match Asked::of(&query, aliases.last()) {
                 None => Step::Told(query.failure(Rcode::SERVFAIL)),
@@ -191,13 +211,6 @@ impl Server {
 
 fn passed_on(query: &Query, aliases: &[String], known: &Known, room: usize) -> Bytes {
     query.pass_on(aliases, &known.heard, known.age(), room)
-}
-
-async fn tell(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
-    if let Err(error) = socket.send_to(reply, to).await {
-        // The pod may have gone.
-        tracing::debug!(%error, %to, "failed to send an answer");
-    }
 }
 
 /// Places that are shared out, with a limit for all and one for each.

@@ -1,0 +1,118 @@
+//! Datagrams that wait are read by one call, and answered by one (recvmmsg(2), sendmmsg(2)): to enter the kernel, and to wake who
+//! asks, costs more than an answer does. None waits for others to come.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::SocketAddrV4;
+use std::os::fd::AsRawFd;
+
+use bytes::Bytes;
+use nix::sys::socket::{MsgFlags, MultiHeaders, SockaddrIn, recvmmsg, sendmmsg};
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+
+/// Largest question that is read: a name has 255 bytes, and what goes with it is less.
+pub(super) const QUESTION_BYTES_MAX: usize = 4_096;
+/// Questions of one call: the first waits a third of a millisecond for the answer to the last.
+const QUESTIONS_MAX: usize = 32;
+
+/// Room for the questions of one call.
+pub(super) struct Inbox(Vec<u8>);
+
+impl Inbox {
+    pub(super) fn new() -> Self {
+        Self(vec![0; QUESTIONS_MAX * QUESTION_BYTES_MAX])
+    }
+
+    /// Waits for a question; with those that have come behind it, and who asks each.
+    pub(super) async fn receive(
+        &mut self,
+        socket: &UdpSocket,
+    ) -> io::Result<impl Iterator<Item = (&[u8], SocketAddrV4)> + use<'_>> {
+        let receive = || {
+            let rooms = self.0.chunks_mut(QUESTION_BYTES_MAX);
+            let mut rooms: Vec<_> = rooms.map(|room| [IoSliceMut::new(room)]).collect();
+            let mut headers = MultiHeaders::<SockaddrIn>::preallocate(QUESTIONS_MAX, None);
+            let all = recvmmsg(
+                socket.as_raw_fd(),
+                &mut headers,
+                &mut rooms,
+                MsgFlags::empty(),
+                None,
+            )?;
+            Ok(all.map(|one| (one.bytes, one.address)).collect::<Vec<_>>())
+        };
+        let received = socket.async_io(Interest::READABLE, receive).await?;
+        let all = self.0.chunks(QUESTION_BYTES_MAX).zip(received);
+        Ok(all.filter_map(|(room, (bytes, from))| Some((room.get(..bytes)?, from?.into()))))
+    }
+}
+
+/// One that can't be sent keeps no other from it.
+pub(super) async fn send(socket: &UdpSocket, mut answers: &[(Bytes, SocketAddrV4)]) {
+    while let Some((_, first)) = answers.first() {
+        let send = || {
+            let each = answers.iter();
+            let each = each.map(|(answer, to)| ([IoSlice::new(answer)], Some(SockaddrIn::from(*to))));
+            let (parts, addresses): (Vec<_>, Vec<_>) = each.unzip();
+            let mut headers = MultiHeaders::preallocate(answers.len(), None);
+            let sent = sendmmsg(
+                socket.as_raw_fd(),
+                &mut headers,
+                &parts,
+                addresses,
+                [],
+                MsgFlags::empty(),
+            )?;
+            Ok(sent.count())
+        };
+        // An error is that of the first: the call ends before any other that fails, and says how many were sent.
+        let done = socket
+            .async_io(Interest::WRITABLE, send)
+            .await
+            .unwrap_or_else(|error| {
+                // The pod may have gone.
+                tracing::debug!(%error, to = %first, "failed to send an answer");
+                1
+            });
+        answers = &answers[done..];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    async fn socket() -> (UdpSocket, SocketAddrV4) {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let SocketAddr::V4(address) = socket.local_addr().unwrap() else {
+            unreachable!("it was bound so")
+        };
+        (socket, address)
+    }
+
+    #[tokio::test]
+    async fn more_than_one_call_takes_come_whole_and_in_order_past_those_that_fail() {
+        let ((sender, from), (receiver, to)) = (socket().await, socket().await);
+        // The kernel sends nothing to port 0.
+        let nowhere = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
+        let text = |number: usize| Bytes::from(vec![number as u8; number]);
+        let numbers = 0..2 * QUESTIONS_MAX;
+        let fails = |number: &usize| number % 10 < 2;
+        let all = numbers
+            .clone()
+            .map(|number| (text(number), if fails(&number) { nowhere } else { to }));
+        send(&sender, &all.collect::<Vec<_>>()).await;
+        let wanted: Vec<_> = numbers
+            .filter(|number| !fails(number))
+            .map(|number| (text(number), from))
+            .collect();
+        let (mut inbox, mut heard) = (Inbox::new(), Vec::new());
+        while heard.last() != wanted.last() {
+            let some = tokio::time::timeout(std::time::Duration::from_secs(30), inbox.receive(&receiver));
+            let some = some.await.expect("the last one comes").unwrap();
+            heard.extend(some.map(|(bytes, from)| (Bytes::copy_from_slice(bytes), from)));
+        }
+        assert_eq!(heard, wanted);
+    }
+}
