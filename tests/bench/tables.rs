@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use agent::network::services::keep;
 use agent::network::{Backend, Network};
-use agent::objects::{Policies, Services};
+use agent::objects::{Policies, Services, Shared};
 use lab::{Netns, Node, nodes, pod};
 use nix::sched::CloneFlags;
 use proto::v1::LabelSelector;
@@ -212,7 +212,7 @@ fn policy() -> Services {
     }
 }
 
-fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (String, Arc<ServiceView>) {
+fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (String, Shared<ServiceView>) {
     let endpoint = |address: Ipv4Addr| Endpoint {
         address: address.to_string(),
         ports: vec![SERVER.port().into()],
@@ -228,7 +228,7 @@ fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (Str
         endpoints: endpoints.map(endpoint).collect(),
         ..ServiceView::default()
     };
-    (format!("Service/default/{address}"), Arc::new(view))
+    (format!("Service/default/{address}"), view.into())
 }
 
 /// Address and endpoints of one of the many Services, of which one endpoint is another in each round.

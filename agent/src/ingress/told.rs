@@ -1,6 +1,7 @@
 //! What the process that serves Ingresses has to hear: the difference between what it was told and what there is. Pure.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use model::kinds::ingress::backends;
@@ -8,7 +9,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Object, Secret};
 use rpc::v1::{Desired, Item, ServiceView, item};
 
-use crate::objects::Services;
+use crate::objects::{Services, Shared};
 
 /// What it was told.
 #[derive(Debug, Default)]
@@ -16,7 +17,7 @@ pub(super) struct Told {
     begun: bool,
     ingresses: BTreeMap<String, Arc<Ingress>>,
     /// Those that Ingresses lead to.
-    services: BTreeMap<String, Arc<ServiceView>>,
+    services: BTreeMap<String, Shared<ServiceView>>,
     /// As [`Services::certificates`].
     certificates: BTreeMap<String, Option<Arc<Secret>>>,
 }
@@ -75,15 +76,15 @@ pub(super) fn service_key(namespace: &str, name: &str) -> String {
     format!("Service/{namespace}/{name}")
 }
 
-fn news<T: PartialEq>(
+fn news<T: PartialEq, V: Deref<Target = T>>(
     message: &mut Desired,
-    before: &BTreeMap<String, Arc<T>>,
-    now: &BTreeMap<String, Arc<T>>,
+    before: &BTreeMap<String, V>,
+    now: &BTreeMap<String, V>,
     item: fn(&T) -> item::Item,
 ) {
     for (key, value) in now {
-        let known = before.get(key);
-        if !known.is_some_and(|known| Arc::ptr_eq(known, value) || known == value) {
+        let (known, value) = (before.get(key).map(V::deref), &**value);
+        if !known.is_some_and(|known| std::ptr::eq(known, value) || known == value) {
             message.items.push(Item {
                 key: key.clone(),
                 item: Some(item(value)),
@@ -107,7 +108,7 @@ mod tests {
                 name: name.to_owned(),
                 ..ServiceView::default()
             };
-            (service_key("default", name), Arc::new(view))
+            (service_key("default", name), Shared::from(view))
         };
         let web = Arc::new(ingress("web", "a.example.com", "/", "web"));
         let mut now = Services {

@@ -14,6 +14,7 @@ mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::ptr;
 use std::sync::Arc;
 
 use model::selector::Labels;
@@ -220,6 +221,8 @@ impl Table {
         let (mut own, mut itself) = (Elements::new(), Elements::new());
         let (mut ingress, mut egress) = (Elements::new(), Elements::new());
         let mut uses = Uses::default();
+        // Pods under the same rules have the same chain, which is made once.
+        let mut judged = BTreeMap::<(bool, Vec<*const Rules>), Data>::new();
         let here = self
             .pods
             .iter()
@@ -232,8 +235,12 @@ impl Table {
             own.insert(Key::At(link, address), Data::None);
             itself.insert(Key::Itself(address), Data::None);
             for (map, from) in [(&mut ingress, true), (&mut egress, false)] {
-                let verdict = match identity {
-                    Some(identity) => self.verdict(identity, from, &mut wanted.chains, &mut uses),
+                let verdict = match identity.map(|identity| self.holding(identity, from)) {
+                    Some(holding) => {
+                        let same = (from, holding.iter().map(|rules| ptr::from_ref(*rules)).collect());
+                        let judge = || verdict(&holding, from, &mut wanted.chains, &mut uses);
+                        Some(judged.entry(same).or_insert_with(judge).clone())
+                    }
                     // Whatever there is might hold for it.
                     None => self
                         .policies
@@ -252,14 +259,8 @@ impl Table {
         wanted
     }
 
-    /// Where a pod's connections are judged. The chain is added to those that there are.
-    fn verdict(
-        &self,
-        identity: &Identity,
-        from: bool,
-        chains: &mut BTreeMap<String, String>,
-        uses: &mut Uses,
-    ) -> Option<Data> {
+    /// Rules that hold for a pod: about who reaches it, or whom it reaches.
+    fn holding(&self, identity: &Identity, from: bool) -> Vec<&Rules> {
         let policies = self.policies.get(&identity.namespace).into_iter();
         let all = policies.flat_map(BTreeMap::values);
         let holding = all.filter(|policy| {
@@ -270,24 +271,9 @@ impl Table {
             };
             is_about && policy.holds_for(identity)
         });
-        let holding: Vec<&Rules> = holding
+        holding
             .map(|policy| if from { &policy.from } else { &policy.to })
-            .collect();
-        if holding.is_empty() {
-            return Some(Data::Verdict(Verdict::Return, String::new()));
-        }
-        // What several let through adds up: each line once, in any order.
-        let lines: BTreeSet<&str> = holding.iter().flat_map(|rules| rules.lines()).collect();
-        let mut text: String = lines
-            .into_iter()
-            .map(|line| format!("    {line} return\n"))
-            .collect();
-        text.push_str("    drop\n");
-        let digest = hex::encode(&Sha256::digest(&text)[..DIGEST_BYTES]);
-        let name = format!("{}-{digest}", if from { "in" } else { "out" });
-        holding.iter().for_each(|rules| uses.add(&rules.uses));
-        chains.insert(name.clone(), text);
-        Some(Data::Verdict(Verdict::Goto, name))
+            .collect()
     }
 
     /// The sets that rules name.
@@ -354,6 +340,25 @@ fn elements(told: &[Arc<SelectedPods>]) -> Elements {
             })
     });
     all.map(|key| (key, Data::None)).collect()
+}
+
+/// Where connections under these rules are judged. The chain is added to those that there are.
+fn verdict(holding: &[&Rules], from: bool, chains: &mut BTreeMap<String, String>, uses: &mut Uses) -> Data {
+    if holding.is_empty() {
+        return Data::Verdict(Verdict::Return, String::new());
+    }
+    // What several let through adds up: each line once, in any order.
+    let lines: BTreeSet<&str> = holding.iter().flat_map(|rules| rules.lines()).collect();
+    let mut text: String = lines
+        .into_iter()
+        .map(|line| format!("    {line} return\n"))
+        .collect();
+    text.push_str("    drop\n");
+    let digest = hex::encode(&Sha256::digest(&text)[..DIGEST_BYTES]);
+    let name = format!("{}-{digest}", if from { "in" } else { "out" });
+    holding.iter().for_each(|rules| uses.add(&rules.uses));
+    chains.insert(name.clone(), text);
+    Data::Verdict(Verdict::Goto, name)
 }
 
 #[cfg(test)]

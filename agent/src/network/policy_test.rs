@@ -73,6 +73,26 @@ fn pods_with_the_same_policies_share_their_rules_and_another_address_is_one_elem
 }
 
 #[test]
+fn pods_under_other_policies_have_other_rules() {
+    let mut table = Table::default();
+    table.pods.extend([tenant(2, "web"), tenant(3, "db")]);
+    let anybody = PeerRule {
+        anybody: true,
+        ..PeerRule::default()
+    };
+    table.want(&told(
+        [policy("a", "web", anybody), policy("b", "db", selected())],
+        &[1],
+    ));
+    let wanted = table.wanted();
+    let is_selective = |last| match wanted.ingress.get(&Key::Address(Ipv4Addr::new(10, 244, 1, last))) {
+        Some(Data::Verdict(Verdict::Goto, chain)) => wanted.chains[chain].contains("@sel-x"),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!([2, 3].map(is_selective), [false, true]);
+}
+
+#[test]
 fn who_is_unknown_is_closed_as_soon_as_there_is_a_policy() {
     let address = Ipv4Addr::new(10, 244, 1, 9);
     let mut table = Table::default();

@@ -20,7 +20,7 @@ fn serve(ground: &Ground, resolvers: &std::path::Path) -> watch::Sender<Arc<Serv
     };
     let (sender, services) = watch::channel(Arc::new(Services {
         revision: 1,
-        by_key: imbl::OrdMap::unit("Service/default/shop".to_owned(), Arc::new(shop)),
+        by_key: imbl::OrdMap::unit("Service/default/shop".to_owned(), shop.into()),
         ..Services::default()
     }));
     let names = Names {

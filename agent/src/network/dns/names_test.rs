@@ -11,7 +11,7 @@ use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 use super::answer::{Answer, answer};
 use super::message::{Query, Unreadable};
 use super::zone::{Zone, ZoneFacts};
-use crate::objects::Services;
+use crate::objects::{Services, Shared};
 
 const TCP: usize = 65_535;
 
@@ -25,7 +25,7 @@ fn port(name: &str, protocol: &str, port: u32) -> ServiceViewPort {
     }
 }
 
-fn endpoint(address: &str, hostname: &str, ports: &[u32]) -> Endpoint {
+pub(super) fn endpoint(address: &str, hostname: &str, ports: &[u32]) -> Endpoint {
     Endpoint {
         address: address.to_owned(),
         ports: ports.to_vec(),
@@ -39,7 +39,7 @@ pub(super) fn services(views: impl IntoIterator<Item = ServiceView>) -> Arc<Serv
     let by_key = views.into_iter().map(|view| {
         (
             format!("Service/{}/{}", view.namespace, view.name),
-            Arc::new(view),
+            Shared::from(view),
         )
     });
     Arc::new(Services {

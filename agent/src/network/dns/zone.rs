@@ -122,7 +122,7 @@ impl Zone {
 
     fn service(&self, namespace: &str, name: &str) -> Option<&ServiceView> {
         let found = self.services.by_key.get(&format!("Service/{namespace}/{name}"));
-        found.map(Arc::as_ref)
+        found.map(|view| &**view)
     }
 
     /// Whether any name ends with this one: an answer that there is none would be taken for those below it too (RFC 8020).
