@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::process::ExitCode;
 
 use model::Kind;
@@ -18,7 +19,7 @@ use proto::v1::{
     Pod, PodAffinityTerm, PodAntiAffinity, PodSpec, PodStatus, PodTemplateSpec, Quantity,
     ResourceRequirements, TopologySpreadConstraint,
 };
-use state::{Board, Lease, State, World};
+use state::{Board, Lease, Outcome, State, World};
 
 /// The controller's.
 #[global_allocator]
@@ -235,11 +236,11 @@ impl Leader {
             kind: Some(kind),
             ..Default::default()
         };
-        self.carry_out(&command);
+        let outcome = self.state.apply(&command);
+        self.follow(&outcome);
     }
 
-    fn carry_out(&mut self, command: &Command) {
-        let outcome = self.state.apply(command);
+    fn follow(&mut self, outcome: &Outcome) {
         assert!(outcome.applied(), "{:?}", outcome.reply);
         outcome
             .changes
@@ -272,7 +273,9 @@ impl Leader {
     fn rest(&mut self) {
         while self.board.due().is_some_and(|due| due <= self.now) {
             for batch in self.board.next(&self.state, self.now) {
-                self.carry_out(&batch.command);
+                // As the leader does with what its loops decide.
+                let outcome = self.state.apply_unanswered(&batch.command);
+                self.follow(&outcome);
             }
             self.now += 1;
         }
@@ -352,9 +355,15 @@ fn time(ms: i64) -> Timestamp {
     }
 }
 
+/// As scattered as those that a controller gives.
+fn uid(name: &str) -> String {
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(name);
+    model::name::uid((u128::from(hash) << 64 | u128::from(hash)).to_be_bytes())
+}
+
 fn meta(name: &str) -> ObjectMeta {
     ObjectMeta {
-        uid: format!("{name:0>36}"),
+        uid: uid(name),
         name: name.to_owned(),
         namespace: "default".to_owned(),
         ..Default::default()

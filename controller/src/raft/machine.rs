@@ -221,8 +221,8 @@ impl Pending {
             let mut replies = Vec::new();
             for command in commands {
                 let outcome = match responder {
-                    Some(_) => applied.state.apply(&command),
-                    None => applied.state.apply_unanswered(&command),
+                    Some(_) if !is_of_a_loop(&command) => applied.state.apply(&command),
+                    _ => applied.state.apply_unanswered(&command),
                 };
                 if outcome.replaced {
                     done.changes.push(Changed::All);
@@ -237,6 +237,13 @@ impl Pending {
         applied.log_id = self.last;
         done
     }
+}
+
+/// Whether the cluster itself has decided a transaction: it only asks whether that was carried out, and reads no object of the reply.
+fn is_of_a_loop(command: &Command) -> bool {
+    matches!(command.kind, Some(command::Kind::Transaction(_)))
+        && command.request_id.is_empty()
+        && command.actor.is_empty()
 }
 
 /// How long a command takes to carry out, as a number of single writes.

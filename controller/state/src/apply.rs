@@ -134,7 +134,7 @@ impl State {
         outcome
     }
 
-    /// The same where nobody waits for the reply, as on all members but one: it may lack its objects, which would be copied for it.
+    /// The same where nobody reads the reply's objects, as on all members but one: it may lack them, as they would be copied for it.
     pub fn apply_unanswered(&mut self, command: &Command) -> Outcome {
         self.take_in(command).0
     }

@@ -51,6 +51,11 @@ impl<V: Clone> ByText<V> {
         self.0.get(&sought(text))
     }
 
+    /// The key as it was stored.
+    pub(crate) fn key(&self, text: &str) -> Option<&Arc<str>> {
+        self.0.get_key_value(&sought(text)).map(|(key, _)| &key.1)
+    }
+
     pub(crate) fn get_mut(&mut self, text: &str) -> Option<&mut V> {
         self.0.get_mut(&sought(text))
     }

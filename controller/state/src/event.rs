@@ -43,7 +43,7 @@ impl Subject<'_> {
     ) -> Vec<Event> {
         let more = names.len().saturating_sub(EACH_MAX);
         let told = names.take(EACH_MAX);
-        let told = told.map(|name| self.normal(reason, format!("{verb} pod: {name}")));
+        let told = told.map(|name| self.normal(reason, [verb, " pod: ", name].concat()));
         let rest = (more > 0).then(|| self.normal(reason, format!("{verb} {more} more pods")));
         told.chain(rest).collect()
     }
@@ -77,11 +77,15 @@ impl Subject<'_> {
 
 /// A pod gets a node.
 pub(crate) fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Event {
-    let message = format!(
-        "Successfully assigned {}/{} to {node}",
+    let message = [
+        "Successfully assigned ",
         key.namespace(),
-        key.name()
-    );
+        "/",
+        key.name(),
+        " to ",
+        node,
+    ]
+    .concat();
     of_pod(key, pod, now, |pod| {
         pod.event("Normal", "Scheduled", message, SCHEDULER)
     })

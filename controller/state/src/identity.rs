@@ -4,17 +4,23 @@ use sha2::{Digest, Sha256};
 
 /// A uid from parts that are unique together.
 pub(crate) fn uid(parts: &[&str]) -> String {
-    let mut bytes = [0; 16];
-    bytes.copy_from_slice(&digest(parts)[..16]);
-    model::name::uid(bytes)
+    model::name::uid(first(&digest(parts)))
 }
 
 /// `prefix` with a suffix of five letters and digits, cut so that it is still a name.
 pub(crate) fn name(prefix: &str, parts: &[&str]) -> String {
-    let mut bytes = [0; model::name::SUFFIX_LEN];
-    let length = bytes.len();
-    bytes.copy_from_slice(&digest(parts)[..length]);
-    model::name::generate(prefix, bytes)
+    model::name::generate(prefix, first(&digest(parts)))
+}
+
+/// Both of the same parts.
+pub(crate) fn name_and_uid(prefix: &str, parts: &[&str]) -> (String, String) {
+    let digest = digest(parts);
+    let name = model::name::generate(prefix, first(&digest));
+    (name, model::name::uid(first(&digest)))
+}
+
+fn first<const N: usize>(digest: &[u8; 32]) -> [u8; N] {
+    std::array::from_fn(|at| digest[at])
 }
 
 fn digest(parts: &[&str]) -> [u8; 32] {

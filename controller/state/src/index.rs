@@ -16,6 +16,7 @@ use crate::definitions;
 use crate::key::ObjectKey;
 use crate::level;
 use crate::load::Load;
+use crate::place::Slots;
 use crate::quota::Quotas;
 use crate::record::{PodRecord, Record, Template, controller};
 use crate::services::Services;
@@ -41,6 +42,8 @@ pub(crate) struct Indices {
     pub(crate) quotas: Quotas,
     /// Kinds that programs have brought along.
     pub(crate) definitions: Definitions,
+    /// What nodes have for pods.
+    pub(crate) slots: Slots,
 }
 
 impl Indices {
@@ -58,11 +61,13 @@ impl Indices {
             budgets,
             quotas,
             definitions,
+            slots,
         } = self;
         services.exchange(key, old, new);
         budgets.exchange(records, key, old, new);
         quotas.exchange(records, key, old, new);
         definitions::exchange(definitions, key, new);
+        slots.exchange(key, new);
     }
 }
 

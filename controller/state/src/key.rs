@@ -1,5 +1,6 @@
 //! Keys of the maps: ordered by kind, namespace, name, so that a list is a range.
 
+use std::cmp::Ordering;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
@@ -12,38 +13,101 @@ use proto::v1::Object;
 pub(crate) type Lookup<K, V> =
     imbl::GenericHashMap<K, V, BuildHasherDefault<DefaultHasher>, imbl::shared_ptr::DefaultSharedPtr>;
 
-/// Where an object is stored. Maps are searched through it all the time: one allocation holds both names, and one comparison
-/// tells two keys apart.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Bytes of a key's text that stand in the key itself, which then has 48: the namespace and name of most pods.
+const HEAD_BYTES: usize = 37;
+
+/// Where an object is stored. Its text is the namespace, empty for kinds that are cluster-wide; a zero byte, which is below every other
+/// one, so that keys are in the order of their namespaces and then of their names; and the name.
+///
+/// Maps are searched through it all the time, and a pointer that is followed at each step of a search is a line of memory that no cache
+/// has. So most keys have none: they are made, copied and compared as a few numbers.
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ObjectKey {
     pub(crate) kind: Kind,
-    /// The namespace, empty for kinds that are cluster-wide; a zero byte; the name.
-    text: Arc<str>,
+    /// The first bytes of the text, with zeros behind a short one.
+    head: [u8; HEAD_BYTES],
+    /// Length of a text that the head has whole, and of its namespace.
+    length: u8,
+    split: u8,
+    long: Option<Arc<Long>>,
+}
+
+/// A text that is longer than a head.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Long {
+    text: String,
     /// Length of the namespace.
-    split: u32,
+    split: usize,
+}
+
+impl Ord for ObjectKey {
+    #[inline]
+    fn cmp(&self, other: &ObjectKey) -> Ordering {
+        let word = |at: usize| self.word(at).cmp(&other.word(at));
+        let heads = self.kind.cmp(&other.kind).then_with(|| word(0));
+        let heads = heads.then_with(|| word(8)).then_with(|| word(16));
+        let heads = heads.then_with(|| word(24)).then_with(|| word(HEAD_BYTES - 8));
+        // Of two with one head the shorter is the beginning of the other.
+        heads.then_with(|| {
+            (&self.long, self.length, self.split).cmp(&(&other.long, other.length, other.split))
+        })
+    }
+}
+
+impl PartialOrd for ObjectKey {
+    fn partial_cmp(&self, other: &ObjectKey) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl ObjectKey {
     pub(crate) fn new(kind: Kind, namespace: &str, name: &str) -> ObjectKey {
         let namespace = if kind.namespaced() { namespace } else { "" };
-        let mut text = String::with_capacity(namespace.len() + 1 + name.len());
-        text.push_str(namespace);
-        text.push('\0'); // below every other byte: keys are in the order of their namespaces, then of their names
-        text.push_str(name);
-        ObjectKey {
+        let (split, length) = (namespace.len(), namespace.len() + 1 + name.len());
+        let mut key = ObjectKey {
             kind,
-            text: text.into(),
-            split: u32::try_from(namespace.len()).expect("no message has names of 4 GiB"),
+            head: [0; HEAD_BYTES],
+            length: 0,
+            split: 0,
+            long: None,
+        };
+        if length <= HEAD_BYTES {
+            key.head[..split].copy_from_slice(namespace.as_bytes());
+            key.head[split + 1..length].copy_from_slice(name.as_bytes());
+            (key.length, key.split) = (length as u8, split as u8);
+        } else {
+            let text = [namespace, "\0", name].concat();
+            key.head.copy_from_slice(&text.as_bytes()[..HEAD_BYTES]);
+            key.long = Some(Arc::new(Long { text, split }));
         }
+        key
+    }
+
+    /// Eight bytes of the head as a number, which is in the order of the texts.
+    #[inline]
+    fn word(&self, at: usize) -> u64 {
+        let mut bytes = [0; 8];
+        bytes.copy_from_slice(&self.head[at..at + 8]);
+        u64::from_be_bytes(bytes)
+    }
+
+    fn part(&self, from: u8, to: u8) -> &str {
+        str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` has copied it from a text")
     }
 
     /// Empty for kinds that are cluster-wide.
     pub(crate) fn namespace(&self) -> &str {
-        &self.text[..self.split as usize]
+        match &self.long {
+            Some(long) => &long.text[..long.split],
+            None => self.part(0, self.split),
+        }
     }
 
     pub(crate) fn name(&self) -> &str {
-        &self.text[self.split as usize + 1..]
+        match &self.long {
+            Some(long) => &long.text[long.split + 1..],
+            None => self.part(self.split + 1, self.length),
+        }
     }
 
     /// `None` when the kind is none of ours.
@@ -76,6 +140,34 @@ impl std::fmt::Display for ObjectKey {
             write!(f, "{kind} {}/{}", self.namespace(), self.name())
         } else {
             write!(f, "{kind} {}", self.name())
+        }
+    }
+}
+
+impl std::fmt::Debug for ObjectKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        /// Texts that are alike far into them, and end before, at and behind the end of a head, also within a letter.
+        #[test]
+        fn keys_are_in_the_order_of_their_texts_however_long(
+            sides in prop::array::uniform2((any::<bool>(), "a{7,8}", "a{24,30}[ab\u{0}ü]{0,5}")),
+        ) {
+            let [one, other] = sides.each_ref().map(|(is_pod, namespace, name)| {
+                let kind = if *is_pod { Kind::Pod } else { Kind::Service };
+                (ObjectKey::new(kind, namespace, name), (kind, namespace.as_str(), name.as_str()))
+            });
+            prop_assert_eq!((one.0.kind, one.0.namespace(), one.0.name()), one.1);
+            prop_assert_eq!(one.0.cmp(&other.0), one.1.cmp(&other.1));
+            prop_assert_eq!(one.0 == other.0, one.1 == other.1);
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) use bonds::{Bonds, concerns};
 pub(crate) use choose::Ask;
 pub(crate) use fleet::Fleet;
 pub(crate) use reason::{REASON_MS, Said, say, summary};
-pub(crate) use slot::Slot;
+pub(crate) use slot::{Slot, Slots};
 pub(crate) use taint::bears_cordon;
 pub(crate) use wishes::{Pods, Wishes};
 
@@ -134,8 +134,7 @@ pub(crate) fn told_of_claims<'a>(
 }
 
 /// Why a node that is there does not take this pod now, whatever pods are beside it.
-pub(crate) fn misfit(state: &State, node: &str, pod: &PodRecord) -> Option<String> {
-    let slot = Slot::of(state, node)?;
-    let misfit = slot.misfit(&pod.template, pod.pinned.as_deref())?;
-    Some(reason::tell(&misfit, &[&slot], &pod.template, &Bonds::default()))
+pub(crate) fn misfit(node: &Slot, pod: &PodRecord) -> Option<String> {
+    let misfit = node.misfit(&pod.template, pod.pinned.as_deref())?;
+    Some(reason::tell(&misfit, &[node], &pod.template, &Bonds::default()))
 }

@@ -40,6 +40,8 @@ pub(crate) struct Template {
     pub(crate) hash: u64,
     /// Only labels, annotations, owner references and finalizers of the metadata are used.
     pub(crate) content: PodTemplateSpec,
+    /// The uid of the owner that manages its pods.
+    pub(crate) manager: Option<Arc<str>>,
     /// What the scheduler counts.
     pub(crate) requests: Requests,
     /// Least schema level of an agent that runs its pods as they say.
@@ -60,7 +62,12 @@ impl Template {
         let requests = Requests::of(content.spec.as_ref().unwrap_or(&PodSpec::default()));
         let none = BTreeMap::new();
         let labels = content.metadata.as_ref().map_or(&none, |meta| &meta.labels);
+        let manager = content
+            .metadata
+            .as_ref()
+            .and_then(|meta| controller(&meta.owner_references));
         Template {
+            manager: manager.map(|owner| owner.uid.as_str().into()),
             wishes: content.spec.as_ref().and_then(|spec| Wishes::of(spec, labels)),
             level: content.spec.as_ref().map_or(SCHEMA_LEVEL_MIN, level::of_pod),
             fenced: content

@@ -260,7 +260,7 @@ impl Trial {
             created: Some(self.time),
             deleted: None,
             grace: None,
-            node: "".into(),
+            node: Arc::default(),
             ordinal: new.ordinal,
             index: new.index,
             pinned: (!new.pinned.is_empty()).then(|| new.pinned.as_str().into()),
@@ -311,7 +311,7 @@ impl Trial {
         let status = first_status(&spec);
         let template = self.state.intern(template(meta, Some(spec)));
         self.require_ports(&template)?;
-        for pod in &create.pods {
+        for (index, pod) in create.pods.iter().enumerate() {
             let key = ObjectKey::new(Kind::Pod, owner.namespace(), &pod.name);
             if !named(key.name()) || pod.uid.is_empty() || pod.uid.len() > UID_BYTES_MAX {
                 return refuse(Reason::Invalid, "a new pod needs a name and a uid");
@@ -327,7 +327,9 @@ impl Trial {
             if self.state.records.contains_key(&key) || self.state.by_uid.contains_key(pod.uid.as_str()) {
                 return refuse(Reason::AlreadyExists, format!("{key} or its uid exists already"));
             }
-            self.require_namespace(&key)?;
+            if index == 0 {
+                self.require_namespace(&key)?;
+            }
             self.store_new_pod(key, pod, template.clone(), status.clone())?;
         }
         Ok(())

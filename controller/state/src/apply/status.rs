@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use proto::state::v1::{NodeStatusUpdate, PodStatusUpdate, SetStatus, StatusBatch};
 use proto::v1::object::Object as Any;
-use proto::v1::{Condition, Object, PodStatus};
+use proto::v1::{Condition, PodStatus};
 use proto::{Message, Timestamp};
 
 use super::{Reason, Refusal, Trial, job, node, refuse};
@@ -151,14 +151,10 @@ impl Trial {
         }
         let volumes = new.volumes.clone();
         node.status = Some(new);
-        self.store_changed(key, &object, changed);
-        self.volumes_of_node(&update.name, &volumes);
-    }
-
-    fn store_changed(&mut self, key: ObjectKey, old: &Object, new: Object) {
-        if new != *old {
-            self.store(key, new);
+        if changed != *object {
+            self.store(key, changed);
         }
+        self.volumes_of_node(&update.name, &volumes);
     }
 
     pub(super) fn set_status(&mut self, set: &SetStatus) -> Result<(), Refusal> {
@@ -220,7 +216,9 @@ impl Trial {
                 false => conditions::replaced(before, conditions, &time),
             };
         }
-        self.store_changed(key, &old, new);
+        if !object::status_equal(&new, &old) {
+            self.store(key, new);
+        }
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use proto::v1::{Condition, Object};
 use super::{Reason, Refusal, Trial, refuse};
 use crate::history::Change;
 use crate::key::ObjectKey;
+use crate::place::Slot;
 use crate::record::{Record, Status};
 use crate::store::State;
 use crate::{OPERATIONS_MAX, conditions, level, place, rbac, storage};
@@ -176,7 +177,7 @@ impl Trial {
         if pod.deleted.is_some() || pod.status.finished {
             return refuse(Reason::Conflict, format!("{key} is ending"));
         }
-        let Some(node) = self.state.node(&bind.node) else {
+        let Some(node) = Slot::of(&self.state, &bind.node) else {
             return refuse(Reason::NotFound, format!("Node {} does not exist", bind.node));
         };
         if let Some(pinned) = &pod.pinned
@@ -186,7 +187,7 @@ impl Trial {
         }
         // Whoever decided may have seen an older state, without the pods that another leader placed.
         if self.state.level() >= level::ROOM_WHEN_BOUND
-            && let Some(why) = place::misfit(&self.state, &bind.node, &pod)
+            && let Some(why) = place::misfit(&node, &pod)
         {
             return refuse(
                 Reason::Conflict,
@@ -197,7 +198,7 @@ impl Trial {
         let spec = pod.template.spec();
         let named = pod.pinned.is_some() || spec.is_some_and(|spec| spec.node_name == bind.node);
         let bears_it = named || place::bears_cordon(&pod.template);
-        if !bears_it && node.spec.as_ref().is_some_and(|spec| spec.unschedulable) {
+        if !bears_it && node.cordoned {
             return refuse(Reason::Conflict, format!("Node {} is cordoned", bind.node));
         }
         let mut status = pod.status.decoded();
@@ -209,7 +210,9 @@ impl Trial {
         status.conditions = conditions::with(&status.conditions, &[scheduled], &self.time);
         status.nominated_node_name.clear(); // it has the room
         let mut bound = pod.as_ref().clone();
-        bound.node = bind.node.as_str().into();
+        // One text for all pods of a node, which stays in the processor's cache.
+        let known = self.state.by_node.key(&bind.node).cloned();
+        bound.node = known.unwrap_or_else(|| bind.node.as_str().into());
         bound.status = Status::new(&status);
         if let Some(spec) = pod.template.spec() {
             self.bind_claims(&key, spec, &bind.node)?;

@@ -9,9 +9,7 @@ use model::Kind;
 
 use super::relations::Relations;
 use crate::key::ObjectKey;
-use crate::record::{
-    PodRecord, Record, SETTLED_MS_MAX, Template, controller, is_new, may_be_unknown, millis,
-};
+use crate::record::{PodRecord, Record, SETTLED_MS_MAX, Template, is_new, may_be_unknown, millis};
 use crate::store::State;
 
 /// The same in each process. Maps with it are for look-ups: nothing is decided in their order.
@@ -30,8 +28,8 @@ pub(crate) enum Manager {
 
 impl Manager {
     pub(crate) fn of(key: &ObjectKey, template: &Template) -> Manager {
-        match controller(template.owners()) {
-            Some(owner) => Manager::Uid(owner.uid.as_str().into()),
+        match &template.manager {
+            Some(uid) => Manager::Uid(uid.clone()),
             None => Manager::Nobody(key.namespace().into()),
         }
     }
@@ -237,7 +235,7 @@ type Group = HashMap<Shape, Class, Fixed>;
 /// All pods of a cluster, by class.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Classes {
-    groups: BTreeMap<Manager, Group>,
+    groups: HashMap<Manager, Group, Fixed>,
     relations: Relations,
     /// How many classes are how important.
     priorities: BTreeMap<i32, usize>,
@@ -255,8 +253,27 @@ impl Classes {
         classes
     }
 
+    /// A pod came, went or is another one.
+    pub(super) fn exchange(
+        &mut self,
+        key: &ObjectKey,
+        before: Option<&PodRecord>,
+        after: Option<&PodRecord>,
+    ) {
+        if let (Some(was), Some(is)) = (before, after)
+            && Arc::ptr_eq(&was.template, &is.template)
+            && was.pinned == is.pinned
+            && let Some(class) = self.get_mut(&ClassKey::of(key, is))
+        {
+            class.leave(key, was);
+            return class.enter(key, is);
+        }
+        before.into_iter().for_each(|pod| self.leave(key, pod));
+        after.into_iter().for_each(|pod| self.enter(key, pod));
+    }
+
     /// A pod is there.
-    pub(super) fn enter(&mut self, key: &ObjectKey, pod: &PodRecord) {
+    fn enter(&mut self, key: &ObjectKey, pod: &PodRecord) {
         let manager = Manager::of(key, &pod.template);
         let shape = Shape::of(key, pod);
         let group = match self.groups.get_mut(&manager) {
@@ -272,7 +289,7 @@ impl Classes {
     }
 
     /// A pod that was there as this is so no more.
-    pub(super) fn leave(&mut self, key: &ObjectKey, pod: &PodRecord) {
+    fn leave(&mut self, key: &ObjectKey, pod: &PodRecord) {
         let class_key = ClassKey::of(key, pod);
         let Some(group) = self.groups.get_mut(&class_key.manager) else {
             return;
@@ -300,8 +317,7 @@ impl Classes {
 
     /// Counts pods that are to come to nodes with the pods there, or no longer.
     pub(crate) fn count_placed(&mut self, key: &ClassKey, nodes: &[Arc<str>], one: i32) {
-        let group = self.groups.get_mut(&key.manager);
-        if let Some(class) = group.and_then(|group| group.get_mut(&key.shape)) {
+        if let Some(class) = self.get_mut(key) {
             nodes.iter().for_each(|node| class.place(node, one, true));
         }
     }
@@ -326,6 +342,10 @@ impl Classes {
 
     pub(crate) fn get(&self, key: &ClassKey) -> Option<&Class> {
         self.groups.get(&key.manager)?.get(&key.shape)
+    }
+
+    fn get_mut(&mut self, key: &ClassKey) -> Option<&mut Class> {
+        self.groups.get_mut(&key.manager)?.get_mut(&key.shape)
     }
 
     /// Classes of what this uid manages, in no order.

@@ -51,6 +51,10 @@ pub(super) struct News {
     pub(super) keys: BTreeSet<ObjectKey>,
     /// Nodes that are to be read again.
     pub(super) nodes: BTreeSet<Arc<str>>,
+    /// Nodes of which only what their pods ask for is, in no order and some more than once.
+    loads: Vec<Arc<str>>,
+    /// Nodes on which the last turn took room. It is not given back before the next, as mostly the pods have come by then.
+    pub(super) taken: Vec<Arc<str>>,
     /// A node has come or gone.
     pub(super) is_node_new: bool,
     /// Other nodes may be meant by who wants a pod on each.
@@ -86,7 +90,10 @@ pub(super) struct News {
 
 impl News {
     pub(super) fn is_empty(&self) -> bool {
-        let sets = self.keys.is_empty() && self.nodes.is_empty() && self.managers.is_empty();
+        let sets = self.keys.is_empty()
+            && self.nodes.is_empty()
+            && self.loads.is_empty()
+            && self.managers.is_empty();
         let more = self.uids.is_empty() && self.grown.is_empty() && self.free.is_empty();
         let places = self.populated.is_empty() && self.changed.is_empty() && self.counted.is_empty();
         let places = places && self.metered.is_empty();
@@ -121,7 +128,12 @@ impl Board {
     }
 
     fn follow_pod(&mut self, key: &ObjectKey, before: Option<&PodRecord>, after: Option<&PodRecord>) {
-        for node in before.iter().chain(&after).map(|pod| &pod.node) {
+        for node in before
+            .iter()
+            .chain(&after)
+            .filter(|pod| pod.bound())
+            .map(|pod| &pod.node)
+        {
             let is_lost =
                 self.is_any_lost && matches!(self.leases.get(node.as_ref()), Some(Lease::Lost { .. }));
             if is_lost || self.nodes.get(node).is_some_and(Slot::ends_pods) {
@@ -149,12 +161,7 @@ impl Board {
         if is_course_same && is_node_same && is_ready_same && are_tries_same {
             return;
         }
-        if let Some(pod) = before {
-            self.classes.leave(key, pod);
-        }
-        if let Some(pod) = after {
-            self.classes.enter(key, pod);
-        }
+        self.classes.exchange(key, before, after);
         if let Some(loads) = &mut self.loads {
             before.into_iter().for_each(|pod| loads.leave(pod));
             after.into_iter().for_each(|pod| loads.enter(pod));
@@ -171,7 +178,7 @@ impl Board {
         }
         if !is_course_same || !is_node_same {
             for pod in sides().filter(|pod| pod.bound()) {
-                self.news.nodes.insert(pod.node.clone());
+                self.news.loads.push(pod.node.clone());
                 self.places.pod_moved(|| ClassKey::of(key, pod));
             }
         }
@@ -194,7 +201,9 @@ impl Board {
             self.news.keys.insert(waiting);
         }
         self.news.uids.extend(before.map(|pod| pod.uid.clone()));
-        self.news.populated.insert(key.namespace().into());
+        if !self.news.populated.contains(key.namespace()) {
+            self.news.populated.insert(key.namespace().into());
+        }
         if let Some(pod) = after {
             let class = ClassKey::of(key, pod);
             if matches!(class.manager, Manager::Nobody(_)) {
@@ -319,6 +328,16 @@ impl Board {
         for name in news.nodes {
             self.read_node(state, name);
         }
+        for name in news.loads {
+            match self.nodes.set_load(&name, state.load_of(&name)) {
+                Some(is_better) => self.places.moved(is_better.then_some(name)),
+                None => self.read_node(state, name),
+            }
+        }
+        // What is free again after a refusal wakes nobody: who was refused tries again in his time.
+        for name in news.taken {
+            self.nodes.set_load(&name, state.load_of(&name));
+        }
         if news.is_verdict_due {
             self.judge(state);
         }
@@ -425,8 +444,7 @@ impl Board {
 
     fn read_node(&mut self, state: &State, name: Arc<str>) {
         let key = ObjectKey::new(Kind::Node, "", &name);
-        let same = self.nodes.get(&name).and_then(|slot| slot.renewed(state, &name));
-        let Some(slot) = same.or_else(|| Slot::of(state, &name)) else {
+        let Some(slot) = Slot::of(state, &name) else {
             self.nodes.remove(&name);
             self.places.moved(None);
             if !name.is_empty() {

@@ -177,15 +177,13 @@ impl Board {
         }
         let batches = batches.done();
         self.refused = refused;
-        // What was taken is given back: only changes count, so a refusal needs no repair.
-        let mut taken = BTreeSet::new();
-        for (class, nodes) in &placed {
-            self.classes.count_placed(class, nodes, -1);
-            taken.extend(nodes);
+        for node in &held {
+            self.nodes.set_load(node, state.load_of(node));
         }
-        taken.extend(&held);
-        for node in taken {
-            self.nodes.set_load(node, state.load_of(node).clone());
+        // What was taken is given back: only changes count, so a refusal needs no repair.
+        for (class, nodes) in placed {
+            self.classes.count_placed(&class, &nodes, -1);
+            self.news.taken.extend(nodes);
         }
         batches
     }

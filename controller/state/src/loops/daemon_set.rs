@@ -410,11 +410,11 @@ impl<'a> Turn<'a> {
             for counter in 0_u64.. {
                 let counter = counter.to_string();
                 let parts = [self.meta.uid.as_str(), revision.as_str(), node, counter.as_str()];
-                let name = identity::name(&prefix, &parts);
+                let (name, uid) = identity::name_and_uid(&prefix, &parts);
                 let free = !state.has_record(Kind::Pod, self.key.namespace(), &name);
                 if free && taken.insert(name.clone()) {
                     new.push(NewPod {
-                        uid: identity::uid(&parts),
+                        uid,
                         name,
                         pinned: (*node).to_owned(),
                         ..NewPod::default()

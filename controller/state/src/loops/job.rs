@@ -324,7 +324,7 @@ impl Turn<'_> {
             let mut names = (0_u64..).map(|counter| {
                 let counter = counter.to_string();
                 let parts = [&*self.meta.uid, &*revision, &*number, &*counter];
-                (identity::name(&prefix, &parts), identity::uid(&parts))
+                identity::name_and_uid(&prefix, &parts)
             });
             let free = names.find(|(name, _)| !state.has_record(Kind::Pod, self.key.namespace(), name));
             let (name, uid) = free.unwrap_or_default();

@@ -1,6 +1,7 @@
 //! ReplicaSet, and ReplicationController, which does the same: as many pods of its template as it says.
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -165,10 +166,13 @@ impl Turn<'_> {
                     _ => {
                         let unchanged = unchanged(self.key, &self.meta.resource_version);
                         create(self.view, self.subject(), unchanged, look, leave);
+                        if hindrance.is_none() {
+                            return; // its pods bring the next look, for which the status would be out of date already
+                        }
                     }
                 }
             }
-        } else {
+        } else if counts.active > wanted {
             let surplus = usize::try_from(counts.active - wanted).unwrap_or(0);
             let surplus = surplus.min(OPERATIONS_MAX);
             let victims = victims::of(self.view, self.meta, surplus);
@@ -278,11 +282,10 @@ impl Taker<'_> {
         let Some(selector) = self.selector else {
             return false;
         };
-        let Some(labels) = selective(selector) else {
-            return false;
-        };
         let mut free = self.view.classes.of_nobody(self.key.namespace());
-        if !free.any(|(template, class)| class.active > 0 && labels.matches(template.labels())) {
+        let labels = LazyCell::new(|| selective(selector));
+        let is_meant = |template: &Template| labels.as_ref().is_some_and(|it| it.matches(template.labels()));
+        if !free.any(|(template, class)| class.active > 0 && is_meant(template)) {
             return false;
         }
         let mut found = false;
@@ -301,10 +304,15 @@ impl Taker<'_> {
     /// themselves. Whether there are any.
     pub(super) fn release(&self, look: &mut Look) -> bool {
         let uid = &self.meta.uid;
+        let template = self.template.and_then(|template| template.metadata.as_ref());
+        // As nearly always: whatever means new ones means these.
+        let is_like_new = |pods: &Template| template.is_some_and(|meta| meta.labels == *pods.labels());
+        if self.view.classes(uid).all(|(pods, _)| is_like_new(pods)) {
+            return false;
+        }
         let Some(Ok(selector)) = self.selector.map(Labels::from_selector) else {
             return false;
         };
-        let template = self.template.and_then(|template| template.metadata.as_ref());
         let means_new_ones = template.is_some_and(|meta| selector.matches(&meta.labels));
         if !means_new_ones {
             return false; // or each would be let go of and followed by another
@@ -385,11 +393,11 @@ pub(super) fn create(view: &View, owner: Subject, expected: Precondition, look: 
         }
         let counter = counter.to_string();
         let parts = [owner.uid, revision.as_str(), counter.as_str()];
-        let name = identity::name(&prefix, &parts);
-        let free = !state.has_record(Kind::Pod, owner.key.namespace(), &name);
-        if free && taken.insert(name.clone()) {
+        let (name, uid) = identity::name_and_uid(&prefix, &parts);
+        let key = ObjectKey::new(Kind::Pod, owner.key.namespace(), &name);
+        if !state.records.contains_key(&key) && taken.insert(key) {
             new.push(NewPod {
-                uid: identity::uid(&parts),
+                uid,
                 name,
                 ..NewPod::default()
             });
@@ -447,16 +455,16 @@ pub(super) fn adoptable<'a>(
     namespace: &str,
     selector: &LabelSelector,
 ) -> Vec<(&'a ObjectKey, &'a Record)> {
-    let Some(labels) = selective(selector) else {
-        return Vec::new();
-    };
+    let labels = LazyCell::new(|| selective(selector));
     let first = ObjectKey::new(kind, namespace, "");
     let near = state
         .unmanaged
         .range(first..)
         .take_while(|key| key.kind == kind && key.namespace() == namespace);
     near.filter_map(|key| Some((key, state.records.get(key)?)))
-        .filter(|(key, record)| !record.deleting() && labels.matches(&record.labels(key)))
+        .filter(|(key, record)| {
+            !record.deleting() && labels.as_ref().is_some_and(|it| it.matches(&record.labels(key)))
+        })
         .collect()
 }
 

@@ -86,13 +86,16 @@ impl Fleet {
         }
     }
 
-    /// What the pods of a node ask of it now.
-    pub(crate) fn set_load(&mut self, name: &Arc<str>, load: Load) {
-        if let Some(slot) = self.slots.get_mut(name) {
-            let before = slot.place();
-            slot.set_load(load);
-            move_to(&mut self.order, name.clone(), before, slot.place());
+    /// What the pods of a node ask of it now. Whether it may take one that it did not take; none: there is no such node.
+    pub(crate) fn set_load(&mut self, name: &Arc<str>, load: &Load) -> Option<bool> {
+        let slot = self.slots.get_mut(name)?;
+        if slot.load == *load {
+            return Some(false);
         }
+        let before = slot.clone();
+        slot.set_load(load.clone());
+        move_to(&mut self.order, name.clone(), before.place(), slot.place());
+        Some(slot.is_better_than(&before))
     }
 
     /// Keeps room on a node for a pod that waits for others to end there; or no longer.

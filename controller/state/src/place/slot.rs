@@ -10,6 +10,7 @@ use proto::v1::{Node, Object, ObjectMeta, Quantity, Taint};
 use super::pressure::Pressure;
 use super::reason::Misfit;
 use super::{RULES, affinity, selector, taint};
+use crate::by_text::ByText;
 use crate::key::ObjectKey;
 use crate::load::Load;
 use crate::quantity::{Requests, amount, bytes, cpu};
@@ -28,13 +29,13 @@ pub(super) type Use = (i64, i64);
 pub(crate) struct Slot {
     node: Arc<Object>,
     pub(super) ready: bool,
-    pub(super) cordoned: bool,
+    pub(crate) cordoned: bool,
     /// Its pods would reach no others: it can't encrypt what the cluster wants encrypted, say.
     pub(super) cut_off: bool,
     /// What it is short of.
     pub(super) pressure: Pressure,
-    /// Below this level nothing counts as that.
-    heeds_pressure: bool,
+    /// Most are not, and then nobody has to look at the node itself.
+    is_tainted: bool,
     /// Schema level of its agent.
     pub(super) level: u32,
     cpu: i64,
@@ -49,25 +50,51 @@ pub(crate) struct Slot {
     pub(super) by_address: bool,
 }
 
+/// All nodes without their pods, by name: each member asks at every bind whether the pod fits.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Slots(ByText<Arc<Slot>>);
+
+impl Slots {
+    /// An object came, went or is another one.
+    pub(crate) fn exchange(&mut self, key: &ObjectKey, new: Option<&Record>) {
+        if key.kind != Kind::Node {
+            return;
+        }
+        if let Some(Record::Whole(node)) = new
+            && let Some(slot) = Slot::empty(node)
+        {
+            self.0.insert(key.name().into(), Arc::new(slot));
+        } else {
+            self.0.remove(key.name());
+        }
+    }
+}
+
 impl Slot {
     /// `None` for a node that is not there.
     pub(crate) fn of(state: &State, name: &str) -> Option<Slot> {
-        let Some(Record::Whole(object)) = state.records.get(&ObjectKey::new(Kind::Node, "", name)) else {
-            return None;
-        };
+        let mut slot = Slot::clone(state.indices.slots.0.get(name)?);
+        if state.level() < level::PRESSURE {
+            slot.pressure = Pressure::default();
+        }
+        slot.by_address = state.level() >= level::PORTS_BY_ADDRESS;
+        slot.set_load(state.load_of(name).clone());
+        Some(slot)
+    }
+
+    /// As far as it follows from the node alone.
+    fn empty(object: &Arc<Object>) -> Option<Slot> {
         let node = object::of::<Node>(object)?;
         let none = BTreeMap::new();
         let status = node.status.as_ref();
         let has = status.map_or(&none, |status| &status.allocatable);
-        let heeds_pressure = state.level() >= level::PRESSURE;
-        let heeded = status.filter(|_| heeds_pressure);
-        let mut slot = Slot {
+        Some(Slot {
             node: object.clone(),
             ready: status.is_some_and(|status| conditions::holds(&status.conditions, "Ready")),
             cordoned: node.spec.as_ref().is_some_and(|spec| spec.unschedulable),
             cut_off: status.is_some_and(|status| conditions::holds(&status.conditions, "NetworkUnavailable")),
-            pressure: heeded.map_or_else(Pressure::default, |status| Pressure::of(&status.conditions)),
-            heeds_pressure,
+            is_tainted: node.spec.as_ref().is_some_and(|spec| !spec.taints.is_empty()),
+            pressure: status.map_or_else(Pressure::default, |status| Pressure::of(&status.conditions)),
             level: level::of_node(node),
             cpu: amount(has, "cpu", cpu).unwrap_or(0),
             memory: amount(has, "memory", bytes).unwrap_or(0),
@@ -75,22 +102,7 @@ impl Slot {
             pods_max: amount(has, "pods", bytes).unwrap_or(PODS),
             load: Load::default(),
             used: 0,
-            by_address: state.level() >= level::PORTS_BY_ADDRESS,
-        };
-        slot.set_load(state.load_of(name).clone());
-        Some(slot)
-    }
-
-    /// As it is now, where the node itself is what it was: most changes are of its pods alone.
-    pub(crate) fn renewed(&self, state: &State, name: &str) -> Option<Slot> {
-        let record = state.records.get(&ObjectKey::new(Kind::Node, "", name))?;
-        let is_same = matches!(record, Record::Whole(node) if Arc::ptr_eq(node, &self.node))
-            && self.heeds_pressure == (state.level() >= level::PRESSURE)
-            && self.by_address == (state.level() >= level::PORTS_BY_ADDRESS);
-        is_same.then(|| {
-            let mut slot = self.clone();
-            slot.set_load(state.load_of(name).clone());
-            slot
+            by_address: false,
         })
     }
 
@@ -135,6 +147,9 @@ impl Slot {
     }
 
     pub(super) fn taints(&self) -> &[Taint] {
+        if !self.is_tainted {
+            return &[];
+        }
         let spec = object::of::<Node>(&self.node).and_then(|node| node.spec.as_ref());
         spec.map_or(&[], |spec| &spec.taints)
     }

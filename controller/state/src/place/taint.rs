@@ -9,8 +9,8 @@ use crate::record::Template;
 
 /// Who names a node gets it all the same, as in Kubernetes, unless it would end the pod at once.
 pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
-    let named = template.spec().is_some_and(|spec| spec.node_name == node.name());
-    let keeps_away = |taint: &&Taint| match named {
+    let named = || template.spec().is_some_and(|spec| spec.node_name == node.name());
+    let keeps_away = |taint: &&Taint| match named() {
         true => taint.effect == NO_EXECUTE,
         false => taint.effect != PREFER_NO_SCHEDULE,
     };

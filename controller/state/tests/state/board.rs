@@ -287,6 +287,29 @@ fn room_that_a_refused_step_had_taken_goes_to_who_found_none() {
     assert_eq!(get_pod(&leader.state, "c").spec.unwrap().node_name, "n1");
 }
 
+#[test]
+fn room_that_is_free_again_after_a_refusal_is_not_tried_at_once() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.rest();
+    // Of one class, and the node has room for one.
+    let spec = Some(pod_spec("app", &[("cpu", "1500m")]));
+    let alike = |name| {
+        put(from(Pod {
+            spec: spec.clone(),
+            ..pod(name)
+        }))
+    };
+    leader.run(vec![alike("a"), alike("b")]);
+    leader.board.hear(leader.world());
+    let batches = leader.board.place(&leader.state, leader.now);
+    assert_eq!((batches.len(), leader.board.unplaced().count()), (1, 1));
+    leader.board.refused(&batches[0], leader.now);
+    assert_eq!(leader.board.place(&leader.state, leader.now), []);
+    assert_eq!(leader.board.differs(&leader.state), None);
+    leader.rest();
+    assert_eq!(get_pod(&leader.state, "a").spec.unwrap().node_name, "n1");
+}
+
 type Told = (String, String, String);
 
 fn reasons<'a>(told: &'a [Told], kind: &str) -> Vec<&'a str> {
