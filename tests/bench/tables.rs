@@ -24,8 +24,10 @@ use tokio::sync::watch;
 
 const SERVICES: u32 = 10_000;
 const ENDPOINTS: u32 = 10;
-/// How often each thing is timed; the median is told.
-const CHANGES: u32 = 2_000;
+/// How often each thing is timed, for some seconds, as a machine has slow ones; the median is told.
+const CHANGES: u32 = 50_000;
+/// From one Service that changes to the next: far enough for no cache to have it, and each has its turn.
+const STRIDE: u32 = 37;
 const PROXY_CHANGES: u32 = 5;
 const PODS: u8 = 100;
 const CONNECTIONS: usize = 4_000;
@@ -262,7 +264,7 @@ fn change(node: &Node) -> f64 {
             reached.wait_for(|reached| *reached == 1).await.unwrap();
             let mut times = Vec::new();
             for turn in 0..CHANGES {
-                let (key, view) = of(turn * (SERVICES / CHANGES), 1);
+                let (key, view) = of(turn * STRIDE % SERVICES, 1 + turn / SERVICES);
                 let revision = u64::from(turn) + 2;
                 // As the agent's other subsystems do, which makes a copy necessary.
                 let _held = table.borrow().clone();

@@ -72,8 +72,8 @@ struct Table {
     claims: BTreeSet<(Front, String)>,
     /// Fronts of which the kernel may have something else than is wanted.
     due: BTreeSet<Front>,
-    /// As last written or read.
-    kernel: BTreeMap<Element, Value>,
+    /// As last written or read, by front: a change is one search among thousands.
+    kernel: BTreeMap<Front, BTreeMap<Element, Value>>,
     /// For how many seconds clients of some service stay with their endpoint, or have stayed.
     affinities: BTreeSet<u32>,
     /// From where some service is reached alone, or was.
@@ -98,8 +98,14 @@ impl Table {
 
     /// Takes over what was read from the kernel, whatever was written to it.
     fn found(&mut self, kernel: BTreeMap<Element, Value>) {
-        self.kernel = kernel;
-        self.due.extend(self.kernel.keys().map(|element| element.front));
+        self.kernel.clear();
+        for (element, value) in kernel {
+            self.kernel
+                .entry(element.front)
+                .or_default()
+                .insert(element, value);
+        }
+        self.due.extend(self.kernel.keys());
         self.due.extend(self.claims.iter().map(|(front, _)| *front));
     }
 
@@ -128,15 +134,19 @@ impl Table {
                 DiffItem::Update { old, new } => (new.0, Some(old.1), Some(new.1)),
                 DiffItem::Remove(key, old) => (key, Some(old), None),
             };
-            for (front, _) in old.into_iter().flat_map(|view| fronts(view, self.address)) {
-                self.claims.remove(&(front, key.clone()));
-                self.due.insert(front);
+            let [was, is] = [old, new].map(|side| {
+                let all = side.into_iter().flat_map(|view| fronts(view, self.address));
+                all.map(|(front, _)| front).collect::<Vec<_>>()
+            });
+            // Mostly its endpoints are all that changes.
+            if was != is {
+                for front in &was {
+                    self.claims.remove(&(*front, key.clone()));
+                }
+                self.claims.extend(is.iter().map(|front| (*front, key.clone())));
             }
+            self.due.extend(was.into_iter().chain(is));
             let Some(view) = new else { continue };
-            for (front, _) in fronts(view, self.address) {
-                self.claims.insert((front, key.clone()));
-                self.due.insert(front);
-            }
             self.affinities
                 .extend(Some(view.affinity_seconds).filter(|seconds| *seconds > 0));
             self.guards.extend(guard(view));
@@ -150,40 +160,28 @@ impl Table {
     }
 
     fn change(&mut self, front: Front) -> Option<Change> {
-        let first = Element {
-            front,
-            part: Part::Frontend,
-        };
-        let last = Element {
-            front,
-            part: Part::Endpoint(u32::MAX),
-        };
-        let before: BTreeMap<Element, Value> = self
-            .kernel
-            .range(first..=last)
-            .map(|(element, value)| (*element, *value))
-            .collect();
-        let mut wanted = BTreeMap::new();
-        if let Some(endpoints) = self.endpoints(front) {
+        let endpoints = self.endpoints(front);
+        let kernel = self.kernel.entry(front).or_default();
+        let before = std::mem::take(kernel);
+        if let Some(endpoints) = endpoints {
             endpoints.elements(&before, |part, value| {
-                wanted.insert(Element { front, part }, value);
+                kernel.insert(Element { front, part }, value);
             });
         }
         let gone = before
             .iter()
-            .filter(|(element, value)| wanted.get(element) != Some(value));
+            .filter(|(element, value)| kernel.get(element) != Some(value));
         let gone: Vec<Element> = gone.map(|(element, _)| *element).collect();
-        let new = wanted
-            .into_iter()
+        let new = kernel
+            .iter()
             .filter(|(element, value)| before.get(element) != Some(value));
-        let new: Vec<(Element, Value)> = new.collect();
-        for element in &gone {
-            self.kernel.remove(element);
-        }
-        self.kernel.extend(new.iter().copied());
+        let new: Vec<(Element, Value)> = new.map(|(element, value)| (*element, *value)).collect();
         let part = Part::Sticky;
         let sticky = Element { front, part };
-        let is_sticky = before.contains_key(&sticky) || self.kernel.contains_key(&sticky);
+        let is_sticky = before.contains_key(&sticky) || kernel.contains_key(&sticky);
+        if kernel.is_empty() {
+            self.kernel.remove(&front);
+        }
         (!gone.is_empty() || !new.is_empty()).then_some(Change {
             front,
             gone,
@@ -370,18 +368,19 @@ fn numbered(
     first: u32,
     endpoints: &BTreeSet<SocketAddrV4>,
 ) -> Vec<SocketAddrV4> {
-    let mut others = endpoints.clone();
+    let sorted: Vec<SocketAddrV4> = endpoints.iter().copied().collect();
+    let mut others: Vec<_> = sorted.iter().copied().map(Some).collect();
     let mut places = vec![None; endpoints.len()];
     for (element, value) in before {
         if let (Part::Endpoint(number), Value::To(endpoint)) = (element.part, value)
             && let Some(place) = number.checked_sub(first)
             && let Some(place) = places.get_mut(place as usize)
-            && others.remove(endpoint)
+            && let Ok(found) = sorted.binary_search(endpoint)
         {
-            *place = Some(*endpoint);
+            *place = others[found].take();
         }
     }
-    let mut others = others.into_iter();
+    let mut others = others.into_iter().flatten();
     places
         .into_iter()
         .filter_map(|place| place.or_else(|| others.next()))

@@ -163,13 +163,15 @@ impl<'a> Keeper<'a> {
             self.ruled = Some(ruled);
         }
         let changes = self.table.changes();
-        for changes in transactions(&changes) {
+        for (index, changes) in transactions(&changes).enumerate() {
+            if index > 0 {
+                tokio::task::yield_now().await;
+            }
             let gone = changes.iter().flat_map(|change| &change.gone);
             let gone = gone.map(|element| element.entry(None)).collect();
             let new = changes.iter().flat_map(|change| &change.new);
             let new = new.map(|(element, value)| element.entry(Some(*value))).collect();
             self.netfilter.commit(SERVICES, gone, new).map_err(failed())?;
-            tokio::task::yield_now().await;
         }
         self.lead_anew(&changes).map_err(failed())?;
         if !self.is_complete {
