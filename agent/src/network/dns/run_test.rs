@@ -113,6 +113,12 @@ impl Ground {
     }
 
     async fn ask(&self, name: &str) -> Option<(Rcode, Vec<String>)> {
+        let reply = self.reply(name).await?;
+        let rcode = Message::from_slice(&reply).unwrap().header().rcode();
+        Some((rcode, records(&reply)))
+    }
+
+    async fn reply(&self, name: &str) -> Option<Vec<u8>> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.unwrap();
         socket.connect(SERVER).await.unwrap();
         socket.send(&question(name, Rtype::A, None)).await.unwrap();
@@ -122,11 +128,7 @@ impl Ground {
             .await
             .ok()?
             .unwrap();
-        let reply = &buffer[..length];
-        Some((
-            Message::from_slice(reply).unwrap().header().rcode(),
-            records(reply),
-        ))
+        Some(buffer[..length].to_vec())
     }
 }
 
@@ -260,11 +262,13 @@ fn the_same_question_again_has_endpoints_in_another_order() {
         next.revision = 2;
         ground.services.send_replace(Arc::new(next));
         ground.reached.wait_for(|reached| *reached == 2).await.unwrap();
-        let mut orders = BTreeSet::new();
+        let mut lasts = BTreeSet::new();
         for _ in 0..64 {
-            orders.insert(ground.ask("db.default.svc.cluster.local").await.unwrap().1);
+            // It ends with the last address.
+            let mut reply = ground.reply("db.default.svc.cluster.local").await.unwrap();
+            lasts.extend(reply.pop());
         }
-        assert_eq!(orders.len(), 2, "{orders:?}");
+        assert_eq!(lasts, [5, 6].into());
     });
 }
 
