@@ -81,14 +81,18 @@ fn watch(cluster: &Cluster, config: &str, file: &str) -> Child {
         .expect("ctl")
 }
 
-/// Waits until the watch shows a value that is written now.
+/// Waits until the watch shows the value that is written now, or a later one: a watch that has just begun lists first.
 fn sees(cluster: &Cluster, watching: &mut Child, file: &str) {
-    let latest = text(&cluster.get("configmap/written"), "/data/number");
+    let latest: u64 = text(&cluster.get("configmap/written"), "/data/number")
+        .parse()
+        .expect("a number");
     wait_for("a watch that goes on", LIMIT, || {
         let ended = watching.try_wait().expect("ctl");
         assert!(ended.is_none(), "the watch has ended: {ended:?}");
         let shown = fs::read_to_string(cluster.directory().join(file)).expect("a file");
-        shown.contains(&format!("number: \"{latest}\"")).then_some(())
+        let numbers = shown.split("number: \"").skip(1);
+        let mut numbers = numbers.filter_map(|rest| rest.split_once('"')?.0.parse::<u64>().ok());
+        numbers.any(|number| number >= latest).then_some(())
     });
 }
 
