@@ -49,12 +49,12 @@ spec:
           readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}
 "#;
 
-/// A pod that asks the server once, as the first thing that it does.
+/// A pod that asks the server once, as the first thing that it does. No policy speaks of the name server, which it reaches by UDP and then by TCP.
 fn client(name: &str, node: &str, is: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{is: {is}}}}}\nspec:\n  restartPolicy: Never\n  \
          terminationGracePeriodSeconds: 1\n  nodeSelector: {{kubernetes.io/hostname: {node}}}\n  containers:\n  - name: main\n    image: hello:1\n    \
-         command: [sh, -c, 'timeout 2 wget -q -O - http://server:8000/ || exit 1']\n"
+         command: [sh, -c, 'timeout 2 wget -q -O - http://server:8000/ && nc -w 2 10.96.0.10 53 </dev/null || exit 1']\n"
     )
 }
 
