@@ -38,5 +38,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .fold(tonic_prost_build::configure(), |builder, path| {
             builder.boxed(path)
         });
+    let builder = builder
+        // With it an `Arc` is equal to itself without a look at thousands of endpoints.
+        .message_attribute(".bulkhead.node.v1.ServiceView", "#[derive(Eq)]");
     schema::compile("schema", &FILES, &modules, "messages", builder)
 }

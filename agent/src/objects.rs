@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,30 +21,6 @@ use tokio::sync::watch;
 use crate::configs::key_of;
 use crate::ledger::{Items, Ledger, LedgerError};
 
-/// What copies of a table share. It is equal to itself without a look at it, which an `Arc` is only where its content is `Eq`.
-#[derive(Clone, Debug)]
-pub struct Shared<T>(Arc<T>);
-
-impl<T> From<T> for Shared<T> {
-    fn from(content: T) -> Self {
-        Self(Arc::new(content))
-    }
-}
-
-impl<T> Deref for Shared<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.0
-    }
-}
-
-impl<T: PartialEq> PartialEq for Shared<T> {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
-    }
-}
-
 /// The Services of the cluster, as this node is to serve them, and what it is to remove.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Services {
@@ -53,7 +28,7 @@ pub struct Services {
     pub revision: u64,
     /// By the keys of their items, `Service/NAMESPACE/NAME`. Copies share what is the same in them: with ten thousand Services,
     /// making the next table and finding what is new in it cost what has changed.
-    pub by_key: OrdMap<String, Shared<ServiceView>>,
+    pub by_key: OrdMap<String, Arc<ServiceView>>,
     /// Orders to remove volumes, of all nodes, by the keys of their items.
     pub removals: BTreeMap<String, VolumeRemoval>,
     /// Addresses of pods that are to go, of all nodes, by the keys of their items. One that is missing later is gone.

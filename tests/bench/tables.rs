@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use agent::network::services::keep;
 use agent::network::{Backend, Network};
-use agent::objects::{Policies, Services, Shared};
+use agent::objects::{Policies, Services};
 use lab::{Netns, Node, nodes, pod};
 use nix::sched::CloneFlags;
 use proto::v1::LabelSelector;
@@ -214,7 +214,7 @@ fn policy() -> Services {
     }
 }
 
-fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (String, Shared<ServiceView>) {
+fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (String, Arc<ServiceView>) {
     let endpoint = |address: Ipv4Addr| Endpoint {
         address: address.to_string(),
         ports: vec![SERVER.port().into()],

@@ -1,7 +1,6 @@
 //! What the process that serves Ingresses has to hear: the difference between what it was told and what there is. Pure.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
 use std::sync::Arc;
 
 use model::kinds::ingress::backends;
@@ -9,7 +8,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Object, Secret};
 use rpc::v1::{Desired, Item, ServiceView, item};
 
-use crate::objects::{Services, Shared};
+use crate::objects::Services;
 
 /// What it was told.
 #[derive(Debug, Default)]
@@ -17,7 +16,7 @@ pub(super) struct Told {
     begun: bool,
     ingresses: BTreeMap<String, Arc<Ingress>>,
     /// Those that Ingresses lead to.
-    services: BTreeMap<String, Shared<ServiceView>>,
+    services: BTreeMap<String, Arc<ServiceView>>,
     /// As [`Services::certificates`].
     certificates: BTreeMap<String, Option<Arc<Secret>>>,
 }
@@ -76,15 +75,15 @@ pub(super) fn service_key(namespace: &str, name: &str) -> String {
     format!("Service/{namespace}/{name}")
 }
 
-fn news<T: PartialEq, V: Deref<Target = T>>(
+fn news<T: PartialEq>(
     message: &mut Desired,
-    before: &BTreeMap<String, V>,
-    now: &BTreeMap<String, V>,
+    before: &BTreeMap<String, Arc<T>>,
+    now: &BTreeMap<String, Arc<T>>,
     item: fn(&T) -> item::Item,
 ) {
     for (key, value) in now {
-        let (known, value) = (before.get(key).map(V::deref), &**value);
-        if !known.is_some_and(|known| std::ptr::eq(known, value) || known == value) {
+        let known = before.get(key);
+        if !known.is_some_and(|known| Arc::ptr_eq(known, value) || known == value) {
             message.items.push(Item {
                 key: key.clone(),
                 item: Some(item(value)),
@@ -108,7 +107,7 @@ mod tests {
                 name: name.to_owned(),
                 ..ServiceView::default()
             };
-            (service_key("default", name), Shared::from(view))
+            (service_key("default", name), Arc::new(view))
         };
         let web = Arc::new(ingress("web", "a.example.com", "/", "web"));
         let mut now = Services {

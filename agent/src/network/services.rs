@@ -20,7 +20,6 @@ use rpc::v1::{Endpoint, ServiceView};
 
 use super::front::{EVERY, Flow, Front};
 use super::{NetworkConfig, Protocol};
-use crate::objects::Shared;
 
 pub use keeper::keep;
 pub(crate) use keeper::run;
@@ -28,7 +27,7 @@ pub(crate) use keeper::run;
 use element::{Element, NEAR, NEAR_MAX, Part, Value};
 
 /// Services by their keys.
-type Views = OrdMap<String, Shared<ServiceView>>;
+type Views = OrdMap<String, Arc<ServiceView>>;
 
 /// Endpoints of one front, at most: those of this node have numbers of their own above. Further ones get no packets.
 const ENDPOINTS_MAX: usize = NEAR as usize;

@@ -49,7 +49,7 @@ fn service(cluster_ip: &str, endpoints: impl IntoIterator<Item = Endpoint>) -> S
 fn views(services: impl IntoIterator<Item = (&'static str, ServiceView)>) -> Views {
     let services = services.into_iter();
     services
-        .map(|(key, view)| (key.to_owned(), Shared::from(view)))
+        .map(|(key, view)| (key.to_owned(), Arc::new(view)))
         .collect()
 }
 

@@ -96,21 +96,21 @@ fn word(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::objects::Shared;
+    use std::sync::Arc;
 
     use proto::v1::{ObjectMeta, PodSpec};
     use rpc::v1::ServiceViewPort;
 
     use super::*;
 
-    fn service(address: &str, name: &str, ports: &[(&str, u32, &str)]) -> Shared<ServiceView> {
+    fn service(address: &str, name: &str, ports: &[(&str, u32, &str)]) -> Arc<ServiceView> {
         let port = |(name, port, protocol): &(&str, u32, &str)| ServiceViewPort {
             name: (*name).to_owned(),
             protocol: (*protocol).to_owned(),
             port: *port,
             ..ServiceViewPort::default()
         };
-        Shared::from(ServiceView {
+        Arc::new(ServiceView {
             name: name.to_owned(),
             cluster_ip: address.to_owned(),
             ports: ports.iter().map(port).collect(),
@@ -118,7 +118,7 @@ mod tests {
         })
     }
 
-    fn services(all: impl IntoIterator<Item = (String, Shared<ServiceView>)>) -> Services {
+    fn services(all: impl IntoIterator<Item = (String, Arc<ServiceView>)>) -> Services {
         let kubernetes = service("10.96.0.1", "kubernetes", &[("https", 443, "TCP")]);
         let all = all.into_iter().chain([(KUBERNETES.to_owned(), kubernetes)]);
         Services {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use agent::network::services::keep;
-use agent::objects::{Services, Shared};
+use agent::objects::Services;
 use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 use tokio::sync::watch;
 
@@ -49,7 +49,7 @@ impl Agent {
         let revision = sender.borrow().revision + 1;
         let by_key = services
             .iter()
-            .map(|view| (view.name.clone(), Shared::from((*view).clone())))
+            .map(|view| (view.name.clone(), Arc::new((*view).clone())))
             .collect();
         sender.send_replace(Arc::new(Services {
             revision,

@@ -11,7 +11,7 @@ use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 use super::answer::{Answer, answer};
 use super::message::{Query, Unreadable};
 use super::zone::{Zone, ZoneFacts};
-use crate::objects::{Services, Shared};
+use crate::objects::Services;
 
 const TCP: usize = 65_535;
 
@@ -39,7 +39,7 @@ pub(super) fn services(views: impl IntoIterator<Item = ServiceView>) -> Arc<Serv
     let by_key = views.into_iter().map(|view| {
         (
             format!("Service/{}/{}", view.namespace, view.name),
-            Shared::from(view),
+            Arc::new(view),
         )
     });
     Arc::new(Services {
