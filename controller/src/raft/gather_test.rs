@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use proto::state::v1::{CommandReply, command_reply};
+use proto::state::v1::{CommandReply, command, command_reply};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::cluster_test::{Cluster, applied, large_write, write};
+use super::cluster_test::{Cluster, applied, has, large_write, write};
 use super::gather::company;
 
 /// Commands at a time.
@@ -59,6 +59,39 @@ async fn large_commands_among_small_ones_all_arrive() {
             .await
             .into_iter()
             .for_each(|reply| applied(reply.unwrap()));
+    }
+}
+
+/// Readers are shown it in parts; one of its commands is too long for any.
+#[tokio::test]
+async fn each_command_of_an_entry_of_many_steps_gets_its_own_answer() {
+    const STEPS: [usize; 6] = [1, 600, 600, 1_100, 1, 600];
+    let (_cluster, nodes) = Cluster::three(10_000).await;
+    applied(nodes[0].node.propose(large_write("first", 1)).await.unwrap());
+    for (round, node) in nodes.iter().enumerate() {
+        let name = |number: usize| format!("m{round}-{number}");
+        let before = node
+            .node
+            .read()
+            .await
+            .map(|_| node.node.progress().last_log_index);
+        let commands = STEPS.into_iter().enumerate().map(|(number, steps)| {
+            let mut command = large_write(&name(number), 1);
+            if let Some(command::Kind::Transaction(all)) = &mut command.kind {
+                all.operations = vec![all.operations[1].clone(); steps];
+            }
+            node.node.propose(command)
+        });
+        for (number, reply) in join_all(commands).await.into_iter().enumerate() {
+            let Some(command_reply::Reply::Applied(reply)) = reply.unwrap().reply else {
+                panic!("{number} was refused");
+            };
+            assert_eq!(reply.objects.len(), STEPS[number]);
+            assert_eq!(model::object::meta(&reply.objects[0]).name, name(number));
+        }
+        let state = node.node.read().await.unwrap();
+        assert!((0..STEPS.len()).all(|number| has(&state, &name(number))));
+        assert_eq!(node.node.progress().last_log_index - before.unwrap(), 1);
     }
 }
 

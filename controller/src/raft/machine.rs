@@ -1,5 +1,6 @@
 //! Committed entries applied to the state, snapshots of it, and what readers see of both.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{EntryPayload, OptionalSend};
 use proto::Message;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{CaRotation, Command, command};
+use proto::state::v1::{CaRotation, Command, CommandReply, command};
 use state::{Change, Revocations, State};
 use tokio::sync::{broadcast, watch};
 
@@ -22,7 +23,7 @@ use crate::store::Dir;
 /// Steps that are applied before readers see them together: bounds how long an answer waits for those behind it.
 const PUBLISH_STEPS_MAX: usize = 256;
 /// Steps that are applied in the very state that readers look at: bounds how long they wait for it, and heartbeats for the thread, to
-/// some ten milliseconds.
+/// some ten milliseconds. An entry with more is shown in parts, command by command: on a copy it would take twice as long.
 const IN_PLACE_STEPS_MAX: usize = 1024;
 /// Change sets that a watch may lag behind; then it lists again.
 const CHANGES_KEPT: usize = 4096;
@@ -32,7 +33,7 @@ const CHANGES_KEPT: usize = 4096;
 pub struct Applied {
     /// The state: cheap to clone, never changes.
     pub state: State,
-    /// The last applied entry; None before the first.
+    /// The last entry that is applied whole; None before the first. The state may have commands of the next.
     pub log_id: Option<LogId>,
 }
 
@@ -117,18 +118,19 @@ impl<D: Dir> StateMachine<D> {
     }
 
     /// Carries out what waits. Readers see it first, then the answers are given: who was answered finds their write.
-    async fn publish(&mut self, pending: Pending) -> io::Result<()> {
-        if pending.last.is_none() {
+    async fn publish(&mut self, pending: &mut Pending) -> io::Result<()> {
+        let part = std::mem::take(&mut pending.part);
+        if part.last.is_none() && part.commands.is_empty() {
             return Ok(());
         }
         let mut done = Done::default();
-        if pending.steps <= IN_PLACE_STEPS_MAX {
+        if part.steps <= IN_PLACE_STEPS_MAX {
             let applied = &self.published.applied;
-            applied.send_modify(|applied| done = pending.carry_out(applied));
+            applied.send_modify(|applied| done = part.carry_out(applied));
         } else {
-            // It takes long: readers go on with what was before.
+            // One command that takes long: readers go on with what was before.
             let mut applied = self.published.applied.borrow().clone();
-            let work = move || Ok((pending.carry_out(&mut applied), applied));
+            let work = move || Ok((part.carry_out(&mut applied), applied));
             (done, applied) = blocking(self.write_by, work).await?;
             self.published.applied.send_replace(applied);
         }
@@ -138,8 +140,9 @@ impl<D: Dir> StateMachine<D> {
                 tracing::trace!("nobody watches");
             }
         }
-        for (responder, answer) in done.answers {
-            responder.send(answer);
+        pending.replies.extend(done.replies);
+        for (responder, commands) in pending.responders.drain(..) {
+            responder.send(Answer(pending.replies.drain(..commands).collect()));
         }
         Ok(())
     }
@@ -199,10 +202,22 @@ fn undecodable(cause: proto::DecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Entries that are carried out together.
+/// What is committed and not answered yet.
 #[derive(Default)]
 struct Pending {
-    entries: Vec<(Vec<Command>, Option<ApplyResponder<Types>>)>,
+    part: Part,
+    /// Who waits for entries that end in that part, with the number of their commands.
+    responders: Vec<(ApplyResponder<Types>, usize)>,
+    /// To commands of such entries that earlier parts had.
+    replies: VecDeque<CommandReply>,
+}
+
+/// Commands that readers see together.
+#[derive(Default)]
+struct Part {
+    /// Each with whether somebody here waits for its reply.
+    commands: Vec<(Command, bool)>,
+    /// The last entry that ends with them.
     last: Option<LogId>,
     steps: usize,
 }
@@ -211,30 +226,26 @@ struct Pending {
 #[derive(Default)]
 struct Done {
     changes: Vec<Changed>,
-    answers: Vec<(ApplyResponder<Types>, Answer)>,
+    /// Those that somebody waits for.
+    replies: Vec<CommandReply>,
 }
 
-impl Pending {
+impl Part {
     fn carry_out(self, applied: &mut Applied) -> Done {
         let mut done = Done::default();
-        for (commands, responder) in self.entries {
-            let mut replies = Vec::new();
-            for command in commands {
-                let outcome = match responder {
-                    Some(_) if !is_of_a_loop(&command) => applied.state.apply(&command),
-                    _ => applied.state.apply_unanswered(&command),
-                };
-                if outcome.replaced {
-                    done.changes.push(Changed::All);
-                } else if !outcome.changes.is_empty() {
-                    done.changes.push(Changed::By(outcome.changes.into()));
-                }
-                replies.extend(responder.is_some().then_some(outcome.reply));
+        for (command, is_awaited) in self.commands {
+            let outcome = match is_awaited && !is_of_a_loop(&command) {
+                true => applied.state.apply(&command),
+                false => applied.state.apply_unanswered(&command),
+            };
+            if outcome.replaced {
+                done.changes.push(Changed::All);
+            } else if !outcome.changes.is_empty() {
+                done.changes.push(Changed::By(outcome.changes.into()));
             }
-            done.answers
-                .extend(responder.map(|responder| (responder, Answer(replies))));
+            done.replies.extend(is_awaited.then_some(outcome.reply));
         }
-        applied.log_id = self.last;
+        applied.log_id = self.last.or(applied.log_id);
         done
     }
 }
@@ -290,15 +301,26 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
                     Vec::new()
                 }
             };
-            pending.steps += commands.iter().map(steps).sum::<usize>();
-            pending.last = Some(entry.log_id);
-            pending.entries.push((commands, responder));
-            if pending.steps >= PUBLISH_STEPS_MAX {
-                self.publish(std::mem::take(&mut pending)).await?;
-                tokio::task::yield_now().await; // heartbeats have this thread too
+            let count = commands.len();
+            for command in commands {
+                let steps = steps(&command);
+                if pending.part.steps + steps > IN_PLACE_STEPS_MAX {
+                    self.publish(&mut pending).await?;
+                    tokio::task::yield_now().await; // heartbeats have this thread too
+                }
+                pending.part.steps += steps;
+                pending.part.commands.push((command, responder.is_some()));
+            }
+            pending.part.last = Some(entry.log_id);
+            pending
+                .responders
+                .extend(responder.map(|responder| (responder, count)));
+            if pending.part.steps >= PUBLISH_STEPS_MAX {
+                self.publish(&mut pending).await?;
+                tokio::task::yield_now().await;
             }
         }
-        self.publish(pending).await
+        self.publish(&mut pending).await
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder<D>> {
