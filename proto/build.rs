@@ -39,6 +39,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             builder.boxed(path)
         });
     let builder = builder
+        .extern_path(".bulkhead.v1.PodTemplateSpec", "crate::v1::PodTemplateSpec")
         // With it an `Arc` is equal to itself without a look at thousands of endpoints.
         .message_attribute(".bulkhead.node.v1.ServiceView", "#[derive(Eq)]");
     schema::compile("schema", &FILES, &modules, "messages", builder)

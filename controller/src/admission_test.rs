@@ -5,7 +5,7 @@ use proto::state::v1::{Applied, ClusterSettings, DeleteOp, NodeJoin, RaiseLevel}
 use proto::v1::object::Object as Any;
 use proto::v1::{
     ConfigMap, Container, Deployment, DeploymentSpec, LabelSelector, Namespace, Node, Object, ObjectMeta,
-    OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec,
+    OwnerReference, Pod, PodSpec, PodStatus, PodTemplate, PodTemplateSpec,
 };
 
 use super::*;
@@ -156,13 +156,13 @@ pub(super) fn deployment(replicas: Option<i32>) -> Object {
                 match_labels: labels.clone().into(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec {
+            template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels: labels.into(),
                     ..Default::default()
                 }),
                 spec: pod.spec,
-            }),
+            })),
             ..Default::default()
         }),
         ..Default::default()

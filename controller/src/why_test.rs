@@ -11,7 +11,7 @@ use proto::state::v1::{
 use proto::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateWaiting, ContainerStatus, Deployment,
     DeploymentSpec, Job, LabelSelector, Namespace, Node, NodeStatus, ObjectMeta, Pod, PodSpec, PodStatus,
-    PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, StatefulSet,
+    PodTemplate, PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, StatefulSet,
     StatefulSetSpec,
 };
 use state::Board;
@@ -410,13 +410,13 @@ fn a_deployment_tells_the_reasons_of_its_pods_once() {
                 match_labels: labels.clone().into(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec {
+            template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels: labels.into(),
                     ..Default::default()
                 }),
                 spec: template.spec,
-            }),
+            })),
             ..Default::default()
         }),
         ..Default::default()
@@ -501,13 +501,13 @@ fn a_set_says_whom_its_next_pod_waits_for() {
                 match_labels: labels.clone(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec {
+            template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels,
                     ..Default::default()
                 }),
                 spec: object::into::<Pod>(pod("any", "1Mi")).and_then(|pod| pod.spec),
-            }),
+            })),
             ..Default::default()
         }),
         ..Default::default()
@@ -538,13 +538,13 @@ fn a_kind_without_words_of_its_own_says_how_far_it_is_and_what_keeps_its_pods() 
                 match_labels: labels.clone(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec {
+            template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels,
                     ..Default::default()
                 }),
                 spec: object::into::<Pod>(pod("any", "900Ti")).and_then(|pod| pod.spec),
-            }),
+            })),
             ..Default::default()
         }),
         ..Default::default()

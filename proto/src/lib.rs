@@ -4,6 +4,7 @@
 //! them. Field names are Kubernetes' (camelCase in the schema). What objects mean is `model`'s business; the services are `rpc`'s.
 
 mod secret;
+mod template;
 mod wire;
 
 pub use wire::{DecodeError, Message};
@@ -30,6 +31,8 @@ pub use prost_types::Timestamp;
 /// Objects: Namespace, Node, Pod, Deployment, ReplicaSet, StatefulSet, ConfigMap, Secret, ServiceAccount, Event, and the kinds of RBAC.
 #[allow(missing_docs, unused_qualifications, clippy::all, clippy::unwrap_used)]
 pub mod v1 {
+    pub use crate::template::{PodTemplate, PodTemplateSpec};
+
     include!(concat!(env!("OUT_DIR"), "/bulkhead.v1.rs"));
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hint::black_box;
 use std::process::ExitCode;
 
 use model::Kind;
@@ -16,7 +17,7 @@ use proto::state::v1::{
 };
 use proto::v1::{
     Affinity, Condition, Container, Deployment, DeploymentSpec, LabelSelector, Node, NodeStatus, ObjectMeta,
-    Pod, PodAffinityTerm, PodAntiAffinity, PodSpec, PodStatus, PodTemplateSpec, Quantity,
+    Pod, PodAffinityTerm, PodAntiAffinity, PodSpec, PodStatus, PodTemplate, PodTemplateSpec, Quantity,
     ResourceRequirements, TopologySpreadConstraint,
 };
 use state::{Board, Lease, Outcome, State, World};
@@ -276,6 +277,7 @@ impl Leader {
                 // As the leader does with what its loops decide.
                 let outcome = self.state.apply_unanswered(&batch.command);
                 self.follow(&outcome);
+                batch.into_events().for_each(|event| drop(black_box(event)));
             }
             self.now += 1;
         }
@@ -405,13 +407,13 @@ fn deployment(name: &str, replicas: i32, rule: Rule) -> Deployment {
                 match_labels: labels.clone(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec {
+            template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels,
                     ..Default::default()
                 }),
                 spec: Some(spec),
-            }),
+            })),
             ..Default::default()
         }),
         ..Default::default()

@@ -16,7 +16,7 @@ use proto::state::v1::{
 };
 use proto::v1::{
     Condition, Container, ContainerStatus, Node, NodeStatus, Object, ObjectMeta, PodSpec, PodStatus,
-    PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, object,
+    PodTemplate, PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, object,
 };
 use state::State;
 
@@ -244,7 +244,7 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
         metadata: Some(meta(name.clone())),
         spec: Some(ReplicaSetSpec {
             replicas: Some(EACH as i32),
-            template: Some(PodTemplateSpec {
+            template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels: labels.into(),
                     ..Default::default()
@@ -262,7 +262,7 @@ fn pods(state: &mut State, set: usize, costs: &mut Costs) {
                     service_account_name: "default".to_owned(),
                     ..Default::default()
                 }),
-            }),
+            })),
             ..Default::default()
         }),
         ..Default::default()

@@ -342,7 +342,7 @@ mod tests {
 
     use http_body_util::BodyExt;
     use model::{patch, read};
-    use proto::v1::{ControllerRevision, ControllerRevisionData, PodSpec, PodTemplateSpec};
+    use proto::v1::{ControllerRevision, ControllerRevisionData, PodSpec, PodTemplate, PodTemplateSpec};
 
     use super::*;
 
@@ -439,13 +439,13 @@ mod tests {
 
     #[test]
     fn a_revision_is_a_patch_that_brings_it_back() {
-        let template = PodTemplateSpec {
+        let template = PodTemplateSpec::from(PodTemplate {
             spec: Some(PodSpec {
                 hostname: "old".to_owned(),
                 ..PodSpec::default()
             }),
-            ..PodTemplateSpec::default()
-        };
+            ..Default::default()
+        });
         let revision = object(object::from(ControllerRevision {
             data: Some(ControllerRevisionData {
                 template: Some(template),

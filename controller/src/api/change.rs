@@ -302,7 +302,7 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 #[cfg(test)]
 mod tests {
     use proto::state::v1::{ClusterSettings, Command, NodeJoin};
-    use proto::v1::{Container, DeploymentSpec, LabelSelector, PodSpec};
+    use proto::v1::{Container, DeploymentSpec, LabelSelector, PodSpec, PodTemplate};
     use state::Board;
     use tonic::Code;
 
@@ -348,7 +348,7 @@ mod tests {
                     match_labels: labels.clone().into(),
                     ..Default::default()
                 }),
-                template: Some(PodTemplateSpec {
+                template: Some(PodTemplateSpec::from(PodTemplate {
                     metadata: Some(ObjectMeta {
                         labels: labels.into(),
                         ..Default::default()
@@ -361,7 +361,7 @@ mod tests {
                         }],
                         ..Default::default()
                     }),
-                }),
+                })),
                 ..Default::default()
             }),
             ..Default::default()
@@ -395,6 +395,7 @@ mod tests {
             .template
             .unwrap()
             .spec
+            .clone()
             .unwrap()
             .containers[0]
             .image

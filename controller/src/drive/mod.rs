@@ -263,7 +263,7 @@ impl Drive {
         while let Some((batch, answer)) = answers.next().await {
             match answer.map(|CommandReply { reply }| reply) {
                 Ok(Some(Reply::Applied(_))) => {
-                    self.events.record(batch.events);
+                    self.events.record(batch.into_events().collect());
                     continue;
                 }
                 Ok(Some(Reply::Refused(refused))) => {

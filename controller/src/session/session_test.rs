@@ -3,7 +3,7 @@
 use model::object;
 use proto::v1::{
     Deployment, DeploymentSpec, LabelSelector, NodeStatus, NodeSystemInfo, ObjectMeta, PodStatus,
-    PodTemplateSpec,
+    PodTemplate, PodTemplateSpec,
 };
 use rcgen::{CertificateParams, KeyPair};
 use rpc::v1::agent_message::Message as Up;
@@ -84,13 +84,13 @@ async fn a_deployment_becomes_placed_pods_and_a_new_session_hears_only_the_diffe
                     match_labels: labels.clone(),
                     ..Default::default()
                 }),
-                template: Some(PodTemplateSpec {
+                template: Some(PodTemplateSpec::from(PodTemplate {
                     metadata: Some(ObjectMeta {
                         labels,
                         ..Default::default()
                     }),
                     spec: spec(),
-                }),
+                })),
                 ..Default::default()
             }),
             ..Default::default()

@@ -4,7 +4,7 @@ use model::{at_most_once, object};
 use proto::state::v1::DeleteOp;
 use proto::v1::{
     Container, Deployment, DeploymentSpec, DeploymentStrategy, LabelSelector, Object, ObjectMeta, PodSpec,
-    PodTemplateSpec, Quantity, ResourceRequirements,
+    PodTemplate, PodTemplateSpec, Quantity, ResourceRequirements,
 };
 use rpc::v1::{ApplyItem, ApplyRequest, DeleteRequest, ListRequest, ScaleRequest, SetSchedulableRequest};
 use tokio::time::Instant;
@@ -182,7 +182,7 @@ fn deployment(name: &str, replicas: i32, image: &str) -> Object {
             at_most_once::ASKED.to_owned(),
         )
     });
-    let template = PodTemplateSpec {
+    let template = PodTemplateSpec::from(PodTemplate {
         metadata: Some(ObjectMeta {
             labels: labels(),
             annotations: asks.into_iter().collect(),
@@ -193,7 +193,7 @@ fn deployment(name: &str, replicas: i32, image: &str) -> Object {
             termination_grace_period_seconds: only.then_some(GRACE_S),
             ..PodSpec::default()
         }),
-    };
+    });
     object::from(Deployment {
         metadata: meta(name),
         spec: Some(DeploymentSpec {

@@ -329,7 +329,7 @@ impl Story {
         let until = until.min(Instant::now() + AIM_MAX);
         while Instant::now() < until {
             let leader = self.leader().and_then(|id| self.node(id));
-            if leader.is_some_and(|leader| leader.stale().pod_versions_on("").next().is_some()) {
+            if leader.is_some_and(|leader| leader.stale().has_unbound_pods()) {
                 return;
             }
             self.pass_time(Instant::now() + Duration::from_millis(2)).await;

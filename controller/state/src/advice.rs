@@ -13,7 +13,7 @@ use std::sync::Arc;
 use model::default::SERVICE_ACCOUNT;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
-use proto::v1::{Object, PodSpec, PolicyRule, RoleRef, Subject};
+use proto::v1::{Object, PodSpec, PodTemplate, PolicyRule, RoleRef, Subject};
 
 use crate::SCHEMA_LEVEL;
 use crate::key::ObjectKey;
@@ -90,7 +90,7 @@ pub fn among(manifests: &[Object]) -> Vec<Advice> {
 /// What the pods of a workload are like.
 fn spec_of_pods(object: &Object) -> Option<PodSpec> {
     let mut object = object.clone();
-    object::pods(&mut object)?.template.take()?.spec
+    PodTemplate::from(object::pods(&mut object)?.template.take()?).spec
 }
 
 /// A service account: namespace and name.

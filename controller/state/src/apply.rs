@@ -36,7 +36,7 @@ use crate::cidr::Ranges;
 use crate::definitions;
 use crate::key::ObjectKey;
 use crate::level::UNDO_OF_APPLIES;
-use crate::record::{PodRecord, Record};
+use crate::record::{PodRecord, Record, Status};
 use crate::store::State;
 use crate::{ACTOR_BYTES_MAX, LEASES_MS, SCHEMA_LEVEL, identity, namespaces};
 
@@ -118,6 +118,8 @@ struct Trial {
     /// The state was replaced by another one.
     replaced: bool,
     time: Timestamp,
+    /// The status of the pod that was bound last, before and after: that of the next is mostly the same.
+    bound: Option<(Status, Status)>,
 }
 
 impl State {
@@ -160,6 +162,7 @@ impl State {
             deleted: Vec::new(),
             replaced: false,
             time: command.time.unwrap_or_default(),
+            bound: None,
         };
         let result = trial.run(command);
         *self = trial.state;

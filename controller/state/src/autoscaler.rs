@@ -386,7 +386,7 @@ impl Turn<'_> {
         let mut events = Vec::new();
         if outcome.replicas != outcome.current {
             let message = format!("New size: {}; reason: {}", outcome.replicas, outcome.cause);
-            events.push(subject.normal("SuccessfulRescale", message));
+            events.push(subject.normal("SuccessfulRescale", message).into());
         }
         // Once, not every 15 seconds.
         for kind in ["AbleToScale", "ScalingActive"] {
@@ -396,7 +396,7 @@ impl Turn<'_> {
                 && now.reason != "ScalingDisabled"
                 && before.is_none_or(|before| before.reason != now.reason)
             {
-                events.push(subject.warning(&now.reason, now.message.clone()));
+                events.push(subject.warning(&now.reason, now.message.clone()).into());
             }
         }
         events

@@ -23,13 +23,13 @@ pub(crate) mod relations;
 
 pub use batch::Batch;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use model::Kind;
+use smol_str::SmolStr;
 
 use self::batch::Batches;
-use self::classes::Classes;
+use self::classes::{Classes, Fixed};
 use self::news::News;
 use self::places::Places;
 use self::queue::Queue;
@@ -37,6 +37,7 @@ use crate::key::ObjectKey;
 use crate::loops::{self, LOOPS, Lease, Look, Replacement, View};
 use crate::place::Fleet;
 use crate::place::preempt::Loads;
+use crate::record::Record;
 use crate::store::State;
 
 /// What was refused is looked at again after this time, twice as long each time: what is out of date passes, what isn't must not
@@ -61,8 +62,8 @@ impl World {
     /// Names of the nodes that it is to speak of: those that there are, and those that were deleted and have pods left.
     pub fn nodes(state: &State) -> impl Iterator<Item = &str> {
         let there = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
-        let deleted = state.by_node.keys().map(AsRef::as_ref);
-        there.chain(deleted.filter(|name: &&str| !name.is_empty() && state.node(name).is_none()))
+        let deleted = state.by_node.keys().map(SmolStr::as_str);
+        there.chain(deleted.filter(|name| state.node(name).is_none()))
     }
 }
 
@@ -94,7 +95,7 @@ pub struct Board {
     /// How often in a row steps of an object were refused.
     refused: BTreeMap<ObjectKey, u32>,
     /// When something was said of an object, as long as that matters.
-    lately: BTreeMap<ObjectKey, i64>,
+    lately: HashMap<ObjectKey, i64, Fixed>,
     /// Pods that wait for a node have the next turn.
     is_placing_next: bool,
 }
@@ -104,12 +105,14 @@ impl Board {
     pub fn of(state: &State) -> Board {
         let mut board = Board {
             revision: state.revision(),
-            classes: Classes::count(state),
             ..Board::default()
         };
-        for (key, pod) in state.pod_records_on("") {
-            board.note_nominated(key, None, Some(pod));
+        let classes = Classes::count(state);
+        for (_, key) in classes.iter().flat_map(|(_, class)| &class.waiting) {
+            let pod = state.records.get(key).and_then(Record::pod);
+            board.note_nominated(key, None, pod.map(AsRef::as_ref));
         }
+        board.classes = classes;
         board.news.is_node_new = true;
         board
     }
@@ -210,7 +213,7 @@ impl Board {
             now,
         };
         // What the steps of this turn change: who looks at it, or changes it too, has to wait for that.
-        let mut changed: BTreeSet<ObjectKey> = BTreeSet::new();
+        let mut changed: HashSet<ObjectKey, Fixed> = HashSet::default();
         let (mut again, mut unsettled, mut short) = (Vec::new(), Vec::new(), Vec::new());
         for one in LOOPS {
             for key in due.iter().filter(|key| one.looks_at(key.kind)) {
@@ -318,9 +321,7 @@ impl Board {
         self.news.keys.extend(keys.chain(loops::default_keys(state)));
         self.news.nodes.extend(state.by_node.keys().cloned());
         let nodes = state.entries(Kind::Node, None, None);
-        self.news
-            .nodes
-            .extend(nodes.map(|(key, _)| Arc::from(key.name())));
+        self.news.nodes.extend(nodes.map(|(key, _)| key.name().into()));
         self.places.add(self.classes.waiting());
     }
 

@@ -4,16 +4,22 @@
 //! has its first bytes in the tree itself, and the text is read where those are the same.
 
 use std::cmp::Ordering;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use equivalent::{Comparable, Equivalent};
 use imbl::OrdMap;
+use smol_str::SmolStr;
 
+/// `T` is how a text is kept.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ByText<V>(OrdMap<Stored, V>);
+pub(crate) struct ByText<V, T: Ord + Clone = Arc<str>>(OrdMap<Stored<T>, V>);
+
+/// Names of nodes begin alike, and most are short enough to stand in the tree whole.
+pub(crate) type ByNode<V> = ByText<V, SmolStr>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Stored(u64, Arc<str>);
+struct Stored<T>(u64, T);
 
 struct Sought<'a>(u64, &'a str);
 
@@ -28,31 +34,31 @@ fn sought(text: &str) -> Sought<'_> {
     Sought(head(text), text)
 }
 
-impl Equivalent<Stored> for Sought<'_> {
-    fn equivalent(&self, key: &Stored) -> bool {
+impl<T: Deref<Target = str>> Equivalent<Stored<T>> for Sought<'_> {
+    fn equivalent(&self, key: &Stored<T>) -> bool {
         self.compare(key).is_eq()
     }
 }
 
-impl Comparable<Stored> for Sought<'_> {
-    fn compare(&self, key: &Stored) -> Ordering {
+impl<T: Deref<Target = str>> Comparable<Stored<T>> for Sought<'_> {
+    fn compare(&self, key: &Stored<T>) -> Ordering {
         self.0.cmp(&key.0).then_with(|| self.1.cmp(&key.1))
     }
 }
 
-impl<V> Default for ByText<V> {
+impl<V, T: Ord + Clone> Default for ByText<V, T> {
     fn default() -> Self {
         Self(OrdMap::new())
     }
 }
 
-impl<V: Clone> ByText<V> {
+impl<V: Clone, T: Ord + Clone + Deref<Target = str>> ByText<V, T> {
     pub(crate) fn get(&self, text: &str) -> Option<&V> {
         self.0.get(&sought(text))
     }
 
     /// The key as it was stored.
-    pub(crate) fn key(&self, text: &str) -> Option<&Arc<str>> {
+    pub(crate) fn key(&self, text: &str) -> Option<&T> {
         self.0.get_key_value(&sought(text)).map(|(key, _)| &key.1)
     }
 
@@ -64,16 +70,16 @@ impl<V: Clone> ByText<V> {
         self.get(text).is_some()
     }
 
-    pub(crate) fn insert(&mut self, text: Arc<str>, value: V) {
+    pub(crate) fn insert(&mut self, text: T, value: V) {
         self.0.insert(Stored(head(&text), text), value);
     }
 
     /// The key as it was stored.
-    pub(crate) fn remove(&mut self, text: &str) -> Option<Arc<str>> {
+    pub(crate) fn remove(&mut self, text: &str) -> Option<T> {
         self.0.remove_with_key(&sought(text)).map(|(key, _)| key.1)
     }
 
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &T> {
         self.0.keys().map(|key| &key.1)
     }
 }
@@ -94,7 +100,7 @@ mod tests {
             "node-2",
             "ü",
         ];
-        let mut map = ByText::default();
+        let mut map: ByText<usize> = ByText::default();
         for (place, text) in texts.iter().enumerate().rev() {
             map.insert((*text).into(), place);
         }

@@ -272,7 +272,7 @@ impl Change {
             return None;
         };
         let (was, is) = (&before.record.status, &pod.record.status);
-        if was.finished || was == is || was.decoded().phase != "Pending" {
+        if !before.record.bound() || was.finished || was == is || was.decoded().phase != "Pending" {
             return None;
         }
         let status = is.decoded();
@@ -284,7 +284,7 @@ impl Change {
             namespace: pod.key.namespace().to_owned(),
             name: pod.key.name().to_owned(),
             uid: pod.record.uid.as_ref().to_owned(),
-            node: pod.record.node.as_ref().to_owned(),
+            node: pod.record.node.as_str().to_owned(),
             created_ms: millis(pod.record.created.as_ref()),
             scheduled_ms: millis(scheduled.last_transition_time.as_ref()),
         })

@@ -2,6 +2,7 @@
 
 use model::Kind;
 use proto::v1::{Event, EventSource, ObjectReference};
+use smol_str::SmolStr;
 
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, timestamp};
@@ -12,6 +13,47 @@ const EACH_MAX: usize = 10;
 /// Who tells.
 const CONTROLLER: &str = "controller";
 const SCHEDULER: &str = "scheduler";
+
+/// An event that is still to happen. A turn has thousands of them until its steps are applied: this is a fifth of the whole.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Notice {
+    key: ObjectKey,
+    uid: SmolStr,
+    version: SmolStr,
+    r#type: &'static str,
+    reason: SmolStr,
+    message: String,
+    component: &'static str,
+    now: i64,
+}
+
+impl From<Notice> for Event {
+    fn from(notice: Notice) -> Event {
+        let (key, now) = (notice.key, Some(timestamp(notice.now)));
+        Event {
+            involved_object: Some(ObjectReference {
+                kind: key.kind.as_str().to_owned(),
+                namespace: key.namespace().to_owned(),
+                name: key.name().to_owned(),
+                uid: notice.uid.into(),
+                api_version: key.kind.api_version().to_owned(),
+                resource_version: notice.version.into(),
+                field_path: String::new(),
+            }),
+            reason: notice.reason.into(),
+            message: notice.message,
+            source: Some(EventSource {
+                component: notice.component.to_owned(),
+                host: String::new(),
+            }),
+            first_timestamp: now,
+            last_timestamp: now,
+            count: 1,
+            r#type: notice.r#type.to_owned(),
+            ..Event::default()
+        }
+    }
+}
 
 /// The object that an event is about, at a time.
 #[derive(Clone, Copy, Debug)]
@@ -25,12 +67,12 @@ pub(crate) struct Subject<'a> {
 
 impl Subject<'_> {
     /// All is as it should be.
-    pub(crate) fn normal(self, reason: &str, message: String) -> Event {
+    pub(crate) fn normal(self, reason: &str, message: String) -> Notice {
         self.event("Normal", reason, message, CONTROLLER)
     }
 
     /// Somebody may have to do something.
-    pub(crate) fn warning(self, reason: &str, message: String) -> Event {
+    pub(crate) fn warning(self, reason: &str, message: String) -> Notice {
         self.event("Warning", reason, message, CONTROLLER)
     }
 
@@ -40,7 +82,7 @@ impl Subject<'_> {
         reason: &str,
         verb: &str,
         names: impl ExactSizeIterator<Item = &'a str>,
-    ) -> Vec<Event> {
+    ) -> Vec<Notice> {
         let more = names.len().saturating_sub(EACH_MAX);
         let told = names.take(EACH_MAX);
         let told = told.map(|name| self.normal(reason, [verb, " pod: ", name].concat()));
@@ -48,35 +90,22 @@ impl Subject<'_> {
         told.chain(rest).collect()
     }
 
-    fn event(self, r#type: &str, reason: &str, message: String, component: &str) -> Event {
-        let now = Some(timestamp(self.now));
-        Event {
-            involved_object: Some(ObjectReference {
-                kind: self.key.kind.as_str().to_owned(),
-                namespace: self.key.namespace().to_owned(),
-                name: self.key.name().to_owned(),
-                uid: self.uid.to_owned(),
-                api_version: self.key.kind.api_version().to_owned(),
-                resource_version: self.version.to_owned(),
-                field_path: String::new(),
-            }),
-            reason: reason.to_owned(),
+    fn event(self, r#type: &'static str, reason: &str, message: String, component: &'static str) -> Notice {
+        Notice {
+            key: self.key.clone(),
+            uid: self.uid.into(),
+            version: self.version.into(),
+            r#type,
+            reason: reason.into(),
             message,
-            source: Some(EventSource {
-                component: component.to_owned(),
-                host: String::new(),
-            }),
-            first_timestamp: now,
-            last_timestamp: now,
-            count: 1,
-            r#type: r#type.to_owned(),
-            ..Event::default()
+            component,
+            now: self.now,
         }
     }
 }
 
 /// A pod gets a node.
-pub(crate) fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Event {
+pub(crate) fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Notice {
     let message = [
         "Successfully assigned ",
         key.namespace(),
@@ -92,14 +121,14 @@ pub(crate) fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> 
 }
 
 /// No node takes a pod.
-pub(crate) fn unplaced(key: &ObjectKey, pod: &PodRecord, message: &str, now: i64) -> Event {
+pub(crate) fn unplaced(key: &ObjectKey, pod: &PodRecord, message: &str, now: i64) -> Notice {
     of_pod(key, pod, now, |pod| {
         pod.event("Warning", "FailedScheduling", message.to_owned(), SCHEDULER)
     })
 }
 
 /// A pod ends to make room for another one.
-pub(crate) fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> Event {
+pub(crate) fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> Notice {
     let message = format!(
         "Preempted by {}/{} on node {}",
         by.namespace(),
@@ -116,8 +145,8 @@ pub(crate) fn of_pod(
     key: &ObjectKey,
     pod: &PodRecord,
     now: i64,
-    tell: impl FnOnce(Subject<'_>) -> Event,
-) -> Event {
+    tell: impl FnOnce(Subject<'_>) -> Notice,
+) -> Notice {
     debug_assert_eq!(key.kind, Kind::Pod);
     tell(Subject {
         key,

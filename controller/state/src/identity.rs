@@ -19,7 +19,24 @@ pub(crate) fn name_and_uid(prefix: &str, parts: &[&str]) -> (String, String) {
     (name, model::name::uid(first(&digest)))
 }
 
-fn first<const N: usize>(digest: &[u8; 32]) -> [u8; N] {
+/// As many as anybody wants, of one digest: no uid comes twice, a name may.
+pub(crate) fn names_and_uids(
+    prefix: String,
+    parts: &[&str],
+) -> impl Iterator<Item = (String, String)> + use<> {
+    /// 2^128 over the golden ratio, made odd: its multiples lie evenly apart (Knuth, TAOCP 3, section 6.4).
+    const STEP: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+    let begin = u128::from_be_bytes(first(&digest(parts)));
+    (0..).map(move |counter| {
+        let bytes = begin.wrapping_add(STEP.wrapping_mul(counter)).to_be_bytes();
+        (
+            model::name::generate(&prefix, first(&bytes)),
+            model::name::uid(bytes),
+        )
+    })
+}
+
+fn first<const N: usize>(digest: &[u8]) -> [u8; N] {
     std::array::from_fn(|at| digest[at])
 }
 
@@ -35,12 +52,26 @@ fn digest(parts: &[&str]) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
     fn parts_do_not_run_together() {
         assert_ne!(uid(&["ab", "c"]), uid(&["a", "bc"]));
         assert_ne!(name("p-", &["ab", "c"]), name("p-", &["a", "bc"]));
+    }
+
+    #[test]
+    fn pods_of_one_order_and_of_the_next_have_names_and_uids_of_their_own() {
+        let order = |revision| {
+            names_and_uids("web-".to_owned(), &["set", revision])
+                .take(500)
+                .collect::<Vec<_>>()
+        };
+        let (names, uids): (BTreeSet<_>, BTreeSet<_>) = order("1").into_iter().chain(order("2")).unzip();
+        assert_eq!((names.len(), uids.len()), (1000, 1000));
+        assert_eq!(order("1"), order("1"));
     }
 
     #[test]

@@ -252,6 +252,7 @@ impl State {
 
     /// Where a pod is, and what it takes there.
     fn index_pod(&mut self, key: &ObjectKey, old: Option<&Arc<PodRecord>>, new: Option<&Arc<PodRecord>>) {
+        let (old, new) = (old.filter(|pod| pod.bound()), new.filter(|pod| pod.bound()));
         let stays = matches!((old, new), (Some(old), Some(new)) if old.node == new.node);
         if stays && old.map(|pod| pod.requests()) == new.map(|pod| pod.requests()) {
             return;

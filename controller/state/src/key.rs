@@ -41,16 +41,14 @@ struct Long {
 }
 
 impl Ord for ObjectKey {
-    #[inline]
+    // Left to itself the compiler calls it at each step of a search.
+    #[inline(always)]
     fn cmp(&self, other: &ObjectKey) -> Ordering {
         let word = |at: usize| self.word(at).cmp(&other.word(at));
         let heads = self.kind.cmp(&other.kind).then_with(|| word(0));
         let heads = heads.then_with(|| word(8)).then_with(|| word(16));
         let heads = heads.then_with(|| word(24)).then_with(|| word(HEAD_BYTES - 8));
-        // Of two with one head the shorter is the beginning of the other.
-        heads.then_with(|| {
-            (&self.long, self.length, self.split).cmp(&(&other.long, other.length, other.split))
-        })
+        heads.then_with(|| self.cmp_rest(other))
     }
 }
 
@@ -81,6 +79,12 @@ impl ObjectKey {
             key.long = Some(Arc::new(Long { text, split }));
         }
         key
+    }
+
+    /// Of two with one head the shorter is the beginning of the other.
+    #[inline(never)]
+    fn cmp_rest(&self, other: &ObjectKey) -> Ordering {
+        (&self.long, self.length, self.split).cmp(&(&other.long, other.length, other.split))
     }
 
     /// Eight bytes of the head as a number, which is in the order of the texts.

@@ -105,24 +105,16 @@ pub fn of_object(object: &Object) -> u32 {
 
 /// Least schema level of an agent that runs a pod as its spec says.
 pub(crate) fn of_pod(spec: &PodSpec) -> u32 {
-    let of = |spec: &PodSpec| level::of(spec, "bulkhead.v1.PodSpec").max(SCHEMA_LEVEL_MIN);
-    let is_ranked = spec.priority != 0 || !spec.priority_class_name.is_empty();
-    let is_choosy = !spec.tolerations.is_empty()
-        || spec.affinity.is_some()
-        || !spec.topology_spread_constraints.is_empty();
-    if !is_ranked && !is_choosy {
-        return of(spec);
-    }
     // Who goes first, and where, is decided before there is an agent.
-    of(&PodSpec {
-        priority: 0,
-        priority_class_name: String::new(),
-        preemption_policy: String::new(),
-        tolerations: Vec::new(),
-        affinity: None,
-        topology_spread_constraints: Vec::new(),
-        ..spec.clone()
-    })
+    const DECIDED: [&str; 6] = [
+        "priority",
+        "priorityClassName",
+        "preemptionPolicy",
+        "tolerations",
+        "affinity",
+        "topologySpreadConstraints",
+    ];
+    level::without(spec, "bulkhead.v1.PodSpec", &DECIDED).max(SCHEMA_LEVEL_MIN)
 }
 
 /// The level that each agent needs for an object: an older one would let in whom it keeps out, lead visitors astray, or give pods an

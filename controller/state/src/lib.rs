@@ -15,6 +15,7 @@ pub mod autoscaler;
 mod board;
 mod budgets;
 mod by_text;
+mod by_uid;
 mod change;
 mod cidr;
 mod conditions;

@@ -43,9 +43,10 @@ use model::Kind;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{DeleteOp, Key, Precondition, Put, SetStatus};
-use proto::v1::{Event, Object};
+use proto::v1::Object;
 
 use crate::board::classes::{Class, Classes};
+use crate::event::Notice;
 use crate::key::ObjectKey;
 use crate::place::Fleet;
 use crate::record::Template;
@@ -215,13 +216,13 @@ pub(crate) struct Step {
     pub(crate) preconditions: Vec<Precondition>,
     pub(crate) operations: Vec<Op>,
     /// What people are told of it.
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<Notice>,
     /// Members below this schema level would do something else; 0 for what all know.
     pub(crate) level: u32,
 }
 
 impl Look {
-    fn step(&mut self, preconditions: Vec<Precondition>, operations: Vec<Op>, events: Vec<Event>) {
+    fn step(&mut self, preconditions: Vec<Precondition>, operations: Vec<Op>, events: Vec<Notice>) {
         self.steps.push(Step {
             preconditions,
             operations,
@@ -231,7 +232,7 @@ impl Look {
     }
 
     /// An operation that holds by itself: it goes with those of others.
-    fn alone(&mut self, operation: Op, events: Vec<Event>) {
+    fn alone(&mut self, operation: Op, events: Vec<Notice>) {
         self.step(Vec::new(), vec![operation], events);
     }
 

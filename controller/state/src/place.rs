@@ -11,6 +11,7 @@ mod affinity;
 mod bonds;
 mod choose;
 mod fleet;
+mod labels;
 mod ports;
 pub(crate) mod preempt;
 mod pressure;
@@ -81,7 +82,7 @@ pub fn explain(state: &State, pod: &Key) -> Vec<NodeReason> {
     };
     let shape = Shape::of(&key, record);
     let bonds = Bonds::of(state, &classes, &mut fleet, &shape);
-    let nodes = fleet.iter().map(|(name, slot)| (name.as_ref(), slot));
+    let nodes = fleet.iter().map(|(name, slot)| (name.as_str(), slot));
     let spec = record.template.spec().cloned().unwrap_or_default();
     let reach = state.reach_of_claims(&key, &spec);
     let pinned = record.pinned.as_deref();

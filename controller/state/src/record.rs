@@ -12,6 +12,7 @@ use proto::Message;
 use proto::Timestamp;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec, Toleration};
+use smol_str::SmolStr;
 
 use crate::key::ObjectKey;
 use crate::ordinal;
@@ -134,8 +135,8 @@ pub(crate) struct PodRecord {
     pub(crate) created: Option<Timestamp>,
     pub(crate) deleted: Option<Timestamp>,
     pub(crate) grace: Option<i32>,
-    /// The node it is bound to; empty before.
-    pub(crate) node: Arc<str>,
+    /// The node it is bound to; empty before. Most names are so short that they stand in here, and in the maps that they are keys of.
+    pub(crate) node: SmolStr,
     /// Its place in a StatefulSet, from which its host name and some of its labels follow.
     pub(crate) ordinal: Option<i32>,
     /// Its part of an Indexed Job, likewise.
@@ -225,7 +226,7 @@ impl PodRecord {
     }
 
     /// The node on which others end to make room for it, as long as it waits for that.
-    pub(crate) fn nominated(&self) -> Option<Arc<str>> {
+    pub(crate) fn nominated(&self) -> Option<SmolStr> {
         let waits = self.status.is_nominated && self.active() && !self.bound();
         waits.then(|| self.status.decoded().nominated_node_name.into())
     }
@@ -309,7 +310,7 @@ impl PodRecord {
         }
         content.held_requests.clear();
         if self.bound() {
-            self.node.as_ref().clone_into(&mut content.node_name);
+            self.node.as_str().clone_into(&mut content.node_name);
         }
         if self.ordinal.is_some() {
             key.name().clone_into(&mut content.hostname);

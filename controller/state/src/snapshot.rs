@@ -206,7 +206,7 @@ fn stored(key: &ObjectKey, pod: &PodRecord, template: u64) -> StoredPod {
         creation_timestamp: pod.created,
         deletion_timestamp: pod.deleted,
         deletion_grace_period_seconds: pod.grace,
-        node: pod.node.as_ref().to_owned(),
+        node: pod.node.as_str().to_owned(),
         ordinal: pod.ordinal,
         index: pod.index,
         pinned: pod.pinned.as_deref().unwrap_or_default().to_owned(),

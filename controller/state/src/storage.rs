@@ -200,8 +200,7 @@ impl State {
             Some(nodes) => nodes,
             None => self.by_node.keys().map(|node| node.to_string()).collect(),
         });
-        let nodes = nodes.iter().filter(|node| !node.is_empty());
-        let pods = nodes.flat_map(|node| self.pod_records_on(node));
+        let pods = nodes.iter().flat_map(|node| self.pod_records_on(node));
         let users = pods.filter(|(key, pod)| {
             key.namespace() == namespace && !pod.status.finished && has_claim(key, pod, name)
         });
@@ -223,7 +222,7 @@ impl State {
             let volume = claim.and_then(|claim| self.volume_of(claim));
             volume
                 .and_then(home)
-                .is_some_and(|home| home == pod.node.as_ref())
+                .is_some_and(|home| home == pod.node.as_str())
         })
     }
 

@@ -15,7 +15,8 @@ use proto::v1::{Deployment, Job, LabelSelector, Namespace, Node, Object, Pod, Po
 
 use crate::LEASE_MS;
 use crate::apply::restore::Stage;
-use crate::by_text::ByText;
+use crate::by_text::{ByNode, ByText};
+use crate::by_uid::ByUid;
 use crate::history::History;
 use crate::index::{Indices, Tenants};
 use crate::key::ObjectKey;
@@ -41,13 +42,13 @@ pub struct State {
     pub(crate) records: OrdMap<ObjectKey, Record>,
     /// Templates by hash, with the number of pods that use each.
     pub(crate) templates: OrdMap<u64, Vec<(Arc<Template>, usize)>>,
-    pub(crate) by_uid: ByText<ObjectKey>,
+    pub(crate) by_uid: ByUid,
     /// Dependents by their owners' uids.
     pub(crate) by_owner: ByText<OrdSet<ObjectKey>>,
     /// Uids in `by_owner` that are not in `by_uid`.
     pub(crate) ownerless: OrdSet<Arc<str>>,
-    /// Pods by node; those that are not bound under the empty name.
-    pub(crate) by_node: ByText<Tenants>,
+    /// Pods that are bound, by node.
+    pub(crate) by_node: ByNode<Tenants>,
     /// Objects whose deletion was asked for.
     pub(crate) deleting: OrdSet<ObjectKey>,
     /// Pods and ReplicaSets that no owner manages.
@@ -152,6 +153,12 @@ impl State {
         let mut pods = self.pod_records_on(node);
         let found = pods.find(|(_, pod)| pod.holds_its_place());
         found.map(|(key, _)| key.to_proto())
+    }
+
+    /// Whether a pod has no node. It costs a look at all of them.
+    pub fn has_unbound_pods(&self) -> bool {
+        let mut pods = self.entries(Kind::Pod, None, None);
+        pods.any(|(_, record)| record.pod().is_some_and(|pod| !pod.bound()))
     }
 
     /// Pods that are bound to a node, as they are to be there.
@@ -263,7 +270,21 @@ impl State {
 
     pub(crate) fn owned<'a>(&'a self, uid: &str) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
         let keys = self.by_owner.get(uid).into_iter().flatten();
-        keys.filter_map(|key| Some((key, self.records.get(key)?)))
+        // The pods of one owner have names that begin alike: mostly the next one is the next record, and needs no search.
+        let mut behind = None;
+        keys.filter_map(move |key| {
+            if key.kind != Kind::Pod {
+                return Some((key, self.records.get(key)?));
+            }
+            let is_it = |(found, _): &(&ObjectKey, &Record)| *found == key;
+            let next = behind.as_mut().and_then(Iterator::next).filter(is_it);
+            next.or_else(|| {
+                behind
+                    .insert(self.records.range::<_, ObjectKey>(key..))
+                    .next()
+                    .filter(is_it)
+            })
+        })
     }
 
     pub(crate) fn pod_records_on<'a>(

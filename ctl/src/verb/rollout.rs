@@ -5,7 +5,7 @@ use model::rules::Progress;
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
-use proto::v1::{Deployment, DeploymentSpec, Object, ObjectMeta, PodTemplateSpec};
+use proto::v1::{Deployment, DeploymentSpec, Object, ObjectMeta, PodTemplate, PodTemplateSpec};
 use rpc::v1::RollbackRequest;
 
 use crate::cluster::{Cluster, Query};
@@ -224,7 +224,10 @@ impl Revision {
     }
 
     fn row(self) -> Vec<String> {
-        let containers = self.template.spec.unwrap_or_default().containers;
+        let containers = PodTemplate::from(self.template)
+            .spec
+            .unwrap_or_default()
+            .containers;
         let images: Vec<String> = containers.into_iter().map(|container| container.image).collect();
         let cause = self.meta.annotations.get(CHANGE_CAUSE);
         let mut row = vec![self.number.to_string(), self.meta.name.clone()];

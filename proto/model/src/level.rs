@@ -23,16 +23,27 @@ pub fn of(message: &impl Message, name: &str) -> u32 {
 
 /// As [`of`], of a message that is encoded already.
 pub fn of_encoded(message: &[u8], name: &str) -> u32 {
-    TABLE.place(name).map_or(NOBODY, |place| walk(place, message))
+    TABLE
+        .place(name)
+        .map_or(NOBODY, |place| walk(place, message, &[]))
 }
 
-fn walk(message: usize, bytes: &[u8]) -> u32 {
+/// As [`of`], as if the message did not have the fields of these names.
+pub fn without(message: &impl Message, name: &str, fields: &[&str]) -> u32 {
+    let place = TABLE.place(name);
+    place.map_or(NOBODY, |place| walk(place, &message.encode_to_vec(), fields))
+}
+
+fn walk(message: usize, bytes: &[u8], left_out: &[&str]) -> u32 {
     let fields = TABLE.fields(message);
     let mut level = 0;
     for (number, value) in Fields(bytes) {
         let Some(Some(field)) = fields.get(number as usize) else {
             continue;
         };
+        if left_out.contains(&field.name.as_str()) {
+            continue;
+        }
         level = level.max(field.facts.since.unwrap_or(0));
         let text: &[u8] = match value {
             Value::Bytes(entry) if field.is_map => key(entry),
@@ -45,7 +56,7 @@ fn walk(message: usize, bytes: &[u8]) -> u32 {
             level = level.max(word.since);
         }
         if let (Some(below), Value::Bytes(bytes)) = (field.below, value) {
-            level = level.max(walk(below, bytes));
+            level = level.max(walk(below, bytes, &[]));
         }
     }
     level

@@ -234,7 +234,7 @@ pub fn generate(prefix: &str, random: [u8; SUFFIX_LEN]) -> String {
     while !prefix.is_char_boundary(end) {
         end -= 1;
     }
-    format!("{}{}", &prefix[..end], suffix(random))
+    [&prefix[..end], &suffix(random)].concat()
 }
 
 #[cfg(test)]

@@ -9,8 +9,9 @@ pub const LABEL: &str = "pod-template-hash";
 /// A name for the template. Its own label is left out, so that a template read back from a revision hashes the same.
 pub fn of(template: &PodTemplateSpec) -> String {
     let mut template = template.clone();
-    if let Some(metadata) = &mut template.metadata {
-        metadata.labels.remove(LABEL);
+    let metadata = template.metadata.as_ref();
+    if metadata.is_some_and(|metadata| metadata.labels.contains_key(LABEL)) {
+        template.metadata.get_or_insert_default().labels.remove(LABEL);
     }
     // Maps are BTreeMaps and fields are written in the order of their numbers: the encoding is the same everywhere.
     let mut hash = fnv1a(&template.encode_to_vec());
@@ -36,11 +37,11 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{Container, ObjectMeta, PodSpec};
+    use proto::v1::{Container, ObjectMeta, PodSpec, PodTemplate};
 
     #[test]
     fn the_hash_ignores_its_own_label_and_nothing_else() {
-        let mut template = PodTemplateSpec {
+        let mut template = PodTemplateSpec::from(PodTemplate {
             metadata: Some(ObjectMeta::default()),
             spec: Some(PodSpec {
                 containers: vec![Container {
@@ -49,7 +50,7 @@ mod tests {
                 }],
                 ..Default::default()
             }),
-        };
+        });
         let hash = of(&template);
         assert_eq!(hash.len(), 10);
         template

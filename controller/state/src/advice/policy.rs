@@ -3,7 +3,7 @@
 use model::kinds::network_policy::selects;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
-use proto::v1::{NetworkPolicy, Object, PodTemplateSpec};
+use proto::v1::{NetworkPolicy, Object, PodTemplate, PodTemplateSpec};
 
 use super::{Said, listed};
 use crate::store::State;
@@ -15,10 +15,10 @@ pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
     match &applied.object {
         Some(Any::NetworkPolicy(policy)) => selects_nodes(state, policy),
         Some(Any::Pod(pod)) => {
-            let template = PodTemplateSpec {
+            let template = PodTemplateSpec::from(PodTemplate {
                 metadata: pod.metadata.clone(),
                 spec: pod.spec.clone(),
-            };
+            });
             is_selected(state, applied, "spec", &template)
         }
         _ => {

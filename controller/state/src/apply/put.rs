@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use proto::state::v1::{Apply, CreatePods, NewPod, Undo};
 use proto::v1::object::Object as Any;
-use proto::v1::{NodeSpec, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec};
+use proto::v1::{
+    NodeSpec, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplate, PodTemplateSpec,
+};
+use smol_str::SmolStr;
 
 use super::check::{check, check_said, named};
 use super::node::{labels_of_every_node, stamp_taints};
@@ -260,7 +263,7 @@ impl Trial {
             created: Some(self.time),
             deleted: None,
             grace: None,
-            node: Arc::default(),
+            node: SmolStr::default(),
             ordinal: new.ordinal,
             index: new.index,
             pinned: (!new.pinned.is_empty()).then(|| new.pinned.as_str().into()),
@@ -289,7 +292,8 @@ impl Trial {
             );
             self.require_account(&account)?;
         }
-        let mut meta = content.metadata.unwrap_or_default();
+        let PodTemplate { metadata, spec } = content.into();
+        let mut meta = metadata.unwrap_or_default();
         // Of a StatefulSet none can be too many: each has a name of its own.
         let is_replicated = matches!(owner.kind, Kind::ReplicaSet | Kind::ReplicationController);
         let counted = is_replicated && at_most_once::is_asked(&meta.annotations);
@@ -306,7 +310,7 @@ impl Trial {
             controller: Some(true),
             block_owner_deletion: Some(true),
         }];
-        let mut spec = content.spec.unwrap_or_default();
+        let mut spec = spec.unwrap_or_default();
         self.admit(owner.namespace(), &mut meta, &mut spec)?;
         let status = first_status(&spec);
         let template = self.state.intern(template(meta, Some(spec)));
@@ -516,10 +520,10 @@ pub(crate) fn template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> PodTempla
         finalizers: meta.finalizers,
         ..Default::default()
     };
-    PodTemplateSpec {
+    PodTemplateSpec::from(PodTemplate {
         metadata: Some(shared),
         spec,
-    }
+    })
 }
 
 /// Labels and annotations that the cluster itself sets stay when a manifest does not speak of them.

@@ -45,7 +45,7 @@ impl State {
     ) -> Option<(&ObjectKey, &Arc<PodRecord>, Report)> {
         let key = self.by_uid.get(update.uid.as_str())?;
         let pod = self.records.get(key)?.pod()?;
-        if !pod.bound() || pod.node.as_ref() != update.node {
+        if !pod.bound() || pod.node.as_str() != update.node {
             return None;
         }
         if update.gone && pod.deleted.is_some() {

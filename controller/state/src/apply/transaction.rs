@@ -201,7 +201,28 @@ impl Trial {
         if !bears_it && node.cordoned {
             return refuse(Reason::Conflict, format!("Node {} is cordoned", bind.node));
         }
-        let mut status = pod.status.decoded();
+        let mut bound = pod.as_ref().clone();
+        bound.node = bind.node.as_str().into();
+        // One text for all pods of the node.
+        if bound.node.is_heap_allocated()
+            && let Some(known) = self.state.by_node.key(&bind.node)
+        {
+            bound.node = known.clone();
+        }
+        bound.status = self.scheduled(&pod.status);
+        if let Some(spec) = pod.template.spec() {
+            self.bind_claims(&key, spec, &bind.node)?;
+        }
+        self.store_pod(key, bound);
+        Ok(())
+    }
+
+    /// What a pod's status is once it has a node.
+    fn scheduled(&mut self, before: &Status) -> Status {
+        if let Some((_, after)) = self.bound.as_ref().filter(|(last, _)| last == before) {
+            return after.clone();
+        }
+        let mut status = before.decoded();
         let scheduled = Condition {
             r#type: "PodScheduled".to_owned(),
             status: "True".to_owned(),
@@ -209,16 +230,9 @@ impl Trial {
         };
         status.conditions = conditions::with(&status.conditions, &[scheduled], &self.time);
         status.nominated_node_name.clear(); // it has the room
-        let mut bound = pod.as_ref().clone();
-        // One text for all pods of a node, which stays in the processor's cache.
-        let known = self.state.by_node.key(&bind.node).cloned();
-        bound.node = known.unwrap_or_else(|| bind.node.as_str().into());
-        bound.status = Status::new(&status);
-        if let Some(spec) = pod.template.spec() {
-            self.bind_claims(&key, spec, &bind.node)?;
-        }
-        self.store_pod(key, bound);
-        Ok(())
+        let after = Status::new(&status);
+        self.bound = Some((before.clone(), after.clone()));
+        after
     }
 
     fn scale(&mut self, scale: &Scale) -> Result<(), Refusal> {

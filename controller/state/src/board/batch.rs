@@ -6,6 +6,7 @@ use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, Operation, Transaction};
 use proto::v1::Event;
 
+use crate::event::Notice;
 use crate::key::ObjectKey;
 use crate::loops::{BATCH_MAX, Step};
 use crate::record::timestamp;
@@ -15,10 +16,16 @@ use crate::record::timestamp;
 pub struct Batch {
     /// What to propose.
     pub command: Command,
-    /// What people are told once it is applied.
-    pub events: Vec<Event>,
+    events: Vec<Notice>,
     /// Whose looks it came of.
     pub(super) keys: Vec<ObjectKey>,
+}
+
+impl Batch {
+    /// What people are told once it is applied.
+    pub fn into_events(self) -> impl Iterator<Item = Event> {
+        self.events.into_iter().map(Event::from)
+    }
 }
 
 /// The batches of one turn.
@@ -79,8 +86,9 @@ impl<'a> Batches<'a> {
         });
     }
 
-    pub(super) fn done(self) -> Vec<Batch> {
-        self.single.into_iter().chain(self.together).collect()
+    pub(super) fn done(mut self) -> Vec<Batch> {
+        self.single.append(&mut self.together);
+        self.single
     }
 }
 

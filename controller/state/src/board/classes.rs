@@ -1,11 +1,11 @@
 //! Pods by what they share: a set of any size is judged by the sums of its one or two classes.
 
-use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::hash::{BuildHasherDefault, Hash, Hasher};
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use model::Kind;
+use smol_str::SmolStr;
 
 use super::relations::Relations;
 use crate::key::ObjectKey;
@@ -13,7 +13,7 @@ use crate::record::{PodRecord, Record, SETTLED_MS_MAX, Template, is_new, may_be_
 use crate::store::State;
 
 /// The same in each process. Maps with it are for look-ups: nothing is decided in their order.
-pub(crate) type Fixed = BuildHasherDefault<DefaultHasher>;
+pub(crate) type Fixed = foldhash::fast::FixedState;
 pub(crate) type ClassMap<T> = HashMap<ClassKey, T, Fixed>;
 pub(crate) type ClassSet = HashSet<ClassKey, Fixed>;
 
@@ -23,7 +23,7 @@ pub(crate) enum Manager {
     /// The uid of what manages them.
     Uid(Arc<str>),
     /// Nobody manages these, of this namespace.
-    Nobody(Arc<str>),
+    Nobody(SmolStr),
 }
 
 impl Manager {
@@ -38,7 +38,7 @@ impl Manager {
 /// What pods are like for who places them.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
-    pub(crate) namespace: Arc<str>,
+    pub(crate) namespace: SmolStr,
     /// Told apart by its content: the state may make an equal one anew.
     pub(crate) template: Arc<Template>,
     /// The only node that they may go to.
@@ -109,7 +109,7 @@ pub(crate) struct Here {
 }
 
 /// Of each node that has some.
-pub(crate) type OnNode = BTreeMap<Arc<str>, Here>;
+pub(crate) type OnNode = BTreeMap<SmolStr, Here>;
 
 /// What is counted of the pods of one class.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -214,7 +214,7 @@ impl Class {
 
 impl Class {
     /// One pod more or less on a node.
-    fn place(&mut self, node: &Arc<str>, one: i32, is_active: bool) {
+    fn place(&mut self, node: &SmolStr, one: i32, is_active: bool) {
         let here = self.on_node.entry(node.clone()).or_default();
         here.running = here.running.saturating_add_signed(one);
         here.active = here.active.saturating_add_signed(one * i32::from(is_active));
@@ -316,7 +316,7 @@ impl Classes {
     }
 
     /// Counts pods that are to come to nodes with the pods there, or no longer.
-    pub(crate) fn count_placed(&mut self, key: &ClassKey, nodes: &[Arc<str>], one: i32) {
+    pub(crate) fn count_placed(&mut self, key: &ClassKey, nodes: &[SmolStr], one: i32) {
         if let Some(class) = self.get_mut(key) {
             nodes.iter().for_each(|node| class.place(node, one, true));
         }

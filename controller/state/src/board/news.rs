@@ -23,16 +23,17 @@
 //! | of a node's room, labels or readiness | pods that found no place |
 //! | of the address at which a ready node serves, or of a class of Ingresses | Services and Ingresses |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use model::kinds::service::is_at_nodes;
 use model::selector::Labels;
 use model::{Kind, encryption, object};
 use proto::v1::{Node, Object, PersistentVolume, Service};
+use smol_str::SmolStr;
 
 use super::Board;
-use super::classes::{ClassKey, ClassSet, Manager, waits};
+use super::classes::{ClassKey, ClassSet, Fixed, Manager, waits};
 use crate::budgets::is_counted_by;
 use crate::change::{Change, Sides};
 use crate::index::is_taken;
@@ -50,11 +51,11 @@ pub(super) struct News {
     /// Objects to look at.
     pub(super) keys: BTreeSet<ObjectKey>,
     /// Nodes that are to be read again.
-    pub(super) nodes: BTreeSet<Arc<str>>,
+    pub(super) nodes: BTreeSet<SmolStr>,
     /// Nodes of which only what their pods ask for is, in no order and some more than once.
-    loads: Vec<Arc<str>>,
+    loads: Vec<SmolStr>,
     /// Nodes on which the last turn took room. It is not given back before the next, as mostly the pods have come by then.
-    pub(super) taken: Vec<Arc<str>>,
+    pub(super) taken: Vec<SmolStr>,
     /// A node has come or gone.
     pub(super) is_node_new: bool,
     /// Other nodes may be meant by who wants a pod on each.
@@ -62,7 +63,7 @@ pub(super) struct News {
     /// Lost nodes are to be judged together.
     pub(super) is_verdict_due: bool,
     /// Uids of what manages others that count otherwise now; whether that can't wait.
-    managers: BTreeMap<Arc<str>, bool>,
+    managers: HashMap<Arc<str>, bool, Fixed>,
     /// Uids of what is gone or new.
     uids: Vec<Arc<str>>,
     /// Classes that have got pods.
@@ -70,13 +71,13 @@ pub(super) struct News {
     /// Classes of pods that nobody manages, with new ones.
     free: ClassSet,
     /// Namespaces with something new or gone.
-    populated: BTreeSet<Arc<str>>,
+    populated: BTreeSet<SmolStr>,
     /// Namespaces where workloads may find something else.
-    changed: BTreeSet<Arc<str>>,
+    changed: BTreeSet<SmolStr>,
     /// Namespaces whose budgets may count otherwise.
-    counted: BTreeSet<Arc<str>>,
+    counted: BTreeSet<SmolStr>,
     /// Namespaces whose quotas have another room.
-    metered: BTreeSet<Arc<str>>,
+    metered: BTreeSet<SmolStr>,
     /// Something is to go, or belongs to others.
     is_kin_changed: bool,
     is_role_changed: bool,
@@ -106,9 +107,90 @@ impl News {
             && !self.is_verdict_due
     }
 
-    fn manager(&mut self, key: &ObjectKey, pod: &PodRecord, at_once: bool) {
-        if let Manager::Uid(uid) = Manager::of(key, &pod.template) {
-            *self.managers.entry(uid).or_default() |= at_once;
+    /// Takes out who is to be looked at at once.
+    fn due(&mut self, state: &State) -> BTreeSet<ObjectKey> {
+        let mut due = std::mem::take(&mut self.keys);
+        if self.is_role_changed {
+            let roles = state.entries(Kind::ClusterRole, None, None);
+            due.extend(
+                roles
+                    .map(|(key, _)| key.clone())
+                    .chain(loops::default_keys(state)),
+            );
+        }
+        if self.is_fleet_changed {
+            let sets = state.entries(Kind::DaemonSet, None, None);
+            due.extend(sets.map(|(key, _)| key.clone()));
+        }
+        if self.is_storage_new {
+            let claims = state.entries(Kind::PersistentVolumeClaim, None, None);
+            due.extend(claims.map(|(key, _)| key.clone()));
+        }
+        if self.is_entrance_changed {
+            let services = state.entries(Kind::Service, None, None);
+            let ingresses = state.entries(Kind::Ingress, None, None);
+            due.extend(services.chain(ingresses).map(|(key, _)| key.clone()));
+        }
+        let workloads = |namespace: Option<&str>| {
+            let kinds = Kind::ALL.into_iter().filter(|kind| kind.makes_pods());
+            let all = kinds.flat_map(|kind| state.entries(kind, namespace, None));
+            all.map(|(key, _)| key.clone()).collect::<Vec<_>>()
+        };
+        match self.is_leave_changed {
+            true => due.extend(workloads(None)),
+            false => due.extend(
+                self.changed
+                    .iter()
+                    .flat_map(|namespace| workloads(Some(namespace.as_str()))),
+            ),
+        }
+        for namespace in &self.populated {
+            let key = ObjectKey::new(Kind::Namespace, "", namespace);
+            if state.deleting.contains(&key) {
+                due.insert(key);
+            }
+        }
+        for uid in &self.uids {
+            due.extend(state.owned(uid).map(|(key, _)| key.clone()));
+        }
+        if !state.ownerless.is_empty() {
+            let owners = self.grown.iter().flat_map(|class| class.shape.template.owners());
+            let gone = owners.filter(|owner| state.ownerless.contains(owner.uid.as_str()));
+            let left = gone.flat_map(|owner| state.owned(&owner.uid));
+            due.extend(left.map(|(key, _)| key.clone()));
+        }
+        for class in &self.free {
+            due.extend(takers(state, class));
+        }
+        due
+    }
+
+    /// `sides`: what a node was, and what it is.
+    fn node(&mut self, key: &ObjectKey, sides: [Option<&Object>; 2], is_new: bool, is_any_lost: bool) {
+        self.nodes.insert(key.name().into());
+        self.is_node_new |= is_new;
+        let marks = sides.map(|side| {
+            let node = object::of::<Node>(side?)?;
+            let taints = node.spec.as_ref().map(|spec| &spec.taints);
+            Some((&node.metadata.as_ref()?.labels, taints, loops::is_lost(node)))
+        });
+        self.is_fleet_changed |= is_new || marks[0] != marks[1];
+        self.is_verdict_due |= is_any_lost;
+        let [was, is] = sides.map(|side| {
+            let node = side.and_then(object::of)?;
+            Some((loops::entrance(node), loops::ingress_entrance(node)))
+        });
+        self.is_entrance_changed |= was != is;
+        let [was, is] = sides.map(|side| side.and_then(object::of).and_then(loops::counts_for_encryption));
+        if was != is {
+            let namespace = ObjectKey::new(Kind::Namespace, "", encryption::NAMESPACE);
+            self.keys.insert(namespace);
+        }
+    }
+
+    fn manager(&mut self, pod: &PodRecord, at_once: bool) {
+        if let Some(uid) = &pod.template.manager {
+            *self.managers.entry(uid.clone()).or_default() |= at_once;
         }
     }
 }
@@ -135,7 +217,7 @@ impl Board {
             .map(|pod| &pod.node)
         {
             let is_lost =
-                self.is_any_lost && matches!(self.leases.get(node.as_ref()), Some(Lease::Lost { .. }));
+                self.is_any_lost && matches!(self.leases.get(node.as_str()), Some(Lease::Lost { .. }));
             if is_lost || self.nodes.get(node).is_some_and(Slot::ends_pods) {
                 self.news.keys.insert(ObjectKey::new(Kind::Node, "", node));
             }
@@ -170,7 +252,7 @@ impl Board {
         // A node alone makes no difference, but where a pod must not run twice.
         if !is_course_same || !is_ready_same || !are_tries_same || sides().any(|pod| pod.template.fenced) {
             for pod in sides() {
-                self.news.manager(key, pod, !is_course_same);
+                self.news.manager(pod, !is_course_same);
             }
         }
         if (!is_course_same || !is_ready_same) && !self.news.counted.contains(key.namespace()) {
@@ -232,7 +314,7 @@ impl Board {
                 news.uids.push(meta.uid.as_str().into());
             }
         }
-        let place: Arc<str> = match key.kind {
+        let place: SmolStr = match key.kind {
             Kind::Namespace => key.name().into(),
             _ => key.namespace().into(),
         };
@@ -248,28 +330,7 @@ impl Board {
             self.places.regrouped();
         }
         match key.kind {
-            Kind::Node => {
-                news.nodes.insert(key.name().into());
-                news.is_node_new |= is_new;
-                let marks = [before, after].map(|side| {
-                    let node = object::of::<Node>(side?)?;
-                    let taints = node.spec.as_ref().map(|spec| &spec.taints);
-                    Some((&node.metadata.as_ref()?.labels, taints, loops::is_lost(node)))
-                });
-                news.is_fleet_changed |= is_new || marks[0] != marks[1];
-                news.is_verdict_due |= self.is_any_lost;
-                let [was, is] = [before, after].map(|side| {
-                    let node = side.and_then(object::of)?;
-                    Some((loops::entrance(node), loops::ingress_entrance(node)))
-                });
-                news.is_entrance_changed |= was != is;
-                let [was, is] = [before, after]
-                    .map(|side| side.and_then(object::of).and_then(loops::counts_for_encryption));
-                if was != is {
-                    let namespace = ObjectKey::new(Kind::Namespace, "", encryption::NAMESPACE);
-                    news.keys.insert(namespace);
-                }
-            }
+            Kind::Node => news.node(&key, [before, after], is_new, self.is_any_lost),
             Kind::Namespace if is_kin => {
                 news.changed.insert(place);
             }
@@ -323,79 +384,28 @@ impl Board {
     /// Says of everything that was told whom it concerns.
     pub(super) fn take_news(&mut self, state: &State) {
         let is_node_new = self.news.is_node_new;
-        let news = std::mem::take(&mut self.news);
+        let mut news = std::mem::take(&mut self.news);
         self.news.is_node_new = is_node_new;
-        for name in news.nodes {
+        for name in std::mem::take(&mut news.nodes) {
             self.read_node(state, name);
         }
-        for name in news.loads {
+        for name in news.loads.drain(..) {
             match self.nodes.set_load(&name, state.load_of(&name)) {
                 Some(is_better) => self.places.moved(is_better.then_some(name)),
                 None => self.read_node(state, name),
             }
         }
         // What is free again after a refusal wakes nobody: who was refused tries again in his time.
-        for name in news.taken {
+        for name in news.taken.drain(..) {
             self.nodes.set_load(&name, state.load_of(&name));
         }
         if news.is_verdict_due {
             self.judge(state);
         }
-        let mut due = news.keys;
-        if news.is_role_changed {
-            let roles = state.entries(Kind::ClusterRole, None, None);
-            due.extend(
-                roles
-                    .map(|(key, _)| key.clone())
-                    .chain(loops::default_keys(state)),
-            );
-        }
         if news.is_fleet_changed {
             self.places.regrouped();
-            let sets = state.entries(Kind::DaemonSet, None, None);
-            due.extend(sets.map(|(key, _)| key.clone()));
         }
-        if news.is_storage_new {
-            let claims = state.entries(Kind::PersistentVolumeClaim, None, None);
-            due.extend(claims.map(|(key, _)| key.clone()));
-        }
-        if news.is_entrance_changed {
-            let services = state.entries(Kind::Service, None, None);
-            let ingresses = state.entries(Kind::Ingress, None, None);
-            due.extend(services.chain(ingresses).map(|(key, _)| key.clone()));
-        }
-        let workloads = |namespace: Option<&str>| {
-            let kinds = Kind::ALL.into_iter().filter(|kind| kind.makes_pods());
-            let all = kinds.flat_map(|kind| state.entries(kind, namespace, None));
-            all.map(|(key, _)| key.clone()).collect::<Vec<_>>()
-        };
-        match news.is_leave_changed {
-            true => due.extend(workloads(None)),
-            false => due.extend(
-                news.changed
-                    .iter()
-                    .flat_map(|namespace| workloads(Some(namespace.as_ref()))),
-            ),
-        }
-        for namespace in news.populated {
-            let key = ObjectKey::new(Kind::Namespace, "", &namespace);
-            if state.deleting.contains(&key) {
-                due.insert(key);
-            }
-        }
-        for uid in news.uids {
-            due.extend(state.owned(&uid).map(|(key, _)| key.clone()));
-        }
-        if !state.ownerless.is_empty() {
-            let owners = news.grown.iter().flat_map(|class| class.shape.template.owners());
-            let gone = owners.filter(|owner| state.ownerless.contains(owner.uid.as_str()));
-            let left = gone.flat_map(|owner| state.owned(&owner.uid));
-            due.extend(left.map(|(key, _)| key.clone()));
-        }
-        for class in news.free {
-            due.extend(takers(state, &class));
-        }
-        for key in due {
+        for key in news.due(state) {
             self.queue.add(key, self.now);
         }
         for namespace in news.counted {
@@ -442,14 +452,12 @@ impl Board {
         }
     }
 
-    fn read_node(&mut self, state: &State, name: Arc<str>) {
+    fn read_node(&mut self, state: &State, name: SmolStr) {
         let key = ObjectKey::new(Kind::Node, "", &name);
         let Some(slot) = Slot::of(state, &name) else {
             self.nodes.remove(&name);
             self.places.moved(None);
-            if !name.is_empty() {
-                self.queue.add(key, self.now); // it may have pods left
-            }
+            self.queue.add(key, self.now); // it may have pods left
             return;
         };
         let before = self.nodes.get(&name);
@@ -486,7 +494,7 @@ fn takers(state: &State, class: &ClassKey) -> Vec<ObjectKey> {
     let is_pinned = class.shape.pinned.is_some();
     let kinds = Kind::ALL.into_iter();
     let kinds = kinds.filter(|kind| kind.makes_pods() && is_daemon(kind) == is_pinned);
-    let sets = kinds.flat_map(|kind| state.entries(kind, Some(namespace.as_ref()), None));
+    let sets = kinds.flat_map(|kind| state.entries(kind, Some(namespace.as_str()), None));
     let takes = sets.filter(|(_, record)| {
         let labels = record
             .selector()

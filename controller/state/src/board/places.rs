@@ -2,16 +2,15 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use proto::state::v1::Bind;
 use proto::state::v1::operation::Operation as Op;
-use proto::v1::Event;
+use smol_str::SmolStr;
 
 use super::Board;
 use super::batch::{Batch, Batches};
 use super::classes::{Class, ClassKey, ClassMap, ClassSet};
-use crate::event;
+use crate::event::{self, Notice};
 use crate::key::ObjectKey;
 use crate::loops::{BATCH_MAX, Step};
 use crate::place::{Ask, Bonds, Fleet, REASON_MS, Said, concerns, say, summary, told_of_claims};
@@ -22,6 +21,9 @@ use crate::store::State;
 /// Pods that get a node in one turn: what is left does in the next, so that loops have theirs.
 const PLACED_MAX: usize = 10 * BATCH_MAX;
 
+/// Of those so many are told of it by an event. A member keeps 10,000 events: more of these would only drive out the ones that matter.
+const TOLD_MAX: usize = BATCH_MAX;
+
 /// Classes with pods that wait.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Places {
@@ -30,7 +32,7 @@ pub(super) struct Places {
     /// No node has.
     parked: ClassMap<Parked>,
     /// Nodes that may take what they did not take before.
-    better: BTreeSet<Arc<str>>,
+    better: BTreeSet<SmolStr>,
     /// Nodes have changed since the parked ones were told why.
     is_moved: bool,
     /// When some are told again.
@@ -84,7 +86,7 @@ impl Places {
     }
 
     /// A node has changed; its name if that may be for the better.
-    pub(super) fn moved(&mut self, better: Option<Arc<str>>) {
+    pub(super) fn moved(&mut self, better: Option<SmolStr>) {
         self.is_moved = true;
         self.better.extend(better);
     }
@@ -294,7 +296,7 @@ impl Board {
         key: &ClassKey,
         reach: &Result<Reach, String>,
         count: usize,
-    ) -> (Vec<Arc<str>>, Option<Refusal>) {
+    ) -> (Vec<SmolStr>, Option<Refusal>) {
         let (classes, nodes, shape) = (&self.classes, &mut self.nodes, &key.shape);
         let mut bonds = Bonds::of(state, classes, nodes, shape);
         let chosen = match reach {
@@ -314,7 +316,7 @@ impl Board {
             }
         };
         let refusal = (chosen.len() < count).then(|| Refusal {
-            message: why(nodes, reach, &shape.template, &bonds, shape.pinned.as_ref()),
+            message: why(nodes, reach, &shape.template, &bonds, shape.pinned.as_deref()),
             looks_at_pods: !bonds.is_empty(),
         });
         (chosen, refusal)
@@ -333,14 +335,12 @@ fn why(
     reach: &Result<Reach, String>,
     template: &Template,
     bonds: &Bonds,
-    pinned: Option<&Arc<str>>,
+    pinned: Option<&str>,
 ) -> String {
-    let nodes = match pinned {
-        Some(node) => nodes.range(node.clone()..=node.clone()),
-        None => nodes.range(..),
-    };
-    let nodes = nodes.map(|(name, slot)| (name.as_ref(), slot));
-    let reasons = told_of_claims(reach, nodes, template, bonds, pinned.map(AsRef::as_ref));
+    let only = pinned.and_then(|name| Some((name, nodes.get(name)?)));
+    let all = pinned.is_none().then(|| nodes.iter()).into_iter().flatten();
+    let nodes = all.map(|(name, slot)| (name.as_str(), slot)).chain(only);
+    let reasons = told_of_claims(reach, nodes, template, bonds, pinned);
     reasons.map_or_else(String::new, |reasons| summary(&reasons))
 }
 
@@ -352,11 +352,11 @@ pub(super) struct Turn<'a> {
     /// How many operations may still come.
     room: usize,
     /// Who got a node, by class.
-    placed: Vec<(ClassKey, Vec<Arc<str>>)>,
+    placed: Vec<(ClassKey, Vec<SmolStr>)>,
     /// Who ends for others.
     pub(super) ending: BTreeSet<ObjectKey>,
     /// Nodes where room is kept for that.
-    pub(super) held: Vec<Arc<str>>,
+    pub(super) held: Vec<SmolStr>,
 }
 
 impl<'a> Turn<'a> {
@@ -377,20 +377,25 @@ impl<'a> Turn<'a> {
         }
     }
 
-    fn bind(&mut self, first: &ObjectKey, key: &ObjectKey, pod: &PodRecord, node: &Arc<str>) {
+    fn bind(&mut self, first: &ObjectKey, key: &ObjectKey, pod: &PodRecord, node: &SmolStr) {
         let bind = Op::Bind(Bind {
             pod: Some(key.to_proto()),
             uid: pod.uid.as_ref().to_owned(),
-            node: node.as_ref().to_owned(),
+            node: node.as_str().to_owned(),
         });
-        self.step(first, bind, event::placed(key, pod, node, self.now));
+        let is_told = PLACED_MAX - self.room < TOLD_MAX;
+        self.step(
+            first,
+            bind,
+            is_told.then(|| event::placed(key, pod, node, self.now)),
+        );
     }
 
     /// `first`: the pod that stands for its class. After a refusal all that wait are due again.
-    fn step(&mut self, first: &ObjectKey, operation: Op, event: Event) {
+    fn step(&mut self, first: &ObjectKey, operation: Op, event: Option<Notice>) {
         let step = Step {
             operations: vec![operation],
-            events: vec![event],
+            events: event.into_iter().collect(),
             ..Step::default()
         };
         self.add(first, step);
@@ -424,7 +429,7 @@ impl<'a> Turn<'a> {
                 Said::Later(time) => next = next.into_iter().chain([time]).min(),
                 Said::Now(status) => {
                     let event = event::unplaced(key, pod, &message, self.now);
-                    self.step(first, status, event);
+                    self.step(first, status, Some(event));
                 }
             }
         }

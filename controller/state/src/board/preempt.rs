@@ -4,15 +4,15 @@
 //! for more important ones alone, and their successors can't take the room that is kept: so two never end each other in turn.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Preempt, Victim};
+use smol_str::SmolStr;
 
 use super::Board;
 use super::classes::ClassKey;
 use super::places::Turn;
-use crate::event;
+use crate::event::{self, Notice};
 use crate::key::ObjectKey;
 use crate::level::PREEMPTION;
 use crate::loops::Step;
@@ -29,7 +29,7 @@ const PODS_MAX: usize = 50;
 pub(super) struct Hold {
     priority: i32,
     class: ClassKey,
-    node: Arc<str>,
+    node: SmolStr,
 }
 
 impl Board {
@@ -116,7 +116,7 @@ impl Board {
         let others = pods.iter().filter(|pod| !has_room(pod));
         for (pod_key, pod) in pods.iter().filter(has_room).chain(others).take(PODS_MAX) {
             let nominated = pod.nominated();
-            let is_waiting = |node: &&Arc<str>| market.is_some() && is_freed(state, node, template);
+            let is_waiting = |node: &&SmolStr| market.is_some() && is_freed(state, node, template);
             let node = match nominated.as_ref().filter(is_waiting) {
                 Some(node) => node.clone(),
                 None => {
@@ -161,7 +161,7 @@ impl Turn<'_> {
         let preempt = Preempt {
             pod: Some(key.to_proto()),
             uid: pod.uid.as_ref().to_owned(),
-            node: offer.node.as_ref().to_owned(),
+            node: offer.node.as_str().to_owned(),
             victims: victims.collect(),
         };
         self.ending
@@ -179,7 +179,7 @@ impl Turn<'_> {
         self.propose(first, preempt, Vec::new());
     }
 
-    fn propose(&mut self, first: &ObjectKey, preempt: Preempt, events: Vec<proto::v1::Event>) {
+    fn propose(&mut self, first: &ObjectKey, preempt: Preempt, events: Vec<Notice>) {
         let step = Step {
             operations: vec![Op::Preempt(Box::new(preempt))],
             events,

@@ -1,13 +1,14 @@
 //! What is to be looked at, and when.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
+use super::classes::Fixed;
 use crate::key::ObjectKey;
 
 /// Keys with the time at which each is due, in milliseconds since 1970. Of two times for one key the earlier counts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
-    times: BTreeMap<ObjectKey, i64>,
+    times: HashMap<ObjectKey, i64, Fixed>,
     order: BTreeSet<(i64, ObjectKey)>,
 }
 
@@ -26,15 +27,16 @@ impl Queue {
         self.order.insert((due, key));
     }
 
-    /// Takes out what is due by now.
-    pub(super) fn take(&mut self, now: i64) -> BTreeSet<ObjectKey> {
-        let mut due = BTreeSet::new();
+    /// Takes out what is due by now, in the order of the keys.
+    pub(super) fn take(&mut self, now: i64) -> Vec<ObjectKey> {
+        let mut due = Vec::new();
         while self.order.first().is_some_and(|(time, _)| *time <= now)
             && let Some((_, key)) = self.order.pop_first()
         {
             self.times.remove(&key);
-            due.insert(key);
+            due.push(key);
         }
+        due.sort();
         due
     }
 
@@ -67,10 +69,10 @@ mod tests {
             queue.add(key(name), due);
         }
         assert_eq!(queue.next(), Some(2));
-        assert_eq!(queue.take(3), [key("a"), key("b")].into());
+        assert_eq!(queue.take(3), [key("a"), key("b")]);
         assert_eq!(queue.next(), Some(4));
         queue.hasten(1);
-        assert_eq!(queue.take(1), [key("c")].into());
-        assert_eq!((queue.next(), queue.take(i64::MAX)), (None, BTreeSet::new()));
+        assert_eq!(queue.take(1), [key("c")]);
+        assert_eq!((queue.next(), queue.take(i64::MAX)), (None, Vec::new()));
     }
 }

@@ -5,6 +5,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use model::selector::Labels;
+use smol_str::SmolStr;
 
 use super::classes::{ClassKey, Fixed};
 use crate::place::Pods;
@@ -78,7 +79,7 @@ impl Relations {
         // Where a label is with nobody, nobody is meant.
         let least = found.min_by_key(|keys| keys.map_or(0, HashSet::len)).flatten();
         let near = least.into_iter().flatten().map(|key| &**key);
-        let namespace: Arc<str> = namespace.into();
+        let namespace: SmolStr = namespace.into();
         near.filter(move |key| {
             key.shape.namespace == namespace && selector.matches(key.shape.template.labels())
         })
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
     use crate::board::classes::{Manager, Shape};
     use crate::record::Template;
-    use proto::v1::{ObjectMeta, PodTemplateSpec};
+    use proto::v1::{ObjectMeta, PodTemplate, PodTemplateSpec};
 
     #[test]
     fn who_is_meant_is_found_and_forgotten() {
@@ -133,7 +134,10 @@ mod tests {
                 manager: Manager::Nobody(namespace.into()),
                 shape: Shape {
                     namespace: namespace.into(),
-                    template: Arc::new(Template::new(PodTemplateSpec { metadata, spec: None })),
+                    template: Arc::new(Template::new(PodTemplateSpec::from(PodTemplate {
+                        metadata,
+                        spec: None,
+                    }))),
                     pinned: None,
                 },
             })

@@ -10,12 +10,12 @@ use model::{Kind, object};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{
-    CronJob, CronJobSpec, CronJobStatus, Event, Job, JobTemplateSpec, Object, ObjectMeta, ObjectReference,
+    CronJob, CronJobSpec, CronJobStatus, Job, JobTemplateSpec, Object, ObjectMeta, ObjectReference,
 };
 
 use super::replica_set::reference;
 use super::{BATCH_MAX, Look, View, absent, delete, set_status, unchanged};
-use crate::event::Subject;
+use crate::event::{Notice, Subject};
 use crate::key::ObjectKey;
 use crate::record::{controller, millis, timestamp};
 use crate::{conditions, identity};
@@ -183,7 +183,7 @@ impl Turn<'_> {
         look: &mut Look,
         status: &mut CronJobStatus,
         active: &[&Made],
-        events: &mut Vec<Event>,
+        events: &mut Vec<Notice>,
     ) -> Option<(i64, String)> {
         if self.spec.suspend {
             return None;
@@ -244,7 +244,7 @@ impl Turn<'_> {
     }
 
     /// What is told of Jobs that were active and have ended.
-    fn ends(&self, before: &CronJobStatus, jobs: &[Made]) -> Vec<Event> {
+    fn ends(&self, before: &CronJobStatus, jobs: &[Made]) -> Vec<Notice> {
         let was_active = |job: &&Made| before.active.iter().any(|active| active.uid == job.meta.uid);
         let told = jobs.iter().filter(was_active).filter_map(|job| {
             let message = format!("Saw completed job: {}, condition: {}", job.key.name(), job.ended?);

@@ -11,6 +11,7 @@
 //! Pods are pinned to their node when they are made, so cordoned nodes have theirs, and nothing takes their place elsewhere when a
 //! node is lost. The templates that they have or had are kept by [`super::revisions`].
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::kinds::daemon_set::{mark, tolerate};
@@ -23,11 +24,10 @@ use proto::v1::{
 };
 
 use super::deployment::share;
-use super::replica_set::{Taker, adoptable, allowed, failing, hindrance, pods, put_owned};
+use super::replica_set::{Taker, adoptable, allowed, failing, hindrance, new_pods, pods, put_owned};
 use super::revisions::{Owner, Revisions};
 use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged};
 use crate::event::Subject;
-use crate::identity;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, SETTLED_MS_MAX, Template, controller, is_new, may_be_unknown, millis};
 use crate::view::endpoints::is_served;
@@ -78,7 +78,11 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             revision: revisions.update,
         };
         turn.run(&mut look);
-        let used: BTreeSet<_> = pods(view.state, &meta.uid).map(|(_, pod)| mark_of(pod)).collect();
+        let used = LazyCell::new(|| {
+            pods(view.state, &meta.uid)
+                .map(|(_, pod)| mark_of(pod))
+                .collect::<BTreeSet<_>>()
+        });
         revisions.forget(&owner, &mut look, |name| used.contains(&Some(mark(name))));
     }
     look
@@ -231,14 +235,18 @@ impl<'a> Turn<'a> {
         let mut template = self.template.clone();
         tolerate(template.spec.get_or_insert_default());
         let template = Template::new(template);
-        let mut seats = Seats::new();
-        for (name, node) in self.view.nodes.iter().filter(|(_, node)| node.keeps(&template)) {
-            let seat = seats.entry(name.as_ref()).or_default();
-            seat.is_kept = true;
-            seat.is_wanted = node.is_meant_by(&template);
-        }
+        let nodes = self.view.nodes.iter().filter(|(_, node)| node.keeps(&template));
+        let seats = nodes.map(|(name, node)| {
+            let seat = Seat {
+                is_kept: true,
+                is_wanted: node.is_meant_by(&template),
+                ..Seat::default()
+            };
+            (name.as_str(), seat)
+        });
+        let mut seats: Seats = seats.collect();
         let mut all: Vec<_> = pods(self.view.state, &self.meta.uid).collect();
-        all.sort_by_key(|(key, pod)| (self.made(pod), *key));
+        all.sort_by_cached_key(|(_, pod)| self.made(pod)); // they come in the order of their keys
         for (key, pod) in all {
             let seat = seats
                 .entry(pod.pinned.as_deref().unwrap_or(&pod.node))
@@ -337,6 +345,9 @@ impl<'a> Turn<'a> {
                 candidates.push((*node, old));
             }
         }
+        if candidates.is_empty() {
+            return;
+        }
         match *pace {
             Pace::OnDelete => {}
             Pace::Unavailable(most) => {
@@ -398,31 +409,15 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Names and uids come from the DaemonSet, the revision and the node, so that a late command of an old leader creates nothing
-    /// twice.
     fn create(&self, look: &mut Look, nodes: &[&str]) {
-        let state = self.view.state;
-        let revision = state.revision.to_string();
-        let prefix = format!("{}-", self.key.name());
-        let mut taken = BTreeSet::new();
-        let mut new = Vec::new();
-        for node in nodes.iter().take(OPERATIONS_MAX) {
-            for counter in 0_u64.. {
-                let counter = counter.to_string();
-                let parts = [self.meta.uid.as_str(), revision.as_str(), node, counter.as_str()];
-                let (name, uid) = identity::name_and_uid(&prefix, &parts);
-                let free = !state.has_record(Kind::Pod, self.key.namespace(), &name);
-                if free && taken.insert(name.clone()) {
-                    new.push(NewPod {
-                        uid,
-                        name,
-                        pinned: (*node).to_owned(),
-                        ..NewPod::default()
-                    });
-                    break;
-                }
-            }
-        }
+        let nodes = nodes.iter().take(OPERATIONS_MAX);
+        let new = nodes
+            .zip(new_pods(self.view.state, self.subject()))
+            .map(|(node, pod)| NewPod {
+                pinned: (*node).to_owned(),
+                ..pod
+            });
+        let new: Vec<NewPod> = new.collect();
         for pods in new.chunks(BATCH_MAX) {
             let names = pods.iter().map(|pod| pod.name.as_str());
             let events = self.subject().pods("SuccessfulCreate", "Created", names);

@@ -12,12 +12,12 @@ use model::name::SUBDOMAIN_MAX;
 use model::{Kind, object, same, template_hash};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put, Scale};
-use proto::v1::{Deployment, DeploymentSpec, Event, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec};
+use proto::v1::{Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec};
 
 use super::replica_set::{Counts, adoptable, counts, put_owned, reference};
 use super::{Look, View, absent, delete, unchanged};
 use crate::REVISION_ANNOTATION;
-use crate::event::Subject;
+use crate::event::{Notice, Subject};
 use crate::identity;
 use crate::key::ObjectKey;
 use crate::record::{controller, millis};
@@ -168,7 +168,7 @@ struct Turn<'a> {
     spec: &'a DeploymentSpec,
     operations: Vec<Op>,
     preconditions: Vec<Precondition>,
-    events: Vec<Event>,
+    events: Vec<Notice>,
     /// ReplicaSets that are changed.
     changed: Vec<ObjectKey>,
     /// When its status is another one though nothing changes.

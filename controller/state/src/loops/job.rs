@@ -13,11 +13,11 @@ use model::name::GENERATED_PREFIX_MAX;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{GiveUp, NewPod, Precondition, Remove};
-use proto::v1::{Condition, Event, Job, JobSpec, JobStatus, ObjectMeta};
+use proto::v1::{Condition, Job, JobSpec, JobStatus, ObjectMeta};
 
 use super::replica_set::{Taker, allowed, create, failing, order, pods};
 use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
-use crate::event::Subject;
+use crate::event::{Notice, Subject};
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, controller, millis, timestamp};
 use crate::{conditions, identity, job, rbac};
@@ -169,7 +169,7 @@ impl Turn<'_> {
     }
 
     /// Notes when it began, was suspended and went on.
-    fn begin(&self, status: &mut JobStatus) -> Vec<Event> {
+    fn begin(&self, status: &mut JobStatus) -> Vec<Notice> {
         let now = timestamp(self.view.now);
         let was_suspended = conditions::holds(&status.conditions, "Suspended");
         match (was_suspended, self.spec.suspend) {
@@ -335,7 +335,7 @@ impl Turn<'_> {
                 ..NewPod::default()
             }
         });
-        order(self.subject(), &self.this(), look, &new.collect::<Vec<_>>());
+        order(self.subject(), &self.this(), look, new.collect());
     }
 
     fn missing_account(&self) -> Option<String> {
@@ -424,7 +424,7 @@ impl Turn<'_> {
         status.conditions = conditions::with(&status.conditions, &[condition(name, why)], &now);
     }
 
-    fn tell(&self, look: &mut Look, before: &JobStatus, status: JobStatus, events: Vec<Event>) {
+    fn tell(&self, look: &mut Look, before: &JobStatus, status: JobStatus, events: Vec<Notice>) {
         // Counts are mended by the next look; what is decided is decided of this very Job.
         let is_decided = status.conditions != before.conditions;
         // What is counted stays as it is counted.

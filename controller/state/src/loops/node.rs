@@ -6,11 +6,11 @@ use model::taint::{self, NO_EXECUTE, Stay, UNREACHABLE};
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Remove};
-use proto::v1::{Condition, Event, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
+use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
 
 use super::{Lease, Look, OPERATIONS_MAX, View, delete, fence, set_status, unchanged};
 use crate::conditions;
-use crate::event::{self, Subject};
+use crate::event::{self, Notice, Subject};
 use crate::key::ObjectKey;
 use crate::level::BUDGETS;
 use crate::record::{PodRecord, controller, millis};
@@ -268,7 +268,7 @@ fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: 
     look.alone(set_status(object::from(object), removed), events);
 }
 
-fn told(node: Subject, condition: &Condition) -> Event {
+fn told(node: Subject, condition: &Condition) -> Notice {
     let (name, text) = (node.key.name(), &condition.message);
     match (condition.r#type.as_str(), condition.status.as_str()) {
         ("Ready", "True") => node.normal("NodeReady", format!("Node {name} is ready: {text}")),

@@ -379,42 +379,40 @@ pub(super) fn failing(there: &[Condition], failure: Option<String>, now: i64) ->
     }
 }
 
-/// More pods of an owner's template, if it is still as expected. Names and uids come from the owner, the revision and a counter:
-/// another look at the same state makes the same pods, so that a late command of an old leader creates nothing twice.
+/// More pods of an owner's template, if it is still as expected.
 pub(super) fn create(view: &View, owner: Subject, expected: Precondition, look: &mut Look, missing: usize) {
-    let state = view.state;
-    let revision = state.revision.to_string();
-    let prefix = format!("{}-", owner.key.name());
+    let new = new_pods(view.state, owner).take(missing.min(OPERATIONS_MAX));
+    order(owner, &expected, look, new.collect());
+}
+
+/// Pods with names that are free, without end. Names and uids come from the owner and the revision: another look at the same state makes
+/// the same pods, so that a late command of an old leader creates nothing twice.
+pub(super) fn new_pods<'a>(state: &'a State, owner: Subject<'a>) -> impl Iterator<Item = NewPod> {
+    let prefix = [owner.key.name(), "-"].concat();
     let mut taken = BTreeSet::new();
-    let mut new = Vec::new();
-    for counter in 0_u64.. {
-        if new.len() == missing.min(OPERATIONS_MAX) {
-            break;
-        }
-        let counter = counter.to_string();
-        let parts = [owner.uid, revision.as_str(), counter.as_str()];
-        let (name, uid) = identity::name_and_uid(&prefix, &parts);
-        let key = ObjectKey::new(Kind::Pod, owner.key.namespace(), &name);
-        if !state.records.contains_key(&key) && taken.insert(key) {
-            new.push(NewPod {
-                uid,
-                name,
-                ..NewPod::default()
-            });
-        }
-    }
-    order(owner, &expected, look, &new);
+    let all = identity::names_and_uids(prefix, &[owner.uid, &state.revision.to_string()]);
+    let free = all.filter(move |(name, _)| {
+        let key = ObjectKey::new(Kind::Pod, owner.key.namespace(), name);
+        !state.records.contains_key(&key) && taken.insert(key)
+    });
+    free.map(|(name, uid)| NewPod {
+        uid,
+        name,
+        ..NewPod::default()
+    })
 }
 
 /// Has an owner's new pods made, if it is still as expected.
-pub(super) fn order(owner: Subject, expected: &Precondition, look: &mut Look, new: &[NewPod]) {
-    for pods in new.chunks(BATCH_MAX) {
+pub(super) fn order(owner: Subject, expected: &Precondition, look: &mut Look, mut new: Vec<NewPod>) {
+    while !new.is_empty() {
+        let rest = new.split_off(new.len().min(BATCH_MAX));
+        let pods = std::mem::replace(&mut new, rest);
         let names = pods.iter().map(|pod| pod.name.as_str());
         let events = owner.pods("SuccessfulCreate", "Created", names);
         let create = CreatePods {
             owner: Some(owner.key.to_proto()),
             uid: owner.uid.to_owned(),
-            pods: pods.to_vec(),
+            pods,
             ..CreatePods::default()
         };
         look.step(

@@ -112,7 +112,7 @@ pub(super) fn of<'a>(
         .filter(|(_, pod)| pod.active())
         .collect();
     active.sort_by_cached_key(|(key, pod)| {
-        let neighbours = on_node.get(pod.node.as_ref()).copied().unwrap_or(0);
+        let neighbours = on_node.get(pod.node.as_str()).copied().unwrap_or(0);
         Candidate::of(key, pod, neighbours).order(view.now)
     });
     active.truncate(count);

@@ -10,6 +10,8 @@ pub(crate) use count::concerns;
 
 use std::collections::{BTreeMap, HashMap};
 
+use smol_str::SmolStr;
+
 use super::Slot;
 use super::fleet::Fleet;
 use super::wishes::{Pods, Spread};
@@ -60,7 +62,7 @@ struct Rule<'a> {
     force: Force<'a>,
     key: &'a str,
     /// How many such pods there are, by the value that nodes have of the label.
-    pods: HashMap<String, i64, Fixed>,
+    pods: HashMap<SmolStr, i64, Fixed>,
     /// How many values have so many.
     levels: BTreeMap<i64, usize>,
     /// How many values there are that count.
@@ -93,7 +95,7 @@ impl Rule<'_> {
     fn add(&mut self, value: &str, pods: i64) {
         let there = match self.pods.get_mut(value) {
             Some(there) => there,
-            None => self.pods.entry(value.to_owned()).or_default(),
+            None => self.pods.entry(value.into()).or_default(),
         };
         if *there > 0
             && let Some(level) = self.levels.get_mut(there)
@@ -204,15 +206,13 @@ impl<'a> Bonds<'a> {
     }
 
     /// Values by which a node shares what becomes of others.
-    pub(super) fn group(&self, node: &Slot) -> Vec<Option<String>> {
+    pub(super) fn group(&self, node: &Slot) -> Vec<Option<SmolStr>> {
         let rules = self.rules.iter().filter(|rule| rule.part == Part::Group);
-        rules
-            .map(|rule| node.label(rule.key).map(str::to_owned))
-            .collect()
+        rules.map(|rule| node.label(rule.key).map(SmolStr::new)).collect()
     }
 
     /// What nodes of such a group cost besides; none: they may take no pod now.
-    pub(super) fn judge_group(&self, values: &[Option<String>]) -> Option<Cost> {
+    pub(super) fn judge_group(&self, values: &[Option<SmolStr>]) -> Option<Cost> {
         let rules = self.rules.iter().filter(|rule| rule.part == Part::Group);
         let mut sum = Cost::default();
         for (rule, value) in rules.zip(values) {

@@ -6,10 +6,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::iter::Peekable;
-use std::sync::Arc;
+
+use smol_str::SmolStr;
 
 use super::bonds::{Bonds, Cost};
-use super::fleet::{Fleet, move_to};
+use super::fleet::{ByName, Fleet, move_to};
 use super::slot::Use;
 use super::{Slot, affinity, taint};
 use crate::board::classes::OnNode;
@@ -64,12 +65,12 @@ struct Rank {
     cost: Cost,
     beside: u32,
     place: Use,
-    name: Arc<str>,
+    name: SmolStr,
 }
 
 /// Nodes for which it is the same what becomes of others.
 struct Group {
-    values: Vec<Option<String>>,
+    values: Vec<Option<SmolStr>>,
     nodes: BinaryHeap<Reverse<Rank>>,
 }
 
@@ -100,11 +101,11 @@ struct Search<'a, 'b> {
     ask: &'a Ask<'a>,
     least_beside: u32,
     bonds: &'a mut Bonds<'b>,
-    slots: &'a mut BTreeMap<Arc<str>, Slot>,
+    slots: &'a mut ByName,
     /// Of the nodes that were looked at and may take one.
     groups: Vec<Group>,
     /// Where each group is.
-    index: BTreeMap<Vec<Option<String>>, usize>,
+    index: BTreeMap<Vec<Option<SmolStr>>, usize>,
 }
 
 impl Fleet {
@@ -122,7 +123,7 @@ impl Fleet {
     }
 
     /// Nodes for up to `count` pods, which then have their room there.
-    pub(crate) fn choose(&mut self, ask: &Ask, bonds: &mut Bonds, count: usize) -> Vec<Arc<str>> {
+    pub(crate) fn choose(&mut self, ask: &Ask, bonds: &mut Bonds, count: usize) -> Vec<SmolStr> {
         let least_beside = self.least_beside(ask);
         let Fleet { slots, order, .. } = self;
         let (mut all, mut some);
@@ -158,7 +159,7 @@ impl Fleet {
 }
 
 /// Where a node stands in the order of the fleet.
-type Place = (Use, Arc<str>);
+type Place = (Use, SmolStr);
 
 impl Search<'_, '_> {
     /// The chosen nodes, and where they stood before.
@@ -166,7 +167,7 @@ impl Search<'_, '_> {
         mut self,
         rest: &mut Peekable<&mut dyn Iterator<Item = Place>>,
         count: usize,
-    ) -> (Vec<Arc<str>>, BTreeMap<Arc<str>, Use>) {
+    ) -> (Vec<SmolStr>, BTreeMap<SmolStr, Use>) {
         let (mut chosen, mut moved) = (Vec::new(), BTreeMap::new());
         while chosen.len() < count {
             let least = self.least();
@@ -202,7 +203,7 @@ impl Search<'_, '_> {
     }
 
     /// What a node's rank is with what is true of its group; none: it may take none now.
-    fn judge(&self, rank: &Rank, values: &[Option<String>]) -> Option<Rank> {
+    fn judge(&self, rank: &Rank, values: &[Option<SmolStr>]) -> Option<Rank> {
         let cost = self.bonds.judge_group(values)?;
         self.bonds.allows_crowd(rank.crowd).then(|| Rank {
             cost: rank.cost.and(cost),
@@ -245,7 +246,7 @@ impl Search<'_, '_> {
         found.map(|found| (found, index))
     }
 
-    fn rank(&self, slot: &Slot, beside: u32, place: Use, name: Arc<str>) -> Rank {
+    fn rank(&self, slot: &Slot, beside: u32, place: Use, name: SmolStr) -> Rank {
         let template = self.ask.template;
         let liking = Cost {
             dislike: -affinity::liking(slot, template),
@@ -262,7 +263,7 @@ impl Search<'_, '_> {
     }
 
     /// Places a pod on the first node of a group; where that node stood.
-    fn take(&mut self, group: usize) -> Option<(Arc<str>, Use)> {
+    fn take(&mut self, group: usize) -> Option<(SmolStr, Use)> {
         let Reverse(taken) = self.groups[group].nodes.pop()?;
         let name = taken.name;
         let slot = self.slots.get_mut(&name)?;

@@ -1,14 +1,15 @@
 //! Whatever pods ask for: who takes nodes in their order, and counts on, decides as who looks at all nodes and all pods anew for each pod.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use model::{Kind, object};
 use proptest::prelude::*;
 use proto::v1::{
     Affinity, Condition, Container, LabelSelector, Node, NodeAffinity, NodeSelectorRequirement,
     NodeSelectorTerm, NodeSpec, NodeStatus, ObjectMeta, PodAffinity, PodAffinityTerm, PodAntiAffinity,
-    PodSpec, PodStatus, PodTemplateSpec, PreferredSchedulingTerm, Quantity, ResourceRequirements, Taint,
-    TopologySpreadConstraint, WeightedPodAffinityTerm,
+    PodSpec, PodStatus, PodTemplate, PodTemplateSpec, PreferredSchedulingTerm, Quantity,
+    ResourceRequirements, Taint, TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
 
 use super::*;
@@ -150,7 +151,7 @@ fn template((app, wishes): &Wanted) -> PodTemplateSpec {
         }
     }
     let requests = [("cpu".to_owned(), quantity("500m".to_owned()))].into();
-    PodTemplateSpec {
+    PodTemplateSpec::from(PodTemplate {
         metadata: Some(ObjectMeta {
             labels: labels(*app),
             ..ObjectMeta::default()
@@ -167,7 +168,7 @@ fn template((app, wishes): &Wanted) -> PodTemplateSpec {
             topology_spread_constraints: spread,
             ..PodSpec::default()
         }),
-    }
+    })
 }
 
 fn any_machine() -> impl Strategy<Value = Machine> {
@@ -227,7 +228,7 @@ fn ask<'a>(key: &'a ClassKey, classes: &'a Classes) -> Ask<'a> {
 }
 
 /// The best of all nodes for one pod, by everything that is there.
-fn best(fleet: &mut Fleet, state: &State, classes: &Classes, key: &ClassKey, ask: &Ask) -> Option<Arc<str>> {
+fn best(fleet: &mut Fleet, state: &State, classes: &Classes, key: &ClassKey, ask: &Ask) -> Option<SmolStr> {
     let bonds = Bonds::of(state, classes, fleet, &key.shape);
     let fitting = fleet
         .iter()

@@ -1,24 +1,28 @@
 //! The nodes of a cluster, and their order by how much is asked of them: who looks for a node takes the first that fits, and does not
 //! look at all of them.
 
-use std::collections::{BTreeMap, BTreeSet, btree_map};
-use std::ops::RangeBounds;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use model::Kind;
+use smol_str::SmolStr;
 
 use super::Slot;
 use super::slot::Use;
+use crate::board::classes::Fixed;
 use crate::load::Load;
 use crate::quantity::Requests;
 use crate::store::State;
 
+pub(super) type ByName = HashMap<SmolStr, Slot, Fixed>;
+
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fleet {
-    pub(super) slots: BTreeMap<Arc<str>, Slot>,
+    pub(super) slots: ByName,
+    /// Of all of them.
+    names: BTreeSet<SmolStr>,
     /// Those that take pods at all, the emptiest first.
-    pub(super) order: BTreeSet<(Use, Arc<str>)>,
+    pub(super) order: BTreeSet<(Use, SmolStr)>,
     /// How nodes are grouped by labels, as far as somebody has asked since one of them changed.
     groupings: BTreeMap<Vec<String>, Vec<Grouping>>,
 }
@@ -36,7 +40,7 @@ pub(super) struct Grouping {
 
 impl PartialEq for Fleet {
     fn eq(&self, other: &Fleet) -> bool {
-        self.slots == other.slots && self.order == other.order
+        self.slots == other.slots && self.names == other.names && self.order == other.order
     }
 }
 
@@ -55,19 +59,19 @@ impl Fleet {
         self.slots.get(name)
     }
 
-    pub(crate) fn iter(&self) -> btree_map::Iter<'_, Arc<str>, Slot> {
-        self.slots.iter()
-    }
-
-    pub(crate) fn range(&self, names: impl RangeBounds<Arc<str>>) -> btree_map::Range<'_, Arc<str>, Slot> {
-        self.slots.range(names)
+    /// In the order of their names.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&SmolStr, &Slot)> {
+        self.names
+            .iter()
+            .filter_map(|name| self.slots.get_key_value(name))
     }
 
     /// A node is there, or is so now.
-    pub(crate) fn insert(&mut self, name: Arc<str>, slot: Slot) {
+    pub(crate) fn insert(&mut self, name: SmolStr, slot: Slot) {
         let place = slot.place();
         let Some(there) = self.slots.get_mut(&name) else {
             self.groupings.clear();
+            self.names.insert(name.clone());
             self.slots.insert(name.clone(), slot);
             return move_to(&mut self.order, name, None, place);
         };
@@ -79,27 +83,28 @@ impl Fleet {
         move_to(&mut self.order, name, before, place);
     }
 
-    pub(crate) fn remove(&mut self, name: &Arc<str>) {
+    pub(crate) fn remove(&mut self, name: &SmolStr) {
         if let Some(before) = self.slots.remove(name) {
+            self.names.remove(name);
             self.groupings.clear();
             move_to(&mut self.order, name.clone(), before.place(), None);
         }
     }
 
     /// What the pods of a node ask of it now. Whether it may take one that it did not take; none: there is no such node.
-    pub(crate) fn set_load(&mut self, name: &Arc<str>, load: &Load) -> Option<bool> {
+    pub(crate) fn set_load(&mut self, name: &SmolStr, load: &Load) -> Option<bool> {
         let slot = self.slots.get_mut(name)?;
         if slot.load == *load {
             return Some(false);
         }
-        let before = slot.clone();
+        let (before, is_better) = (slot.place(), slot.has_more_room_with(load));
         slot.set_load(load.clone());
-        move_to(&mut self.order, name.clone(), before.place(), slot.place());
-        Some(slot.is_better_than(&before))
+        move_to(&mut self.order, name.clone(), before, slot.place());
+        Some(is_better)
     }
 
     /// Keeps room on a node for a pod that waits for others to end there; or no longer.
-    pub(crate) fn hold(&mut self, name: &Arc<str>, requests: &Requests, is_held: bool) {
+    pub(crate) fn hold(&mut self, name: &SmolStr, requests: &Requests, is_held: bool) {
         if let Some(slot) = self.slots.get_mut(name) {
             let before = slot.place();
             match is_held {
@@ -118,7 +123,7 @@ impl Fleet {
             let nodes = || slots.values().filter(|slot| slot.has_labels(keys));
             let count = nodes().count();
             let grouping = |key: &&str| {
-                let values: BTreeSet<_> = nodes().filter_map(|slot| slot.labels().get(*key)).collect();
+                let values: BTreeSet<_> = nodes().filter_map(|slot| slot.label(key)).collect();
                 Grouping {
                     groups: values.len(),
                     is_by_node: values.len() == count,
@@ -130,30 +135,20 @@ impl Fleet {
         found.clone()
     }
 
-    /// The nodes of a map, with what it says of them. Both are in order: of a map with many it is quicker to go through all nodes.
+    /// The nodes of a map, with what it says of them.
     pub(super) fn with<'a, T>(
         &'a self,
-        map: &'a BTreeMap<Arc<str>, T>,
-    ) -> Box<dyn Iterator<Item = (&'a Slot, &'a T)> + 'a> {
-        /// What a search among nodes costs beside a step from one to the next.
-        const SEARCH_STEPS: usize = 8;
-        if map.len() * SEARCH_STEPS < self.slots.len() {
-            let found = map.iter().map(|(name, of)| (self.slots.get(name), of));
-            return Box::new(found.filter_map(|(slot, of)| Some((slot?, of))));
-        }
-        let mut rest = map.iter().peekable();
-        Box::new(self.slots.iter().filter_map(move |(name, slot)| {
-            while rest.next_if(|(other, _)| *other < name).is_some() {}
-            rest.next_if(|(other, _)| *other == name)
-                .map(|(_, of)| (slot, of))
-        }))
+        map: &'a BTreeMap<SmolStr, T>,
+    ) -> impl Iterator<Item = (&'a Slot, &'a T)> {
+        map.iter()
+            .filter_map(|(name, of)| Some((self.slots.get(name)?, of)))
     }
 }
 
 /// Moves a node to its place in the order; none: it takes no pods.
 pub(super) fn move_to(
-    order: &mut BTreeSet<(Use, Arc<str>)>,
-    name: Arc<str>,
+    order: &mut BTreeSet<(Use, SmolStr)>,
+    name: SmolStr,
     before: Option<Use>,
     now: Option<Use>,
 ) {

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::kinds::priority_class::NEVER;
+use smol_str::SmolStr;
 
 use super::choose::Ask;
 use super::{Bonds, Fleet, Slot};
@@ -27,7 +28,7 @@ const NODES_MAX: usize = 100;
 /// none of it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Loads {
-    of: BTreeMap<i32, BTreeMap<Arc<str>, Load>>,
+    of: BTreeMap<i32, BTreeMap<SmolStr, Load>>,
 }
 
 impl Loads {
@@ -90,7 +91,7 @@ pub(crate) fn is_freed(state: &State, node: &str, template: &Template) -> bool {
 
 /// Room that a pod can have by the end of others.
 pub(crate) struct Offer<'a> {
-    pub(crate) node: Arc<str>,
+    pub(crate) node: SmolStr,
     /// None: those whose room it takes are on their way out already.
     pub(crate) victims: Vec<Victim<'a>>,
 }
@@ -104,14 +105,14 @@ pub(crate) struct Victim<'a> {
 }
 
 /// The smallest is taken: how many budgets keep, the most important, the sum of importance, how many, and the youngest.
-type Price = (usize, i64, i64, usize, Reverse<i64>, Arc<str>);
+type Price = (usize, i64, i64, usize, Reverse<i64>, SmolStr);
 
 /// What there is for pods of one template, one after the other.
 pub(crate) struct Market<'a, 'b> {
     state: &'a State,
     ask: &'b Ask<'b>,
     /// Nodes that nobody has looked at pod by pod: the last is next.
-    far: Vec<(usize, Arc<str>)>,
+    far: Vec<(usize, SmolStr)>,
     /// By their prices, as they were when they were looked at.
     near: BTreeMap<Price, Vec<Victim<'a>>>,
 }
@@ -130,7 +131,7 @@ impl<'a, 'b> Market<'a, 'b> {
             .map(|(_, nodes)| nodes)
             .collect();
         // How many steps of importance have to go until there is room.
-        let steps = |name: &Arc<str>, slot: &Slot| {
+        let steps = |name: &SmolStr, slot: &Slot| {
             let mut without = slot.clone();
             below.iter().position(|nodes| {
                 nodes.get(name).is_some_and(|load| {
@@ -142,7 +143,7 @@ impl<'a, 'b> Market<'a, 'b> {
         let nodes = fleet
             .iter()
             .filter(|(name, slot)| ask.comes_into_question(name) && bonds.misfit(slot).is_none());
-        let mut far: Vec<(usize, Arc<str>)> = nodes
+        let mut far: Vec<(usize, SmolStr)> = nodes
             .filter_map(|(name, slot)| Some((steps(name, slot)?, name.clone())))
             .collect();
         far.sort_unstable_by(|one, other| other.cmp(one));
@@ -178,7 +179,7 @@ impl<'a, 'b> Market<'a, 'b> {
         &mut self,
         fleet: &Fleet,
         bonds: &Bonds,
-        name: &Arc<str>,
+        name: &SmolStr,
         ending: &BTreeSet<ObjectKey>,
     ) {
         self.near.retain(|price, _| price.5 != *name);
@@ -191,7 +192,7 @@ impl<'a, 'b> Market<'a, 'b> {
     }
 }
 
-fn price(victims: &[Victim], node: &Arc<str>) -> Price {
+fn price(victims: &[Victim], node: &SmolStr) -> Price {
     let priorities = || {
         victims
             .iter()

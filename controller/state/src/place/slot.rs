@@ -7,10 +7,11 @@ use model::taint::NO_EXECUTE;
 use model::{Kind, object};
 use proto::v1::{Node, Object, ObjectMeta, Quantity, Taint};
 
+use super::labels::Labels;
 use super::pressure::Pressure;
 use super::reason::Misfit;
 use super::{RULES, affinity, selector, taint};
-use crate::by_text::ByText;
+use crate::by_text::ByNode;
 use crate::key::ObjectKey;
 use crate::load::Load;
 use crate::quantity::{Requests, amount, bytes, cpu};
@@ -27,7 +28,7 @@ pub(super) type Use = (i64, i64);
 /// One node.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Slot {
-    node: Arc<Object>,
+    node: Arc<Labelled>,
     pub(super) ready: bool,
     pub(crate) cordoned: bool,
     /// Its pods would reach no others: it can't encrypt what the cluster wants encrypted, say.
@@ -50,9 +51,16 @@ pub(crate) struct Slot {
     pub(super) by_address: bool,
 }
 
+/// A node as it is stored, with its labels at hand.
+#[derive(Debug, PartialEq)]
+struct Labelled {
+    object: Arc<Object>,
+    labels: Labels,
+}
+
 /// All nodes without their pods, by name: each member asks at every bind whether the pod fits.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Slots(ByText<Arc<Slot>>);
+pub(crate) struct Slots(ByNode<Arc<Slot>>);
 
 impl Slots {
     /// An object came, went or is another one.
@@ -89,7 +97,10 @@ impl Slot {
         let status = node.status.as_ref();
         let has = status.map_or(&none, |status| &status.allocatable);
         Some(Slot {
-            node: object.clone(),
+            node: Arc::new(Labelled {
+                object: object.clone(),
+                labels: Labels::of(&object::meta(object).labels),
+            }),
             ready: status.is_some_and(|status| conditions::holds(&status.conditions, "Ready")),
             cordoned: node.spec.as_ref().is_some_and(|spec| spec.unschedulable),
             cut_off: status.is_some_and(|status| conditions::holds(&status.conditions, "NetworkUnavailable")),
@@ -109,6 +120,17 @@ impl Slot {
     pub(crate) fn set_load(&mut self, load: Load) {
         self.load = load;
         self.measure();
+    }
+
+    /// Whether pods that ask so much of it leave room for one that those before did not.
+    pub(super) fn has_more_room_with(&self, load: &Load) -> bool {
+        let before = &self.load;
+        load.cpu() < before.cpu()
+            || load.memory() < before.memory()
+            || load.storage() < before.storage()
+            || load.pods() < before.pods()
+            || load.has_less_extended_than(before)
+            || load.lacks_ports_of(before)
     }
 
     pub(super) fn take(&mut self, requests: &Requests) {
@@ -135,7 +157,7 @@ impl Slot {
     }
 
     pub(super) fn meta(&self) -> &ObjectMeta {
-        object::meta(&self.node)
+        object::meta(&self.node.object)
     }
 
     pub(super) fn name(&self) -> &str {
@@ -150,7 +172,7 @@ impl Slot {
         if !self.is_tainted {
             return &[];
         }
-        let spec = object::of::<Node>(&self.node).and_then(|node| node.spec.as_ref());
+        let spec = object::of::<Node>(&self.node.object).and_then(|node| node.spec.as_ref());
         spec.map_or(&[], |spec| &spec.taints)
     }
 
@@ -172,7 +194,7 @@ impl Slot {
     }
 
     fn allocatable(&self) -> Option<&BTreeMap<String, Quantity>> {
-        let status = object::of::<Node>(&self.node)?.status.as_ref()?;
+        let status = object::of::<Node>(&self.node.object)?.status.as_ref()?;
         Some(&status.allocatable)
     }
 
@@ -196,11 +218,11 @@ impl Slot {
     }
 
     pub(super) fn label(&self, key: &str) -> Option<&str> {
-        self.labels().get(key).map(String::as_str)
+        self.node.labels.get(key)
     }
 
     pub(super) fn has_labels(&self, keys: &[&str]) -> bool {
-        keys.iter().all(|key| self.labels().contains_key(*key))
+        keys.iter().all(|key| self.label(key).is_some())
     }
 
     /// Whether a pod's selector and affinity let it go there.
@@ -255,8 +277,7 @@ impl Slot {
         let more = self.free_cpu() > before.free_cpu()
             || self.free_memory() > before.free_memory()
             || self.free_storage() > before.free_storage()
-            || self.free_pods() > before.free_pods()
-            || self.load.has_less_extended_than(&before.load);
+            || self.free_pods() > before.free_pods();
         let open = (self.ready && !before.ready)
             || (before.cordoned && !self.cordoned)
             || (before.cut_off && !self.cut_off)
@@ -267,6 +288,6 @@ impl Slot {
             && (self.labels() != before.labels()
                 || self.taints() != before.taints()
                 || self.allocatable() != before.allocatable());
-        more || open || other || marks || self.load.lacks_ports_of(&before.load)
+        more || open || other || marks || before.has_more_room_with(&self.load)
     }
 }

@@ -273,7 +273,7 @@ fn view<'a>(
         let endpoint = Endpoint {
             address: address.to_string(),
             ports: spec.ports.iter().map(|port| pod_port(port, pod_spec)).collect(),
-            node: pod.node.as_ref().to_owned(),
+            node: pod.node.as_str().to_owned(),
             hostname: hostname(key, pod_key, pod),
             near_only: false,
         };

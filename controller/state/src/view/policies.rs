@@ -14,6 +14,7 @@ use proto::node::v1::{PeerRule, PolicyView, SelectedPods, Selection, item};
 use proto::v1::int_or_string::Value;
 use proto::v1::{LabelSelector, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, Object};
 use sha2::{Digest, Sha256};
+use smol_str::SmolStr;
 
 use crate::change::{Change, Happened};
 use crate::key::ObjectKey;
@@ -102,14 +103,14 @@ struct Selected {
     /// None while it is not known: of a new one, and where namespaces have changed.
     known: Option<Known>,
     /// Nodes that were told of some of its pods.
-    told: BTreeSet<Arc<str>>,
+    told: BTreeSet<SmolStr>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
     /// Of those `With` labels.
     namespaces: BTreeSet<String>,
-    pods: BTreeMap<Arc<str>, BTreeMap<ObjectKey, Member>>,
+    pods: BTreeMap<SmolStr, BTreeMap<ObjectKey, Member>>,
 }
 
 impl Selected {
@@ -206,7 +207,7 @@ fn address(pod: &PodRecord) -> Option<u32> {
 enum Due {
     Policy(ObjectKey),
     Selection(String),
-    Pods(String, Arc<str>),
+    Pods(String, SmolStr),
 }
 
 /// All policies, and the pods that their rules mean. It follows the state change by change.
@@ -295,7 +296,7 @@ impl Policies {
                 continue;
             };
             let new = after.and_then(|pod| Some((pod.node.clone(), selected.member(&known, key, pod)?)));
-            let mut put = |node: &Arc<str>, member: Option<Member>| {
+            let mut put = |node: &SmolStr, member: Option<Member>| {
                 let there = known.pods.entry(node.clone()).or_default();
                 let old = match member {
                     Some(member) => there.insert(key.clone(), member),
@@ -398,7 +399,7 @@ impl Policies {
         }
         if selected.known.is_none() {
             let known = selected.look(state);
-            let nodes: BTreeSet<Arc<str>> = known.pods.keys().chain(&selected.told).cloned().collect();
+            let nodes: BTreeSet<SmolStr> = known.pods.keys().chain(&selected.told).cloned().collect();
             selected.known = Some(known);
             told.extend(nodes.iter().map(|node| pods_on(id, selected, node)));
         }
@@ -423,7 +424,7 @@ fn key_of_pods(id: &str, node: &str) -> String {
 }
 
 /// The pods of a selection that are on one node.
-fn pods_on(id: &str, selected: &mut Selected, node: &Arc<str>) -> Told {
+fn pods_on(id: &str, selected: &mut Selected, node: &SmolStr) -> Told {
     let pods = selected.known.as_ref().and_then(|known| known.pods.get(node));
     let Some(pods) = pods else {
         selected.told.remove(node);
@@ -435,7 +436,7 @@ fn pods_on(id: &str, selected: &mut Selected, node: &Arc<str>) -> Told {
     let port = selected.asked.port.as_ref();
     let selected = SelectedPods {
         selection: id.to_owned(),
-        node: node.as_ref().to_owned(),
+        node: node.as_str().to_owned(),
         addresses: members.iter().map(|(address, _)| *address).collect(),
         ports: match port {
             Some(_) => members.iter().map(|(_, port)| *port).collect(),

@@ -280,7 +280,7 @@ impl Slices<'_> {
                 uid: pod.uid.as_ref().to_owned(),
                 ..ObjectReference::default()
             }),
-            node_name: pod.node.as_ref().to_owned(),
+            node_name: pod.node.as_str().to_owned(),
             zone: node.and_then(zone).cloned().unwrap_or_default(),
         })
     }

@@ -169,7 +169,7 @@ fn a_daemon_set_has_its_pods_where_their_affinity_lets_them_be() {
     let fast = nodes_where("{matchExpressions: [{key: disk, operator: In, values: [ssd]}]}");
     let affinity = with_spec(deployment("x", 1, "x"), &fast).spec.unwrap().template;
     let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
-    template.spec.as_mut().unwrap().affinity = affinity.unwrap().spec.unwrap().affinity;
+    template.spec.as_mut().unwrap().affinity = affinity.unwrap().spec.clone().unwrap().affinity;
     assert!(leader.run(vec![put(from(set))]));
     leader.rest();
     assert_eq!(leader.spread("log"), "n1 1, n3 1");

@@ -114,7 +114,7 @@ impl Leader {
         meanwhile(self);
         for batch in &batches {
             match self.apply(&batch.command) {
-                true => self.events.extend(batch.events.iter().cloned()),
+                true => self.events.extend(batch.clone().into_events()),
                 false => self.board.refused(batch, self.now),
             }
         }
@@ -353,6 +353,16 @@ fn of_many_pods_the_number_is_told() {
         told.iter()
             .any(|(_, _, message)| message == "Created 290 more pods")
     );
+}
+
+#[test]
+fn of_very_many_pods_that_get_a_node_at_once_the_first_are_told() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.apply(&node_status(leader.now, "n1", &[("pods", "600")]));
+    leader.run(vec![put(from(deployment("web", 600, "web:1")))]);
+    leader.rest();
+    assert!(!leader.state.has_unbound_pods());
+    assert_eq!(reasons(&leader.told(), "Pod"), ["Scheduled"; 500]);
 }
 
 #[test]

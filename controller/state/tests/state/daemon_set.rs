@@ -9,7 +9,7 @@ use proto::state::v1::{Bind, DeleteOp};
 use proto::v1::int_or_string::Value;
 use proto::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, DaemonSetUpdateStrategy, IntOrString, LabelSelector,
-    ObjectMeta, Pod, PodStatus, PodTemplateSpec, RollingUpdateDaemonSet,
+    ObjectMeta, Pod, PodStatus, PodTemplate, PodTemplateSpec, RollingUpdateDaemonSet,
 };
 use state::State;
 
@@ -35,13 +35,13 @@ fn rolling(unavailable: i32, surge: i32) -> Option<DaemonSetUpdateStrategy> {
 /// whose pods must not run twice.
 pub(crate) fn daemon_of(image: &str, shape: usize) -> DaemonSet {
     let labels: BTreeMap<String, String> = [("app".to_owned(), "log".to_owned())].into();
-    let mut template = PodTemplateSpec {
+    let mut template = PodTemplateSpec::from(PodTemplate {
         metadata: Some(ObjectMeta {
             labels: labels.clone(),
             ..Default::default()
         }),
         spec: Some(pod_spec(image, &[("cpu", "500m")])),
-    };
+    });
     let mut strategy = None;
     match shape {
         1 => strategy = rolling(0, 1),

@@ -13,7 +13,7 @@ use proto::state::v1::{
 use proto::v1::object::Object as Any;
 use proto::v1::{
     Condition, ConfigMap, Container, Deployment, DeploymentSpec, Job, JobSpec, LabelSelector, Namespace,
-    Node, NodeAddress, NodeStatus, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus,
+    Node, NodeAddress, NodeStatus, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplate,
     PodTemplateSpec, Quantity, ResourceRequirements, StatefulSet, StatefulSetSpec,
 };
 use state::{Board, Outcome, State, World, invariant};
@@ -176,13 +176,13 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
                 match_labels: labels.clone(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec {
+            template: Some(PodTemplateSpec::from(PodTemplate {
                 metadata: Some(ObjectMeta {
                     labels,
                     ..Default::default()
                 }),
                 spec: Some(pod_spec(image, &[])),
-            }),
+            })),
             ..Default::default()
         }),
         ..Default::default()
@@ -191,12 +191,14 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
 
 /// A Job with this spec; of a template that it lacks there is one.
 pub(crate) fn job(name: &str, spec: JobSpec) -> Job {
-    let template = || PodTemplateSpec {
-        metadata: None,
-        spec: Some(PodSpec {
-            restart_policy: "Never".to_owned(),
-            ..pod_spec("work:1", &[])
-        }),
+    let template = || {
+        PodTemplateSpec::from(PodTemplate {
+            metadata: None,
+            spec: Some(PodSpec {
+                restart_policy: "Never".to_owned(),
+                ..pod_spec("work:1", &[])
+            }),
+        })
     };
     let template = Some(spec.template.clone().unwrap_or_else(template));
     Job {

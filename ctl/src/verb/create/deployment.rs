@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::object;
 use proto::v1::{
     Container, ContainerPort, Deployment, DeploymentSpec, LabelSelector, Object, ObjectMeta, PodSpec,
-    PodTemplateSpec,
+    PodTemplate, PodTemplateSpec,
 };
 
 use super::named;
@@ -76,7 +76,7 @@ impl DeploymentArgs {
                     match_labels: labels.clone(),
                     ..LabelSelector::default()
                 }),
-                template: Some(PodTemplateSpec {
+                template: Some(PodTemplateSpec::from(PodTemplate {
                     metadata: Some(ObjectMeta {
                         labels,
                         ..ObjectMeta::default()
@@ -85,7 +85,7 @@ impl DeploymentArgs {
                         containers,
                         ..PodSpec::default()
                     }),
-                }),
+                })),
                 ..DeploymentSpec::default()
             }),
             ..Deployment::default()

@@ -1,7 +1,7 @@
 //! `ctl create job`: one run of one image, or of a CronJob now.
 
 use model::object;
-use proto::v1::{Container, Job, JobSpec, Object, PodSpec, PodTemplateSpec};
+use proto::v1::{Container, Job, JobSpec, Object, PodSpec, PodTemplate, PodTemplateSpec};
 
 use super::named;
 use crate::made::{self, Made};
@@ -50,14 +50,14 @@ pub(super) fn spec(image: &str, command: &[String], restart_policy: &str) -> Job
         ..Container::default()
     };
     JobSpec {
-        template: Some(PodTemplateSpec {
+        template: Some(PodTemplateSpec::from(PodTemplate {
             metadata: None,
             spec: Some(PodSpec {
                 containers: vec![container],
                 restart_policy: restart_policy.to_owned(),
                 ..PodSpec::default()
             }),
-        }),
+        })),
         ..JobSpec::default()
     }
 }

@@ -2,7 +2,7 @@
 
 mod policy;
 
-use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, PodTemplateSpec};
+use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, PodTemplate, PodTemplateSpec};
 
 use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
 use crate::validate::{Errors, pod};
@@ -213,7 +213,7 @@ pub fn replaces_ended(spec: &JobSpec) -> bool {
 /// Whether only that differs which says where pods go: a queue lets a Job go on that waits, and decides where.
 fn goes_elsewhere(before: &JobSpec, after: &JobSpec) -> bool {
     let parts = |spec: &JobSpec| {
-        let template = spec.template.clone().unwrap_or_default();
+        let template = PodTemplate::from(spec.template.clone().unwrap_or_default());
         let (mut meta, mut pods) = (
             template.metadata.unwrap_or_default(),
             template.spec.unwrap_or_default(),

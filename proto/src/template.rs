@@ -1,0 +1,114 @@
+//! The template of a workload's pods, which the copies of an object share.
+//!
+//! It is most of a Deployment or ReplicaSet, and hardly ever changes: but each status that is written makes a copy of the object, beside which
+//! watches and the history keep the one before.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use prost::DecodeError;
+use prost::bytes::{Buf, BufMut};
+use prost::encoding::{DecodeContext, WireType};
+
+use crate::v1::{ObjectMeta, PodSpec};
+
+/// The message of this name in `schema/pod.proto`. It is read and changed as a [`PodTemplate`]; who changes a copy gets one of its own.
+#[derive(Clone, Debug, Default)]
+pub struct PodTemplateSpec(Arc<PodTemplate>);
+
+/// What each replica of a workload is made from.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct PodTemplate {
+    /// Labels and annotations of the pods.
+    #[prost(message, optional, tag = "1")]
+    pub metadata: Option<ObjectMeta>,
+    /// What they are to be.
+    #[prost(message, optional, tag = "2")]
+    pub spec: Option<PodSpec>,
+}
+
+impl From<PodTemplate> for PodTemplateSpec {
+    fn from(content: PodTemplate) -> Self {
+        Self(Arc::new(content))
+    }
+}
+
+impl From<PodTemplateSpec> for PodTemplate {
+    fn from(shared: PodTemplateSpec) -> Self {
+        Arc::unwrap_or_clone(shared.0)
+    }
+}
+
+impl Deref for PodTemplateSpec {
+    type Target = PodTemplate;
+
+    #[inline]
+    fn deref(&self) -> &PodTemplate {
+        &self.0
+    }
+}
+
+impl DerefMut for PodTemplateSpec {
+    fn deref_mut(&mut self) -> &mut PodTemplate {
+        Arc::make_mut(&mut self.0)
+    }
+}
+
+impl PartialEq for PodTemplateSpec {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+    }
+}
+
+impl prost::Message for PodTemplateSpec {
+    fn encode_raw(&self, buf: &mut impl BufMut) {
+        self.0.encode_raw(buf);
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        self.deref_mut().merge_field(tag, wire_type, buf, context)
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.0.encoded_len()
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_the_same_in_memory_until_it_is_changed() {
+        let one = PodTemplateSpec::default();
+        let mut other = one.clone();
+        assert!(std::ptr::eq(&*one, &*other));
+        other.spec = Some(PodSpec::default());
+        assert_eq!((one.spec.is_some(), other.spec.is_some()), (false, true));
+        assert_ne!(one, other);
+    }
+
+    /// No code is generated for this message: a field that only the schema had would be dropped.
+    #[test]
+    fn it_has_the_fields_of_the_schema() {
+        let files: prost_types::FileDescriptorSet = prost::Message::decode(crate::DESCRIPTORS).unwrap();
+        let mut messages = files.file.iter().flat_map(|file| &file.message_type);
+        let message = messages.find(|it| it.name() == "PodTemplateSpec").unwrap();
+        let fields = message.field.iter();
+        let fields: Vec<_> = fields.map(|it| (it.number(), it.type_name())).collect();
+        assert_eq!(
+            fields,
+            [(1, ".bulkhead.v1.ObjectMeta"), (2, ".bulkhead.v1.PodSpec")]
+        );
+    }
+}
