@@ -208,6 +208,7 @@ impl Board {
             classes: &self.classes,
             nodes: &self.nodes,
             leases: &self.leases,
+            refused: &self.refused,
             settled: self.settled,
             replacement: &self.replacement,
             now,

@@ -159,6 +159,8 @@ pub(crate) struct View<'a> {
     /// Every node.
     pub(crate) nodes: &'a Fleet,
     pub(crate) leases: &'a BTreeMap<String, Lease>,
+    /// Whose last steps were refused, and how often in a row.
+    pub(crate) refused: &'a BTreeMap<ObjectKey, u32>,
     /// What all nodes have reached.
     pub(crate) settled: u64,
     /// The verdict over all lost nodes.

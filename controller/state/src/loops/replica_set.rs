@@ -166,9 +166,10 @@ impl Turn<'_> {
                     _ => {
                         let unchanged = unchanged(self.key, &self.meta.resource_version);
                         create(self.view, self.subject(), unchanged, look, leave);
-                        if hindrance.is_none() {
+                        if hindrance.is_none() && !self.view.refused.contains_key(self.key) {
                             return; // its pods bring the next look, for which the status would be out of date already
                         }
+                        hindrance = hindrance.or_else(|| self.blocked());
                     }
                 }
             }
@@ -234,6 +235,12 @@ impl Turn<'_> {
     fn hindrance(&self) -> Option<String> {
         let template = self.set.spec.as_ref()?.template.as_ref()?;
         hindrance(self.view.state, self.key, template)
+    }
+
+    /// The Ingress that has ports of its pods. It is no hindrance to ordering them: nobody would wake the set when it is gone.
+    fn blocked(&self) -> Option<String> {
+        let template = self.set.spec.as_ref()?.template.as_ref()?;
+        self.view.state.blocks(&HostPort::of(template.spec.as_ref()?))
     }
 
     /// Pods that have finished, the last first.

@@ -1,5 +1,6 @@
 //! Who serves an Ingress, where it is reached, and who can't have the nodes' ports beside it.
 
+use model::Kind;
 use model::kinds::ingress::{NODE_LABEL, NODE_TROUBLE, addresses};
 use model::object::{self, from};
 use proto::state::v1::command::Kind as Body;
@@ -7,13 +8,15 @@ use proto::state::v1::{Command, NodeStatusUpdate, StatusBatch};
 use proto::v1::object::Object as Any;
 use proto::v1::{
     Condition, ContainerPort, Ingress, IngressBackend, IngressClass, IngressClassSpec, IngressServiceBackend,
-    IngressSpec, IngressTls, NodeAddress, NodeStatus, NodeSystemInfo, Object, ObjectMeta, ServiceBackendPort,
+    IngressSpec, IngressTls, NodeAddress, NodeStatus, NodeSystemInfo, Object, ObjectMeta, ReplicaSet,
+    ServiceBackendPort,
 };
 use state::level::INGRESSES;
 use state::rbac::{ADMINS, Who};
 use state::view::View;
 use state::{SCHEMA_LEVEL, State, advice};
 
+use crate::board::Leader;
 use crate::service::balanced;
 use crate::support::*;
 
@@ -205,6 +208,41 @@ fn the_ports_of_the_nodes_are_those_of_ingresses_or_of_one_other() {
         let (_, message) = refused(&state.apply(&transaction(1, vec![other])));
         assert!(message.contains("taken by ingress default/more"), "{message}");
     }
+}
+
+#[test]
+fn a_set_whose_pods_are_refused_says_so_and_gets_them_when_the_ports_are_free() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    let mut web = deployment("web", 1, "web:1");
+    let template = web.spec.as_mut().unwrap().template.as_mut().unwrap();
+    template.spec.as_mut().unwrap().containers[0]
+        .ports
+        .push(ContainerPort {
+            container_port: 80,
+            host_port: 443,
+            protocol: "TCP".to_owned(),
+            ..Default::default()
+        });
+    assert!(leader.run(vec![delete("Service", "entrance")]));
+    leader.rest();
+    assert!(leader.run(vec![put(ingress("shop", "")), put(from(web))]));
+    leader.rest();
+    let status = |state: &State| {
+        let set = state.list(Kind::ReplicaSet, None, None).next().unwrap();
+        object::into::<ReplicaSet>(set).unwrap().status.unwrap()
+    };
+    let refused = status(&leader.state);
+    assert_eq!((refused.observed_generation, refused.replicas), (1, 0));
+    let failure = &refused.conditions[0];
+    assert!(
+        failure.message.contains("taken by ingress default/shop"),
+        "{failure:?}"
+    );
+
+    assert!(leader.run(vec![delete("Ingress", "shop")]));
+    leader.rest();
+    let made = status(&leader.state);
+    assert_eq!((made.replicas, made.conditions), (1, Vec::new()));
 }
 
 #[test]
