@@ -1,5 +1,5 @@
 //! What the leader's decisions cost among 150,000 running pods on 5,000 nodes, in processor time of one thread: decided and
-//! applied until nothing follows, but not written to a log.
+//! applied until nothing follows, but not written to a log. Objects are read from manifests, and have their defaults.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,9 +16,7 @@ use proto::state::v1::{
     Scale, StatusBatch, Transaction,
 };
 use proto::v1::{
-    Affinity, Condition, Container, Deployment, DeploymentSpec, LabelSelector, Node, NodeStatus, ObjectMeta,
-    Pod, PodAffinityTerm, PodAntiAffinity, PodSpec, PodStatus, PodTemplate, PodTemplateSpec, Quantity,
-    ResourceRequirements, TopologySpreadConstraint,
+    Condition, Node, NodeStatus, NodeSystemInfo, Object, ObjectMeta, Pod, PodStatus, Quantity, Taint,
 };
 use state::{Board, Lease, Outcome, State, World};
 
@@ -29,11 +27,24 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const NODES: usize = 5_000;
 const ZONES: usize = 3;
 /// Deployments of as many pods each.
-const FULL: (usize, i32) = (15, 10_000);
+const FULL: (usize, usize) = (15, 10_000);
 /// Reports and single pods that are timed, of which the mean is told.
 const SINGLE: usize = 1_000;
 /// Pods of one message of an agent's member.
 const REPORTED: usize = 50;
+
+/// What is placed, one after the other: so many of a kind with so many pods each.
+const PLACED: [(Workload, usize, usize, &[Rule]); 9] = [
+    (DEPLOYMENT, 1, 20_000, &[]),
+    (DEPLOYMENT, 2_000, 10, &[]),
+    (DEPLOYMENT, 1, 20_000, &[SPREAD]),
+    (DEPLOYMENT, 1, 4_000, &[APART]),
+    (DEPLOYMENT, 2_000, 10, &[SPREAD, APART]),
+    (STATEFUL_SET, 2_000, 10, &[]),
+    (JOB, 1, 20_000, &[]),
+    (DAEMON_SET, 4, NODES, &[]),
+    (DEPLOYMENT, 20, 1_000, &[SPREAD, APART, IMPORTANT]),
+];
 
 /// A report that changes nothing that counts, in microseconds.
 const REPORT_BUDGET: f64 = 100.0;
@@ -45,11 +56,11 @@ const PLACED_BUDGET: f64 = 20_000.0;
 fn main() -> ExitCode {
     let mut leader = Leader::new();
     for number in 0..FULL.0 {
-        leader.deploy(&format!("full-{number}"), FULL.1);
+        leader.put(DEPLOYMENT.object(&format!("full-{number}"), FULL.1, &[]));
     }
     leader.rest();
     leader.run_pods();
-    let all = FULL.0 * FULL.1 as usize;
+    let all = FULL.0 * FULL.1;
     assert_eq!(leader.state.count(Kind::Pod), all);
     println!("place                  {all} running pods on {NODES} nodes; processor time of one thread");
 
@@ -75,23 +86,22 @@ fn main() -> ExitCode {
         POD_BUDGET,
         pod <= POD_BUDGET,
     );
-    for (name, count, each, rule) in [
-        ("one", 1, 20_000, Rule::None),
-        ("many", 2_000, 10, Rule::None),
-        ("zones", 1, 20_000, Rule::Spread),
-        ("apart", 1, 4_000, Rule::Apart),
-        ("both", 2_000, 10, Rule::Both),
-    ] {
-        let began = processor_ms();
-        for number in 0..count {
-            leader.deploy_with(&format!("{name}-{number}"), each, rule);
+    for (place, (kind, count, each, rules)) in PLACED.into_iter().enumerate() {
+        if rules.contains(&IMPORTANT) {
+            leader.rank_and_taint();
         }
+        let objects = (0..count).map(|number| kind.object(&format!("app{place}-{number}"), each, rules));
+        let objects: Vec<Object> = objects.collect();
+        let (before, began) = (leader.state.count(Kind::Pod), processor_ms());
+        objects.into_iter().for_each(|object| leader.put(object));
         leader.rest();
-        let placed = count as f64 * f64::from(each);
-        let rate = placed / (processor_ms() - began) * 1e3;
-        let what = format!("{count} Deployments of {each}{}", rule.about());
+        let took = processor_ms() - began;
+        assert_eq!(leader.state.count(Kind::Pod) - before, count * each);
+        assert!(!leader.state.has_unbound_pods());
+        let about: String = rules.iter().map(|rule| format!(", {}", rule.about)).collect();
+        let what = format!("{count} {}s of {each}{about}", kind.kind);
+        let rate = (count * each) as f64 / took * 1e3;
         tell(&what, rate, "pods/s", PLACED_BUDGET, rate >= PLACED_BUDGET);
-        assert_eq!(leader.board.unplaced().count(), 0);
         leader.run_pods();
     }
     if kept {
@@ -101,63 +111,86 @@ fn main() -> ExitCode {
     }
 }
 
-/// What pods ask of where they go.
-#[derive(Clone, Copy)]
-enum Rule {
-    None,
-    /// As many in each zone.
-    Spread,
-    /// One on each node.
-    Apart,
-    Both,
+/// A kind that makes pods.
+struct Workload {
+    api: &'static str,
+    kind: &'static str,
+    /// Beside the template; `NAME` and `PODS` stand for what it is called and how many it has.
+    spec: &'static str,
+    restart: &'static str,
 }
 
-impl Rule {
-    fn about(self) -> &'static str {
-        match self {
-            Rule::None => "",
-            Rule::Spread => ", spread over zones",
-            Rule::Apart => ", one a node",
-            Rule::Both => ", spread over zones and one a node",
-        }
-    }
+const DEPLOYMENT: Workload = Workload {
+    api: "apps/v1",
+    kind: "Deployment",
+    spec: "replicas: PODS, selector: {matchLabels: {app: NAME}}",
+    restart: "Always",
+};
+const STATEFUL_SET: Workload = Workload {
+    kind: "StatefulSet",
+    spec: "replicas: PODS, selector: {matchLabels: {app: NAME}}, serviceName: NAME, podManagementPolicy: Parallel",
+    ..DEPLOYMENT
+};
+const DAEMON_SET: Workload = Workload {
+    kind: "DaemonSet",
+    spec: "selector: {matchLabels: {app: NAME}}",
+    ..DEPLOYMENT
+};
+const JOB: Workload = Workload {
+    api: "batch/v1",
+    kind: "Job",
+    spec: "completions: PODS, parallelism: PODS, completionMode: Indexed",
+    restart: "Never",
+};
 
-    fn spec(self, labels: &BTreeMap<String, String>, spec: PodSpec) -> PodSpec {
-        let selector = LabelSelector {
-            match_labels: labels.clone(),
-            ..Default::default()
-        };
-        let spread = TopologySpreadConstraint {
-            max_skew: 1,
-            topology_key: "topology.kubernetes.io/zone".to_owned(),
-            when_unsatisfiable: "DoNotSchedule".to_owned(),
-            label_selector: Some(selector.clone()),
-            ..Default::default()
-        };
-        let apart = PodAffinityTerm {
-            label_selector: Some(selector),
-            topology_key: "kubernetes.io/hostname".to_owned(),
-            ..Default::default()
-        };
-        let affinity = Affinity {
-            pod_anti_affinity: Some(PodAntiAffinity {
-                required_during_scheduling_ignored_during_execution: vec![apart],
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        let (is_spread, is_apart) = match self {
-            Rule::None => (false, false),
-            Rule::Spread => (true, false),
-            Rule::Apart => (false, true),
-            Rule::Both => (true, true),
-        };
-        PodSpec {
-            affinity: is_apart.then_some(affinity),
-            topology_spread_constraints: is_spread.then_some(spread).into_iter().collect(),
-            ..spec
-        }
+/// What pods ask of where they go.
+#[derive(PartialEq)]
+struct Rule {
+    about: &'static str,
+    spec: &'static str,
+}
+
+const SPREAD: Rule = Rule {
+    about: "spread over zones",
+    spec: "topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: DoNotSchedule, \
+           labelSelector: {matchLabels: {app: NAME}}}]",
+};
+const APART: Rule = Rule {
+    about: "one a node",
+    spec: "affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: kubernetes.io/hostname, \
+           labelSelector: {matchLabels: {app: NAME}}}]}}",
+};
+const IMPORTANT: Rule = Rule {
+    about: "important and bearing a taint",
+    spec: "priorityClassName: important, tolerations: [{key: pool, value: a, effect: NoSchedule}]",
+};
+
+impl Workload {
+    fn object(&self, name: &str, pods: usize, rules: &[Rule]) -> Object {
+        let Workload {
+            api,
+            kind,
+            spec,
+            restart,
+        } = self;
+        let rules: String = rules.iter().map(|rule| format!(", {}", rule.spec)).collect();
+        let text = format!(
+            "{{apiVersion: {api}, kind: {kind}, metadata: {{name: NAME, namespace: default}}, spec: {{{spec}, template: {{\
+             metadata: {{labels: {{app: NAME}}}}, spec: {{restartPolicy: {restart}{rules}, containers: [{{name: main, \
+             image: 'registry.example/app:1', resources: {{requests: {{cpu: 100m, memory: 128Mi}}}}}}]}}}}}}}}"
+        );
+        read(&text.replace("NAME", name).replace("PODS", &pods.to_string()))
     }
+}
+
+/// As admission hands it on.
+fn read(text: &str) -> Object {
+    let mut manifests = model::read::manifests("place.yaml", text.as_bytes()).expect("a manifest");
+    let mut object = manifests.remove(0).object;
+    let meta = model::object::meta_mut(&mut object);
+    meta.uid = uid(&meta.name);
+    model::default::object(&mut object);
+    object
 }
 
 /// What this thread has taken of a processor. The kernel counts at its ticks: to time what is short, do it often.
@@ -208,9 +241,10 @@ impl Leader {
 
     fn join(&mut self, name: &str, zone: &str) {
         let metadata = ObjectMeta {
-            namespace: String::new(),
+            uid: uid(name),
+            name: name.to_owned(),
             labels: [("topology.kubernetes.io/zone".to_owned(), zone.to_owned())].into(),
-            ..meta(name)
+            ..Default::default()
         };
         let node = Node {
             metadata: Some(metadata),
@@ -220,6 +254,10 @@ impl Leader {
         let allocatable = quantities(&[("cpu", "32"), ("memory", "128Gi"), ("pods", "250")]);
         let status = NodeStatus {
             allocatable,
+            node_info: Some(NodeSystemInfo {
+                schema_level: state::SCHEMA_LEVEL,
+                ..Default::default()
+            }),
             ..Default::default()
         };
         self.apply(Body::Status(StatusBatch {
@@ -259,15 +297,27 @@ impl Leader {
         }));
     }
 
-    fn deploy(&mut self, name: &str, replicas: i32) {
-        self.deploy_with(name, replicas, Rule::None);
+    fn put(&mut self, object: Object) {
+        self.run(Op::Put(Box::new(Put { object: Some(object) })));
     }
 
-    fn deploy_with(&mut self, name: &str, replicas: i32, rule: Rule) {
-        let deployment = deployment(name, replicas, rule);
-        self.run(Op::Put(Box::new(Put {
-            object: Some(model::object::from(deployment)),
-        })));
+    /// Makes the class of important pods, and gives every tenth node a taint that they bear and the next one that they do not.
+    fn rank_and_taint(&mut self) {
+        self.put(read("{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: important}, value: 1000}"));
+        let nodes: Vec<Node> = self.state.nodes().cloned().collect();
+        for (mut node, pool) in nodes
+            .chunks(10)
+            .flat_map(|nodes| nodes.iter().cloned().zip(["a", "b"]))
+        {
+            node.spec.get_or_insert_default().taints.push(Taint {
+                key: "pool".to_owned(),
+                value: pool.to_owned(),
+                effect: "NoSchedule".to_owned(),
+                ..Default::default()
+            });
+            self.put(model::object::from(node));
+        }
+        self.rest();
     }
 
     /// Until nothing is due but what waits for its time.
@@ -331,7 +381,7 @@ impl Leader {
     }
 
     fn one_more(&mut self) -> f64 {
-        self.deploy("single", 1);
+        self.put(DEPLOYMENT.object("single", 1, &[]));
         self.rest();
         let began = processor_ms();
         for replicas in 2..SINGLE + 2 {
@@ -363,15 +413,6 @@ fn uid(name: &str) -> String {
     model::name::uid((u128::from(hash) << 64 | u128::from(hash)).to_be_bytes())
 }
 
-fn meta(name: &str) -> ObjectMeta {
-    ObjectMeta {
-        uid: uid(name),
-        name: name.to_owned(),
-        namespace: "default".to_owned(),
-        ..Default::default()
-    }
-}
-
 fn quantities(amounts: &[(&str, &str)]) -> BTreeMap<String, Quantity> {
     let amounts = amounts.iter().map(|(name, text)| {
         let quantity = Quantity {
@@ -380,44 +421,6 @@ fn quantities(amounts: &[(&str, &str)]) -> BTreeMap<String, Quantity> {
         ((*name).to_owned(), quantity)
     });
     amounts.collect()
-}
-
-fn deployment(name: &str, replicas: i32, rule: Rule) -> Deployment {
-    let labels: BTreeMap<String, String> = [("app".to_owned(), name.to_owned())].into();
-    let container = Container {
-        name: "main".to_owned(),
-        image: "registry.example/app:1".to_owned(),
-        resources: Some(ResourceRequirements {
-            requests: quantities(&[("cpu", "100m"), ("memory", "128Mi")]),
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
-    let spec = PodSpec {
-        containers: vec![container],
-        service_account_name: "default".to_owned(),
-        ..Default::default()
-    };
-    let spec = rule.spec(&labels, spec);
-    Deployment {
-        metadata: Some(meta(name)),
-        spec: Some(DeploymentSpec {
-            replicas: Some(replicas),
-            selector: Some(LabelSelector {
-                match_labels: labels.clone(),
-                ..Default::default()
-            }),
-            template: Some(PodTemplateSpec::from(PodTemplate {
-                metadata: Some(ObjectMeta {
-                    labels,
-                    ..Default::default()
-                }),
-                spec: Some(spec),
-            })),
-            ..Default::default()
-        }),
-        ..Default::default()
-    }
 }
 
 /// That a pod runs and is ready.
