@@ -1,6 +1,7 @@
 //! The API of a cluster as a program calls it, beside `ctl`.
 
 use std::fs;
+use std::path::Path;
 
 use proto::v1::{ConfigMap, Object, ObjectMeta, object};
 use rpc::tls::TlsError;
@@ -31,7 +32,12 @@ struct Config {
 impl Access {
     /// The administrator's.
     pub fn of(cluster: &Cluster) -> Self {
-        let text = fs::read_to_string(cluster.directory().join("config.yaml")).expect("the configuration");
+        Self::in_file(&cluster.directory().join("config.yaml"))
+    }
+
+    /// The first context of a configuration.
+    pub fn in_file(path: &Path) -> Self {
+        let text = fs::read_to_string(path).expect("the configuration");
         let config: Config = serde_saphyr::from_str(&text).expect("the configuration");
         config.contexts.into_iter().next().expect("a context")
     }
