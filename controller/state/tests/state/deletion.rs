@@ -259,3 +259,19 @@ fn the_default_namespace_stays() {
         "Forbidden"
     );
 }
+
+#[test]
+fn pods_between_those_of_an_owner_are_not_its_own() {
+    let mut state = cluster();
+    run(&mut state, 1, vec![put(config("owner", "1"))]);
+    let owners = meta(&owned("any", "owner")).owner_references.clone();
+    for (name, is_owned) in [("a", true), ("b", false), ("c", true), ("d", true), ("e", false)] {
+        let mut pod = from(pod(name));
+        if is_owned {
+            meta_mut(&mut pod).owner_references.clone_from(&owners);
+        }
+        run(&mut state, 1, vec![put(pod)]);
+    }
+    let found = state.owned_by(&uid("owner")).map(|pod| meta(&pod).name.clone());
+    assert_eq!(found.collect::<Vec<_>>(), ["a", "c", "d"]);
+}

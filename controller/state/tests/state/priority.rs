@@ -4,8 +4,9 @@ use model::object::{self, from};
 use proptest::prelude::*;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta, Pod, PodSpec, PriorityClass, ReplicaSet};
-use state::{SCHEMA_LEVEL, State};
+use state::{Board, SCHEMA_LEVEL, State};
 
+use crate::board::Leader;
 use crate::budget::{Bound, budget};
 use crate::simulation::Cluster;
 use crate::support::*;
@@ -152,6 +153,27 @@ fn the_least_important_pods_end_for_one_that_has_no_room_and_nobody_else_gets_it
         get_pod(&cluster.state, "new").status.unwrap().nominated_node_name,
         ""
     );
+}
+
+#[test]
+fn a_new_leader_keeps_the_room_that_others_give_up() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.run(vec![put(class("high", 1000, false))]);
+    leader.run(["a", "b"].map(|name| put(from(of_class(name, "", 0)))).into());
+    leader.rest();
+    let mut large = of_class("large", "high", 0);
+    large.spec.as_mut().unwrap().containers = pod_spec("web:1", &[("cpu", "2")]).containers;
+    leader.run(vec![put(from(large))]);
+    leader.rest();
+    let (mut state, now) = (leader.state, leader.now);
+    applied(&state.apply(&gone(now, "a", "n1")));
+    run(&mut state, now, vec![put(from(of_class("late", "", 0)))]);
+    let mut board = Board::of(&state);
+    for batch in board.place(&state, now) {
+        applied(&state.apply(&batch.command));
+    }
+    assert_eq!(get_pod(&state, "late").spec.unwrap().node_name, "");
+    assert_eq!(get_pod(&state, "large").status.unwrap().nominated_node_name, "n1");
 }
 
 #[test]

@@ -279,3 +279,16 @@ fn a_binding_to_a_node_that_was_cordoned_meanwhile_is_refused() {
     });
     assert_eq!(refused(&state.apply(&commands[0])).0, "Conflict");
 }
+
+#[test]
+fn pods_that_are_bound_together_keep_what_is_their_own_of_a_status() {
+    let mut state = nodes(&[("n1", "4", "4Gi")]);
+    let asks = [("a", &[][..]), ("b", &[("cpu", "1")]), ("c", &[])];
+    for (name, requests) in asks {
+        let spec = Some(pod_spec("web:1", requests));
+        run(&mut state, 1, vec![put(from(Pod { spec, ..pod(name) }))]);
+    }
+    run(&mut state, 2, asks.map(|(name, _)| bind(name, "n1")).into());
+    let classes = asks.map(|(name, _)| get_pod(&state, name).status.unwrap().qos_class);
+    assert_eq!(classes, ["BestEffort", "Burstable", "BestEffort"]);
+}
