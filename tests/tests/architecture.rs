@@ -161,6 +161,23 @@ fn pure_and_small_crates_reach_nothing_that_breaks_their_promise() {
     }
 }
 
+/// `.cargo/config.toml` tells the compiler less, and the linker the rest.
+#[test]
+fn tables_of_addresses_in_the_programs_are_read_only_from_their_start() {
+    for program in ["bulkhead-controller", "bulkhead-agent", "ctl"] {
+        let read = std::process::Command::new("readelf")
+            .args(["--program-headers", "--dynamic"])
+            .arg(tests::machine::binaries().join(program))
+            .output()
+            .expect("binutils come with gcc");
+        let said = String::from_utf8_lossy(&read.stdout);
+        assert!(
+            said.contains("GNU_RELRO") && said.contains("BIND_NOW"),
+            "{program}: {said}"
+        );
+    }
+}
+
 fn page(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).expect(path)
 }
