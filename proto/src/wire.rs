@@ -11,6 +11,8 @@ pub trait Message: Default {
     fn encoded_len(&self) -> usize;
     /// Its bytes.
     fn encode_to_vec(&self) -> Vec<u8>;
+    /// Its bytes behind those that are there.
+    fn encode_onto(&self, bytes: &mut Vec<u8>);
     /// Its bytes behind their number, as in a stream of messages.
     fn encode_length_delimited_to_vec(&self) -> Vec<u8>;
     /// Reads it.
@@ -27,6 +29,9 @@ macro_rules! messages {
             }
             fn encode_to_vec(&self) -> Vec<u8> {
                 ::prost::Message::encode_to_vec(self)
+            }
+            fn encode_onto(&self, bytes: &mut Vec<u8>) {
+                ::prost::Message::encode_raw(self, bytes)
             }
             fn encode_length_delimited_to_vec(&self) -> Vec<u8> {
                 ::prost::Message::encode_length_delimited_to_vec(self)

@@ -33,6 +33,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(10);
 /// Before another member is asked who leads: about as long as an election, after which this one mostly knows by itself.
 const ELECTION: Duration = Duration::from_millis(500);
+/// What a command's level takes of it: the field's number, and 32 bits.
+const LEVEL_BYTES_MAX: usize = 6;
 /// Largest command: what an entry may hold, less what the library puts around it.
 pub const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 
@@ -182,7 +184,8 @@ impl<D: Dir> Node<D> {
     /// With the schema level that it needs, unless that or its size is too much.
     fn encoded(&self, mut command: Command) -> Result<Vec<u8>, ProposeError> {
         command.level = 0;
-        let mut encoded = command.encode_to_vec();
+        let mut encoded = Vec::with_capacity(command.encoded_len() + LEVEL_BYTES_MAX);
+        command.encode_onto(&mut encoded);
         command.level = level::of_encoded(&command, &encoded);
         let known = self.inner.published.applied.borrow().state.level();
         // Whoever raises the level has asked every member.
@@ -197,7 +200,7 @@ impl<D: Dir> Node<D> {
             ..Command::default()
         };
         // Fields may stand in any order: a large command is encoded once.
-        encoded.extend(level.encode_to_vec());
+        level.encode_onto(&mut encoded);
         let bytes = encoded.len();
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });

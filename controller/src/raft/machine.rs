@@ -233,6 +233,7 @@ struct Done {
 impl Part {
     fn carry_out(self, applied: &mut Applied) -> Done {
         let mut done = Done::default();
+        done.changes.reserve(self.commands.len());
         for (command, is_awaited) in self.commands {
             let outcome = match is_awaited && !is_of_a_loop(&command) {
                 true => applied.state.apply(&command),
@@ -302,6 +303,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
                 }
             };
             let count = commands.len();
+            pending.part.commands.reserve(count);
             for command in commands {
                 let steps = steps(&command);
                 if pending.part.steps + steps > IN_PLACE_STEPS_MAX {

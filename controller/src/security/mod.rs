@@ -27,16 +27,24 @@ pub fn unix_now() -> u64 {
     crate::clock::now().as_secs()
 }
 
+/// For what is no secret. Each write has an id, so the kernel is asked for many at a time.
 #[cfg(not(test))]
-fn random_bytes<const N: usize>() -> [u8; N] {
-    let mut random = [0; N];
-    getrandom::fill(&mut random).expect("the kernel has random bytes once it has booted");
-    random
+pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
+    /// What getrandom(2) gives without being interrupted.
+    const STOCK_BYTES: usize = 256;
+    thread_local!(static STOCK: std::cell::RefCell<Vec<u8>> = const { std::cell::RefCell::new(Vec::new()) });
+    STOCK.with_borrow_mut(|stock| {
+        if stock.len() < N {
+            stock.resize(STOCK_BYTES.max(N), 0);
+            getrandom::fill(stock).expect("the kernel has random bytes once it has booted");
+        }
+        std::array::from_fn(|_| stock.pop().expect("it was filled"))
+    })
 }
 
 /// Ids decide orders: in a simulation they come from its seed.
 #[cfg(test)]
-fn random_bytes<const N: usize>() -> [u8; N] {
+pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     crate::simulated::random_bytes()
 }
 

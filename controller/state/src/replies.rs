@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use imbl::Vector;
+use prost::encoding::encode_varint;
 use proto::Message;
 use proto::state::v1::CommandReply;
 use proto::state::v1::command_reply::Reply;
@@ -65,14 +66,19 @@ fn encoded(reply: &CommandReply, shown: &[Arc<Object>]) -> Arc<[u8]> {
     let Some(Reply::Applied(applied)) = &reply.reply else {
         return reply.encode_to_vec().into();
     };
-    let mut fields = applied.encode_to_vec();
-    for object in shown {
-        fields.push(OBJECTS);
-        fields.extend(object.encode_length_delimited_to_vec());
+    let lengths: Vec<usize> = shown.iter().map(|object| object.encoded_len()).collect();
+    let field = |length: usize| 1 + prost::length_delimiter_len(length) + length;
+    let length = applied.encoded_len() + lengths.iter().copied().map(field).sum::<usize>();
+    let mut bytes = Vec::with_capacity(field(length));
+    bytes.push(APPLIED);
+    encode_varint(length as u64, &mut bytes);
+    applied.encode_onto(&mut bytes);
+    for (object, length) in shown.iter().zip(lengths) {
+        bytes.push(OBJECTS);
+        encode_varint(length as u64, &mut bytes);
+        object.encode_onto(&mut bytes);
     }
-    let mut head = vec![APPLIED];
-    prost::encode_length_delimiter(fields.len(), &mut head).expect("a vector has room");
-    head.into_iter().chain(fields).collect()
+    bytes.into()
 }
 
 #[cfg(test)]

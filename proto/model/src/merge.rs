@@ -47,7 +47,11 @@ pub struct Known<'a> {
 pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, known: Known<'_>) -> Object {
     let implied = known.said.and_then(|said| implied(said, live));
     // Mostly one manager has an object to itself: all of it is that one's to change then, and no field has to be looked at.
-    if known.others.is_empty() && implied.as_ref().is_some_and(|implied| is_as_left(live, implied)) {
+    if known.others.is_empty()
+        && implied
+            .as_ref()
+            .is_some_and(|implied| is_as_left(live, implied, new))
+    {
         let mut merged = new.clone();
         object::set_type_meta(&mut merged);
         return merged;
@@ -68,9 +72,28 @@ fn implied(said: &Object, live: &Object) -> Option<Object> {
     Some(implied)
 }
 
-/// Whether nobody has set anything since an apply. Finalizers keep their order whatever a manifest says.
-fn is_as_left(live: &Object, implied: &Object) -> bool {
-    object::meta(live).finalizers.is_empty() && said(live) == *implied
+/// Whether nobody has set anything since an apply, but for data that `new` sets anyway: that needs no digest. Finalizers keep their order
+/// whatever a manifest says.
+fn is_as_left(live: &Object, implied: &Object, new: &Object) -> bool {
+    object::meta(live).finalizers.is_empty()
+        && remembered(without_data_of(new, live)) == without_data_of(new, implied)
+}
+
+/// An object without those keys of its data that `new` has.
+fn without_data_of(new: &Object, object: &Object) -> Object {
+    let mut object = object.clone();
+    match (&mut object.object, &new.object) {
+        (Some(Any::ConfigMap(map)), Some(Any::ConfigMap(new))) => {
+            map.data.retain(|key, _| !new.data.contains_key(key));
+            map.binary_data
+                .retain(|key, _| !new.binary_data.contains_key(key));
+        }
+        (Some(Any::Secret(secret)), Some(Any::Secret(new))) => {
+            secret.data.retain(|key, _| !new.data.contains_key(key));
+        }
+        _ => {}
+    }
+    object
 }
 
 fn by_fields(
@@ -114,7 +137,10 @@ fn by_fields(
 /// What is remembered of an apply: what people write, without what the cluster sets, and of data only digests, so that
 /// it is small and no secret is kept twice.
 pub fn said(new: &Object) -> Object {
-    let mut said = new.clone();
+    remembered(new.clone())
+}
+
+fn remembered(mut said: Object) -> Object {
     object::clear_status(&mut said);
     let meta = object::meta_mut(&mut said);
     *meta = ObjectMeta {

@@ -59,14 +59,18 @@ fn an_object_that_is_one_managers_alone_becomes_what_merging_its_fields_gives() 
             let (before, mut live) = (said(first), first.clone());
             default::object(&mut live);
             let implied = implied(&before, &live).unwrap();
-            assert!(is_as_left(&live, &implied), "{live:?}");
             let known = Known {
                 said: Some(&before),
                 others: &[],
             };
             for new in &objects {
-                let long = by_fields(&live, new, &BTreeSet::new(), known, Some(&implied));
-                assert_eq!(apply(&live, new, &BTreeSet::new(), known), long);
+                assert!(is_as_left(&live, &implied, new), "{live:?}");
+                // Also where somebody has made another form of it since, without an apply.
+                for mut live in objects.iter().cloned() {
+                    default::object(&mut live);
+                    let long = by_fields(&live, new, &BTreeSet::new(), known, Some(&implied));
+                    assert_eq!(apply(&live, new, &BTreeSet::new(), known), long);
+                }
             }
         }
     }

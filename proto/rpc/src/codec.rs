@@ -9,7 +9,7 @@ use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// What each call's two buffers begin with, and grow by: most messages are smaller, and tonic's own 8 KiB were most of what a call took of
 /// memory.
-const BUFFER_BYTES: usize = 1 << 10;
+const BUFFER_BYTES: usize = 2 << 10;
 /// So much of a stream is gathered before it is sent, where more is ready: tonic's own value.
 const GATHER_BYTES: usize = 32 << 10;
 
