@@ -7,7 +7,6 @@ use std::task::{Context, Poll};
 
 use http::{Request, Response};
 use http_body_util::Full;
-use prost_reflect::MessageDescriptor;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -16,7 +15,7 @@ use tower::Service;
 
 use super::bearer::{self, Bearers, Cut, End};
 use super::intake::{Held, Intake, collect, streamed};
-use super::wire::{self, Frames, MESSAGE_BYTES_MAX};
+use super::wire::{self, Frames, Input, MESSAGE_BYTES_MAX};
 use super::{authorize, impersonate, unread};
 use crate::audit::{Audit, Entry};
 use crate::figures::Figures;
@@ -137,14 +136,14 @@ async fn admit(
         parts.extensions.insert(real);
     }
     let (body, held) = if input.streamed {
-        let body = streamed(body, Some(&input.message), held);
+        let body = streamed(body, Some(input), held);
         let body = match end() {
             Some(end) => bearer::cut(body, end, Cut::Request),
             None => body,
         };
         (body, None)
     } else {
-        let body = whole(body, &input.message, &mut held).await?;
+        let body = whole(body, input, &mut held).await?;
         (body, Some(held))
     };
     // An answer that is one message is there at once: it is not to be taken for a refusal of what was done.
@@ -167,12 +166,12 @@ fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry 
 }
 
 /// Of a request that is one message.
-async fn whole(body: Body, message: &MessageDescriptor, held: &mut Held) -> Result<Body, Status> {
+async fn whole(body: Body, input: &Input, held: &mut Held) -> Result<Body, Status> {
     let bytes = collect(body, MESSAGE_BYTES_MAX, held).await?;
     let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;
     let mut frames = Frames::default();
     frames.push(bytes.clone());
-    while frames.next(message)?.is_some() {}
+    while frames.next(input)?.is_some() {}
     Ok(Body::new(Full::new(bytes)))
 }
 

@@ -12,13 +12,12 @@ use futures_util::stream;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
 use hyper::body::Frame;
-use prost_reflect::MessageDescriptor;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-use super::wire::{self, Frames, PREFIX_BYTES};
+use super::wire::{self, Frames, Input, PREFIX_BYTES};
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
 
@@ -130,17 +129,17 @@ pub(super) async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Re
     collected.map_err(late)?
 }
 
-/// The body of a request that is many messages: each is passed on once it is whole, and checked if `message` says what it is.
-pub(super) fn streamed(body: Body, message: Option<&MessageDescriptor>, held: Held) -> Body {
+/// The body of a request that is many messages: each is passed on once it is whole, and checked if `input` says what it is.
+pub(super) fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
     struct Checked {
         body: Body,
-        message: Option<MessageDescriptor>,
+        input: Option<&'static Input>,
         frames: Frames,
         held: Held,
     }
     let start = Some(Checked {
         body,
-        message: message.cloned(),
+        input,
         frames: Frames::default(),
         held,
     });
@@ -148,8 +147,8 @@ pub(super) fn streamed(body: Body, message: Option<&MessageDescriptor>, held: He
     let checked = stream::unfold(start, move |checked| async move {
         let mut checked = checked?;
         loop {
-            let next = match &checked.message {
-                Some(message) => checked.frames.next(message),
+            let next = match checked.input {
+                Some(input) => checked.frames.next(input),
                 None => checked.frames.cut(),
             };
             match next {

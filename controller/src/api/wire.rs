@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
 use model::plain::Shapes;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
+use prost_reflect::{DescriptorPool, DynamicMessage};
 use tonic::Status;
 
 /// Largest request: an apply as large as one entry of the log may be, and what the call puts around it.
@@ -18,46 +18,59 @@ const NAMED_MAX: usize = 10;
 /// What a call takes.
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
-    /// Its message.
-    pub(crate) message: MessageDescriptor,
+    /// The full name of its message.
+    pub(crate) message: String,
     /// Many of them, one after the other.
     pub(crate) streamed: bool,
     /// Its answers come one after the other.
     pub(crate) answered_by_many: bool,
 }
 
-static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(rpc::DESCRIPTORS).expect("the build compiled these descriptors"));
-static SHAPES: LazyLock<Shapes> = LazyLock::new(|| Shapes::of(&POOL));
+/// What nearly all requests need of the schema. Its descriptors take megabytes, and are kept only once one has needed more.
+struct Calls {
+    /// By path.
+    inputs: HashMap<String, Input>,
+    shapes: Shapes,
+}
 
-/// By path.
-static INPUTS: LazyLock<HashMap<String, Input>> = LazyLock::new(|| {
-    let inputs = POOL.services().flat_map(|service| {
+static POOL: LazyLock<DescriptorPool> = LazyLock::new(pool);
+static CALLS: LazyLock<Calls> = LazyLock::new(|| {
+    let pool = pool();
+    let inputs = pool.services().flat_map(|service| {
         let methods: Vec<_> = service.methods().collect();
         methods.into_iter().map(move |method| {
             let path = format!("/{}/{}", service.full_name(), method.name());
             let input = Input {
-                message: method.input(),
+                message: method.input().full_name().to_owned(),
                 streamed: method.is_client_streaming(),
                 answered_by_many: method.is_server_streaming(),
             };
             (path, input)
         })
     });
-    inputs.collect()
+    Calls {
+        inputs: inputs.collect(),
+        shapes: Shapes::of(&pool),
+    }
 });
+
+fn pool() -> DescriptorPool {
+    DescriptorPool::decode(rpc::DESCRIPTORS).expect("the build compiled these descriptors")
+}
 
 /// What the call of this path takes.
 pub(crate) fn input(path: &str) -> Option<&'static Input> {
-    INPUTS.get(path)
+    CALLS.inputs.get(path)
 }
 
 /// Refuses a message of which a part would be dropped: fields that this version does not know, or the first of two cases that
 /// exclude each other.
-pub(crate) fn check(descriptor: &MessageDescriptor, bytes: &[u8]) -> Result<(), Status> {
-    if SHAPES.is_plain(descriptor, bytes) {
+pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
+    if CALLS.shapes.is_plain(&input.message, bytes) {
         return Ok(());
     }
+    let descriptor = POOL.get_message_by_name(&input.message);
+    let descriptor = &descriptor.expect("the name is of the same descriptors");
     let message = DynamicMessage::decode(descriptor.clone(), bytes)
         .map_err(|cause| Status::invalid_argument(format!("not a valid {}: {cause}", descriptor.name())))?;
     let mut unknown = model::unknown::of(&message);
@@ -97,12 +110,12 @@ impl Frames {
     }
 
     /// The next whole message with its prefix, checked. A compressed one is left to the server, which refuses it.
-    pub(crate) fn next(&mut self, descriptor: &MessageDescriptor) -> Result<Option<Bytes>, Status> {
+    pub(crate) fn next(&mut self, input: &Input) -> Result<Option<Bytes>, Status> {
         let frame = self.cut()?;
         if let Some(bytes) = &frame
             && bytes.first() == Some(&0)
         {
-            check(descriptor, bytes.get(PREFIX_BYTES..).unwrap_or_default())?;
+            check(input, bytes.get(PREFIX_BYTES..).unwrap_or_default())?;
         }
         Ok(frame)
     }
@@ -158,25 +171,25 @@ mod tests {
 
     #[test]
     fn an_unknown_field_of_a_call_is_named() {
-        let descriptor = &input("/bulkhead.rpc.v1.Api/Scale").unwrap().message;
+        let taken = input("/bulkhead.rpc.v1.Api/Scale").unwrap();
         let mut bytes = ScaleRequest::default().encode_to_vec();
-        assert!(check(descriptor, &bytes).is_ok());
+        assert!(check(taken, &bytes).is_ok());
         bytes.extend([0x9a, 0x06, 1, b'x']); // field 99
-        let refused = check(descriptor, &bytes).unwrap_err();
+        let refused = check(taken, &bytes).unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument);
         assert!(refused.message().contains("#99"), "{}", refused.message());
     }
 
     #[test]
     fn a_second_case_of_a_call_is_refused_with_its_place() {
-        let descriptor = &input("/bulkhead.rpc.v1.Api/Apply").unwrap().message;
+        let taken = input("/bulkhead.rpc.v1.Api/Apply").unwrap();
         // An emptyDir and a secret in one volume, with all that is around it.
         let mut bytes = vec![2 << 3 | 2, 0, 5 << 3 | 2, 0];
         for number in [3, 4, 3, 1, 1] {
             let length = u8::try_from(bytes.len()).unwrap();
             bytes.splice(0..0, [number << 3 | 2, length]);
         }
-        let refused = check(descriptor, &bytes).unwrap_err();
+        let refused = check(taken, &bytes).unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument);
         let place = "items[0].object.pod.spec.volumes[0]: emptyDir and secret exclude each other";
         assert_eq!(refused.message(), place);
@@ -199,7 +212,7 @@ mod tests {
             let mut out = Vec::new();
             for chunk in body.chunks(size) {
                 frames.push(chunk);
-                while let Some(frame) = frames.next(&taken.message).unwrap() {
+                while let Some(frame) = frames.next(taken).unwrap() {
                     out.extend_from_slice(&frame);
                 }
             }
@@ -213,9 +226,6 @@ mod tests {
         let taken = input("/bulkhead.rpc.v1.Api/Exec").unwrap();
         let mut frames = Frames::default();
         frames.push(&[0, 0xff, 0xff, 0xff, 0xff][..]);
-        assert_eq!(
-            frames.next(&taken.message).unwrap_err().code(),
-            Code::InvalidArgument
-        );
+        assert_eq!(frames.next(taken).unwrap_err().code(), Code::InvalidArgument);
     }
 }

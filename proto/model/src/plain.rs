@@ -52,9 +52,9 @@ impl Shapes {
         Self { places, messages }
     }
 
-    /// Whether these bytes are such a message, with known fields alone, each of them once. False says nothing.
-    pub fn is_plain(&self, message: &MessageDescriptor, bytes: &[u8]) -> bool {
-        let place = self.places.get(message.full_name());
+    /// Whether these bytes are the message of this full name, with known fields alone, each of them once. False says nothing.
+    pub fn is_plain(&self, message: &str, bytes: &[u8]) -> bool {
+        let place = self.places.get(message);
         place.is_some_and(|place| self.walk(*place, bytes, DEPTH_MAX))
     }
 
@@ -128,11 +128,11 @@ spec:
             let message = schema::message("bulkhead.v1.Object").unwrap();
             let shapes = SHAPES.get_or_init(|| Shapes::of(message.parent_pool()));
             let mut bytes = read::manifests("a.yaml", POD.as_bytes()).unwrap()[0].object.encode_to_vec();
-            prop_assert!(shapes.is_plain(&message, &bytes));
+            prop_assert!(shapes.is_plain(message.full_name(), &bytes));
             for (place, byte) in harms {
                 *place.get_mut(&mut bytes) = byte;
             }
-            if shapes.is_plain(&message, &bytes) {
+            if shapes.is_plain(message.full_name(), &bytes) {
                 let decoded = DynamicMessage::decode(message.clone(), &*bytes).unwrap();
                 prop_assert!(unknown::of(&decoded).is_empty());
                 prop_assert_eq!(cases::second(&message, &bytes), None);
