@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use controller::directories::{make_for, service_user};
-use controller::raft::{ELECTION_MS, HEARTBEAT_MS};
+use controller::raft::{ELECTION_MS, heartbeat_ms};
 use controller::run::{RunOptions, run};
 use controller::setup::{NewCluster, Places, host_port, init, issue_admin, join};
 use controller::storage_keys;
@@ -137,10 +137,10 @@ struct Run {
     /// Whether kubectl and other clients of Kubernetes are answered, at the port 1000 below that of the API
     #[arg(long, env = "BULKHEAD_KUBE_API", default_value_t = true, action = clap::ArgAction::Set, value_name = "true|false")]
     kube_api: bool,
-    /// How often the leader says that it is there, in milliseconds
-    #[arg(long, env = "BULKHEAD_HEARTBEAT_MS", default_value_t = HEARTBEAT_MS)]
-    heartbeat_ms: u64,
-    /// Shortest election timeout in milliseconds; the longest is twice that
+    /// How often the leader says that it is there, in milliseconds [default: 320, less with a shorter election timeout]
+    #[arg(long, env = "BULKHEAD_HEARTBEAT_MS")]
+    heartbeat_ms: Option<u64>,
+    /// Shortest election timeout in milliseconds; the longest is twice that, and so long a silent leader is followed
     #[arg(long, env = "BULKHEAD_ELECTION_MS", default_value_t = ELECTION_MS)]
     election_ms: u64,
 }
@@ -336,12 +336,13 @@ async fn run_member(options: Run, log: Log) -> anyhow::Result<()> {
         port.with_context(|| format!("`{address}` in member.json is not HOST:PORT"))
     };
     let election = Duration::from_millis(options.election_ms);
+    let heartbeat = options.heartbeat_ms.unwrap_or(heartbeat_ms(options.election_ms));
     let run_options = RunOptions {
         api: SocketAddr::new(options.listen, port(&identity.address)?),
         peers: SocketAddr::new(options.listen, port(&identity.peer_address)?),
         metrics: options.metrics_address,
         rest: options.kube_api,
-        heartbeat: Duration::from_millis(options.heartbeat_ms),
+        heartbeat: Duration::from_millis(heartbeat),
         election: (election, 2 * election),
         places,
     };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::Instant;
 
 use super::log;
 use super::node::{Inner, Node};
@@ -16,6 +17,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Likewise one that a busy log could fill meanwhile.
 const INTERVAL_NEAR: Duration = Duration::from_millis(200);
 const NEAR_BYTES: u64 = 1 << 30;
+/// While nothing is written only so often the log's length is looked at, and others are asked about their disks: it wakes all of them.
+const INTERVAL_IDLE: Duration = Duration::from_secs(30);
 /// A log of more segments is made shorter, however few entries it has: a gibibyte of them.
 const SEGMENTS_MAX: usize = 64;
 
@@ -23,6 +26,8 @@ const SEGMENTS_MAX: usize = 64;
 pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
     let mut pause = INTERVAL_NEAR;
     let mut asked = None;
+    // Where the log ended when all was looked at and well, and when.
+    let mut well: Option<(Option<u64>, Instant)> = None;
     loop {
         tokio::time::sleep(pause).await;
         let Some(inner) = member.upgrade() else { return };
@@ -34,13 +39,19 @@ pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
         {
             tracing::warn!(error = %cause, "failed to ask for the snapshot that was put off");
         }
-        shorten(&inner, &mut asked).await;
+        let has_room = inner.room.nearly_full(inner.id).is_none();
+        let end = inner.raft.metrics().borrow_watched().last_log_index;
+        if well.is_some_and(|(then, at)| then == end && at.elapsed() < INTERVAL_IDLE) && has_room {
+            continue;
+        }
+        let is_done = shorten(&inner, &mut asked).await;
         let node = Node { inner };
         let leads = node.leadership().borrow().is_me;
         let full = match leads {
             true => lead(&node).await,
             false => None,
         };
+        well = (is_done && full.is_none()).then(|| (end, Instant::now()));
         node.inner.full_majority.store(full.map(Arc::new));
     }
 }
@@ -49,19 +60,19 @@ pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
 /// keeps of them for members that lag could take all of the disk, and that would never end.
 ///
 /// `asked`: the newest segment and the snapshot that there were when one was asked for. Another one gains something only when
-/// either has changed.
-async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId>)>) {
+/// either has changed. Whether the log is as short as it needs to be.
+async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId>)>) -> bool {
     let segments = match log::segments(&inner.directory) {
         Ok(segments) => segments,
         Err(cause) => {
             tracing::warn!(error = %crate::chain(&cause), "failed to see how long the log is");
-            return;
+            return false;
         }
     };
     let nearly_full = inner.room.nearly_full(inner.id).is_some();
     let newest = match segments[..] {
         [_, .., newest] if nearly_full || segments.len() > SEGMENTS_MAX => newest,
-        _ => return, // the last one stays: it is written to
+        _ => return true, // the last one stays: it is written to
     };
     let (applied, snapshot, purged) = {
         let metrics = inner.raft.metrics();
@@ -75,11 +86,12 @@ async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId
         *asked = Some((newest, snapshot));
         inner.raft.trigger().snapshot().await
     } else {
-        return;
+        return false;
     };
     if let Err(cause) = told {
         tracing::warn!(error = %cause, "failed to have the log made shorter");
     }
+    false
 }
 
 /// Gives the lead to a voter with room, if this member has none. Why nothing can be written, when most have none.

@@ -21,9 +21,10 @@ pub mod types;
 pub use forward::{ChangeError, ProposeError, ReadError};
 pub use machine::{Applied, Changed};
 pub use members::MemberInfo;
-pub use node::{ELECTION_MS, HEARTBEAT_MS, Leadership, Node, NodeConfig, StartError, Timings};
+pub use node::{Leadership, Node, NodeConfig, StartError, Timings};
 pub use peers::{Channel, Peers};
 pub use snapshot::SnapshotError;
+pub use timer::{ELECTION_MS, heartbeat_ms};
 pub use types::{Member, MemberId};
 
 #[cfg(test)]

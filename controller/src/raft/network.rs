@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -22,7 +21,7 @@ use rpc::v1::raft_client::RaftClient;
 use rpc::v1::{Envelope, SnapshotChunk, snapshot_chunk};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
 
@@ -267,7 +266,7 @@ impl<D: Dir> NetStreamAppend<Types> for Peer<D> {
                 });
                 let envelope = envelope.ok();
                 let bytes = envelope.as_ref().map_or(0, |envelope| envelope.payload.len());
-                sent.lock().push_back(bytes);
+                sent.send_modify(|sizes| sizes.push_back(bytes));
                 std::future::ready(envelope)
             });
             let answers = client.append(Request::new(envelopes));
@@ -293,14 +292,7 @@ impl<D: Dir> NetStreamAppend<Types> for Peer<D> {
 }
 
 /// Sizes of the messages of one append stream that have no answer yet, oldest first.
-#[derive(Clone, Default)]
-struct Unanswered(Arc<Mutex<VecDeque<usize>>>);
-
-impl Unanswered {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<usize>> {
-        self.0.lock().expect("no holder panics")
-    }
-}
+type Unanswered = watch::Sender<VecDeque<usize>>;
 
 /// The answers of one append stream: the time runs only while one is owed.
 struct Waiting {
@@ -310,22 +302,27 @@ struct Waiting {
 
 impl Waiting {
     async fn next<D: Dir>(&mut self, peer: &Peer<D>) -> Option<Result<StreamAppendResult<Types>, Failure>> {
-        loop {
-            let owed = self.unanswered.lock().front().copied();
-            let on_its_way = owed.unwrap_or(0) as u64 * 1000 / LINK_BYTES;
-            let patience = APPEND_TIMEOUT + Duration::from_millis(on_its_way);
-            match tokio::time::timeout(patience, self.answers.message()).await {
-                Ok(Ok(None)) => return None,
-                Ok(Ok(Some(envelope))) => {
-                    self.unanswered.lock().pop_front();
-                    return Some(codec::decode(&envelope.payload).map_err(|status| failure(&status)));
-                }
-                Ok(Err(status)) => return Some(Err(failure(&status))),
-                Err(_) if owed.is_some() => return Some(Err(peer.timeout("answer", patience))),
-                Err(_) => {} // idle
-            }
-        }
+        let answer = tokio::select! {
+            biased;
+            answer = self.answers.message() => answer.transpose()?,
+            patience = overdue(&self.unanswered) => return Some(Err(peer.timeout("answer", patience))),
+        };
+        self.unanswered.send_modify(|sizes| {
+            sizes.pop_front();
+        });
+        let answer = answer.and_then(|envelope| codec::decode(&envelope.payload));
+        Some(answer.map_err(|status| failure(&status)))
     }
+}
+
+/// Resolves when the oldest message has been without an answer for too long, with that time.
+async fn overdue(unanswered: &Unanswered) -> Duration {
+    let mut sizes = unanswered.subscribe();
+    let owed = sizes.wait_for(|sizes| !sizes.is_empty()).await;
+    let bytes = owed.map(|sizes| sizes[0]).expect("the sender is right here");
+    let patience = APPEND_TIMEOUT + Duration::from_millis(bytes as u64 * 1000 / LINK_BYTES);
+    tokio::time::sleep(patience).await;
+    patience
 }
 
 /// What the first chunk of a snapshot says.

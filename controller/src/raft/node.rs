@@ -27,7 +27,7 @@ use super::machine::{Applied, Changed, Published, StateMachine};
 use super::network::Network;
 use super::peers::{Channel, Lane, Peers};
 use super::snapshot::{SnapshotError, Snapshots};
-use super::timer::{self, Heard};
+use super::timer::{self, ELECTION_MS, HEARTBEAT_MS, Heard};
 use super::types::{LogId, Member, MemberId, Proposal, Types, seeded};
 use crate::figures::SECONDS;
 use crate::store::{Dir, Disk, NearlyFull, Watched};
@@ -40,12 +40,6 @@ const _: () = assert!(
     PROPOSALS_KIB_MAX as usize > COMMAND_BYTES_MAX / 1024,
     "the largest one fits"
 );
-/// How often a leader says that it is there, in milliseconds: each time wakes every member.
-pub const HEARTBEAT_MS: u64 = 150;
-/// Shortest election timeout in milliseconds; the longest is twice that. A follower waits for the longest and then for its own: a
-/// leader is missed 0.68 to 0.9 s after it was last heard. That is below a second, and above what a busy machine stalls: one that
-/// hears nobody for the longest gives up its lead.
-pub const ELECTION_MS: u64 = 225;
 /// A restarted member waits this long for a leader before it serves what it has.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,7 +52,7 @@ pub struct NodeConfig {
     pub keys: Keys,
     /// How often the leader says that it is there.
     pub heartbeat: Duration,
-    /// Shortest and longest wait of a follower before it stands for election, beyond the longest.
+    /// Shortest and longest wait between two elections. A silent leader is followed for the longest.
     pub election: (Duration, Duration),
     /// Entries after which a snapshot is made.
     pub snapshot_entries: u64,

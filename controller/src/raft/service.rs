@@ -146,13 +146,18 @@ impl<D: Dir> RaftService for PeerService<D> {
     async fn vote(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
         member(&request)?;
         let request = codec::decode(&request.into_inner().payload)?;
+        self.node.inner.heard.of_a_candidate();
         answer(&self.node.raft().vote(request).await.map_err(fatal)?)
     }
 
     async fn pre_vote(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
         member(&request)?;
         let request = codec::decode(&request.into_inner().payload)?;
-        answer(&self.node.raft().pre_vote(request).await.map_err(fatal)?)
+        let vote = self.node.raft().pre_vote(request).await.map_err(fatal)?;
+        if vote.vote_granted {
+            self.node.inner.heard.of_a_candidate();
+        }
+        answer(&vote)
     }
 
     async fn transfer(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
