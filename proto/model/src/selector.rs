@@ -341,12 +341,20 @@ impl Fields {
         let meta = crate::object::meta(object);
         // The usual fields without making JSON of a whole object.
         let mut tree = None;
+        let pod = crate::object::of::<proto::v1::Pod>(object);
         self.terms.iter().all(|(path, equal, wanted)| {
-            let found = match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-                ["metadata", "name"] => meta.name == *wanted || is_of(object, wanted),
-                ["metadata", "namespace"] => meta.namespace == *wanted,
-                ["metadata", "uid"] => meta.uid == *wanted,
-                path => text_at(tree.get_or_insert_with(|| write::json(object)), path) == *wanted,
+            let path: Vec<&str> = path.iter().map(String::as_str).collect();
+            let found = match (path.as_slice(), pod) {
+                (["metadata", "name"], _) => meta.name == *wanted || is_of(object, wanted),
+                (["metadata", "namespace"], _) => meta.namespace == *wanted,
+                (["metadata", "uid"], _) => meta.uid == *wanted,
+                (["spec", "nodeName"], Some(pod)) => {
+                    pod.spec.as_ref().map_or("", |spec| &spec.node_name) == wanted
+                }
+                (["status", "phase"], Some(pod)) => {
+                    pod.status.as_ref().map_or("", |status| &status.phase) == wanted
+                }
+                (path, _) => text_at(tree.get_or_insert_with(|| write::json(object)), path) == *wanted,
             };
             found == *equal
         })
