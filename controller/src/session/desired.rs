@@ -148,7 +148,7 @@ impl Known {
         if self
             .peers
             .as_ref()
-            .is_none_or(|known| others(known, node).ne(others(peers, node)))
+            .is_none_or(|known| !Arc::ptr_eq(known, peers) && others(known, node).ne(others(peers, node)))
         {
             head.peers_changed = true;
             head.peers = others(peers, node).cloned().collect();
