@@ -267,6 +267,13 @@ fn says_all(new: &Value, old: &Value) -> bool {
 /// What scripts read is where it was.
 #[track_caller]
 fn reads_the_same(old: Ctl, new: Ctl) {
+    // One that is on its way out may be gone between the two looks.
+    wait_for("pods that end to be gone", MINUTE, || {
+        let pods = new.json(&["get", "pods", "-A"]);
+        let mut pods = pods["items"].as_array().into_iter().flatten();
+        pods.all(|pod| pod["metadata"]["deletionTimestamp"].is_null())
+            .then_some(())
+    });
     for kind in [
         "nodes",
         "namespaces",
