@@ -1,15 +1,17 @@
-//! What the node says of itself: its size, its addresses, its system, and the conditions that it alone can see.
+//! What the node says of itself: its size, its addresses, its system, its images, and the conditions that it alone can see.
 //! Whether it is ready is the leader's to say.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use proto::Timestamp;
-use proto::v1::{Condition, NodeAddress, NodeStatus, NodeSystemInfo, Quantity};
+use proto::v1::{Condition, ContainerImage, NodeAddress, NodeStatus, NodeSystemInfo, Quantity};
 
 use crate::events::now;
 use crate::huge_pages;
+use crate::image::Store;
 use crate::network::encryption;
 use crate::pressure::Pressure;
 use crate::settings::Settings;
@@ -25,6 +27,8 @@ const TASKS_PERCENT: u64 = 90;
 /// Connections in percent of those that the kernel follows, above which there is pressure: of a full table new ones are dropped without a
 /// word.
 const CONNECTIONS_PERCENT: u64 = 80;
+/// A list of images that has changed stays for so long: each change is a write of the whole status, and a rollout has all nodes pull.
+const IMAGES_STAY: Duration = Duration::from_secs(30);
 
 /// What the node has for pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -80,6 +84,29 @@ struct Measured {
     connections_max: u64,
 }
 
+/// The images that the node is said to have.
+#[derive(Debug, Default)]
+struct Images {
+    told: Vec<ContainerImage>,
+    changed: Option<Instant>,
+}
+
+impl Images {
+    /// Those to tell now. `there` is asked only when they may be others; none: it can't say just now.
+    fn at(
+        &mut self,
+        now: Instant,
+        there: impl FnOnce() -> Option<Vec<ContainerImage>>,
+    ) -> Vec<ContainerImage> {
+        if self.changed.is_none_or(|changed| now >= changed + IMAGES_STAY)
+            && let Some(there) = there().filter(|there| *there != self.told)
+        {
+            (self.told, self.changed) = (there, Some(now));
+        }
+        self.told.clone()
+    }
+}
+
 /// Looks at the machine.
 #[derive(Debug)]
 pub(crate) struct NodeStatuses {
@@ -89,6 +116,7 @@ pub(crate) struct NodeStatuses {
     cpus: u64,
     memory: u64,
     conditions: Vec<Condition>,
+    images: Images,
 }
 
 impl NodeStatuses {
@@ -107,13 +135,15 @@ impl NodeStatuses {
             cpus: cpus(),
             memory: meminfo("MemTotal").unwrap_or_default(),
             conditions: Vec::new(),
+            images: Images::default(),
         }
     }
 
     /// The status as it is now.
-    pub(crate) async fn look(&mut self, pressure: &Pressure) -> NodeStatus {
+    pub(crate) async fn look(&mut self, pressure: &Pressure, store: &Store) -> NodeStatus {
         let measured = measure(&self.settings.data_dir);
         self.conditions = conditions(&self.conditions, &measured, pressure, now());
+        let images = self.images.at(Instant::now(), || store.listed());
         let pages = huge_pages::offered();
         let quantities = |memory: u64, disk: u64| -> BTreeMap<String, Quantity> {
             let quantity = |text: String| Quantity { text };
@@ -141,6 +171,7 @@ impl NodeStatuses {
             addresses: self.addresses.clone(),
             node_info: Some(self.info.clone()),
             volumes: Vec::new(), // the session adds them
+            images,
         }
     }
 }
@@ -399,6 +430,21 @@ mod tests {
             status(&conditions(&[], &CALM, &small, at(1)), "MemoryPressure").status,
             "True"
         );
+    }
+
+    #[test]
+    fn the_first_change_of_images_is_told_at_once_and_the_next_half_a_minute_later() {
+        let (mut images, begin) = (Images::default(), Instant::now());
+        let mut told = |seconds, there: Option<usize>| {
+            let there = there.map(|count| vec![ContainerImage::default(); count]);
+            images.at(begin + Duration::from_secs(seconds), || there).len()
+        };
+        assert_eq!([told(0, Some(0)), told(1, Some(1))], [0, 1]);
+        assert_eq!(
+            [told(11, Some(2)), told(30, Some(3)), told(31, Some(4))],
+            [1, 1, 4]
+        );
+        assert_eq!([told(70, None), told(71, Some(4)), told(72, Some(0))], [4, 4, 0]);
     }
 
     #[test]

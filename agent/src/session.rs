@@ -367,7 +367,7 @@ impl Session {
     /// The node as it is now.
     async fn look(&mut self) -> NodeStatus {
         let pressure = self.node.pressure.borrow().clone();
-        let mut status = self.statuses.look(&pressure).await;
+        let mut status = self.statuses.look(&pressure, &self.node.images).await;
         status.volumes = self.node.volumes.told();
         status.conditions.extend(self.node.entrance.borrow().clone());
         self.node.travel.borrow().tell(&mut status);

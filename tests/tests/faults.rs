@@ -144,6 +144,15 @@ fn a_killed_agent_finds_its_containers_again() {
         let restarts = pod.pointer("/status/containerStatuses/0/restartCount");
         assert!(restarts.is_none_or(|count| count == 0), "restarts: {restarts:?}");
     }
+    // An agent says at once which images it has, by digest and by tag.
+    let image = model::image::in_full(&text(&pods[0], "/spec/containers/0/image")).expect("a reference");
+    wait_for("the node to list its image", Duration::from_secs(30), || {
+        let node = cluster.get("node/node-1");
+        let mut images = node.pointer("/status/images")?.as_array()?.iter();
+        let listed = images.find(|listed| listed["names"][1] == image)?;
+        (listed["sizeBytes"].as_i64() > Some(0) && text(listed, "/names/0").contains("@sha256:"))
+            .then_some(())
+    });
     counted.end(&cluster);
     cluster.ok(&["delete", "deployment/hello", "--cascade", "foreground"]);
     wait_for("the end of adopted containers", Duration::from_secs(30), || {

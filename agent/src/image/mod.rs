@@ -37,8 +37,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 
+use proto::v1::ContainerImage;
 use serde::{Deserialize, Serialize};
 
 pub use credentials::Credentials;
@@ -234,6 +235,25 @@ impl Store {
             .iter()
             .map(|(reference, record)| self.image(reference.clone(), record))
             .collect()
+    }
+
+    /// The images as the node's status lists them: each under its digest and its tags. None while the store changes: that may take
+    /// seconds, and who asks has heartbeats to send.
+    pub(crate) fn listed(&self) -> Option<Vec<ContainerImage>> {
+        let index = match self.index.try_lock() {
+            Ok(index) => index,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => return None,
+        };
+        let mut by_digest: BTreeMap<&str, ContainerImage> = BTreeMap::new();
+        for (reference, record) in index.iter() {
+            let image = by_digest.entry(&record.digest).or_default();
+            image.size_bytes = i64::try_from(record.size_bytes).unwrap_or(i64::MAX);
+            let name = reference.split('@').next().unwrap_or(reference);
+            image.names.push(format!("{name}@{}", record.digest));
+            image.names.push(reference.clone());
+        }
+        Some(model::image::listed(by_digest.into_values().collect()))
     }
 
     /// Forgets a reference and removes what no other one needs. Fine when it is not there.

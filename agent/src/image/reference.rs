@@ -15,21 +15,14 @@ impl Reference {
     /// As docker reads it: docker.io, `library/` and `latest` are filled in.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let parts = model::image::parse(text)?;
-        let registry = match parts.registry {
-            None | Some("index.docker.io") => "docker.io",
-            Some(registry) => registry,
-        };
-        let repository = match parts.repository {
-            name if registry == "docker.io" && !name.contains('/') => format!("library/{name}"),
-            name => name.to_owned(),
-        };
+        let (registry, repository) = parts.home();
         let tag = match (parts.tag, parts.digest) {
             (None, None) => Some("latest"),
             (tag, _) => tag,
         };
         Ok(Self {
             registry: registry.to_owned(),
-            repository,
+            repository: repository.into_owned(),
             tag: tag.map(str::to_owned),
             digest: parts.digest.map(str::to_owned),
         })

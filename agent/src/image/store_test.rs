@@ -127,6 +127,21 @@ fn an_oci_layout_becomes_an_image() {
 }
 
 #[test]
+fn an_image_is_listed_once_with_its_digest_and_its_tags_and_nobody_waits_for_that() {
+    let fixture = Fixture::new();
+    let import = |name| fixture.import(&two_layers(false), Some(name)).unwrap().remove(0);
+    let (image, _) = (import("example.com/app:1"), import("example.com/app:2"));
+    let by_digest = format!("example.com/app@{}", image.digest);
+    let listed = ContainerImage {
+        names: vec![by_digest, "example.com/app:1".into(), "example.com/app:2".into()],
+        size_bytes: image.size_bytes.try_into().unwrap(),
+    };
+    assert_eq!(fixture.store.listed(), Some(vec![listed]));
+    let _changing = lock(&fixture.store.index);
+    assert_eq!(fixture.store.listed(), None);
+}
+
+#[test]
 fn a_layer_without_its_last_padding_is_taken_and_a_cut_one_refused() {
     let whole = tar_of(&[("bin/app", b"program")]);
     // Header and content, without what fills the block and ends the archive.

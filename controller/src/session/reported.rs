@@ -2,11 +2,12 @@
 
 use std::net::Ipv4Addr;
 
-use model::object;
+use model::{image, object};
+use proto::Message;
 use proto::v1::{Event, EventSource, Node, NodeAddress, NodeStatus, ObjectReference, Pod};
 use rpc::v1::{Hello, PodReport, Usage};
-use state::level::{CHANGES_OF_THE_CA, ENCRYPTION, LEVELS_OF_AGENTS, QUOTAS, VOLUMES};
-use state::{SCHEMA_LEVEL_MIN, State};
+use state::level::{CHANGES_OF_THE_CA, ENCRYPTION, IMAGES, LEVELS_OF_AGENTS, QUOTAS, VOLUMES};
+use state::{SCHEMA_LEVEL_MIN, STATUS_BYTES_MAX, State};
 use tonic::Status;
 
 use super::desired::{INTERNAL_IP, Known};
@@ -78,6 +79,14 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -
         address: agent.address.to_string(),
     };
     status.addresses.insert(0, own);
+    status.images = match cluster >= IMAGES {
+        true => image::listed(status.images),
+        false => Vec::new(),
+    };
+    // A status that is too large is dropped whole, and images are the least of it.
+    while !status.images.is_empty() && status.encoded_len() > STATUS_BYTES_MAX {
+        status.images.pop();
+    }
     status
 }
 
@@ -165,7 +174,7 @@ fn short(text: &str, bytes_max: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proto::v1::ObjectMeta;
+    use proto::v1::{ContainerImage, ObjectMeta};
     use state::SCHEMA_LEVEL;
     use tonic::Code;
 
@@ -235,6 +244,33 @@ mod tests {
             .map(|known| known.address.as_str())
             .collect();
         assert_eq!(addresses, ["10.0.0.7", "n1"]);
+    }
+
+    #[test]
+    fn images_are_passed_on_in_full_once_all_members_know_them_and_where_there_is_room() {
+        let image = |name: &str| ContainerImage {
+            names: vec![name.to_owned()],
+            size_bytes: 1,
+        };
+        let mut claimed = NodeStatus {
+            images: vec![image("web"), image("no image")],
+            ..Default::default()
+        };
+        let agent = Agent {
+            address: Ipv4Addr::new(10, 0, 0, 7),
+            schema_level: SCHEMA_LEVEL,
+            issuer: String::new(),
+        };
+        for cluster in SCHEMA_LEVEL_MIN..=SCHEMA_LEVEL {
+            let status = node_status(claimed.clone(), &agent, cluster);
+            assert!(model::level::of(&status, "bulkhead.v1.NodeStatus") <= cluster);
+        }
+        let status = node_status(claimed.clone(), &agent, IMAGES);
+        assert_eq!(status.images, [image("docker.io/library/web:latest")]);
+        claimed.node_info.get_or_insert_default().os_image =
+            "x".repeat(STATUS_BYTES_MAX - status.encoded_len());
+        let full = node_status(claimed, &agent, IMAGES);
+        assert!(full.images.is_empty() && full.encoded_len() <= STATUS_BYTES_MAX);
     }
 
     #[test]

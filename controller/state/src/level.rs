@@ -76,6 +76,8 @@ pub(crate) const PRESSURE: u32 = 12;
 pub(crate) const RESIZE: u32 = 12;
 /// The level of definitions with rules in CEL: older members would take objects that break them.
 const RULES: u32 = 12;
+/// The level of what a node's status says of its images.
+pub const IMAGES: u32 = 14;
 /// The level of tokens that remember who used them, and of nodes that join in the same step.
 pub const JOINS_TRIED_AGAIN: u32 = 7;
 

@@ -1,5 +1,5 @@
 //! Where pods go: rules say which nodes may have a pod, and of those the one is taken that has fewest pods of the same manager,
-//! then most room.
+//! then most room; one that has the pod's images counts as having somewhat more.
 //!
 //! Pods of one template are placed together: one look at the emptiest nodes finds as many as there are pods, since a node that was
 //! taken only gets worse.
@@ -11,6 +11,7 @@ mod affinity;
 mod bonds;
 mod choose;
 mod fleet;
+mod images;
 mod labels;
 mod ports;
 pub(crate) mod preempt;

@@ -1,9 +1,23 @@
 //! References of images: `nginx`, `registry.example.com:5000/team/app:1.2@sha256:...`.
 
+use std::borrow::Cow;
+
+use proto::Message;
+use proto::v1::ContainerImage;
+
 use crate::text::shown;
 
 /// Longest name of a repository, as registries have it.
 const NAME_MAX: usize = 255;
+/// Most images in a node's status: as many as a kubelet lists.
+const LISTED_MAX: usize = 50;
+/// Most names of each there, likewise.
+const LISTED_NAMES_MAX: usize = 5;
+/// Longest name there, in bytes: a repository's and a digest's, and 120 for the registry.
+const LISTED_NAME_BYTES_MAX: usize = 512;
+/// Most bytes of all of them: twice what 50 with usual names take. Each member keeps that of each node, and each change of a status has
+/// them in the log again.
+const LISTED_BYTES_MAX: usize = 20 << 10;
 
 /// The parts of a reference, as written.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +30,55 @@ pub struct Reference<'a> {
     pub tag: Option<&'a str>,
     /// Digest, if one was written: `sha256:...`.
     pub digest: Option<&'a str>,
+}
+
+impl<'a> Reference<'a> {
+    /// Registry and repository as docker reads them: docker.io and `library/` are filled in.
+    pub fn home(&self) -> (&'a str, Cow<'a, str>) {
+        let registry = match self.registry {
+            None | Some("index.docker.io") => "docker.io",
+            Some(registry) => registry,
+        };
+        match self.repository {
+            name if registry == "docker.io" && !name.contains('/') => {
+                (registry, format!("library/{name}").into())
+            }
+            name => (registry, name.into()),
+        }
+    }
+}
+
+/// The name by which images are compared: with its registry, and with its digest or else its tag, `latest` where there is neither.
+/// None: it is no reference.
+pub fn in_full(text: &str) -> Option<String> {
+    let parts = parse(text).ok()?;
+    let (registry, repository) = parts.home();
+    Some(match parts.digest {
+        Some(digest) => format!("{registry}/{repository}@{digest}"),
+        None => format!("{registry}/{repository}:{}", parts.tag.unwrap_or("latest")),
+    })
+}
+
+/// Images as a node's status has them: the largest first, their names in full, within the limits above. What is beyond those, or no image,
+/// is left out: the rest of a status has to get through.
+pub fn listed(mut images: Vec<ContainerImage>) -> Vec<ContainerImage> {
+    images.sort_by(|one, other| (other.size_bytes, &one.names).cmp(&(one.size_bytes, &other.names)));
+    let good = images.into_iter().filter_map(|image| {
+        let mut names = Vec::new();
+        for name in image.names.iter().filter_map(|name| in_full(name)) {
+            if names.len() < LISTED_NAMES_MAX && name.len() <= LISTED_NAME_BYTES_MAX && !names.contains(&name)
+            {
+                names.push(name);
+            }
+        }
+        (!names.is_empty() && image.size_bytes >= 0).then_some(ContainerImage { names, ..image })
+    });
+    let mut bytes = 0;
+    let within = good.take(LISTED_MAX).take_while(|image| {
+        bytes += image.encoded_len();
+        bytes <= LISTED_BYTES_MAX
+    });
+    within.collect()
 }
 
 /// Takes a reference apart; an error says what is wrong.
@@ -198,6 +261,50 @@ mod tests {
         ] {
             assert!(parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn names_of_one_image_are_the_same_in_full() {
+        let digest = format!("sha256:{}", "0".repeat(64));
+        let by_digest = format!("docker.io/library/nginx@{digest}");
+        for (name, full) in [
+            ("nginx", "docker.io/library/nginx:latest"),
+            ("index.docker.io/nginx:1", "docker.io/library/nginx:1"),
+            ("team/app", "docker.io/team/app:latest"),
+            ("localhost:5000/app", "localhost:5000/app:latest"),
+            (&format!("nginx@{digest}"), &by_digest),
+            (&format!("nginx:1@{digest}"), &by_digest),
+        ] {
+            assert_eq!(in_full(name).as_deref(), Some(full));
+            assert_eq!(in_full(full).as_deref(), Some(full));
+        }
+        assert_eq!(in_full("A B"), None);
+    }
+
+    #[test]
+    fn a_node_lists_its_largest_images_within_limits() {
+        let image = |names: &[&str], size_bytes| ContainerImage {
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
+            size_bytes,
+        };
+        let many = listed((0..60).map(|size| image(&[&format!("a:{size}")], size)).collect());
+        assert_eq!(many.len(), LISTED_MAX);
+        assert_eq!(many[0], image(&["docker.io/library/a:59"], 59));
+        assert_eq!(listed(many.clone()), many);
+
+        let long = format!("{}.example/a", "r".repeat(LISTED_NAME_BYTES_MAX));
+        let odd = vec![
+            image(&["a"], -1),
+            image(&["A B", &long], 9),
+            image(&["b", "b:latest", "b:2", "b:3", "b:4", "b:5", "b:6"], 1),
+        ];
+        let names = ["latest", "2", "3", "4", "5"].map(|tag| format!("docker.io/library/b:{tag}"));
+        assert_eq!(listed(odd), [image(&names.each_ref().map(String::as_str), 1)]);
+
+        let names = ["a", "b", "c"].map(|letter| letter.repeat(NAME_MAX));
+        let wordy = listed(vec![image(&names.each_ref().map(String::as_str), 1); LISTED_MAX]);
+        assert_eq!(wordy.len(), LISTED_BYTES_MAX / wordy[0].encoded_len());
+        assert!(wordy.len() < LISTED_MAX);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The best nodes for pods that are alike, one after the other.
 //!
 //! Nodes are looked at in the order of the fleet, the emptiest first, and only as long as one that comes later may be better than the
-//! best so far: of thousands that is a few more than there are pods.
+//! best so far: of thousands that is a few more than there are pods. Those that have the pods' images stand where their lead puts them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -11,6 +11,7 @@ use smol_str::SmolStr;
 
 use super::bonds::{Bonds, Cost};
 use super::fleet::{ByName, Fleet, move_to};
+use super::images::Leads;
 use super::slot::Use;
 use super::{Slot, affinity, taint};
 use crate::board::classes::OnNode;
@@ -57,7 +58,7 @@ impl Ask<'_> {
 }
 
 /// The smallest goes first: where fewest are that are to be spread over nodes, then those without taints that would rather have no such
-/// pods, then the most liked, then those with fewest pods of the same manager, then the emptiest.
+/// pods, then the most liked, then those with fewest pods of the same manager, then the emptiest, with its lead.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     crowd: i64,
@@ -100,6 +101,7 @@ impl Least {
 struct Search<'a, 'b> {
     ask: &'a Ask<'a>,
     least_beside: u32,
+    leads: &'a Leads,
     bonds: &'a mut Bonds<'b>,
     slots: &'a mut ByName,
     /// Of the nodes that were looked at and may take one.
@@ -125,31 +127,41 @@ impl Fleet {
     /// Nodes for up to `count` pods, which then have their room there.
     pub(crate) fn choose(&mut self, ask: &Ask, bonds: &mut Bonds, count: usize) -> Vec<SmolStr> {
         let least_beside = self.least_beside(ask);
+        let names = ask.names();
+        let leads = match &names {
+            Some(names) if names.len() < 2 => Leads::default(), // nothing is to be chosen
+            _ => self.holders.leads(ask.template, self.slots.len()),
+        };
         let Fleet { slots, order, .. } = self;
-        let (mut all, mut some);
-        let rest: &mut dyn Iterator<Item = Place> = match ask.names() {
-            None => {
-                all = order.iter().cloned();
-                &mut all
-            }
-            Some(names) => {
-                let found = names.iter().filter_map(|name| slots.get_key_value(*name));
-                let found = found.filter_map(|(name, slot)| Some((slot.place()?, name.clone())));
-                let mut found: Vec<Place> = found.collect();
-                found.sort_unstable();
-                some = found.into_iter();
-                &mut some
-            }
+        let (chosen, moved) = {
+            let (mut all, mut mixed, mut some);
+            let rest: &mut dyn Iterator<Item = Place> = match names {
+                None if leads.is_empty() => {
+                    all = order.iter().cloned();
+                    &mut all
+                }
+                None => {
+                    let ahead = in_order(leads.nodes().map(SmolStr::as_str), slots, &leads);
+                    let others = order.iter().filter(|(_, name)| !leads.has(name));
+                    mixed = merged(ahead, others.cloned());
+                    &mut mixed
+                }
+                Some(names) => {
+                    some = in_order(names.into_iter(), slots, &leads);
+                    &mut some
+                }
+            };
+            let search = Search {
+                ask,
+                least_beside,
+                leads: &leads,
+                bonds,
+                slots: &mut *slots,
+                groups: Vec::new(),
+                index: BTreeMap::new(),
+            };
+            search.run(&mut rest.peekable(), count)
         };
-        let search = Search {
-            ask,
-            least_beside,
-            bonds,
-            slots: &mut *slots,
-            groups: Vec::new(),
-            index: BTreeMap::new(),
-        };
-        let (chosen, moved) = search.run(&mut rest.peekable(), count);
         for (name, before) in moved {
             let place = slots.get(&name).and_then(Slot::place);
             move_to(order, name, Some(before), place);
@@ -160,6 +172,32 @@ impl Fleet {
 
 /// Where a node stands in the order of the fleet.
 type Place = (Use, SmolStr);
+
+/// Those of some nodes that take pods at all, the emptiest first.
+fn in_order<'a>(
+    names: impl Iterator<Item = &'a str>,
+    slots: &ByName,
+    leads: &Leads,
+) -> std::vec::IntoIter<Place> {
+    let found = names.filter_map(|name| slots.get_key_value(name));
+    let found = found.filter_map(|(name, slot)| Some((leads.place(name, slot.place()?), name.clone())));
+    let mut found: Vec<Place> = found.collect();
+    found.sort_unstable();
+    found.into_iter()
+}
+
+/// Two orders as one.
+fn merged(
+    one: impl Iterator<Item = Place>,
+    other: impl Iterator<Item = Place>,
+) -> impl Iterator<Item = Place> {
+    let (mut one, mut other) = (one.peekable(), other.peekable());
+    std::iter::from_fn(move || {
+        let next = other.peek();
+        let first = one.next_if(|first| next.is_none_or(|next| first < next));
+        first.or_else(|| other.next())
+    })
+}
 
 impl Search<'_, '_> {
     /// The chosen nodes, and where they stood before.
@@ -267,6 +305,7 @@ impl Search<'_, '_> {
         let Reverse(taken) = self.groups[group].nodes.pop()?;
         let name = taken.name;
         let slot = self.slots.get_mut(&name)?;
+        let before = slot.place()?;
         slot.take(&self.ask.template.requests);
         let slot = self.slots.get(&name)?;
         self.bonds.placed(slot);
@@ -274,10 +313,11 @@ impl Search<'_, '_> {
             && slot.takes(self.ask.template, self.ask.pinned)
             && self.bonds.may_ever_allow(slot)
         {
+            let place = self.leads.place(&name, place);
             let rank = self.rank(slot, taken.beside + 1, place, name.clone());
             self.groups[group].nodes.push(Reverse(rank));
         }
-        Some((name, taken.place))
+        Some((name, before))
     }
 }
 

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use model::{Kind, object};
 use proptest::prelude::*;
 use proto::v1::{
-    Affinity, Condition, Container, LabelSelector, Node, NodeAffinity, NodeSelectorRequirement,
-    NodeSelectorTerm, NodeSpec, NodeStatus, ObjectMeta, PodAffinity, PodAffinityTerm, PodAntiAffinity,
-    PodSpec, PodStatus, PodTemplate, PodTemplateSpec, PreferredSchedulingTerm, Quantity,
-    ResourceRequirements, Taint, TopologySpreadConstraint, WeightedPodAffinityTerm,
+    Affinity, Condition, Container, ContainerImage, LabelSelector, Node, NodeAffinity,
+    NodeSelectorRequirement, NodeSelectorTerm, NodeSpec, NodeStatus, ObjectMeta, PodAffinity,
+    PodAffinityTerm, PodAntiAffinity, PodSpec, PodStatus, PodTemplate, PodTemplateSpec,
+    PreferredSchedulingTerm, Quantity, ResourceRequirements, Taint, TopologySpreadConstraint,
+    WeightedPodAffinityTerm,
 };
 
 use super::*;
@@ -32,6 +33,8 @@ struct Machine {
     pods: u32,
     zone: Option<u32>,
     is_shy: bool,
+    /// MiB of the image of each app, if it is there.
+    images: [Option<i64>; 3],
 }
 
 fn node(number: usize, machine: &Machine) -> Node {
@@ -45,6 +48,12 @@ fn node(number: usize, machine: &Machine) -> Node {
         effect: model::taint::PREFER_NO_SCHEDULE.to_owned(),
         ..Taint::default()
     };
+    let images = APPS.iter().zip(machine.images).filter_map(|(app, size)| {
+        Some(ContainerImage {
+            names: vec![model::image::in_full(app)?],
+            size_bytes: size? << 20,
+        })
+    });
     Node {
         metadata: Some(ObjectMeta {
             uid: name.clone(),
@@ -68,6 +77,7 @@ fn node(number: usize, machine: &Machine) -> Node {
                 status: "True".to_owned(),
                 ..Condition::default()
             }],
+            images: images.collect(),
             ..NodeStatus::default()
         }),
         ..Node::default()
@@ -158,6 +168,7 @@ fn template((app, wishes): &Wanted) -> PodTemplateSpec {
         }),
         spec: Some(PodSpec {
             containers: vec![Container {
+                image: APPS[*app].to_owned(),
                 resources: Some(ResourceRequirements {
                     requests,
                     ..ResourceRequirements::default()
@@ -173,12 +184,16 @@ fn template((app, wishes): &Wanted) -> PodTemplateSpec {
 
 fn any_machine() -> impl Strategy<Value = Machine> {
     let zone = prop::option::weighted(0.9, 0..3_u32);
-    (1..4_u32, 1..7_u32, zone, prop::bool::weighted(0.2)).prop_map(|(cpu, pods, zone, is_shy)| Machine {
-        cpu,
-        pods,
-        zone,
-        is_shy,
-    })
+    let images = prop::array::uniform3(prop::option::weighted(0.4, 1..1500_i64));
+    (1..4_u32, 1..7_u32, zone, prop::bool::weighted(0.2), images).prop_map(
+        |(cpu, pods, zone, is_shy, images)| Machine {
+            images,
+            cpu,
+            pods,
+            zone,
+            is_shy,
+        },
+    )
 }
 
 fn any_wanted() -> impl Strategy<Value = Wanted> {
@@ -227,9 +242,19 @@ fn ask<'a>(key: &'a ClassKey, classes: &'a Classes) -> Ask<'a> {
     }
 }
 
+/// As a board has it, with who has which image.
+fn anew(fleet: &Fleet) -> Fleet {
+    let mut anew = Fleet::default();
+    fleet
+        .iter()
+        .for_each(|(name, slot)| anew.insert(name.clone(), slot.clone()));
+    anew
+}
+
 /// The best of all nodes for one pod, by everything that is there.
 fn best(fleet: &mut Fleet, state: &State, classes: &Classes, key: &ClassKey, ask: &Ask) -> Option<SmolStr> {
     let bonds = Bonds::of(state, classes, fleet, &key.shape);
+    let leads = fleet.holders.leads(ask.template, fleet.slots.len());
     let fitting = fleet
         .iter()
         .filter(|(_, slot)| slot.takes(ask.template, None) && bonds.misfit(slot).is_none());
@@ -244,7 +269,7 @@ fn best(fleet: &mut Fleet, state: &State, classes: &Classes, key: &ClassKey, ask
             dislike,
             cost.uneven,
             beside,
-            slot.place()?,
+            leads.place(name, slot.place()?),
             name.clone(),
         ))
     });
@@ -275,14 +300,12 @@ proptest! {
         let key = ClassKey::of(&waiting[0], pod);
         let mut classes = Classes::count(&state);
 
-        let mut fleet = Fleet::of(&state);
+        let mut fleet = anew(&Fleet::of(&state));
         let mut bonds = Bonds::of(&state, &classes, &mut fleet, &key.shape);
         let chosen = fleet.choose(&ask(&key, &classes), &mut bonds, count);
-        let mut anew = Fleet::default();
-        fleet.iter().for_each(|(name, slot)| anew.insert(name.clone(), slot.clone()));
-        prop_assert!(anew == fleet, "the order is another one");
+        prop_assert!(anew(&fleet) == fleet, "the order is another one");
 
-        let mut fleet = Fleet::of(&state);
+        let mut fleet = anew(&Fleet::of(&state));
         for number in 0..count {
             let best = best(&mut fleet, &state, &classes, &key, &ask(&key, &classes));
             prop_assert_eq!(best.as_ref(), chosen.get(number), "pod {} of {:?}", number, &chosen);

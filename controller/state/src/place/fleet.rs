@@ -7,6 +7,7 @@ use model::Kind;
 use smol_str::SmolStr;
 
 use super::Slot;
+use super::images::Holders;
 use super::slot::Use;
 use crate::board::classes::Fixed;
 use crate::load::Load;
@@ -23,6 +24,8 @@ pub(crate) struct Fleet {
     names: BTreeSet<SmolStr>,
     /// Those that take pods at all, the emptiest first.
     pub(super) order: BTreeSet<(Use, SmolStr)>,
+    /// Who has which image.
+    pub(super) holders: Holders,
     /// How nodes are grouped by labels, as far as somebody has asked since one of them changed.
     groupings: BTreeMap<Vec<String>, Vec<Grouping>>,
 }
@@ -40,16 +43,20 @@ pub(super) struct Grouping {
 
 impl PartialEq for Fleet {
     fn eq(&self, other: &Fleet) -> bool {
-        self.slots == other.slots && self.names == other.names && self.order == other.order
+        self.slots == other.slots
+            && self.names == other.names
+            && self.order == other.order
+            && self.holders == other.holders
     }
 }
 
 impl Fleet {
+    /// To ask which nodes take a pod, not which is best: nobody has gone through their images.
     pub(crate) fn of(state: &State) -> Fleet {
         let mut fleet = Fleet::default();
         for (key, _) in state.entries(Kind::Node, None, None) {
             if let Some(slot) = Slot::of(state, key.name()) {
-                fleet.insert(key.name().into(), slot);
+                fleet.put(key.name().into(), slot);
             }
         }
         fleet
@@ -68,6 +75,14 @@ impl Fleet {
 
     /// A node is there, or is so now.
     pub(crate) fn insert(&mut self, name: SmolStr, slot: Slot) {
+        let before = self.slots.get(&name).map_or(&[][..], Slot::images);
+        if before != slot.images() {
+            self.holders.exchange(&name, before, slot.images());
+        }
+        self.put(name, slot);
+    }
+
+    fn put(&mut self, name: SmolStr, slot: Slot) {
         let place = slot.place();
         let Some(there) = self.slots.get_mut(&name) else {
             self.groupings.clear();
@@ -86,6 +101,7 @@ impl Fleet {
     pub(crate) fn remove(&mut self, name: &SmolStr) {
         if let Some(before) = self.slots.remove(name) {
             self.names.remove(name);
+            self.holders.exchange(name, before.images(), &[]);
             self.groupings.clear();
             move_to(&mut self.order, name.clone(), before.place(), None);
         }

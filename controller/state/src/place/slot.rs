@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use model::taint::NO_EXECUTE;
 use model::{Kind, object};
-use proto::v1::{Node, Object, ObjectMeta, Quantity, Taint};
+use proto::v1::{ContainerImage, Node, Object, ObjectMeta, Quantity, Taint};
 
 use super::labels::Labels;
 use super::pressure::Pressure;
@@ -174,6 +174,12 @@ impl Slot {
         }
         let spec = object::of::<Node>(&self.node.object).and_then(|node| node.spec.as_ref());
         spec.map_or(&[], |spec| &spec.taints)
+    }
+
+    /// Their names are in full: sessions see to that.
+    pub(super) fn images(&self) -> &[ContainerImage] {
+        let status = object::of::<Node>(&self.node.object).and_then(|node| node.status.as_ref());
+        status.map_or(&[], |status| &status.images)
     }
 
     /// Whether it may end pods that run.

@@ -18,6 +18,7 @@ mod encryption;
 mod fencing;
 mod finalizers;
 mod history;
+mod images;
 mod indexed_job;
 mod ingress;
 mod job;

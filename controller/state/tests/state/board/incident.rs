@@ -84,6 +84,11 @@ pub(super) enum Incident {
         node: usize,
         cpu: usize,
     },
+    /// A node has some of the images, of so many MiB.
+    Images {
+        node: usize,
+        images: Vec<(&'static str, i64)>,
+    },
     Silence(usize),
     Wake(usize),
     DeleteNode(usize),
@@ -114,6 +119,10 @@ pub(super) fn any_incident() -> impl Strategy<Value = Incident> {
         "Failed",
         "gone",
     ]);
+    let image = (
+        prop::sample::select(vec!["web:0", "web:1", "big:1"]),
+        prop::sample::select(vec![1, 23, 2000]),
+    );
     prop_oneof![
         4 => (0..3_usize, 0..9_i32, 0..2_usize, 0..12_usize)
             .prop_map(|(name, replicas, image, shape)| Incident::Deploy { name, replicas, image, shape }),
@@ -145,6 +154,8 @@ pub(super) fn any_incident() -> impl Strategy<Value = Incident> {
         2 => (0..4_usize, prop::sample::select(vec!["", "NoSchedule", "PreferNoSchedule", "NoExecute"]))
             .prop_map(|(node, effect)| Incident::Taint { node, effect }),
         1 => (0..4_usize, 1..4_usize).prop_map(|(node, cpu)| Incident::Grow { node, cpu }),
+        4 => (0..4_usize, prop::collection::vec(image, 0..4))
+            .prop_map(|(node, images)| Incident::Images { node, images }),
         1 => (0..4_usize).prop_map(Incident::Silence),
         2 => (0..4_usize).prop_map(Incident::Wake),
         1 => (0..4_usize).prop_map(Incident::DeleteNode),
@@ -397,6 +408,7 @@ impl Leader {
                 ];
                 self.apply(&node_status(self.now, NODES[*node], &amounts));
             }
+            Incident::Images { node, images } => self.has_images(NODES[*node], images),
             Incident::Silence(node) => {
                 self.silent.insert(NODES[*node].to_owned(), self.now);
             }

@@ -1,0 +1,104 @@
+//! Pods rather go where their images are, and nothing else gives way to that.
+
+use model::object::{self, from};
+use model::{Kind, image};
+use proto::state::v1::command::Kind as Body;
+use proto::v1::{ContainerImage, Deployment, Node, Pod};
+
+use crate::affinity::with_spec;
+use crate::board::Leader;
+use crate::support::*;
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+impl Leader {
+    /// A node says what it has said before, and that it has these images of so many MiB.
+    pub(crate) fn has_images(&mut self, node: &str, images: &[(&str, i64)]) {
+        let there = self.state.get(&key("Node", node));
+        let Some(before) = there.and_then(|node| object::into::<Node>(node)?.status) else {
+            return;
+        };
+        let mut command = node_status(self.now, node, &[]);
+        let Some(Body::Status(batch)) = &mut command.kind else {
+            panic!("no status");
+        };
+        let images = images.iter().map(|(name, size)| ContainerImage {
+            names: vec![image::in_full(name).unwrap()],
+            size_bytes: size << 20,
+        });
+        batch.nodes[0].status.insert(before).images = images.collect();
+        assert!(self.apply(&command));
+    }
+
+    /// How many pods each node has once these are there too.
+    fn spreads(&mut self, deployments: impl IntoIterator<Item = Deployment>) -> [usize; 3] {
+        for deployment in deployments {
+            assert!(self.run(vec![put(from(deployment))]));
+            self.rest();
+        }
+        let pods = self.state.list(Kind::Pod, None, None);
+        let nodes = pods.map(|pod| object::into::<Pod>(pod).unwrap().spec.unwrap().node_name);
+        let nodes: Vec<String> = nodes.collect();
+        NODES.map(|name| nodes.iter().filter(|node| *node == name).count())
+    }
+}
+
+/// Of three nodes the last has `web`, of so many MiB.
+fn with_image(size: i64) -> Leader {
+    let mut leader = Leader::with_nodes(&NODES);
+    leader.has_images("n3", &[("web", size)]);
+    leader.rest();
+    leader
+}
+
+#[test]
+fn a_pod_goes_where_its_image_is_if_that_is_large_and_still_there() {
+    let one = |image| [deployment("web", 1, image)];
+    assert_eq!(with_image(23).spreads(one("web")), [0, 0, 1]);
+    assert_eq!(
+        with_image(23).spreads(one("docker.io/library/web:latest")),
+        [0, 0, 1]
+    );
+    assert_eq!(with_image(22).spreads(one("web")), [1, 0, 0]);
+    assert_eq!(with_image(23).spreads(one("web:2")), [1, 0, 0]);
+    let mut leader = with_image(23);
+    leader.has_images("n3", &[]);
+    assert_eq!(leader.spreads(one("web")), [1, 0, 0]);
+}
+
+#[test]
+fn replicas_keep_apart_wherever_their_image_is() {
+    assert_eq!(with_image(5000).spreads([deployment("web", 4, "web")]), [1, 1, 2]);
+}
+
+#[test]
+fn pods_of_many_workloads_do_not_all_go_where_their_image_is() {
+    let many = (0..5).map(|number| deployment(&format!("web-{number}"), 1, "web"));
+    assert_eq!(with_image(23).spreads(many), [1, 1, 3], "a lead of two pods");
+    let large = (0..3).map(|number| {
+        let mut deployment = deployment(&format!("web-{number}"), 1, "web");
+        let template = deployment.spec.as_mut().unwrap().template.as_mut().unwrap();
+        template.spec = Some(pod_spec("web", &[("cpu", "600m")]));
+        deployment
+    });
+    assert_eq!(
+        with_image(5000).spreads(large),
+        [1, 0, 2],
+        "and of a quarter of a node"
+    );
+}
+
+#[test]
+fn an_image_counts_less_than_a_rule_and_than_the_least_that_a_pod_prefers() {
+    let mut leader = with_image(5000);
+    leader.cordon("n3", true);
+    assert_eq!(leader.spreads([deployment("web", 1, "web")]), [1, 0, 0]);
+    let mut leader = with_image(5000);
+    leader.label_node("n2", "ssd");
+    let prefers = "affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: [{weight: 1, preference: \
+                   {matchExpressions: [{key: disk, operator: Exists}]}}]}}";
+    assert_eq!(
+        leader.spreads([with_spec(deployment("web", 1, "web"), prefers)]),
+        [0, 1, 0]
+    );
+}
