@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use model::huge_pages::{SIZES, Size};
 use model::kinds::limit_range::{CLAIM, CONTAINER, POD};
 use model::quantity::{self, Amount};
 use model::{Kind, object, sidecar};
+use proto::v1::volume::Source;
 use proto::v1::{
     Container, LimitRange, LimitRangeItem, Object, ObjectMeta, PersistentVolumeClaim, PodSpec, Quantity,
 };
@@ -40,7 +42,7 @@ impl State {
         if self.indices.quotas.ranges.is_empty() {
             return Ok(());
         }
-        let mut given = Vec::new();
+        let (mut given, mut gives_pages) = (Vec::new(), false);
         for (_, item) in self
             .limit_ranges(namespace)
             .filter(|(_, item)| item.r#type == CONTAINER)
@@ -48,6 +50,8 @@ impl State {
             for container in spec.init_containers.iter_mut().chain(&mut spec.containers) {
                 fill(container, item, &mut given);
             }
+            // Who has a default limit has a default request.
+            gives_pages |= item.default_request.keys().any(|name| Size::of(name).is_some());
         }
         if !given.is_empty() {
             let text = format!("LimitRanger plugin set: {}", given.join("; "));
@@ -56,6 +60,9 @@ impl State {
         let mut wrong = Vec::new();
         for container in spec.init_containers.iter().chain(&spec.containers) {
             wrong.extend(above_its_limit(container));
+        }
+        if gives_pages {
+            wrong.extend(wrong_pages(spec));
         }
         for (name, item) in self.limit_ranges(namespace) {
             let mut check = |who: &str, requests: &Amounts, limits: &Amounts| {
@@ -146,6 +153,42 @@ fn above_its_limit(container: &Container) -> Option<String> {
             )
         })
     })
+}
+
+/// What was true of a pod's huge pages when it was read, and is not with those that it got.
+fn wrong_pages(spec: &PodSpec) -> Vec<String> {
+    let mut wrong = Vec::new();
+    for container in spec.init_containers.iter().chain(&spec.containers) {
+        let Some(resources) = &container.resources else {
+            continue;
+        };
+        for name in SIZES.map(|size| size.resource) {
+            let Some(request) = resources.requests.get(name) else {
+                continue;
+            };
+            if resources
+                .limits
+                .get(name)
+                .is_none_or(|limit| amount(request) < amount(limit))
+            {
+                wrong.push(format!(
+                    "container {}: it gets the request {} of {name} of a LimitRange, and not the same limit: write a limit",
+                    container.name, request.text
+                ));
+            }
+        }
+    }
+    for volume in &spec.volumes {
+        if let Some(Source::EmptyDir(empty)) = &volume.source
+            && let Err(why) = Size::of_medium(&empty.medium, spec)
+        {
+            wrong.push(format!(
+                "volume {}: with what a LimitRange gives, {why}",
+                volume.name
+            ));
+        }
+    }
+    wrong
 }
 
 /// Sums of all that run at the same time, where they are most.

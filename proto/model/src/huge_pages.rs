@@ -2,7 +2,8 @@
 
 use proto::v1::{Container, PodSpec};
 
-use crate::{quantity, sidecar};
+use crate::quantity::{self, Amount};
+use crate::sidecar;
 
 /// What the names of their resources begin with.
 pub(crate) const PREFIX: &str = "hugepages-";
@@ -58,6 +59,14 @@ impl Size {
                     size.resource
                 ))
             }
+        }
+    }
+
+    /// Err: why no container can have so much of it.
+    pub(crate) fn check(self, amount: Amount) -> Result<(), String> {
+        match amount.is_whole() && amount.bytes() % self.bytes == 0 {
+            true => Ok(()),
+            false => Err(format!("must be whole pages: a multiple of {}", self.text())),
         }
     }
 

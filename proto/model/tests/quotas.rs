@@ -1,6 +1,6 @@
 //! Which bounds and quotas there may be, and how ephemeral containers are kept out of manifests.
 
-use model::{default, object, read, validate};
+use model::{default, level, object, read, validate};
 use proto::v1::{LimitRange, Object};
 
 fn manifest(text: &str) -> Object {
@@ -89,6 +89,40 @@ fn what_makes_no_sense_in_bounds_and_quotas_is_named() {
         wrong(&right.replace("count/jobs.batch: 3", "pods: 3")),
         Vec::<String>::new()
     );
+}
+
+#[test]
+fn bounds_of_huge_pages_have_a_level_and_give_whole_pages_that_are_not_shared() {
+    let range = |item: &str| {
+        format!("{{apiVersion: v1, kind: LimitRange, metadata: {{name: a}}, spec: {{limits: [{{{item}}}]}}}}")
+    };
+    let level = |text: &str| level::of(&manifest(text), "bulkhead.v1.Object");
+    assert_eq!(level(&range("type: Container, max: {cpu: 1}")), 11);
+    for field in ["min", "max", "default", "defaultRequest", "maxLimitRequestRatio"] {
+        for size in ["2Mi", "1Gi"] {
+            let text = range(&format!("type: Container, {field}: {{hugepages-{size}: 1Gi}}"));
+            assert_eq!((wrong(&text), level(&text)), (Vec::new(), 14), "{text}");
+        }
+    }
+    assert_eq!(wrong(&range("type: Pod, max: {hugepages-2Mi: 3Mi}")), [""; 0]);
+    for (item, part) in [
+        (
+            "type: Container, default: {hugepages-2Mi: 4Mi}, defaultRequest: {hugepages-2Mi: 2Mi}",
+            "defaultRequest[hugepages-2Mi]: is never shared: must be default, 4Mi",
+        ),
+        (
+            "type: Container, default: {hugepages-2Mi: 3Mi}",
+            "default[hugepages-2Mi]: must be whole pages",
+        ),
+        ("type: Container, max: {hugepages-3Mi: 3Mi}", "max[hugepages-3Mi]"),
+        (
+            "type: PersistentVolumeClaim, max: {hugepages-2Mi: 2Mi}",
+            "max[hugepages-2Mi]",
+        ),
+    ] {
+        let wrong = wrong(&range(item));
+        assert!(wrong.iter().any(|one| one.contains(part)), "{item}: {wrong:?}");
+    }
 }
 
 #[test]

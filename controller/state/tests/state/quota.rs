@@ -1,7 +1,7 @@
 //! What a namespace may take: quotas are never passed, whoever writes, and say at once what is taken; LimitRanges hold for each pod.
 
-use model::Kind;
 use model::object::{self, from};
+use model::{Kind, default, read};
 use proto::v1::{
     LimitRange, LimitRangeItem, LimitRangeSpec, ObjectMeta, Pod, PodStatus, Quantity, ReplicaSet,
     ResourceQuota, ResourceQuotaSpec, ResourceRequirements,
@@ -219,4 +219,83 @@ fn objects_are_counted_by_kind_and_namespace() {
     assert!(message.contains("count/deployments.apps=1"), "{message}");
     run(&mut state, 1, vec![delete("ConfigMap", "a")]);
     assert_eq!(used(&state, "configmaps"), "1");
+}
+
+/// The pod of this container and these volumes under a LimitRange of one item, or why there is none.
+fn bounded(item: &str, container: &str, volumes: &str) -> Result<Pod, String> {
+    let made = |kind: &str, name: &str, spec: String| {
+        let text = format!("{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}");
+        let mut object = read::manifests("f.yaml", text.as_bytes())
+            .unwrap()
+            .remove(0)
+            .object;
+        default::object(&mut object);
+        object::meta_mut(&mut object).uid = uid(name);
+        put(object)
+    };
+    let mut state = cluster();
+    raise(&mut state, SCHEMA_LEVEL);
+    run(
+        &mut state,
+        1,
+        vec![made("LimitRange", "bounds", format!("limits: [{{{item}}}]"))],
+    );
+    let spec =
+        format!("containers: [{{name: main, image: i, resources: {{{container}}}}}], volumes: [{volumes}]");
+    let outcome = state.apply(&transaction(1, vec![made("Pod", "a", spec)]));
+    match outcome.applied() {
+        true => Ok(get_pod(&state, "a")),
+        false => Err(refused(&outcome).1),
+    }
+}
+
+#[test]
+fn a_limit_range_gives_and_bounds_huge_pages_and_their_request_stays_their_limit() {
+    const PAGES: &str = "hugepages-2Mi";
+    let usual = "type: Container, min: {hugepages-2Mi: 4Mi}, default: {hugepages-2Mi: 6Mi}, max: {hugepages-2Mi: 8Mi}, \
+                 maxLimitRequestRatio: {hugepages-2Mi: 1}";
+    for (container, has) in [("", "6Mi"), ("limits: {hugepages-2Mi: 8Mi}", "8Mi")] {
+        let mut spec = bounded(usual, container, "").unwrap().spec.unwrap();
+        let resources = spec.containers.remove(0).resources.unwrap();
+        assert_eq!(
+            [&resources.requests[PAGES], &resources.limits[PAGES]],
+            [&amount(has); 2]
+        );
+    }
+    let volume = "{name: v, emptyDir: {medium: HugePages}}";
+    for (item, container, volumes, why) in [
+        (
+            usual,
+            "limits: {hugepages-2Mi: 2Mi}",
+            "",
+            "the least hugepages-2Mi is 4Mi, and the request is 2Mi",
+        ),
+        (
+            usual,
+            "limits: {hugepages-2Mi: 10Mi}",
+            "",
+            "the most hugepages-2Mi is 8Mi, and the limit is 10Mi",
+        ),
+        (
+            usual,
+            "limits: {hugepages-1Gi: 1Gi}",
+            volume,
+            "volume v: with what a LimitRange gives, the pod has pages of two sizes",
+        ),
+        (
+            "type: Container, min: {hugepages-2Mi: 2Mi}",
+            "",
+            "",
+            "and not the same limit: write a limit",
+        ),
+        (
+            "type: Pod, max: {hugepages-2Mi: 2Mi}",
+            "limits: {hugepages-2Mi: 4Mi}",
+            "",
+            "the pod: the most hugepages-2Mi is 2Mi",
+        ),
+    ] {
+        let refusal = bounded(item, container, volumes).unwrap_err();
+        assert!(refusal.contains(why), "{refusal}");
+    }
 }

@@ -7,6 +7,7 @@ use proto::v1::{LimitRange, LimitRangeItem, Quantity};
 
 use super::persistent_volume_claim::STORAGE;
 use crate::default::REQUESTED;
+use crate::huge_pages::{SIZES, Size};
 use crate::quantity::{self, Amount};
 use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope};
 use crate::validate::Errors;
@@ -79,9 +80,12 @@ fn fill(wanted: &mut BTreeMap<String, Quantity>, from: &BTreeMap<String, Quantit
 }
 
 fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
-    let named: &[&str] = match item.r#type.as_str() {
-        CONTAINER | POD => &REQUESTED,
-        CLAIM => &[STORAGE],
+    let named: Vec<&str> = match item.r#type.as_str() {
+        CONTAINER | POD => REQUESTED
+            .into_iter()
+            .chain(SIZES.map(|size| size.resource))
+            .collect(),
+        CLAIM => vec![STORAGE],
         _ => return, // the schema says which types there are
     };
     let fields = [
@@ -104,12 +108,16 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
         }
         for (name, written) in amounts {
             let path = format!("{path}[{name}]");
-            errors.check(&path, schema::one_of(name, named));
+            errors.check(&path, schema::one_of(name, &named));
             match quantity::of(written) {
                 Err(error) => errors.add(path, error.to_string()),
                 Ok(amount) if amount.is_negative() => errors.add(path, "must not be negative"),
                 Ok(amount) if field == "maxLimitRequestRatio" && amount < Amount::from_units(1) => {
                     errors.add(path, "must be at least 1: no limit is below its request");
+                }
+                // Containers get these.
+                Ok(amount) if is_default => {
+                    errors.check(&path, Size::of(name).map_or(Ok(()), |size| size.check(amount)));
                 }
                 Ok(_) => {}
             }
@@ -119,6 +127,20 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
         errors.add(path, "says neither min nor max of storage");
     }
     order(errors, path, item);
+    unshared(errors, path, item);
+}
+
+/// Huge pages are given out once: a container requests its limit.
+fn unshared(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
+    for name in SIZES.map(|size| size.resource) {
+        if let (Some(request), Some(limit)) = (item.default_request.get(name), item.default.get(name))
+            && let (Ok(requested), Ok(limited)) = (quantity::of(request), quantity::of(limit))
+            && requested < limited
+        {
+            let message = format!("is never shared: must be default, {}", limit.text);
+            errors.add(format!("{path}.defaultRequest[{name}]"), message);
+        }
+    }
 }
 
 /// What is less is written as less.

@@ -321,16 +321,7 @@ fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>
             Ok(amount) if extended::is_one(name) && !amount.is_whole() => {
                 errors.add(path, "must be a whole number");
             }
-            Ok(amount) => {
-                if let Some(size) =
-                    pages.filter(|size| !amount.is_whole() || amount.bytes() % size.bytes != 0)
-                {
-                    errors.add(
-                        path,
-                        format!("must be whole pages: a multiple of {}", size.text()),
-                    );
-                }
-            }
+            Ok(amount) => errors.check(&path, pages.map_or(Ok(()), |size| size.check(amount))),
         }
     }
 }
