@@ -21,7 +21,8 @@ use crate::store::State;
 /// Pods that get a node in one turn: what is left does in the next, so that loops have theirs.
 const PLACED_MAX: usize = 10 * BATCH_MAX;
 
-/// Of those so many are told of it by an event. A member keeps 10,000 events: more of these would only drive out the ones that matter.
+/// Of those so many are told of it by an event, and as many of those that get none. A member keeps 10,000 events: more of these would only
+/// drive out the ones that matter.
 const TOLD_MAX: usize = BATCH_MAX;
 
 /// Classes with pods that wait.
@@ -155,6 +156,7 @@ impl Board {
             now,
             batches: Batches::new(now, &refused),
             room: PLACED_MAX,
+            unplaced: 0,
             placed: Vec::new(),
             ending: BTreeSet::new(),
             held: Vec::new(),
@@ -351,6 +353,8 @@ pub(super) struct Turn<'a> {
     batches: Batches<'a>,
     /// How many operations may still come.
     room: usize,
+    /// How many pods were given a reason why they wait. Counted by itself: many that get a node do not silence one that gets none.
+    unplaced: usize,
     /// Who got a node, by class.
     placed: Vec<(ClassKey, Vec<SmolStr>)>,
     /// Who ends for others.
@@ -428,8 +432,10 @@ impl<'a> Turn<'a> {
                 Said::Same => {}
                 Said::Later(time) => next = next.into_iter().chain([time]).min(),
                 Said::Now(status) => {
-                    let event = event::unplaced(key, pod, &message, self.now);
-                    self.step(first, status, Some(event));
+                    let is_told = self.unplaced < TOLD_MAX;
+                    self.unplaced += 1;
+                    let event = is_told.then(|| event::unplaced(key, pod, &message, self.now));
+                    self.step(first, status, event);
                 }
             }
         }

@@ -366,6 +366,25 @@ fn of_very_many_pods_that_get_a_node_at_once_the_first_are_told() {
 }
 
 #[test]
+fn of_very_many_pods_that_get_no_node_the_first_are_told_and_each_says_why() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.apply(&node_status(leader.now, "n1", &[("pods", "500")]));
+    leader.rest();
+    // All in one turn, and those that get a node before the others.
+    for hundred in 0..11 {
+        let pods = (0..100).map(|number| put(from(pod(&format!("p-{hundred}-{number}")))));
+        assert!(leader.run(pods.collect()));
+    }
+    leader.rest();
+    let told = leader.told();
+    let count = |reason| reasons(&told, "Pod").iter().filter(|it| **it == reason).count();
+    assert_eq!([count("Scheduled"), count("FailedScheduling")], [500, 500]);
+    let pods = leader.state.list(model::Kind::Pod, None, None);
+    let conditions = pods.flat_map(|pod| object::into::<Pod>(pod).unwrap().status.unwrap().conditions);
+    assert_eq!(conditions.filter(|it| it.reason == "Unschedulable").count(), 600);
+}
+
+#[test]
 fn a_lost_node_and_what_it_had_are_told() {
     let mut leader = Leader::with_nodes(&["n1", "n2", "n3"]);
     leader.run(vec![put(from(deployment("web", 3, "web:1")))]);
