@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::object::{self, from};
-use model::{Kind, read};
+use model::{Kind, default, read, taint};
 use proto::v1::{Deployment, Pod};
 use state::place::explain;
 
@@ -281,4 +281,114 @@ fn who_does_not_have_the_label_is_no_place_to_spread_to() {
     leader.mark_node("n1", &[("zone", "a")]);
     leader.rest();
     assert_eq!(leader.spread("web"), "n1 1");
+}
+
+#[test]
+fn a_spread_says_which_zones_count_and_how_many_there_have_to_be() {
+    let placed = |more: &str, beside: &str, tainted: &[&str]| {
+        let mut leader = zones();
+        for node in tainted {
+            leader.taint(node, Some(taint::own("gpu", taint::NO_SCHEDULE)));
+        }
+        let even = spread(1, "zone", "DoNotSchedule", "web").replace("maxSkew", &format!("{more} maxSkew"));
+        leader.deploy_with("web", 4, &format!("{even}, {beside}"));
+        leader.spread("web")
+    };
+    assert_eq!(placed("minDomains: 2,", "", &[]), "n1 1, n2 1, n3 1, n4 1");
+    assert_eq!(placed("minDomains: 3,", "", &[]), "- 2, n1 1, n3 1");
+    let zone = nodes_where("{matchExpressions: [{key: zone, operator: In, values: [a]}]}");
+    assert_eq!(placed("", &zone, &[]), "n1 2, n2 2");
+    assert_eq!(placed("nodeAffinityPolicy: Ignore,", &zone, &[]), "- 3, n1 1");
+    assert_eq!(placed("", "", &["n3", "n4"]), "- 3, n1 1");
+    assert_eq!(
+        placed("nodeTaintsPolicy: Honor,", "", &["n3", "n4"]),
+        "n1 2, n2 2"
+    );
+}
+
+/// A pod with the labels `app: a` and `v: one` on n1.
+#[derive(Clone, Copy, Debug)]
+enum There {
+    Running,
+    Going,
+    InOtherNamespace,
+}
+
+/// Whether a pod of the same app, with this label `v` and this spec, gets a place beside it.
+fn joins(there: There, v: &str, spec: &str) -> bool {
+    let mut leader = zones();
+    assert!(leader.run(vec![put(namespace("other"))]));
+    let make = |leader: &mut Leader, name: &str, namespace: &str, v: &str, spec: &str| {
+        let text = format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, namespace: {namespace}, labels: {{app: a, v: {v}}}}}, \
+             spec: {{containers: [{{name: c, image: i}}], nodeSelector: {{{HOST}: n1}}, {spec}}}}}"
+        );
+        let mut pod = read::manifests("f.yaml", text.as_bytes())
+            .unwrap()
+            .remove(0)
+            .object;
+        default::object(&mut pod);
+        object::meta_mut(&mut pod).uid = uid(name);
+        assert!(leader.run(vec![put(pod)]));
+        leader.rest();
+    };
+    let namespace = match there {
+        There::Running | There::Going => "default",
+        There::InOtherNamespace => "other",
+    };
+    make(&mut leader, "first", namespace, "one", "");
+    assert_eq!(leader.spread("a"), "n1 1");
+    if matches!(there, There::Going) {
+        assert!(leader.run(vec![delete("Pod", "first")]));
+    }
+    make(&mut leader, "second", "default", v, spec);
+    get_pod(&leader.state, "second").spec.unwrap().node_name == "n1"
+}
+
+#[test]
+fn a_term_means_pods_by_namespace_and_own_labels_and_those_that_go_count_but_for_a_spread() {
+    use There::{Going, InOtherNamespace, Running};
+    let with = |spec: String, more: &str| spec.replace("topologyKey", &format!("{more}, topologyKey"));
+    let apart = || pods("podAntiAffinity", "zone", "{app: a}");
+    let even = || spread(1, "zone", "DoNotSchedule", "a");
+    for (there, v, spec, is_placed) in [
+        (Running, "one", apart(), false),
+        (Going, "one", apart(), false),
+        (Running, "one", with(apart(), "matchLabelKeys: [v]"), false),
+        (Running, "two", with(apart(), "matchLabelKeys: [v]"), true),
+        (Running, "one", with(apart(), "mismatchLabelKeys: [v]"), true),
+        (Running, "two", with(apart(), "mismatchLabelKeys: [v]"), false),
+        (InOtherNamespace, "one", apart(), true),
+        (
+            InOtherNamespace,
+            "one",
+            with(apart(), "namespaces: [other]"),
+            false,
+        ),
+        (Running, "one", with(apart(), "namespaces: [other]"), true),
+        (
+            InOtherNamespace,
+            "one",
+            with(apart(), "namespaceSelector: {}"),
+            false,
+        ),
+        (
+            InOtherNamespace,
+            "one",
+            with(apart(), "namespaceSelector: {matchLabels: {a: b}}"),
+            true,
+        ),
+        (Running, "one", pods("podAntiAffinity", "rack", "{app: a}"), true),
+        (Running, "one", pods("podAffinity", "rack", "{app: a}"), false),
+        (Running, "two", with(even(), "nodeAffinityPolicy: Ignore"), false),
+        (Going, "two", with(even(), "nodeAffinityPolicy: Ignore"), true),
+        (
+            Running,
+            "two",
+            with(even(), "nodeAffinityPolicy: Ignore, matchLabelKeys: [v]"),
+            true,
+        ),
+    ] {
+        assert_eq!(joins(there, v, &spec), is_placed, "{there:?} {v} {spec}");
+    }
 }

@@ -163,6 +163,47 @@ fn what_pods_use_is_not_written_into_the_log_again_and_again() {
     assert!(told <= 10, "{told} in ten minutes");
 }
 
+/// What becomes of four pods of which some use so many percent of their requests of cpu, and of the others nothing is known.
+fn from_four(percents: &[u64], also_by_memory: bool) -> i32 {
+    let mut ground = Ground::new(4, &[("cpu", "100m")]);
+    for _ in 0..4 {
+        ground.turn(2 * REQUEST);
+    }
+    if also_by_memory {
+        let (mut both, mut memory) = (autoscaler("web", "web", 2, 20), cpu(50));
+        "memory".clone_into(&mut memory.resource.as_mut().unwrap().name);
+        both.spec.as_mut().unwrap().metrics.push(memory);
+        assert!(ground.leader.run(vec![put(object::from(both))]));
+    }
+    let pods = ground.leader.state.list(Kind::Pod, None, None);
+    let figures = pods.zip(percents).map(|(pod, percent)| {
+        let figure = Figure {
+            container: "main".to_owned(),
+            cpu: REQUEST * percent / 100,
+            memory: 1 << 20,
+        };
+        (object::meta(&pod).uid.clone(), vec![figure])
+    });
+    let figures = figures.collect();
+    // Longer than shrinking waits.
+    let mut counts = (0..24).map(|_| {
+        ground.leader.now += 15_000;
+        ground.decide(&figures);
+        ground.replicas()
+    });
+    counts.find(|count| *count != 4).unwrap_or(4)
+}
+
+#[test]
+fn what_is_not_known_counts_against_a_change() {
+    assert_eq!([from_four(&[54; 4], false), from_four(&[56; 4], false)], [4, 5]);
+    assert_eq!(from_four(&[70; 3], false), 4, "the fourth uses nothing");
+    assert_eq!(from_four(&[10; 3], false), 3, "it uses all that it requests");
+    assert_eq!(from_four(&[20; 2], false), 4, "and that is no reason to grow");
+    // They request no memory, so that this metric fails.
+    assert_eq!([from_four(&[10; 4], true), from_four(&[75; 4], true)], [4, 6]);
+}
+
 #[test]
 fn without_requests_nothing_is_scaled_and_the_reason_is_told() {
     let mut ground = Ground::new(3, &[]);

@@ -304,3 +304,39 @@ fn a_budget_keeps_its_pods_where_others_can_end_instead() {
         "where nothing else would do a budget is broken"
     );
 }
+
+#[test]
+fn room_is_made_where_the_least_important_then_the_fewest_then_the_youngest_end() {
+    // Node, class and CPUs of each pod, the oldest first. The one to be taken is n2.
+    let cases: [&[(&str, &str, &str)]; 4] = [
+        &[("n2", "low", "1"), ("n2", "low", "1"), ("n1", "middle", "2")],
+        &[
+            ("n2", "middle", "1"),
+            ("n2", "low", "1"),
+            ("n1", "middle", "1"),
+            ("n1", "middle", "1"),
+        ],
+        &[("n2", "low", "2"), ("n1", "low", "1"), ("n1", "low", "1")],
+        &[("n1", "low", "2"), ("n2", "low", "2")],
+    ];
+    for pods in cases {
+        let mut leader = Leader::with_nodes(&["n1", "n2"]);
+        let classes = [("high", 1000), ("middle", 10), ("low", -1)];
+        leader.run(classes.map(|(name, value)| put(class(name, value, false))).into());
+        for (number, (node, class, cpu)) in pods.iter().chain(&[("", "high", "2")]).enumerate() {
+            let mut pod = of_class(&format!("p{number}"), class, 0);
+            let spec = pod.spec.as_mut().unwrap();
+            spec.containers = pod_spec("web:1", &[("cpu", cpu)]).containers;
+            if !node.is_empty() {
+                spec.node_selector = [("kubernetes.io/hostname".to_owned(), (*node).to_owned())].into();
+            }
+            leader.now += 2000;
+            assert!(leader.run(vec![put(from(pod))]));
+            leader.rest();
+        }
+        let status = get_pod(&leader.state, &format!("p{}", pods.len()))
+            .status
+            .unwrap();
+        assert_eq!(status.nominated_node_name, "n2", "{pods:?}");
+    }
+}
