@@ -30,6 +30,10 @@ pub(super) struct Client {
     life: u64,
     pub(super) random: Random,
     written: u64,
+    /// Shortest and longest wait for an answer, in milliseconds.
+    pub(super) patience_ms: (u64, u64),
+    /// Whom it asks, where that is not left to chance.
+    pub(super) asks: Option<Host>,
 }
 
 impl Client {
@@ -40,11 +44,14 @@ impl Client {
             life: world.network.begin(host),
             random: Random::new(random.next()),
             written: 0,
+            patience_ms: (300, 4000),
+            asks: None,
         }
     }
 
     pub(super) fn any_member(&mut self) -> Host {
-        self.world.endpoints.any(&mut self.random)
+        self.asks
+            .unwrap_or_else(|| self.world.endpoints.any(&mut self.random))
     }
 
     pub(super) fn link(&self, member: Host) -> Link {
@@ -70,7 +77,7 @@ impl Client {
         &mut self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
-        let patience = self.random.millis(300, 4000);
+        let patience = self.random.millis(self.patience_ms.0, self.patience_ms.1);
         match tokio::time::timeout(patience, call).await {
             Ok(answer) => answer.map(Response::into_inner),
             Err(_) => Err(Status::deadline_exceeded("the client waits no longer")),

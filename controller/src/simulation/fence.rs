@@ -130,6 +130,13 @@ impl Monitors {
         monitor.end().filter(|_| monitor.runs(Instant::now()))
     }
 
+    /// Whether any container runs on this node.
+    pub(super) fn any_runs(&self, node: &str) -> bool {
+        let (all, now) = (self.lock(), Instant::now());
+        all.iter()
+            .any(|((of, _), monitor)| of == node && monitor.runs(now))
+    }
+
     /// The pod is to go: it has ended by then.
     pub(super) fn stop(&self, node: &str, uid: &str, by: Instant) {
         if let Some(monitor) = self.lock().get_mut(&(node.to_owned(), uid.to_owned())) {

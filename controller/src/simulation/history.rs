@@ -1,6 +1,6 @@
 //! What clients were told and what members applied, in the order in which it happened.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -87,8 +87,8 @@ struct Inner {
     leaders: BTreeMap<u64, MemberId>,
     /// When agents sent the heartbeats that were granted and when they were told so, by node.
     granted: BTreeMap<String, Vec<(Instant, Instant)>>,
-    /// Nodes that are called lost.
-    lost: BTreeSet<String>,
+    /// Nodes that are called lost, and since when.
+    lost: BTreeMap<String, Instant>,
     violations: Vec<String>,
 }
 
@@ -100,8 +100,9 @@ impl Inner {
         let lost = conditions.any(|it| it.r#type == "Ready" && it.status == "Unknown");
         if !lost {
             self.lost.remove(&name);
-        } else if self.lost.insert(name.clone()) {
+        } else if !self.lost.contains_key(&name) {
             let now = Instant::now();
+            self.lost.insert(name.clone(), now);
             let granted = self.granted.get(&name).into_iter().flatten();
             // One that was long on its way may have been granted after it was decided.
             let late = granted.filter(|(sent, told)| *sent + LEASE > now && *told + DECIDED_MAX < now);
@@ -180,10 +181,15 @@ impl History {
         }
     }
 
-    /// An agent is told that its lease was renewed by a heartbeat that it sent then.
+    /// An agent is told that its lease was renewed by a heartbeat that it sent then. A node that was called lost by then is called ready
+    /// first: else it would start what must not run twice while a decision to replace that may still take effect.
     pub(super) fn granted(&self, node: &str, sent: Instant) {
         let told = Instant::now();
         let mut inner = self.lock();
+        if inner.lost.get(node).is_some_and(|since| *since < sent) {
+            let what = format!("node {node} is granted a lease while it is called lost");
+            inner.violations.push(what);
+        }
         inner
             .granted
             .entry(node.to_owned())

@@ -16,6 +16,8 @@ use crate::raft::{Member, MemberId};
 const SIZES: [usize; 3] = [1, 3, 5];
 /// As many tries to see that a member has its vote: then it is left to get it by itself.
 const LOOKS_MAX: u32 = 40;
+/// Longer than members try to bring a change about, in milliseconds.
+const PATIENCE_MS: (u64, u64) = (11_000, 15_000);
 
 /// What becomes of the machines.
 #[derive(Debug)]
@@ -49,7 +51,7 @@ impl Keeper {
     }
 
     /// Changes the members again and again. What is begun is brought to its end also after the time is over.
-    pub(super) async fn run(mut self, until: Instant) {
+    pub(super) async fn run(&mut self, until: Instant) {
         while Instant::now() < until {
             self.client.rest(300, 4000).await;
             let size = SIZES[self.client.random.below(3) as usize];
@@ -57,6 +59,19 @@ impl Keeper {
                 self.replace_a_lost_one().await;
             } else if size != self.members.len() {
                 self.resize(size, until).await;
+            }
+        }
+    }
+
+    /// Adds or removes one member, by asking this one first, and waits for whatever that answers.
+    pub(super) async fn change_at(&mut self, member: MemberId) {
+        self.client.patience_ms = PATIENCE_MS;
+        self.client.asks = Some(member);
+        match self.client.random.below(2) {
+            0 => self.add().await,
+            _ => {
+                let name = self.any();
+                self.remove(&name).await;
             }
         }
     }
@@ -108,7 +123,9 @@ impl Keeper {
         self.joined += 1;
         let name = format!("c{}", self.joined);
         let id = loop {
-            if let Some(id) = self.join(&name).await {
+            let joined = self.join(&name).await;
+            self.client.asks = None;
+            if let Some(id) = joined {
                 break id;
             }
             self.client.rest(20, 300).await;
@@ -187,6 +204,7 @@ impl Keeper {
         };
         loop {
             let member = self.client.any_member();
+            self.client.asks = None;
             let mut api = self.client.api(member);
             match self.client.within(api.remove_member(request.clone())).await {
                 Ok(_) => break,

@@ -1,11 +1,14 @@
 //! What goes wrong. Each seed has its own mixture: what never comes in one comes often in another.
 
+use std::time::Duration;
+
 use model::Kind;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Bind, Command, Operation, Transaction};
 use proto::v1::object::Object as Any;
 use state::{Board, State};
+use tokio::time::Instant;
 
 use super::network::{CLIENTS, Host, Weather};
 use super::story::Story;
@@ -16,10 +19,11 @@ use crate::store::sim::Fault;
 
 type Misfortune = fn(&mut Story);
 
-const MISFORTUNES: [Misfortune; 19] = [
+const MISFORTUNES: [Misfortune; 20] = [
     Story::end_one,
     Story::end_many,
     Story::crash_at_a_write,
+    Story::crash_amid_many_writes,
     Story::fail_a_write,
     Story::fill_a_disk,
     Story::slow_a_disk,
@@ -43,6 +47,8 @@ const SHARES: [u64; 4] = [0, 1, 2, 6];
 const DAY_MS: i64 = 24 * 3600 * 1000;
 /// Pods that are placed a second time at once.
 const REBOUND_MAX: usize = 3;
+/// How often a crash that waits for its moment looks at the disk: a slow one seldom gets to two frames in this time.
+const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 /// The mixture of a seed.
 pub(super) struct Fortune {
@@ -73,7 +79,7 @@ impl Fortune {
 }
 
 impl Story {
-    fn note(&self, what: std::fmt::Arguments<'_>) {
+    pub(super) fn note(&self, what: std::fmt::Arguments<'_>) {
         self.world.network.note(what);
     }
 
@@ -116,6 +122,32 @@ impl Story {
 
     fn crash_at_a_write(&mut self) {
         self.fault(|disk, more| Fault::CrashAt(disk + more));
+    }
+
+    /// A log falls behind on a slow disk, and the power fails when it next does more than to write a frame and sync it: when it begins
+    /// a segment, or removes some. Few of all operations are of those, so that a crash at any one seldom meets them.
+    pub(super) fn crash_amid_many_writes(&mut self) {
+        let (id, steps) = (self.any_member(), 5 + self.random.below(4));
+        let slow = self.random.millis(100, 400);
+        let Some(machine) = self.machines.get(&id).filter(|machine| machine.runs()) else {
+            return;
+        };
+        self.note(format_args!(
+            "{id} has a disk that takes {slow:?}, and crashes after {steps} operations in a row"
+        ));
+        machine.set_latency(slow);
+        let log = machine.disks()[0].clone();
+        let mut at = log.operations() + steps;
+        log.set_fault(Fault::CrashAt(at));
+        let putting_off = async move {
+            // Until it has happened, or something else has.
+            while log.fault() == Fault::CrashAt(at) && log.operations() <= at {
+                at = log.operations() + steps;
+                log.set_fault(Fault::CrashAt(at));
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        };
+        drop(self.world.network.spawn(0, putting_off));
     }
 
     fn fail_a_write(&mut self) {
@@ -165,7 +197,7 @@ impl Story {
     }
 
     /// Of these others nobody is heard by it, or hears it, or both.
-    fn cut(&mut self, host: Host, others: Vec<Host>) {
+    pub(super) fn cut(&mut self, host: Host, others: Vec<Host>) {
         let (inward, outward) = [(true, true), (true, false), (false, true)][self.random.below(3) as usize];
         self.note(format_args!(
             "{host} is cut off from {others:?}, inward {inward}, outward {outward}"
@@ -253,9 +285,23 @@ impl Story {
         drop(self.world.network.spawn(0, correcting));
     }
 
+    /// One member has the new version, and leads others that have not.
+    pub(super) async fn upgrade_the_next_leader(&mut self) {
+        let id = self.any_member();
+        self.crash(id, false);
+        self.starts.insert(id, Instant::now());
+        let back = Instant::now() + self.random.millis(500, 2000);
+        self.pass_time(back).await;
+        self.hand_over_to(id);
+    }
+
     fn hand_over(&mut self) {
-        let Some(leader) = self.leader() else { return };
         let to = self.any_member();
+        self.hand_over_to(to);
+    }
+
+    fn hand_over_to(&self, to: MemberId) {
+        let Some(leader) = self.leader() else { return };
         let Some(node) = self.node(leader) else { return };
         self.note(format_args!("{leader} hands over to {to}"));
         let work = async move { node.transfer_leadership(to).await };

@@ -15,6 +15,8 @@
 //! | `members.rs`    | who adds, removes and replaces members                     |
 //! | `story.rs`      | a cluster from its beginning to its end                    |
 //! | `misfortune.rs` | what goes wrong meanwhile                                  |
+//! | `ordeal.rs`     | what goes wrong at last, alone and for long                |
+//! | `rest.rs`       | what has to be when either is over                         |
 //! | `history.rs`    | what clients and agents were told and members applied      |
 //! | `check.rs`      | whether that can be                                        |
 //! | `kinds.rs`      | whether the other kinds have kept their promises           |
@@ -34,6 +36,8 @@ mod members;
 mod misfortune;
 mod network;
 mod operator;
+mod ordeal;
+mod rest;
 mod story;
 mod volumes;
 mod workloads;

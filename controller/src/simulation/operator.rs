@@ -53,7 +53,7 @@ impl Client {
         while Instant::now() < until {
             self.rest(20, 600).await;
             match self.random.below(3) {
-                0 => self.delete_any_pod().await,
+                0 => self.delete_any_pod("").await,
                 _ => {
                     let node = nodes[self.random.below(nodes.len() as u64) as usize].clone();
                     let close = self.random.below(2) == 0;
@@ -80,8 +80,14 @@ impl Client {
         listed.map_or_else(|_| Vec::new(), |pods| pods.items)
     }
 
-    async fn delete_any_pod(&mut self) {
-        let pods = self.pods("").await;
+    /// After a while, once.
+    pub(super) async fn delete_what_must_not_run_twice(mut self) {
+        self.rest(0, 6000).await;
+        self.delete_any_pod(&format!("app={ONLY}")).await;
+    }
+
+    async fn delete_any_pod(&mut self, labels: &str) {
+        let pods = self.pods(labels).await;
         if pods.is_empty() {
             return;
         }

@@ -1,18 +1,16 @@
 //! One simulated cluster from its beginning to its end: it is made, lives through whatever the seed has in store while
-//! clients write, read and watch, and has to come to rest as it was asked for.
+//! clients write, read and watch, and has to come to rest as it was asked for; and once more after an ordeal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{ClusterSettings, Command, NodeJoin, StatusBatch};
-use proto::v1::object::Object as Any;
 use proto::v1::{Node as NodeObject, ObjectMeta};
-use state::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN, State, invariant};
-use tokio::sync::{mpsc, watch};
+use state::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -33,15 +31,14 @@ use crate::simulated::{self, Random};
 use crate::store::sim::Fault;
 
 /// Before and after trouble.
-const CALM: Weather = Weather {
+pub(super) const CALM: Weather = Weather {
     delay_ms: (1, 3),
     late: 0,
     broken: 0,
     repeated: 0,
 };
-/// How long trouble lasts, and how long a cluster may take to come to rest afterwards.
+/// How long trouble lasts.
 const TROUBLE_S: (u64, u64) = (15, 30);
-const REST_MAX: Duration = Duration::from_secs(120);
 /// How long making a cluster may take.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
 /// Longest a controller's process is away.
@@ -54,7 +51,7 @@ const NODES: u64 = 4;
 /// The first member; later ones get their numbers as they join.
 const FIRST: (&str, MemberId) = ("c1", 1);
 /// The client that changes the members.
-const KEEPER: Host = CLIENTS + 1;
+pub(super) const KEEPER: Host = CLIENTS + 1;
 /// Longest that a misfortune waits for its moment.
 const AIM_MAX: Duration = Duration::from_millis(400);
 
@@ -84,10 +81,10 @@ pub(super) struct Story {
     order: mpsc::Sender<Order>,
     orders: mpsc::Receiver<Order>,
     /// When machines and agents start again.
-    starts: BTreeMap<Host, Instant>,
+    pub(super) starts: BTreeMap<Host, Instant>,
     ends: usize,
     /// What new machines know: at first less, where a cluster is to be upgraded.
-    level: u32,
+    pub(super) level: u32,
     /// Members looked from the beginning whether a pod has room where it is bound.
     has_room: bool,
     /// A clock has jumped.
@@ -103,23 +100,7 @@ pub(super) async fn tell(seed: u64, authority: Arc<Authority>) -> Told {
         .world
         .network
         .note(format_args!("{size} members, changing: {changes_members}"));
-    let keeper = match story.begin(size).await {
-        Ok(keeper) => keeper,
-        Err(why) => {
-            story.world.history.violated(why);
-            return story.end();
-        }
-    };
-    // Whoever joins from now on is of the new version, and machines get it one by one as they start again.
-    story.level = SCHEMA_LEVEL;
-    let until = Instant::now() + story.random.millis(1000 * TROUBLE_S.0, 1000 * TROUBLE_S.1);
-    let (goal, goals) = watch::channel(None);
-    let (mut clients, watchers) = story.begin_clients(until, &goals);
-    if changes_members {
-        clients.push(story.world.network.spawn(KEEPER, keeper.run(until)));
-    }
-    story.trouble(until).await;
-    if let Err(why) = story.rest(clients, watchers, &goal).await {
+    if let Err(why) = story.live(size, changes_members).await {
         story.world.history.violated(why);
     }
     story.end()
@@ -185,6 +166,28 @@ impl Story {
 
     pub(super) fn node(&self, id: MemberId) -> Option<Node> {
         self.machines.get(&id)?.node()
+    }
+
+    async fn live(&mut self, size: usize, changes_members: bool) -> Result<(), String> {
+        let keeper = Arc::new(Mutex::new(self.begin(size).await?));
+        // Whoever joins from now on is of the new version, and machines get it one by one as they start again.
+        self.level = SCHEMA_LEVEL;
+        let until = Instant::now() + self.random.millis(1000 * TROUBLE_S.0, 1000 * TROUBLE_S.1);
+        let (goal, goals) = watch::channel(None);
+        let (mut clients, watchers) = self.begin_clients(until, &goals);
+        if changes_members {
+            let keeper = keeper.clone();
+            let keeping = async move { keeper.lock().await.run(until).await };
+            clients.push(self.world.network.spawn(KEEPER, keeping));
+        }
+        self.trouble(until).await;
+        let state = self.rest(clients, watchers, &goal).await?;
+        if !self.has_wrong_clocks {
+            kinds::nightly(&state, simulated::SUMMER_TIME)?;
+        }
+        let clients = self.ordeal(keeper).await;
+        self.rest(clients, Vec::new(), &goal).await?;
+        Ok(())
     }
 
     /// As an operator makes it: one member, then more, then nodes.
@@ -314,6 +317,13 @@ impl Story {
     async fn trouble(&mut self, until: Instant) {
         let mut fortune = Fortune::new(&mut self.random);
         self.bad_weather();
+        if self.machines.values().any(|machine| machine.level < self.level) && self.random.below(2) == 0 {
+            self.upgrade_the_next_leader().await;
+        }
+        // A log has few segments in a story: later on this would often wait in vain.
+        if self.random.below(3) == 0 {
+            self.crash_amid_many_writes();
+        }
         while Instant::now() < until {
             let next = (Instant::now() + self.random.millis(50, 2500)).min(until);
             self.pass_time(next).await;
@@ -337,7 +347,7 @@ impl Story {
     }
 
     /// Until then: what has ended is taken away, and starts again when its time comes.
-    async fn pass_time(&mut self, until: Instant) {
+    pub(super) async fn pass_time(&mut self, until: Instant) {
         loop {
             let start = self.starts.values().min().copied().unwrap_or(until).min(until);
             tokio::select! {
@@ -425,136 +435,6 @@ impl Story {
                 }
             }
         }
-    }
-
-    /// The trouble is over: everyone gets their answers, and all is as it was asked for.
-    async fn rest(
-        &mut self,
-        clients: Vec<JoinHandle<()>>,
-        watchers: Vec<JoinHandle<()>>,
-        goal: &watch::Sender<Option<u64>>,
-    ) -> Result<(), String> {
-        self.world.network.note(format_args!("the trouble is over"));
-        self.world.network.heal();
-        self.world.network.set_weather(CALM);
-        for (id, machine) in &self.machines {
-            machine.set_latency(Duration::from_millis(2));
-            simulated::set_busy(*id, Duration::ZERO);
-        }
-        // A disk that is still to fail, or failed where nobody had to stop for it, is whole once its machine starts again.
-        // Whoever still has the old version gets the new one.
-        let fails = |machine: &&Machine| {
-            machine.level < self.level || machine.disks().iter().any(|disk| disk.fault() != Fault::None)
-        };
-        let failing: Vec<MemberId> = self
-            .machines
-            .values()
-            .filter(fails)
-            .map(|machine| machine.id)
-            .collect();
-        for id in failing {
-            self.crash(id, false);
-        }
-        let began = Instant::now();
-        let finished = |tasks: &[JoinHandle<()>]| tasks.iter().all(JoinHandle::is_finished);
-        let mut settled = None;
-        while settled.is_none() || !finished(&watchers) {
-            if began.elapsed() > REST_MAX {
-                return Err(format!(
-                    "after {REST_MAX:?} of calm: clients done: {}, watchers done: {}, {}",
-                    finished(&clients),
-                    finished(&watchers),
-                    self.unsettled().err().unwrap_or_default()
-                ));
-            }
-            self.pass_time(Instant::now() + Duration::from_millis(200)).await;
-            settled = self.unsettled().ok().filter(|_| finished(&clients));
-            if settled.is_some() && goal.borrow().is_none() {
-                let maps = self
-                    .world
-                    .history
-                    .last_of(|object| matches!(object.object, Some(Any::ConfigMap(_))));
-                goal.send_replace(Some(maps));
-            }
-        }
-        for task in clients.into_iter().chain(watchers) {
-            task.await.map_err(|cause| cause.to_string())?;
-        }
-        let Some(state) = settled else { return Ok(()) };
-        if !self.has_wrong_clocks {
-            kinds::nightly(&state, simulated::SUMMER_TIME)?;
-        }
-        invariant::check(&state).map_err(|violation| violation.to_string())
-    }
-
-    /// The state of all members, when they agree and everything is as it is to be; else what is not.
-    fn unsettled(&self) -> Result<State, String> {
-        let mut states = Vec::new();
-        for id in self.machines.keys() {
-            let node = self
-                .node(*id)
-                .ok_or_else(|| format!("member {id} does not run"))?;
-            if node.leadership().borrow().leader.is_none() {
-                return Err(format!("member {id} knows no leader"));
-            }
-            let members = node.members();
-            if !node.settled() || !members.iter().all(|member| member.voter) {
-                return Err(format!(
-                    "to member {id} a change of the members is not done: {members:?}"
-                ));
-            }
-            if !members.iter().map(|member| &member.id).eq(self.machines.keys()) {
-                return Err(format!(
-                    "the members are to be {:?}, and member {id} has {members:?}",
-                    self.machines.keys()
-                ));
-            }
-            states.push((*id, node.stale()));
-        }
-        let (first, state) = &states[0];
-        if state.level() < self.level {
-            return Err(format!(
-                "schema level {} is in use yet, all know {}",
-                state.level(),
-                self.level
-            ));
-        }
-        let bytes: Vec<Vec<u8>> = state.encode().collect();
-        for (id, other) in &states[1..] {
-            if other.revision() != state.revision() {
-                return Err(format!(
-                    "member {id} is at revision {}, member {first} at {}",
-                    other.revision(),
-                    state.revision()
-                ));
-            }
-            if !other.encode().eq(bytes.iter().cloned()) {
-                return Err(format!("members {first} and {id} have different states"));
-            }
-        }
-        for deployment in state.list(Kind::Deployment, None, None) {
-            let name = object::display(&deployment).to_string();
-            let Some(Any::Deployment(it)) = deployment.object else {
-                continue;
-            };
-            let wanted = it.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
-            let status = it.status.unwrap_or_default();
-            if (status.ready_replicas, status.replicas, status.updated_replicas) != (wanted, wanted, wanted) {
-                return Err(format!("{name} is to have {wanted} replicas: {status:?}"));
-            }
-        }
-        kinds::unsettled(state, self.nodes.len())?;
-        for node in &self.nodes {
-            let mut wanted: Vec<String> = state
-                .pod_versions_on(&node.name)
-                .map(|(uid, _)| uid.to_owned())
-                .collect();
-            wanted.sort();
-            if node.pods() != wanted {
-                return Err(format!("{} has {:?}, not {wanted:?}", node.name, node.pods()));
-            }
-        }
-        Ok(state.clone())
     }
 
     fn end(self) -> Told {

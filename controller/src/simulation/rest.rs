@@ -1,0 +1,153 @@
+//! When trouble is over a cluster has to come to rest, as it was asked for.
+
+use std::time::Duration;
+
+use model::{Kind, object};
+use proto::v1::object::Object as Any;
+use state::{State, invariant};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::kinds;
+use super::member::Machine;
+use super::story::{CALM, Story};
+use crate::raft::MemberId;
+use crate::simulated;
+use crate::store::sim::Fault;
+
+/// How long that may take.
+const REST_MAX: Duration = Duration::from_secs(120);
+
+impl Story {
+    /// The trouble is over: everyone gets their answers, and all is as it was asked for.
+    pub(super) async fn rest(
+        &mut self,
+        clients: Vec<JoinHandle<()>>,
+        watchers: Vec<JoinHandle<()>>,
+        goal: &watch::Sender<Option<u64>>,
+    ) -> Result<State, String> {
+        self.world.network.note(format_args!("the trouble is over"));
+        self.world.network.heal();
+        self.world.network.set_weather(CALM);
+        for (id, machine) in &self.machines {
+            machine.set_latency(Duration::from_millis(2));
+            simulated::set_busy(*id, Duration::ZERO);
+        }
+        // A disk that is still to fail, or failed where nobody had to stop for it, is whole once its machine starts again.
+        // Whoever still has the old version gets the new one.
+        let fails = |machine: &&Machine| {
+            machine.level < self.level || machine.disks().iter().any(|disk| disk.fault() != Fault::None)
+        };
+        let failing: Vec<MemberId> = self
+            .machines
+            .values()
+            .filter(fails)
+            .map(|machine| machine.id)
+            .collect();
+        for id in failing {
+            self.crash(id, false);
+        }
+        let began = Instant::now();
+        let finished = |tasks: &[JoinHandle<()>]| tasks.iter().all(JoinHandle::is_finished);
+        let state = loop {
+            if began.elapsed() > REST_MAX {
+                return Err(format!(
+                    "after {REST_MAX:?} of calm: clients done: {}, watchers done: {}, {}",
+                    finished(&clients),
+                    finished(&watchers),
+                    self.unsettled().err().unwrap_or_default()
+                ));
+            }
+            self.pass_time(Instant::now() + Duration::from_millis(200)).await;
+            let Some(state) = finished(&clients).then(|| self.unsettled().ok()).flatten() else {
+                continue;
+            };
+            if goal.borrow().is_none() {
+                let maps = self
+                    .world
+                    .history
+                    .last_of(|object| matches!(object.object, Some(Any::ConfigMap(_))));
+                goal.send_replace(Some(maps));
+            }
+            if finished(&watchers) {
+                break state;
+            }
+        };
+        for task in clients.into_iter().chain(watchers) {
+            task.await.map_err(|cause| cause.to_string())?;
+        }
+        invariant::check(&state).map_err(|violation| violation.to_string())?;
+        Ok(state)
+    }
+
+    /// The state of all members, when they agree and everything is as it is to be; else what is not.
+    fn unsettled(&self) -> Result<State, String> {
+        let mut states = Vec::new();
+        for id in self.machines.keys() {
+            let node = self
+                .node(*id)
+                .ok_or_else(|| format!("member {id} does not run"))?;
+            if node.leadership().borrow().leader.is_none() {
+                return Err(format!("member {id} knows no leader"));
+            }
+            let members = node.members();
+            if !node.settled() || !members.iter().all(|member| member.voter) {
+                return Err(format!(
+                    "to member {id} a change of the members is not done: {members:?}"
+                ));
+            }
+            if !members.iter().map(|member| &member.id).eq(self.machines.keys()) {
+                return Err(format!(
+                    "the members are to be {:?}, and member {id} has {members:?}",
+                    self.machines.keys()
+                ));
+            }
+            states.push((*id, node.stale()));
+        }
+        let (first, state) = &states[0];
+        if state.level() < self.level {
+            return Err(format!(
+                "schema level {} is in use yet, all know {}",
+                state.level(),
+                self.level
+            ));
+        }
+        let bytes: Vec<Vec<u8>> = state.encode().collect();
+        for (id, other) in &states[1..] {
+            if other.revision() != state.revision() {
+                return Err(format!(
+                    "member {id} is at revision {}, member {first} at {}",
+                    other.revision(),
+                    state.revision()
+                ));
+            }
+            if !other.encode().eq(bytes.iter().cloned()) {
+                return Err(format!("members {first} and {id} have different states"));
+            }
+        }
+        for deployment in state.list(Kind::Deployment, None, None) {
+            let name = object::display(&deployment).to_string();
+            let Some(Any::Deployment(it)) = deployment.object else {
+                continue;
+            };
+            let wanted = it.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+            let status = it.status.unwrap_or_default();
+            if (status.ready_replicas, status.replicas, status.updated_replicas) != (wanted, wanted, wanted) {
+                return Err(format!("{name} is to have {wanted} replicas: {status:?}"));
+            }
+        }
+        kinds::unsettled(state, self.nodes.len())?;
+        for node in &self.nodes {
+            let mut wanted: Vec<String> = state
+                .pod_versions_on(&node.name)
+                .map(|(uid, _)| uid.to_owned())
+                .collect();
+            wanted.sort();
+            if node.pods() != wanted {
+                return Err(format!("{} has {:?}, not {wanted:?}", node.name, node.pods()));
+            }
+        }
+        Ok(state.clone())
+    }
+}
