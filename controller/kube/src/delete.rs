@@ -107,7 +107,11 @@ pub(crate) async fn one(call: &Call, target: &Target, options: &Options) -> Resu
     let after = readable(list::get(call, target, false).await)?;
     let left = after.filter(|after| object::meta(after).uid == uid);
     if let Some(left) = left {
-        return Ok(shown::json(StatusCode::OK, &target.shown(call, left)));
+        return Ok(shown::response(
+            StatusCode::OK,
+            "application/json",
+            target.shown(call, left),
+        ));
     }
     let subject = target.subject();
     let details =

@@ -100,7 +100,7 @@ impl Wanted {
 pub(crate) async fn one(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     let stale = Wanted::parse(&call.query)? == Wanted::Any;
     let (_, object, count) = ask_one(call, target, stale).await?.into_parts();
-    let text = Unsent::bytes(target.shown(call, object).to_string().into_bytes(), count);
+    let text = Unsent::bytes(target.shown(call, object), count);
     Ok(shown::response(StatusCode::OK, "application/json", text))
 }
 
@@ -228,11 +228,10 @@ async fn items(call: &Call, target: &Target, objects: Vec<Object>, first: bool) 
             if index > 0 || !first {
                 text.push(b',');
             }
-            let item = match &custom {
-                Some(custom) => custom.item(form, &object, now),
-                None => form.item(object, now),
-            };
-            text.extend(item.to_string().into_bytes());
+            match &custom {
+                Some(custom) => shown::append(&custom.item(form, &object, now), &mut text),
+                None => form.item(object, now, &mut text),
+            }
         }
         text
     };

@@ -161,7 +161,7 @@ fn property(field: &Explained, schemas: &mut BTreeMap<String, Value>) -> Value {
             property["x-kubernetes-list-type"] = "map".into();
             property["x-kubernetes-list-map-keys"] = keys.into();
             property["x-kubernetes-patch-strategy"] = "merge".into();
-            property["x-kubernetes-patch-merge-key"] = keys[0].as_str().into();
+            property["x-kubernetes-patch-merge-key"] = keys[0].into();
         }
     }
     property

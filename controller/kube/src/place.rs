@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use model::Kind;
 use proto::v1::Object;
-use serde_json::Value;
 
 use crate::call::Call;
 use crate::custom::Custom;
@@ -80,11 +79,13 @@ impl Target {
     }
 
     /// An object as its clients see it.
-    pub(crate) fn shown(&self, call: &Call, object: Object) -> Value {
+    pub(crate) fn shown(&self, call: &Call, object: Object) -> Vec<u8> {
+        let mut text = Vec::new();
         match &self.custom {
-            Some(custom) => custom.object(call.form, &object, call.now()),
-            None => call.form.object(object, call.now()),
+            Some(custom) => shown::append(&custom.object(call.form, &object, call.now()), &mut text),
+            None => call.form.object(object, call.now(), &mut text),
         }
+        text
     }
 }
 

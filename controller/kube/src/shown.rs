@@ -73,32 +73,44 @@ impl Form {
     }
 
     /// One object.
-    pub(crate) fn object(self, object: Object, now: i64) -> Value {
-        match self {
-            Self::Whole => self::object(object),
-            Self::Older => older(self::object(object)),
-            Self::Metadata => metadata(&self::object(object)),
-            Self::Table(_) => {
-                let version = object::meta(&object).resource_version.clone();
-                let columns = object::try_kind(&object).map(table::columns);
-                json!({
-                    "kind": "Table", "apiVersion": META, "metadata": { "resourceVersion": version },
-                    "columnDefinitions": columns, "rows": [self.item(object, now)],
-                })
-            }
-        }
+    pub(crate) fn object(self, object: Object, now: i64, text: &mut Vec<u8>) {
+        let Self::Table(_) = self else {
+            return self.item(object, now, text);
+        };
+        let table = json!({
+            "kind": "Table", "apiVersion": META,
+            "metadata": { "resourceVersion": object::meta(&object).resource_version },
+            "columnDefinitions": object::try_kind(&object).map(table::columns),
+        });
+        text.extend_from_slice(before_items(&table, "rows").as_bytes());
+        self.item(object, now, text);
+        text.extend(b"]}");
     }
 
     /// One of many.
-    pub(crate) fn item(self, object: Object, now: i64) -> Value {
-        let Self::Table(included) = self else {
-            return self.object(object, now);
-        };
-        let cells = table::cells(&object, now);
-        match included {
-            Included::Nothing => row(cells, Value::Null),
-            Included::Metadata => row(cells, metadata_alone(&object)),
-            Included::Object => row(cells, self::object(object)),
+    pub(crate) fn item(self, mut object: Object, now: i64, text: &mut Vec<u8>) {
+        match self {
+            Self::Whole if amendment(&object).is_some() => append(&self::object(object), text),
+            Self::Whole => {
+                default::object(&mut object);
+                write::client_text(&object, text);
+            }
+            Self::Older => append(&older(self::object(object)), text),
+            Self::Metadata => {
+                default::object(&mut object);
+                metadata_alone(&object, text);
+            }
+            Self::Table(included) => {
+                text.extend(br#"{"cells":"#);
+                append(&table::cells(&object, now), text);
+                text.extend(br#","object":"#);
+                match included {
+                    Included::Nothing => text.extend(b"null"),
+                    Included::Metadata => metadata_alone(&object, text),
+                    Included::Object => Self::Whole.item(object, now, text),
+                }
+                text.push(b'}');
+            }
         }
     }
 
@@ -130,10 +142,7 @@ impl Form {
             }
         };
         (list["kind"], list["apiVersion"]) = (name.into(), version.into());
-        let mut text = list.to_string();
-        text.pop(); // the brace, behind which nothing could stand
-        text.push_str(&format!(",\"{items}\":["));
-        text
+        before_items(&list, items)
     }
 
     /// Of a watch: how far it is. `over`: all that there was at the beginning has been shown.
@@ -166,9 +175,16 @@ impl Form {
     }
 }
 
-/// Not by `json!`, which would copy both.
-fn row(cells: Value, object: Value) -> Value {
-    Value::from_iter([("cells", cells), ("object", object)])
+/// A list or a table, open where its items begin.
+fn before_items(list: &Value, items: &str) -> String {
+    let mut text = list.to_string();
+    text.pop(); // the brace, behind which nothing could stand
+    text.push_str(&format!(",\"{items}\":["));
+    text
+}
+
+pub(crate) fn append(value: &Value, text: &mut Vec<u8>) {
+    serde_json::to_writer(text, value).expect("memory takes any tree of JSON values");
 }
 
 pub(crate) fn metadata(object: &Value) -> Value {
@@ -176,52 +192,74 @@ pub(crate) fn metadata(object: &Value) -> Value {
 }
 
 /// The same without writing the rest, which is most of a pod.
-fn metadata_alone(object: &Object) -> Value {
-    let mut alone = json!({ "kind": "PartialObjectMetadata", "apiVersion": META });
-    alone["metadata"] = write::client_metadata(object::meta(object));
-    alone
+fn metadata_alone(object: &Object, text: &mut Vec<u8>) {
+    for part in [
+        r#"{"kind":"PartialObjectMetadata","apiVersion":""#,
+        META,
+        r#"","metadata":"#,
+    ] {
+        text.extend_from_slice(part.as_bytes());
+    }
+    write::client_metadata(object::meta(object), text);
+    text.push(b'}');
 }
 
 /// An object as Kubernetes' own server writes it, whichever version stored it: with all defaults, as clients follow pointers to them.
 pub(crate) fn object(mut object: Object) -> Value {
     default::object(&mut object);
-    let kind = object::try_kind(&object);
     let mut value = write::client_json(&object);
-    if kind == Some(Kind::Node)
-        && let Some(info) = value
-            .pointer_mut("/status/nodeInfo")
-            .filter(|info| info.is_object())
+    if let Some(amend) = amendment(&object) {
+        amend(&mut value);
+    }
+    value
+}
+
+/// Of the few kinds of which clients ask for more than the schema says. Others are written without a tree.
+fn amendment(object: &Object) -> Option<fn(&mut Value)> {
+    match object::try_kind(object)? {
+        Kind::Node => Some(amend_node),
+        Kind::PodDisruptionBudget | Kind::Service => Some(amend_conditions),
+        Kind::ControllerRevision => Some(amend_revision),
+        _ => None,
+    }
+}
+
+/// Names that say what is not here; clients ask for each.
+fn amend_node(node: &mut Value) {
+    if let Some(info) = node
+        .pointer_mut("/status/nodeInfo")
+        .filter(|info| info.is_object())
     {
-        // Names that say what is not here; clients ask for each.
         info["kubeletVersion"] = VERSION.into();
         info["kubeProxyVersion"] = VERSION.into();
         info["containerRuntimeVersion"] = RUNTIME.into();
         info["systemUUID"] = info["machineID"].clone();
     }
-    if matches!(kind, Some(Kind::PodDisruptionBudget | Kind::Service)) {
-        // Theirs are of Kubernetes' newer type, in which each of these is required.
-        let made = value["metadata"]["creationTimestamp"].clone();
-        let conditions = value
-            .pointer_mut("/status/conditions")
-            .and_then(Value::as_array_mut);
-        for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
-            for (name, unsaid) in [
-                ("reason", "".into()),
-                ("message", "".into()),
-                ("lastTransitionTime", made.clone()),
-            ] {
-                condition.entry(name).or_insert(unsaid);
-            }
+}
+
+/// Conditions of Kubernetes' newer type, in which each of these is required.
+fn amend_conditions(object: &mut Value) {
+    let made = object["metadata"]["creationTimestamp"].clone();
+    let conditions = object
+        .pointer_mut("/status/conditions")
+        .and_then(Value::as_array_mut);
+    for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
+        for (name, unsaid) in [
+            ("reason", "".into()),
+            ("message", "".into()),
+            ("lastTransitionTime", made.clone()),
+        ] {
+            condition.entry(name).or_insert(unsaid);
         }
     }
-    if kind == Some(Kind::ControllerRevision)
-        && let Some(template) = value.pointer("/data/template").cloned()
-    {
-        // With Kubernetes it is a patch of what has the revision: `kubectl rollout undo` sends it back as it is.
-        value["data"] = json!({ "spec": { "template": template } });
-        value["data"]["spec"]["template"]["$patch"] = "replace".into();
+}
+
+/// With Kubernetes it is a patch of what has the revision: `kubectl rollout undo` sends it back as it is.
+fn amend_revision(revision: &mut Value) {
+    if let Some(template) = revision.pointer("/data/template").cloned() {
+        revision["data"] = json!({ "spec": { "template": template } });
+        revision["data"]["spec"]["template"]["$patch"] = "replace".into();
     }
-    value
 }
 
 /// An autoscaler of autoscaling/v2 in the words of v1, which knows of cpu alone.
@@ -474,11 +512,11 @@ mod tests {
     fn an_autoscaler_is_shown_in_the_version_that_is_asked_for() {
         let text = "{apiVersion: autoscaling/v1, kind: HorizontalPodAutoscaler, metadata: {name: web}, spec: {maxReplicas: 3, \
                     scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: web}, targetCPUUtilizationPercentage: 70}}";
-        let older = Form::Older.object(read(text), 0);
+        let older = written(Form::Older, read(text));
         assert_eq!(older["apiVersion"], "autoscaling/v1");
         assert_eq!(older["spec"]["targetCPUUtilizationPercentage"], 70);
         assert!(older["spec"].get("metrics").is_none());
-        assert!(Form::Whole.object(read(text), 0)["spec"]["metrics"].is_array());
+        assert!(written(Form::Whole, read(text))["spec"]["metrics"].is_array());
     }
 
     #[test]
@@ -492,5 +530,26 @@ mod tests {
         assert_eq!(metadata["resourceVersion"], "7");
         assert_eq!(metadata["annotations"]["k8s.io/initial-events-end"], "true");
         assert!(Form::Whole.bookmark(Kind::Pod, 8, false)["metadata"]["annotations"].is_null());
+    }
+
+    fn written(form: Form, object: Object) -> Value {
+        let mut text = Vec::new();
+        form.object(object, 0, &mut text);
+        serde_json::from_slice(&text).unwrap()
+    }
+
+    #[test]
+    fn each_form_has_as_much_of_any_object_as_was_asked_for() {
+        for kind in Kind::ALL {
+            let one = object::named(kind, "default", "a\"b");
+            let whole = object(one.clone());
+            assert_eq!(written(Form::Whole, one.clone()), whole);
+            assert_eq!(written(Form::Metadata, one.clone()), metadata(&whole));
+            let row = |included| written(Form::Table(included), one.clone())["rows"][0].take();
+            let bare = json!({ "cells": table::cells(&one, 0), "object": null });
+            assert_eq!(row(Included::Nothing), bare);
+            assert_eq!(row(Included::Metadata)["object"]["metadata"]["name"], "a\"b");
+            assert_eq!(row(Included::Object)["object"], whole);
+        }
     }
 }

@@ -158,7 +158,7 @@ impl Watching {
                 }
                 Err(status) => {
                     let status = Failure::from(status).status();
-                    return Some((line("ERROR", &status), None));
+                    return Some((line("ERROR", status.to_string().as_bytes()), None));
                 }
             }
         }
@@ -176,7 +176,7 @@ impl Watching {
                 Some(custom) => custom.bookmark(form, event.revision, over),
                 None => form.bookmark(self.target.kind, event.revision, over),
             };
-            return Some(line(&event.r#type, &mark));
+            return Some(line(&event.r#type, mark.to_string().as_bytes()));
         }
         // Each reads what there was at its own time. Tables show ages, and a program's own kinds are as their definition was.
         let is_own = event.revision == 0 || matches!(form, Form::Table(_)) || self.target.custom.is_some();
@@ -196,10 +196,10 @@ impl Watching {
     }
 }
 
-/// Not by `json!`, which would copy the object.
-fn line(happened: &str, object: &Value) -> Bytes {
-    let mut line = format!("{{\"type\":{},\"object\":{object}}}\n", Value::from(happened));
-    line.shrink_to_fit(); // it is held for as long as the client does not read
+/// With no room to spare: it is held for as long as the client does not read.
+fn line(happened: &str, object: &[u8]) -> Bytes {
+    let before = format!("{{\"type\":{},\"object\":", Value::from(happened));
+    let line = [before.as_bytes(), object, b"}\n"].concat();
     Bytes::from(line)
 }
 

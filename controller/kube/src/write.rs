@@ -297,7 +297,7 @@ pub(crate) fn written(
     let mut results = answer.results.into_iter();
     let object = results.next().and_then(|result| result.object);
     let object = object.ok_or_else(|| Status::new(Code::Internal, "the answer has no object"))?;
-    let mut response = shown::json(code, &target.shown(call, object));
+    let mut response = shown::response(code, "application/json", target.shown(call, object));
     for warning in answer.warnings {
         let text = match warning.path.as_str() {
             "" => warning.message,

@@ -104,8 +104,8 @@ impl Explained {
     pub fn values(&self) -> Vec<&'static str> {
         let texts = self.field.iter().filter(|field| field.kind() == Type::String);
         texts
-            .flat_map(|field| &facts(field).values)
-            .map(|word| word.text.as_str())
+            .flat_map(|field| facts(field).values)
+            .map(|word| word.text)
             .collect()
     }
 
@@ -155,8 +155,8 @@ impl Explained {
     }
 
     /// Of a list: by which fields its items are told apart when it is merged; none where it is taken whole.
-    pub fn keys(&self) -> &'static [String] {
-        self.field.as_ref().map_or(&[][..], |field| &facts(field).keys)
+    pub fn keys(&self) -> &'static [&'static str] {
+        self.field.as_ref().map_or(&[][..], |field| facts(field).keys)
     }
 
     /// Of a list: each of its words is somebody's own.
@@ -168,7 +168,7 @@ impl Explained {
     fn has_fields(&self) -> bool {
         self.message
             .as_ref()
-            .is_some_and(|message| !schema::is_scalar(message))
+            .is_some_and(|message| !schema::is_scalar(message.full_name()))
     }
 }
 

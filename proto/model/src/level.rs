@@ -1,20 +1,14 @@
 //! The least schema level that knows what a message says: the highest of `since` and `values` (`schema/options.proto`) among the
 //! fields that are set in it, at any depth.
 //!
-//! One walk over the encoded bytes, with a table by message and number. What has no level anywhere below it is stepped over, so
+//! One walk over the encoded bytes. What has no level anywhere below it is stepped over, so
 //! that reports of a thousand pods cost next to nothing.
-
-use std::sync::LazyLock;
 
 use proto::Message;
 
 use crate::extended;
-use crate::schema::{NOBODY, Table};
+use crate::schema::{Count, NOBODY, Outline};
 use crate::wire::{Fields, Value};
-
-static TABLE: LazyLock<Table> = LazyLock::new(|| {
-    Table::new(|facts| facts.since.is_some() || facts.values.iter().any(|word| word.since > 0))
-});
 
 /// The least level that knows all that a message says; 0 where nothing in it has one. `name`: its full name in the schema.
 pub fn of(message: &impl Message, name: &str) -> u32 {
@@ -23,39 +17,38 @@ pub fn of(message: &impl Message, name: &str) -> u32 {
 
 /// As [`of`], of a message that is encoded already.
 pub fn of_encoded(message: &[u8], name: &str) -> u32 {
-    TABLE
-        .place(name)
-        .map_or(NOBODY, |place| walk(place, message, &[]))
+    Outline::find(name).map_or(NOBODY, |outline| walk(outline, message, &[]))
 }
 
 /// As [`of`], as if the message did not have the fields of these names.
 pub fn without(message: &impl Message, name: &str, fields: &[&str]) -> u32 {
-    let place = TABLE.place(name);
-    place.map_or(NOBODY, |place| walk(place, &message.encode_to_vec(), fields))
+    Outline::find(name).map_or(NOBODY, |outline| walk(outline, &message.encode_to_vec(), fields))
 }
 
-fn walk(message: usize, bytes: &[u8], left_out: &[&str]) -> u32 {
-    let fields = TABLE.fields(message);
+fn walk(message: &Outline, bytes: &[u8], left_out: &[&str]) -> u32 {
     let mut level = 0;
     for (number, value) in Fields(bytes) {
-        let Some(Some(field)) = fields.get(number as usize) else {
+        let Some(field) = message.numbered(number) else {
             continue;
         };
-        if left_out.contains(&field.name.as_str()) {
+        if left_out.contains(&field.name) {
             continue;
         }
-        level = level.max(field.facts.since.unwrap_or(0));
+        level = level.max(field.facts().since.unwrap_or(0));
         let text: &[u8] = match value {
-            Value::Bytes(entry) if field.is_map => key(entry),
+            Value::Bytes(entry) if field.count == Count::Map && !field.facts().values.is_empty() => {
+                key(entry)
+            }
             Value::Bytes(bytes) => bytes,
             Value::Number(0) => b"false",
             Value::Number(_) | Value::Fixed => b"true",
         };
-        let mut words = field.facts.values.iter();
+        let mut words = field.facts().values.iter();
         if let Some(word) = words.find(|word| word.text.as_bytes() == text) {
             level = level.max(word.since);
         }
-        if let (Some(below), Value::Bytes(bytes)) = (field.below, value) {
+        let below = field.holds.message().filter(|below| below.has_levels);
+        if let (Some(below), Value::Bytes(bytes)) = (below, value) {
             level = level.max(walk(below, bytes, &[]));
         }
     }

@@ -508,8 +508,8 @@ fn item<'a>(
 }
 
 /// The fields by which items of this list are told apart.
-pub(crate) fn keys(field: &FieldDescriptor) -> Option<&'static [String]> {
-    let keys = facts(field).keys.as_slice();
+pub(crate) fn keys(field: &FieldDescriptor) -> Option<&'static [&'static str]> {
+    let keys = facts(field).keys;
     (!keys.is_empty()).then_some(keys)
 }
 
@@ -531,8 +531,8 @@ pub(crate) fn keyed<'a>(
     Some(all)
 }
 
-fn key(item: &DynamicMessage, keys: &[String]) -> String {
-    let part = |name: &String| {
+fn key(item: &DynamicMessage, keys: &[&str]) -> String {
+    let part = |&name: &&str| {
         let value = item.get_field_by_name(name);
         match value.as_deref() {
             Some(Value::String(text)) if text.is_empty() && name == "protocol" => "TCP".to_owned(),
@@ -545,7 +545,7 @@ fn key(item: &DynamicMessage, keys: &[String]) -> String {
 }
 
 fn is_union(message: &DynamicMessage) -> bool {
-    schema::is_union(&message.descriptor())
+    schema::Outline::of(message.descriptor().full_name()).is_union
 }
 
 /// Whether [`said`] has digests in place of this map's values.

@@ -140,8 +140,11 @@ fn merge(
         let order = order.map_or_else(|| refuse(&below(path, name), "must be a list"), Ok)?;
         if let Some(Value::Array(items)) = fields.get_mut(list) {
             let field = message.and_then(|message| message.get_field_by_name(list));
-            let key = field.as_ref().and_then(keys).and_then(|keys| keys.first());
-            sort(items, order, key.map(String::as_str));
+            let key = field
+                .as_ref()
+                .and_then(keys)
+                .and_then(|keys| keys.first().copied());
+            sort(items, order, key);
         }
     }
     if let Some(kept) = patch.get(RETAIN) {
@@ -179,7 +182,7 @@ fn list(target: &mut Value, patch: &Value, field: &FieldDescriptor, path: &str) 
         return Ok(());
     }
     // Kubernetes' lists are merged by one key, also where an apply looks at two.
-    let Some(key) = keys(field).and_then(|keys| keys.first()) else {
+    let Some(key) = keys(field).and_then(|keys| keys.first().copied()) else {
         *target = patch.clone();
         return Ok(());
     };

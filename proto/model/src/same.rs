@@ -8,10 +8,8 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodTemplateSpec};
 
 use crate::merge::{held, keyed};
-use crate::schema::is_atomic;
+use crate::schema::{QUANTITY, is_atomic};
 use crate::{default, object, quantity, schema, template_hash};
-
-const QUANTITY: &str = "bulkhead.v1.Quantity";
 
 /// Messages that say nothing when they are there and nothing is in them.
 const EMPTY: [&str; 4] = [

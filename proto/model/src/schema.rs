@@ -1,20 +1,27 @@
-//! The schema's descriptors, parsed once, what it says of fields, and the nearest of a set of names.
+//! The schema as constants, its descriptors for those who take objects apart, and the nearest of a set of names.
 
-mod facts;
-mod table;
+mod outline;
 
 use std::sync::LazyLock;
 
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
+use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDescriptor, Value};
 use proto::Message;
 use proto::v1::Object;
 
 use crate::text::shown;
-use crate::{Kind, object};
-pub(crate) use facts::{NOBODY, Word, facts, is_atomic, is_union, nothing};
-pub(crate) use table::Table;
+use crate::{Kind, object, wire};
+pub(crate) use outline::{Count, Facts, Field, NOBODY, Nothing, Outline, Type, Word};
 
-/// Parsed on first use: it takes milliseconds and megabytes, which processes that only plan never spend.
+/// What holds an object of any kind.
+pub(crate) const OBJECT: &str = "bulkhead.v1.Object";
+pub(crate) const METADATA: &str = "bulkhead.v1.ObjectMeta";
+pub(crate) const INT_OR_STRING: &str = "bulkhead.v1.IntOrString";
+pub(crate) const JSON: &str = "bulkhead.v1.Json";
+pub(crate) const MICRO_TIME: &str = "bulkhead.v1.MicroTime";
+pub(crate) const QUANTITY: &str = "bulkhead.v1.Quantity";
+pub(crate) const TIMESTAMP: &str = "google.protobuf.Timestamp";
+
+/// Parsed on first use: it takes milliseconds and megabytes, which processes that merge and compare nothing never spend.
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(proto::DESCRIPTORS).expect("the build compiled these descriptors")
 });
@@ -24,22 +31,30 @@ pub(crate) fn message(name: &str) -> Option<MessageDescriptor> {
     POOL.get_message_by_name(name)
 }
 
-/// The messages of our packages.
-pub(crate) fn messages() -> impl Iterator<Item = MessageDescriptor> {
-    POOL.all_messages()
-        .filter(|message| message.package_name().starts_with("bulkhead."))
+/// Whether a message of this full name is a single value in JSON and YAML.
+pub(crate) fn is_scalar(message: &str) -> bool {
+    matches!(message, INT_OR_STRING | JSON | MICRO_TIME | QUANTITY | TIMESTAMP)
 }
 
-/// Whether such a message is a single value in JSON and YAML.
-pub(crate) fn is_scalar(message: &MessageDescriptor) -> bool {
-    matches!(
-        message.full_name(),
-        "bulkhead.v1.IntOrString"
-            | "bulkhead.v1.Json"
-            | "bulkhead.v1.MicroTime"
-            | "bulkhead.v1.Quantity"
-            | "google.protobuf.Timestamp"
-    )
+fn outline(field: &FieldDescriptor) -> &'static Field {
+    let found = Outline::of(field.parent_message().full_name()).numbered(field.number());
+    found.expect("both are made of one schema")
+}
+
+/// What the schema says of a field.
+pub(crate) fn facts(field: &FieldDescriptor) -> &'static Facts {
+    outline(field).facts()
+}
+
+/// Whether the field's value is one, of which no part is somebody else's.
+pub(crate) fn is_atomic(field: &FieldDescriptor) -> bool {
+    outline(field).is_atomic()
+}
+
+/// What a `reserved` name of a message may say all the same.
+pub(crate) fn nothing(message: &str, field: &str) -> Option<&'static Nothing> {
+    let message = Outline::find(&format!("bulkhead.v1.{message}"))?;
+    message.nothing.iter().find(|nothing| nothing.name == field)
 }
 
 /// A message by its descriptor.
@@ -50,7 +65,7 @@ pub(crate) fn dynamic(descriptor: MessageDescriptor, message: &impl Message) -> 
 
 /// The object itself, without the `Object` around it; none in an empty one.
 pub(crate) fn inner(object: &Object) -> Option<DynamicMessage> {
-    let outer = message("bulkhead.v1.Object").expect("the schema has Object");
+    let outer = message(OBJECT).expect("the schema has Object");
     let mut any = dynamic(outer, object);
     // The only field that is set is the object itself.
     let field = any.fields().next().map(|(field, _)| field)?;
@@ -62,19 +77,19 @@ pub(crate) fn inner(object: &Object) -> Option<DynamicMessage> {
 
 /// The typed object that holds this message.
 pub(crate) fn typed(message: DynamicMessage, kind: Kind) -> Object {
-    let outer = self::message("bulkhead.v1.Object").expect("the schema has Object");
-    let field = outer
-        .fields()
-        .find(|field| {
-            field
-                .kind()
-                .as_message()
-                .is_some_and(|message| message.name() == kind.as_str())
-        })
+    decoded(&prost::Message::encode_to_vec(&message), kind)
+}
+
+/// The same of an encoded one.
+pub(crate) fn decoded(message: &[u8], kind: Kind) -> Object {
+    let is_it = |case: &&Field| case.holds.message().is_some_and(|it| it.name() == kind.as_str());
+    let case = Outline::of(OBJECT)
+        .fields
+        .iter()
+        .find(is_it)
         .expect("Object holds every kind");
-    let mut any = DynamicMessage::new(outer);
-    any.set_field(&field, Value::Message(message));
-    let bytes = prost::Message::encode_to_vec(&any);
+    let mut bytes = Vec::new();
+    wire::put_bytes(case.number, message, &mut bytes);
     let mut object = Object::decode(&bytes).expect("the types were generated from the same descriptors");
     object::set_type_meta(&mut object);
     object

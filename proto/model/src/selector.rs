@@ -292,26 +292,24 @@ impl Fields {
             {
                 return Ok(()); // what it says is known to its definition
             }
-            let mut message = schema::message(&kind.message());
+            let mut message = schema::Outline::find(&kind.message());
             for (step, name) in path.iter().enumerate() {
-                let known = message
-                    .as_ref()
-                    .and_then(|message| message.get_field_by_name(name));
-                let Some(field) = known else {
-                    let names = message.iter().flat_map(|message| message.fields());
-                    let names: Vec<String> = names.map(|field| field.name().to_owned()).collect();
-                    let hint =
-                        schema::hint(schema::nearest(name, names.iter().map(String::as_str)).as_deref());
+                let Some(field) = message.and_then(|message| message.field(name)) else {
+                    let names = message
+                        .iter()
+                        .flat_map(|message| message.fields)
+                        .map(|field| field.name);
+                    let hint = schema::hint(schema::nearest(name, names).as_deref());
                     let path = text::shown(&path.join("."));
                     return Err(refused(format!("a {kind} has no field `{path}`{hint}")));
                 };
-                let inner = field.kind().as_message().cloned();
+                let inner = field.holds.message();
                 // The end of a map's path is a key.
-                if field.is_map() && step + 2 == path.len() {
+                if field.count == schema::Count::Map && step + 2 == path.len() {
                     return Ok(());
                 }
-                let single = !field.is_list() && !field.is_map();
-                let scalar = inner.as_ref().is_none_or(schema::is_scalar);
+                let single = field.count == schema::Count::One;
+                let scalar = inner.is_none_or(|inner| schema::is_scalar(inner.full_name));
                 if step + 1 == path.len() && !(single && scalar) || step + 1 < path.len() && !single {
                     let path = text::shown(&path.join("."));
                     return Err(refused(format!("`{path}` of a {kind} is not a single value")));

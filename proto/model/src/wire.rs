@@ -1,4 +1,4 @@
-//! Encoded messages, looked at field by field without being decoded.
+//! Encoded messages, looked at and made field by field (protobuf.dev, "Encoding").
 
 /// What stands behind a field's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,32 @@ impl<'a> Iterator for Fields<'a> {
         };
         Some((u32::try_from(key >> 3).ok()?, value))
     }
+}
+
+/// Adds a field that is a bool or an integer; a negative one has all of its 64 bits.
+pub(crate) fn put_number(field: u32, number: u64, message: &mut Vec<u8>) {
+    put_varint(u64::from(field) << 3, message);
+    put_varint(number, message);
+}
+
+/// Adds one that is a text, bytes or a message.
+pub(crate) fn put_bytes(field: u32, bytes: &[u8], message: &mut Vec<u8>) {
+    put_varint(u64::from(field) << 3 | 2, message);
+    put_varint(bytes.len() as u64, message);
+    message.extend_from_slice(bytes);
+}
+
+fn put_varint(mut number: u64, bytes: &mut Vec<u8>) {
+    while number >= 0x80 {
+        bytes.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number as u8);
+}
+
+/// The numbers of a packed list.
+pub(crate) fn numbers(mut bytes: &[u8]) -> impl Iterator<Item = u64> {
+    std::iter::from_fn(move || varint(&mut bytes))
 }
 
 fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {

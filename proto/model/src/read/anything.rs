@@ -1,22 +1,13 @@
 //! Values that no message describes, as a schema within a manifest: they become JSON, as Kubernetes' reader makes it of YAML.
 
-use prost_reflect::{DynamicMessage, MessageDescriptor, Value as Field};
 use serde_json::{Map, Number, Value};
 
 use super::scalar::{self, Boolean, Plain};
 use super::tree::{self, Node};
 use super::walk::Walk;
-use crate::custom;
 use crate::text::shown;
 
 impl Walk<'_> {
-    pub(super) fn json(&mut self, node: &Node, descriptor: &MessageDescriptor) -> Option<DynamicMessage> {
-        let value = self.anything(node)?;
-        let mut message = DynamicMessage::new(descriptor.clone());
-        message.set_field_by_name("text", Field::String(custom::json(value).text));
-        Some(message)
-    }
-
     /// None: it was refused.
     pub(super) fn anything(&mut self, node: &Node) -> Option<Value> {
         if !self.count(node.at) {

@@ -3,7 +3,6 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use prost_reflect::DynamicMessage;
 use proto::Message;
 use proto::v1::ObjectMeta;
 use serde_json::{Map, Value};
@@ -12,9 +11,8 @@ use super::tree::{self, Node};
 use super::walk::Walk;
 use super::{Manifest, Position, Reader, Refusals, Rules, nearest_position, refusal};
 use crate::custom::{Definition, Version};
-use crate::{default, schema, validate};
-
-const META: &str = "bulkhead.v1.ObjectMeta";
+use crate::schema::{METADATA, Outline};
+use crate::{default, validate};
 
 /// Metadata that stands alone; places and paths are those of an object's.
 pub(super) fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, Refusals> {
@@ -25,12 +23,12 @@ pub(super) fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, Refusals>
     let documents = tree::documents(&text, start, &mut nodes, &mut |at, message| {
         refusals.push(refusal(file, at, "", message));
     });
-    let descriptor = schema::message(META).expect("the schema has what all objects have");
-    let mut walk = Walk::new(&descriptor, &mut nodes);
+    let meta = Outline::of(METADATA);
+    let mut walk = Walk::new(meta, &mut nodes);
     let mut metadata = None;
     if let Some(document) = documents.first() {
         let length = walk.enter("metadata", document.at);
-        metadata = walk.message(document, &descriptor).map(|message| typed(&message));
+        metadata = walk.message(document, meta).map(|message| typed(&message));
         walk.leave(length);
     }
     for (at, path, message) in walk.refusals {
@@ -42,9 +40,8 @@ pub(super) fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, Refusals>
     }
 }
 
-fn typed(message: &DynamicMessage) -> ObjectMeta {
-    let bytes = prost::Message::encode_to_vec(message);
-    ObjectMeta::decode(&bytes).expect("the types are those of the descriptors")
+fn typed(message: &[u8]) -> ObjectMeta {
+    ObjectMeta::decode(message).expect("the types are made of the same schema")
 }
 
 impl Reader<'_> {
@@ -61,15 +58,15 @@ impl Reader<'_> {
         let tree::Value::Map(entries) = &root.value else {
             return;
         };
-        let meta = schema::message(META).expect("the schema has what all objects have");
-        let mut walk = Walk::new(&meta, &mut self.nodes);
+        let meta = Outline::of(METADATA);
+        let mut walk = Walk::new(meta, &mut self.nodes);
         let (mut metadata, mut said) = (ObjectMeta::default(), Map::new());
         for entry in entries {
             let length = walk.enter(&entry.key, entry.at);
             match entry.key.as_str() {
                 "apiVersion" | "kind" => {}
                 "metadata" => {
-                    if let Some(message) = walk.message(&entry.value, &meta) {
+                    if let Some(message) = walk.message(&entry.value, meta) {
                         metadata = typed(&message);
                     }
                 }

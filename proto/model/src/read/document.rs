@@ -155,15 +155,15 @@ impl Reader<'_> {
     }
 
     fn object(&mut self, root: &Rc<Node>, kind: Kind) {
-        let inner = schema::message(&kind.message()).expect("the schema has every kind");
-        let mut walk = Walk::new(&inner, &mut self.nodes);
-        let message = walk.message(root, &inner);
+        let inner = schema::Outline::of(&kind.message());
+        let mut walk = Walk::new(inner, &mut self.nodes);
+        let message = walk.message(root, inner);
         let (positions, refused, empty) = (walk.positions, walk.refusals, walk.empty);
         for (at, path, message) in &refused {
             self.refusals.push(refusal(self.file, *at, path, message.clone()));
         }
         let Some(message) = message else { return };
-        let mut object = schema::typed(message, kind);
+        let mut object = schema::decoded(&message, kind);
         horizontal_pod_autoscaler::read_older(&mut object);
         if !kind.namespaced() {
             // Kubernetes clears it too: tools write the namespace into everything, the Namespace itself included.

@@ -134,9 +134,9 @@ fn instead(entry: &Entry, place: &Place) -> String {
 /// The values of a field that ask for what happens anyway.
 fn defaults(message: &str, field: &str) -> impl Iterator<Item = &'static str> + use<> {
     let shared = DEFAULTS.iter().find(|(name, _)| *name == field);
-    let own = schema::nothing(message, field).map_or(&[][..], |own| &own.values);
+    let own = schema::nothing(message, field).map_or(&[][..], |own| own.values);
     let shared = shared.map_or(&[][..], |(_, values)| *values);
-    shared.iter().copied().chain(own.iter().map(String::as_str))
+    shared.iter().copied().chain(own.iter().copied())
 }
 
 fn is_list(message: &str, field: &str) -> bool {

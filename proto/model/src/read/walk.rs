@@ -1,29 +1,74 @@
-//! One walk of a tree against a message of the schema: a message, or refusals with their places.
+//! One walk of a tree against a message of the schema: the message, encoded, or refusals with their places.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 use std::rc::Rc;
 
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use base64::{DecodeError, Engine};
-use prost_reflect::bytes::Bytes;
-use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value as Field};
 
 use super::scalar::{self, Boolean, Plain};
 use super::tree::{Entry, Node, Value};
 use super::unsupported::{self, Place};
 use super::{NODES_MAX, Position, REFUSALS_MAX};
-use crate::{quantity, schema, text, time};
-
-const QUANTITY: &str = "bulkhead.v1.Quantity";
-const INT_OR_STRING: &str = "bulkhead.v1.IntOrString";
-const TIMESTAMP: &str = "google.protobuf.Timestamp";
-const MICRO_TIME: &str = "bulkhead.v1.MicroTime";
-const JSON: &str = "bulkhead.v1.Json";
+use crate::schema::{Count, Field, INT_OR_STRING, JSON, MICRO_TIME, Outline, QUANTITY, TIMESTAMP, Type};
+use crate::{custom, quantity, schema, text, time, wire};
 
 /// Base64 as Kubernetes takes it: what the last character has too much is ignored.
 static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
+
+/// A value as a message holds it.
+enum Held {
+    Number(u64),
+    Bytes(Vec<u8>),
+}
+
+impl Held {
+    fn zero(of: Type) -> Self {
+        match of {
+            Type::String | Type::Bytes | Type::Message(_) => Self::Bytes(Vec::new()),
+            _ => Self::Number(0),
+        }
+    }
+
+    fn signed(number: impl Into<i64>) -> Self {
+        Self::Number(number.into().cast_unsigned())
+    }
+
+    fn put(&self, field: u32, message: &mut Vec<u8>) {
+        match self {
+            Self::Number(number) => wire::put_number(field, *number, message),
+            Self::Bytes(bytes) => wire::put_bytes(field, bytes, message),
+        }
+    }
+
+    /// Whether it says what silence says.
+    fn is_silent(&self, field: &Field) -> bool {
+        let unsaid = field.facts().unsaid;
+        match (self, field.holds) {
+            _ if field.count != Count::One => false,
+            (Self::Bytes(bytes), Type::Message(_)) => unsaid == Some("{}") && bytes.is_empty(),
+            (Self::Bytes(bytes), _) => {
+                unsaid.map(str::as_bytes) == Some(bytes) || bytes.is_empty() && !field.has_presence
+            }
+            (Self::Number(0), _) => unsaid == Some("false") || !field.has_presence,
+            (Self::Number(_), _) => unsaid == Some("true"),
+        }
+    }
+}
+
+/// A message of these fields.
+fn made<const N: usize>(outline: &Outline, fields: [(&str, Held); N]) -> Vec<u8> {
+    let mut message = Vec::new();
+    for (name, value) in fields {
+        value.put(
+            outline.field(name).expect("such a message has it").number,
+            &mut message,
+        );
+    }
+    message
+}
 
 /// The walk of one object.
 pub(super) struct Walk<'a> {
@@ -36,7 +81,7 @@ pub(super) struct Walk<'a> {
     /// Fields that are written and say nothing in a message.
     pub(super) empty: Vec<String>,
     /// The object's own message, for fields that stand in the wrong place.
-    root: &'a MessageDescriptor,
+    root: &'a Outline,
     /// That of the pod which is walked.
     restart_policy: String,
     /// Values looked at in the whole file.
@@ -44,7 +89,7 @@ pub(super) struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(root: &'a MessageDescriptor, nodes: &'a mut usize) -> Walk<'a> {
+    pub(super) fn new(root: &'a Outline, nodes: &'a mut usize) -> Walk<'a> {
         Walk {
             path: String::new(),
             positions: HashMap::new(),
@@ -105,28 +150,32 @@ impl<'a> Walk<'a> {
         }
     }
 
-    pub(super) fn message(&mut self, node: &Node, descriptor: &MessageDescriptor) -> Option<DynamicMessage> {
-        match descriptor.full_name() {
-            QUANTITY => return self.quantity(node, descriptor),
-            INT_OR_STRING => return self.int_or_string(node, descriptor),
-            TIMESTAMP | MICRO_TIME => return self.timestamp(node, descriptor),
-            JSON => return self.json(node, descriptor),
+    pub(super) fn message(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
+        match outline.full_name {
+            QUANTITY => return self.quantity(node, outline),
+            INT_OR_STRING => return self.int_or_string(node, outline),
+            TIMESTAMP | MICRO_TIME => return self.timestamp(node, outline),
+            JSON => {
+                let text = custom::json(self.anything(node)?).text;
+                return Some(made(outline, [("text", Held::Bytes(text.into()))]));
+            }
             _ => {}
         }
         let entries = self.entries(node)?;
-        if descriptor.name() == "PodSpec" {
+        if outline.name() == "PodSpec" {
             let policy = unsupported::text(entries, "restartPolicy").unwrap_or("Always");
             policy.clone_into(&mut self.restart_policy);
         }
-        let mut message = DynamicMessage::new(descriptor.clone());
+        // Of a key that stands twice, which is refused, the last is looked at further.
+        let mut fields = BTreeMap::new();
         for entry in entries {
             if !self.count(entry.at) {
                 return None;
             }
-            let name = unsupported::present_name(entry, entries, descriptor.name());
-            let field = descriptor.get_field_by_name(name);
-            let Some(field) = field.filter(|field| !self.is_of_init_containers_alone(field)) else {
-                self.unlisted(entry, entries, descriptor);
+            let name = unsupported::present_name(entry, entries, outline.name());
+            let field = outline.field(name);
+            let Some(field) = field.filter(|field| !self.is_of_init_containers_alone(outline, field)) else {
+                self.unlisted(entry, entries, outline);
                 continue;
             };
             if entry.value.is_null() {
@@ -136,7 +185,7 @@ impl<'a> Walk<'a> {
                 continue;
             }
             // Setting the second would take the first away in silence.
-            if let Some(other) = beside(&field, entries, entry) {
+            if let Some(other) = beside(outline, field, entries, entry) {
                 let at = self.positions.get(&self.path).copied().unwrap_or(node.at);
                 self.refuse(at, format!("{other} and {} exclude each other", entry.key));
                 continue;
@@ -148,34 +197,37 @@ impl<'a> Walk<'a> {
             };
             let length = self.enter(name, at);
             let known = self.empty.len();
-            if let Some(value) = self.field(&entry.value, &field) {
-                match is_unsaid(&value, &field) {
-                    true => self.empty.truncate(known), // what is not there has no empty fields either
-                    false => message.set_field(&field, value),
-                }
-                if !message.has_field(&field) && !field.is_map() {
+            if let Some(mut values) = self.field(&entry.value, field) {
+                values.retain(|value| !value.is_silent(field));
+                if values.is_empty() && field.count != Count::Map {
+                    self.empty.truncate(known); // what is not there has no empty fields either
                     self.empty.push(self.path.clone());
                 }
+                fields.insert(field.number, values);
             }
             self.path.truncate(length);
+        }
+        let mut message = Vec::new();
+        for (number, values) in fields {
+            values.iter().for_each(|value| value.put(number, &mut message));
         }
         Some(message)
     }
 
     /// Of the others Kubernetes takes what is so anyway: the pod's own policy.
-    fn is_of_init_containers_alone(&self, field: &FieldDescriptor) -> bool {
-        field.full_name() == "bulkhead.v1.Container.restartPolicy"
+    fn is_of_init_containers_alone(&self, outline: &Outline, field: &Field) -> bool {
+        (outline.full_name, field.name) == ("bulkhead.v1.Container", "restartPolicy")
             && !unsupported::is_init_container(&self.path)
     }
 
     /// A key that is no field of ours here. `entries`: it and those beside it.
-    fn unlisted(&mut self, entry: &Entry, entries: &[Entry], descriptor: &MessageDescriptor) {
+    fn unlisted(&mut self, entry: &Entry, entries: &[Entry], outline: &Outline) {
         let step = text::shown(&entry.key);
-        let is_known = descriptor.get_field_by_name(&entry.key).is_some();
-        if is_known || descriptor.reserved_names().any(|name| name == entry.key) {
+        let is_known = outline.field(&entry.key).is_some();
+        if is_known || outline.reserved.contains(&entry.key.as_str()) {
             let place = Place {
                 entries,
-                message: descriptor.name(),
+                message: outline.name(),
                 path: &self.path,
                 restart_policy: &self.restart_policy,
             };
@@ -188,11 +240,11 @@ impl<'a> Walk<'a> {
             // Only counted: a hint that nobody reads would make a file of wrong keys slow.
             return self.refuse_below(entry.at, &step, "unknown field");
         }
-        let fields: Vec<FieldDescriptor> = descriptor.fields().collect();
-        let names = fields
+        let names = outline
+            .fields
             .iter()
-            .map(FieldDescriptor::name)
-            .chain(descriptor.reserved_names());
+            .map(|field| field.name)
+            .chain(outline.reserved.iter().copied());
         let suggestion = schema::nearest(&entry.key, names);
         let elsewhere = || place_of(self.root, &entry.key).map(|path| format!("; did you mean `{path}`?"));
         let hint = match suggestion {
@@ -203,11 +255,12 @@ impl<'a> Walk<'a> {
         self.refuse_below(entry.at, &step, message);
     }
 
-    fn field(&mut self, node: &Node, field: &FieldDescriptor) -> Option<Field> {
-        if field.is_map() {
+    /// Its value, the items of a list, or the entries of a map.
+    fn field(&mut self, node: &Node, field: &Field) -> Option<Vec<Held>> {
+        if field.count == Count::Map {
             return self.map(node, field);
         }
-        if field.is_list() {
+        if field.count == Count::List {
             let Value::List(items) = &node.value else {
                 let hint = match &node.value {
                     Value::Scalar { .. } => "; write it as `- ` and the value, or in [ ]",
@@ -229,68 +282,65 @@ impl<'a> Walk<'a> {
                     self.refuse(item.at, "an item must not be null");
                     None
                 } else {
-                    self.value(item, &field.kind())
+                    self.value(item, field.holds)
                 };
                 // What was refused keeps its number, so that what is said of later items is said in the right place.
-                values.push(value.unwrap_or_else(|| Field::default_value(&field.kind())));
+                values.push(value.unwrap_or_else(|| Held::zero(field.holds)));
                 self.path.truncate(length);
             }
-            return Some(Field::List(values));
+            return Some(values);
         }
-        self.value(node, &field.kind())
+        self.value(node, field.holds).map(|value| vec![value])
     }
 
-    fn map(&mut self, node: &Node, field: &FieldDescriptor) -> Option<Field> {
-        let Kind::Message(pair) = field.kind() else {
-            return None;
-        };
-        let kind = pair.map_entry_value_field().kind();
-        let mut values = HashMap::new();
+    fn map(&mut self, node: &Node, field: &Field) -> Option<Vec<Held>> {
+        let (pair, kind) = (field.holds.message()?, field.value());
+        let mut values = Vec::new();
         for entry in self.entries(node)? {
             if !self.count(entry.at) {
                 return None;
             }
             let length = self.enter(&format!("[{}]", entry.key), entry.at);
-            let value = match (&kind, entry.value.is_null()) {
+            let value = match (kind, entry.value.is_null()) {
                 // `app:` in labels is the empty text, in Kubernetes too.
-                (Kind::String, true) => Some(Field::String(String::new())),
-                (Kind::Bytes, true) => Some(Field::Bytes(Bytes::new())),
+                (Type::String | Type::Bytes, true) => Some(Held::zero(kind)),
                 (_, true) => {
                     self.refuse(entry.at, "must have a value");
                     None
                 }
-                (_, false) => self.value(&entry.value, &kind),
+                (_, false) => self.value(&entry.value, kind),
             };
             if let Some(value) = value {
-                values.insert(MapKey::String(entry.key.clone()), value);
+                let key = Held::Bytes(entry.key.as_str().into());
+                values.push(Held::Bytes(made(pair, [("key", key), ("value", value)])));
             }
             self.path.truncate(length);
         }
-        Some(Field::Map(values))
+        Some(values)
     }
 
-    fn value(&mut self, node: &Node, kind: &Kind) -> Option<Field> {
-        if let Kind::Message(descriptor) = kind {
-            return self.message(node, descriptor).map(Field::Message);
+    fn value(&mut self, node: &Node, kind: Type) -> Option<Held> {
+        if let Some(outline) = kind.message() {
+            return self.message(node, outline).map(Held::Bytes);
         }
         let Value::Scalar { text, plain } = &node.value else {
             let wanted = match kind {
-                Kind::String => "a text",
-                Kind::Bool => "true or false",
-                Kind::Bytes => "base64",
+                Type::String => "a text",
+                Type::Bool => "true or false",
+                Type::Bytes => "base64",
                 _ => "a number",
             };
             self.refuse(node.at, format!("must be {wanted}, is {}", node.what()));
             return None;
         };
         let result = match kind {
-            Kind::String => string(text, *plain).map(|()| Field::String(text.clone())),
-            Kind::Bool => boolean(text, *plain).map(Field::Bool),
-            Kind::Int32 => integer(text, *plain).map(Field::I32),
-            Kind::Uint32 => integer(text, *plain).map(Field::U32),
-            Kind::Int64 => integer(text, *plain).map(Field::I64),
-            Kind::Uint64 => integer(text, *plain).map(Field::U64),
-            Kind::Bytes => bytes(text).map(Field::Bytes).map_err(|what| {
+            Type::String => string(text, *plain).map(|()| Held::Bytes(text.as_str().into())),
+            Type::Bool => boolean(text, *plain).map(Held::signed),
+            Type::Int32 => integer::<i32>(text, *plain).map(Held::signed),
+            Type::Uint32 => integer::<u32>(text, *plain).map(Held::signed),
+            Type::Int64 => integer::<i64>(text, *plain).map(Held::signed),
+            Type::Uint64 => integer(text, *plain).map(Held::Number),
+            Type::Bytes => bytes(text).map(Held::Bytes).map_err(|what| {
                 let plain = if self.root.name() == "Secret" {
                     "stringData"
                 } else {
@@ -313,7 +363,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn quantity(&mut self, node: &Node, descriptor: &MessageDescriptor) -> Option<DynamicMessage> {
+    fn quantity(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
         let (text, plain) = self.scalar(node, "a quantity such as 500m or 1Gi")?;
         if let Some(octal) = scalar::integer(text).filter(|_| plain && scalar::is_old_octal(text)) {
             // Kubernetes' reader makes 8 of `010`.
@@ -330,32 +380,27 @@ impl<'a> Walk<'a> {
             self.refuse(node.at, error.to_string());
             return None;
         }
-        let mut message = DynamicMessage::new(descriptor.clone());
-        message.set_field_by_name("text", Field::String(text.to_owned()));
-        Some(message)
+        Some(made(outline, [("text", Held::Bytes(text.into()))]))
     }
 
-    fn int_or_string(&mut self, node: &Node, descriptor: &MessageDescriptor) -> Option<DynamicMessage> {
+    fn int_or_string(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
         let (text, plain) = self.scalar(node, "a number or a text")?;
-        let mut message = DynamicMessage::new(descriptor.clone());
         if !plain || scalar::plain(text) == Plain::Text {
-            message.set_field_by_name("text", Field::String(text.to_owned()));
-            return Some(message);
+            return Some(made(outline, [("text", Held::Bytes(text.into()))]));
         }
-        match integer(text, true) {
-            Ok(number) => message.set_field_by_name("number", Field::I32(number)),
+        match integer::<i32>(text, true) {
+            Ok(number) => Some(made(outline, [("number", Held::signed(number))])),
             Err(_) => {
                 self.refuse(
                     node.at,
                     format!("must be a whole number or a text, is {}", short(text)),
                 );
-                return None;
+                None
             }
         }
-        Some(message)
     }
 
-    fn timestamp(&mut self, node: &Node, descriptor: &MessageDescriptor) -> Option<DynamicMessage> {
+    fn timestamp(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
         let (text, _) = self.scalar(node, "a time such as 2026-01-31T10:00:00Z")?;
         let Some((seconds, nanos)) = time::parse(text) else {
             self.refuse(
@@ -364,58 +409,52 @@ impl<'a> Walk<'a> {
             );
             return None;
         };
-        let mut message = DynamicMessage::new(descriptor.clone());
-        message.set_field_by_name("seconds", Field::I64(seconds));
-        let nanos = match descriptor.full_name() {
+        let nanos = match outline.full_name {
             MICRO_TIME => nanos - nanos % 1000,
             _ => nanos,
         };
-        message.set_field_by_name("nanos", Field::I32(nanos));
-        Some(message)
-    }
-}
-
-/// Whether a value says what silence says.
-fn is_unsaid(value: &Field, field: &FieldDescriptor) -> bool {
-    let unsaid = schema::facts(field).unsaid.as_deref();
-    match value {
-        Field::String(text) => unsaid == Some(text),
-        Field::Bool(is) => unsaid == Some(if *is { "true" } else { "false" }),
-        Field::Message(message) => unsaid == Some("{}") && message.fields().next().is_none(),
-        _ => false,
+        Some(made(
+            outline,
+            [("seconds", Held::signed(seconds)), ("nanos", Held::signed(nanos))],
+        ))
     }
 }
 
 /// What stands before an entry and can't be there with it: another case of the same `oneof`.
-fn beside<'n>(field: &FieldDescriptor, entries: &'n [Entry], entry: &Entry) -> Option<&'n str> {
-    let oneof = field.containing_oneof().filter(|oneof| !oneof.is_synthetic())?;
+fn beside<'n>(outline: &Outline, field: &Field, entries: &'n [Entry], entry: &Entry) -> Option<&'n str> {
+    let oneof = field.oneof?;
     let before = entries.iter().take_while(|other| other.key != entry.key);
     let mut written = before.filter(|other| !other.value.is_null());
-    let other = written.find(|other| oneof.fields().any(|case| case.name() == other.key))?;
+    let other = written.find(|other| {
+        outline
+            .field(&other.key)
+            .is_some_and(|case| case.oneof == Some(oneof))
+    })?;
     Some(&other.key)
 }
 
 /// Where in an object a field of this name stands, the place nearest to the root: most fields that are unknown are known
 /// elsewhere, as `containers` directly below a deployment's `spec`.
-fn place_of(root: &MessageDescriptor, name: &str) -> Option<String> {
-    let mut level = vec![(String::new(), root.clone())];
+fn place_of(root: &Outline, name: &str) -> Option<String> {
+    let mut level = vec![(String::new(), root)];
     // The schema's messages do not contain themselves; the bound is for the day when one does.
     for _ in 0..8 {
         let mut next = Vec::new();
         for (path, message) in level {
-            for field in message.fields() {
-                let step = if field.is_list() { "[]" } else { "" };
+            for field in message.fields {
+                let step = if field.count == Count::List { "[]" } else { "" };
                 let path = if path.is_empty() {
-                    field.name().to_owned()
+                    field.name.to_owned()
                 } else {
-                    format!("{path}.{}", field.name())
+                    format!("{path}.{}", field.name)
                 };
-                if field.name() == name {
+                if field.name == name {
                     return Some(path);
                 }
-                if let (Kind::Message(inner), false) =
-                    (field.kind(), field.is_map() || field.name() == "status")
-                {
+                if let (Some(inner), false) = (
+                    field.holds.message(),
+                    field.count == Count::Map || field.name == "status",
+                ) {
                     next.push((format!("{path}{step}"), inner));
                 }
             }
@@ -482,11 +521,11 @@ macro_rules! bounds {
 bounds!(i32, u32, i64, u64);
 
 /// What is coded, or what is wrong with the code.
-fn bytes(text: &str) -> Result<Bytes, String> {
+fn bytes(text: &str) -> Result<Vec<u8>, String> {
     // Line breaks inside are allowed, as in Kubernetes.
     let joined: String = text.chars().filter(|c| !matches!(c, '\n' | '\r')).collect();
     let code = joined.trim_end();
-    BASE64.decode(code).map(Bytes::from).map_err(|error| {
+    BASE64.decode(code).map_err(|error| {
         let wrong = match error {
             DecodeError::InvalidByte(offset, _) => code.get(offset..).and_then(|rest| rest.chars().next()),
             _ => None,

@@ -1,0 +1,200 @@
+//! An encoded message as what a serializer is given, with no tree in between: a list of pods has millions of fields.
+//!
+//! The bytes are those that prost has just made of a typed message (protobuf.dev, "Encoding"): a field that is not set is not there, a
+//! single one is there once, numbers of a list are packed, and the entries of a map are in the order of their keys.
+
+use base64::display::Base64Display;
+use base64::engine::general_purpose::STANDARD;
+use serde::ser::{Error, Serialize, SerializeMap, Serializer};
+
+use crate::schema::{
+    Count, Field, INT_OR_STRING, JSON, MICRO_TIME, OBJECT, Outline, QUANTITY, TIMESTAMP, Type,
+};
+use crate::time;
+use crate::wire::{self, Fields, Value};
+
+/// Fields that the types of Kubernetes' clients ask for, also where they say nothing; that of Python refuses a whole list without
+/// them. Those that people may want to see so too are `always` in the schema.
+const REQUIRED: [(&str, &[&str]); 13] = [
+    ("bulkhead.v1.Condition", &["type", "status"]),
+    ("bulkhead.v1.ContainerStatus", &["name", "image", "imageID"]),
+    ("bulkhead.v1.EndpointPort", &["name"]), // `kubectl describe service` follows its pointer
+    ("bulkhead.v1.Event", &["metadata", "involvedObject"]),
+    ("bulkhead.v1.HTTPHeader", &["name", "value"]),
+    ("bulkhead.v1.HostIP", &["ip"]),
+    ("bulkhead.v1.NodeAddress", &["type", "address"]),
+    (
+        "bulkhead.v1.NodeSystemInfo",
+        &[
+            "machineID",
+            "bootID",
+            "kernelVersion",
+            "osImage",
+            "operatingSystem",
+            "architecture",
+        ],
+    ),
+    (
+        "bulkhead.v1.OwnerReference",
+        &["apiVersion", "kind", "name", "uid"],
+    ),
+    ("bulkhead.v1.PodIP", &["ip"]),
+    ("bulkhead.v1.RoleRef", &["apiGroup", "kind", "name"]),
+    ("bulkhead.v1.Subject", &["kind", "name"]),
+    ("bulkhead.v1.Sysctl", &["name", "value"]),
+];
+
+/// Who reads what is written.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Reader {
+    /// People, and programs of ours.
+    People,
+    /// Clients of Kubernetes' API: they follow pointers to what is always there with Kubernetes.
+    Clients,
+}
+
+/// A message.
+pub(super) struct Encoded<'a> {
+    pub(super) reader: Reader,
+    pub(super) outline: &'static Outline,
+    pub(super) bytes: &'a [u8],
+}
+
+/// All that a message has of one field.
+struct Values<'a> {
+    reader: Reader,
+    field: &'static Field,
+    values: &'a [(u32, Value<'a>)],
+}
+
+/// One of them.
+#[derive(Clone, Copy)]
+struct Single<'a> {
+    reader: Reader,
+    holds: Type,
+    /// None: the zero of its type.
+    value: Option<Value<'a>>,
+}
+
+impl Encoded<'_> {
+    fn fields<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut all: Vec<_> = Fields(self.bytes).collect();
+        all.sort_by_key(|(number, _)| *number); // any case of a `oneof` stands where its first would
+        let (mut rest, reader) = (all.as_slice(), self.reader);
+        let required = REQUIRED
+            .iter()
+            .find(|(name, _)| reader == Reader::Clients && *name == self.outline.full_name);
+        let required = required.map_or(&[][..], |(_, fields)| fields);
+        let mut map = serializer.serialize_map(None)?;
+        for field in self.outline.fields {
+            let own = rest.iter().take_while(|(number, _)| *number == field.number);
+            let values;
+            (values, rest) = rest.split_at(own.count());
+            if !values.is_empty() || field.facts().always || required.contains(&field.name) {
+                map.serialize_entry(
+                    field.name,
+                    &Values {
+                        reader,
+                        field,
+                        values,
+                    },
+                )?;
+            } else if let (Reader::Clients, Type::String, Some(unsaid)) =
+                (reader, field.holds, field.facts().unsaid)
+            {
+                map.serialize_entry(field.name, unsaid)?;
+            }
+        }
+        map.end()
+    }
+}
+
+impl Serialize for Encoded<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let part = |number, holds| Single::within(self.bytes, number, holds, self.reader);
+        let seconds = || part(1, Type::Int64).number().cast_signed();
+        let nanos = || part(2, Type::Int32).number() as i32;
+        match self.outline.full_name {
+            OBJECT | INT_OR_STRING => {
+                let case = Fields(self.bytes)
+                    .next()
+                    .and_then(|(number, _)| self.outline.numbered(number));
+                case.map(|case| part(case.number, case.holds))
+                    .serialize(serializer)
+            }
+            QUANTITY => part(1, Type::String).serialize(serializer),
+            JSON => {
+                let tree = serde_json::from_slice::<serde_json::Value>(part(1, Type::String).bytes());
+                tree.unwrap_or_default().serialize(serializer)
+            }
+            TIMESTAMP if self.reader == Reader::Clients => time::format(seconds(), 0).serialize(serializer),
+            TIMESTAMP => time::format(seconds(), nanos()).serialize(serializer),
+            MICRO_TIME => time::micros(seconds(), nanos()).serialize(serializer),
+            _ => self.fields(serializer),
+        }
+    }
+}
+
+impl Serialize for Values<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (reader, holds) = (self.reader, self.field.value());
+        let single = |value| Single { reader, holds, value };
+        let mut all = self.values.iter().map(|(_, value)| single(Some(*value)));
+        match (self.field.count, holds) {
+            (Count::One, _) => all.next().unwrap_or(single(None)).serialize(serializer),
+            (Count::List, Type::String | Type::Bytes | Type::Message(_)) => serializer.collect_seq(all),
+            (Count::List, _) => {
+                let numbers = all.flat_map(|packed| wire::numbers(packed.bytes()));
+                serializer.collect_seq(numbers.map(|number| single(Some(Value::Number(number)))))
+            }
+            (Count::Map, _) => serializer.collect_map(all.map(|entry| {
+                let part = |number, holds| Single::within(entry.bytes(), number, holds, reader);
+                (part(1, Type::String), part(2, holds))
+            })),
+        }
+    }
+}
+
+impl<'a> Single<'a> {
+    fn within(message: &'a [u8], number: u32, holds: Type, reader: Reader) -> Self {
+        let value = Fields(message).find_map(|(known, value)| (known == number).then_some(value));
+        Self { reader, holds, value }
+    }
+
+    fn number(self) -> u64 {
+        match self.value {
+            Some(Value::Number(number)) => number,
+            _ => 0,
+        }
+    }
+
+    fn bytes(self) -> &'a [u8] {
+        match self.value {
+            Some(Value::Bytes(bytes)) => bytes,
+            _ => &[],
+        }
+    }
+}
+
+impl Serialize for Single<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (reader, bytes) = (self.reader, self.bytes());
+        match self.holds {
+            Type::String => serializer.serialize_str(str::from_utf8(bytes).map_err(Error::custom)?),
+            Type::Bytes => serializer.collect_str(&Base64Display::new(bytes, &STANDARD)),
+            Type::Bool => serializer.serialize_bool(self.number() != 0),
+            Type::Int32 | Type::Int64 => serializer.serialize_i64(self.number().cast_signed()),
+            Type::Uint32 | Type::Uint64 => serializer.serialize_u64(self.number()),
+            Type::Message(place) => {
+                let outline = place.outline();
+                Encoded {
+                    reader,
+                    outline,
+                    bytes,
+                }
+                .serialize(serializer)
+            }
+            Type::Other => Err(Error::custom("a type that no object has")),
+        }
+    }
+}
