@@ -79,7 +79,10 @@ impl Cluster {
         let began = Instant::now();
         let mut pause = CALL_PAUSE;
         let ask = async |member: Member, after: Duration| {
-            tokio::time::sleep(after).await;
+            // A timer of no time takes until the next whole millisecond.
+            if !after.is_zero() {
+                tokio::time::sleep(after).await;
+            }
             let answer = call(member.api.clone(), request.clone()).await;
             (member, answer)
         };
