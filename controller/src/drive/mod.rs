@@ -199,7 +199,7 @@ impl Drive {
             }
             return Went::Nowhere;
         }
-        let is_known = self.propose(&mut turn.follower, batches).await;
+        let is_known = self.propose(turn.term, &mut turn.follower, batches).await;
         match is_known || self.barrier().await {
             true => Went::On,
             false => Went::Ended,
@@ -253,10 +253,10 @@ impl Drive {
     }
 
     /// Proposes in order; each answer comes once its command is applied here. False when nothing is known of one.
-    async fn propose(&self, follower: &mut Follower, batches: Vec<Batch>) -> bool {
+    async fn propose(&self, term: u64, follower: &mut Follower, batches: Vec<Batch>) -> bool {
         let mut is_known = true;
         let proposals = batches.into_iter().map(|batch| async move {
-            let answer = self.node.propose(batch.command.clone()).await;
+            let answer = self.node.propose_in(Some(term), batch.command.clone()).await;
             (batch, answer)
         });
         let mut answers = stream::iter(proposals).buffered(PROPOSALS_MAX);

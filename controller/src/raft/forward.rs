@@ -17,6 +17,7 @@ use state::{State, level};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::gather::Encoded;
 use super::log::ENTRY_BYTES_MAX;
 use super::members::MemberChange;
 use super::network::MESSAGE_BYTES_MAX;
@@ -175,9 +176,19 @@ impl<D: Dir> Node<D> {
     /// Commits a command, here or at the leader, and gives what applying it answered. A command with a request id is
     /// tried again until its fate is known; one without is not, once it may have happened.
     pub fn propose(&self, command: Command) -> impl Future<Output = Result<CommandReply, ProposeError>> {
+        self.propose_in(None, command)
+    }
+
+    /// The same of what this member has decided as the leader of a term: that is passed on to no other. The next leader decides
+    /// without knowing of it, and applying looks at room, but at no rule of placement.
+    pub(crate) fn propose_in(
+        &self,
+        term: Option<u64>,
+        command: Command,
+    ) -> impl Future<Output = Result<CommandReply, ProposeError>> {
         let repeatable = !command.request_id.is_empty();
         // At once: thousands may wait, and its bytes take a fraction of what it does.
-        let encoded = self.encoded(command);
+        let encoded = self.encoded(command).map(|bytes| Encoded { bytes, term });
         async move { self.commit(encoded?, repeatable).await }
     }
 
@@ -208,7 +219,7 @@ impl<D: Dir> Node<D> {
         Ok(encoded)
     }
 
-    async fn commit(&self, encoded: Vec<u8>, repeatable: bool) -> Result<CommandReply, ProposeError> {
+    async fn commit(&self, encoded: Encoded, repeatable: bool) -> Result<CommandReply, ProposeError> {
         let began = Instant::now();
         let deadline = began + DEADLINE;
         let mut hint = None;
@@ -386,6 +397,12 @@ impl<D: Dir> Node<D> {
             Ok(Ok(now)) => now.leader,
             Ok(Err(_)) | Err(_) => None,
         }
+    }
+
+    /// The term in which this member leads, as far as it knows.
+    pub(super) fn led_term(&self) -> Option<u64> {
+        let now = self.inner.leadership.borrow();
+        now.is_me.then_some(now.term)
     }
 
     /// Whom to ask: who was named by the one asked before, else whom we know.

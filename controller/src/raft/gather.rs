@@ -35,7 +35,14 @@ pub(super) struct Asked<Q, A> {
 }
 
 /// An encoded command.
-type Proposed<A> = Asked<Vec<u8>, A>;
+#[derive(Clone)]
+pub(super) struct Encoded {
+    pub(super) bytes: Vec<u8>,
+    /// Of a leader's own step: it is for the log of this term alone.
+    pub(super) term: Option<u64>,
+}
+
+type Proposed<A> = Asked<Encoded, A>;
 
 /// Where calls are gathered.
 pub(super) struct Gather {
@@ -62,7 +69,7 @@ impl Gather {
     }
 
     /// One try to commit an encoded command.
-    pub(super) async fn propose(&self, command: Vec<u8>, hint: Option<MemberId>) -> Try<CommandReply> {
+    pub(super) async fn propose(&self, command: Encoded, hint: Option<MemberId>) -> Try<CommandReply> {
         ask(&self.proposals, command, hint).await
     }
 
@@ -136,11 +143,11 @@ fn batch<A>(
     first: Proposed<A>,
     queue: &mut mpsc::Receiver<Proposed<A>>,
 ) -> (Vec<Proposed<A>>, Option<Proposed<A>>) {
-    let mut bytes = first.what.len();
+    let mut bytes = first.what.bytes.len();
     let mut batch = vec![first];
     while batch.len() < BATCH_COMMANDS_MAX {
         let Ok(next) = queue.try_recv() else { break };
-        bytes += next.what.len();
+        bytes += next.what.bytes.len();
         if bytes > BATCH_BYTES_MAX {
             return (batch, Some(next));
         }
@@ -149,10 +156,23 @@ fn batch<A>(
     (batch, None)
 }
 
-async fn propose<D: Dir>(node: Node<D>, batch: Vec<Proposed<CommandReply>>) {
-    let hint = batch.first().and_then(|first| first.hint);
-    let (commands, answers): (Vec<_>, Vec<_>) =
-        batch.into_iter().map(|asked| (asked.what, asked.answer)).unzip();
+async fn propose<D: Dir>(node: Node<D>, mut batch: Vec<Proposed<CommandReply>>) {
+    let led = node.led_term();
+    for late in batch.extract_if(.., |asked| asked.what.term.is_some_and(|term| Some(term) != led)) {
+        tell(
+            late.answer,
+            Try::Refused("it was decided in a term that is over".to_owned()),
+        );
+    }
+    let hint = match batch.first() {
+        None => return,
+        Some(_) if led.is_some() && batch.iter().any(|asked| asked.what.term.is_some()) => Some(node.id()),
+        Some(first) => first.hint,
+    };
+    let (commands, answers): (Vec<_>, Vec<_>) = batch
+        .into_iter()
+        .map(|asked| (asked.what.bytes, asked.answer))
+        .unzip();
     let tried = match node.target(hint) {
         None => Try::Elsewhere(None),
         Some(leader) if leader == node.id() => node.propose_here(commands).await.into(),

@@ -43,6 +43,25 @@ async fn commands_that_wait_together_share_entries_and_each_gets_its_own_answer(
     }
 }
 
+#[tokio::test]
+async fn a_leaders_own_step_is_for_its_term_alone() {
+    let (_cluster, nodes) = Cluster::three(10_000).await;
+    let first = &nodes[0].node;
+    let term = first.led_term();
+    applied(first.propose_in(term, write("in-time")).await.unwrap());
+    // Under another leader, and when it leads again.
+    for next in [2, 1] {
+        first.transfer_leadership(next).await.unwrap();
+        let mut leadership = first.leadership();
+        leadership.wait_for(|now| now.leader == Some(next)).await.unwrap();
+        let beside = first.propose(write(&format!("beside-{next}")));
+        let (late, beside) = tokio::join!(first.propose_in(term, write("late")), beside);
+        assert!(late.is_err());
+        applied(beside.unwrap());
+        assert!(!has(&first.read().await.unwrap(), "late"));
+    }
+}
+
 /// More than one entry holds. In one thread, so that all of them wait before the first is taken up.
 #[tokio::test]
 async fn large_commands_among_small_ones_all_arrive() {
