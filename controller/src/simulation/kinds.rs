@@ -8,6 +8,7 @@ use proto::v1::{Condition, CronJob, DaemonSet, Job, Object, PersistentVolume, Po
 use state::State;
 
 use super::history::{Change, Whole};
+use super::rules;
 use super::workloads::SPARED;
 
 /// What there is at a revision, by uid.
@@ -23,12 +24,6 @@ impl<'a> There<'a> {
 
     /// Pods of an owner that have not ended and are not to.
     fn active(&self, owner: &'a Object) -> impl Iterator<Item = (&'a Object, &'a Pod)> {
-        let has_ended = |pod: &Pod| {
-            matches!(
-                pod.status.as_ref().map(|it| it.phase.as_str()),
-                Some("Succeeded" | "Failed")
-            )
-        };
         self.all()
             .filter(move |(found, pod)| is_of(found, owner) && !is_going(found) && !has_ended(pod))
     }
@@ -51,8 +46,12 @@ pub(super) fn violations(whole: &Whole) -> Vec<String> {
             counts_fall(before, object).or_else(|| budget_is_passed(before, object, &there))
         });
         let found = changed.or_else(|| {
-            last.then(|| too_many(&there).or_else(|| away_from_data(&there)))
-                .flatten()
+            last.then(|| {
+                too_many(&there)
+                    .or_else(|| away_from_data(&there))
+                    .or_else(|| rules::broken(there.all()))
+            })
+            .flatten()
         });
         wrong.extend(found.map(|what| format!("at revision {revision} {what}")));
     }
@@ -64,7 +63,11 @@ pub(super) fn violations(whole: &Whole) -> Vec<String> {
 type Feat = (&'static str, fn(&Object) -> bool);
 
 /// What has to happen in some stories, or the promises would be kept by nobody doing anything.
-pub(super) const FEATS: [Feat; 8] = [
+pub(super) const FEATS: [Feat; 10] = [
+    ("a pod keeps apart from others", |found| {
+        rules::is_placed(found, "apart")
+    }),
+    ("pods are spread", |found| rules::is_placed(found, "even")),
     ("a StatefulSet has several pods ready", |found| {
         let status = object::of::<StatefulSet>(found).and_then(|set| set.status.as_ref());
         status.is_some_and(|status| status.ready_replicas > 1)
@@ -238,7 +241,12 @@ fn is_of(found: &Object, owner: &Object) -> bool {
         .any(|owner| owner.uid == *uid)
 }
 
-fn is_going(found: &Object) -> bool {
+pub(super) fn has_ended(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().map(|it| it.phase.as_str());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+pub(super) fn is_going(found: &Object) -> bool {
     object::meta(found).deletion_timestamp.is_some()
 }
 
@@ -259,6 +267,6 @@ fn holds(conditions: &[Condition], name: &str) -> bool {
         .any(|it| it.r#type == name && it.status == "True")
 }
 
-fn node_of(pod: &Pod) -> &str {
+pub(super) fn node_of(pod: &Pod) -> &str {
     pod.spec.as_ref().map_or("", |spec| &spec.node_name)
 }

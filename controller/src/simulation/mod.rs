@@ -12,6 +12,7 @@
 //! | `client.rs`     | who writes, reads and watches                              |
 //! | `operator.rs`   | who runs Deployments, and who is in their way              |
 //! | `workloads.rs`  | who runs the other kinds, and evicts pods                  |
+//! | `rules.rs`      | pods with rules of placement, and whether those hold       |
 //! | `members.rs`    | who adds, removes and replaces members                     |
 //! | `story.rs`      | a cluster from its beginning to its end                    |
 //! | `misfortune.rs` | what goes wrong meanwhile                                  |
@@ -38,6 +39,7 @@ mod network;
 mod operator;
 mod ordeal;
 mod rest;
+mod rules;
 mod story;
 mod volumes;
 mod workloads;

@@ -86,7 +86,7 @@ impl Client {
         self.delete_any_pod(&format!("app={ONLY}")).await;
     }
 
-    async fn delete_any_pod(&mut self, labels: &str) {
+    pub(super) async fn delete_any_pod(&mut self, labels: &str) {
         let pods = self.pods(labels).await;
         if pods.is_empty() {
             return;

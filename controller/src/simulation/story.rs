@@ -47,7 +47,7 @@ const AWAY_MS_MAX: u64 = 6000;
 const AGENT_AWAY_MS_MAX: u64 = 16_000;
 const WRITERS: u64 = 4;
 const WATCHERS: u64 = 2;
-const NODES: u64 = 4;
+pub(super) const NODES: u64 = 4;
 /// The first member; later ones get their numbers as they join.
 const FIRST: (&str, MemberId) = ("c1", 1);
 /// The client that changes the members.

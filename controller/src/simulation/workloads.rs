@@ -85,6 +85,7 @@ impl Client {
         let (mut stands, mut jobs) = (false, 0);
         while Instant::now() < until {
             stands = stands || self.bring(STANDING, 0).await;
+            self.stir_pods_with_rules().await;
             self.rest(100, 1200).await;
             let manifest = match self.random.below(8) {
                 0..3 => STORE,
@@ -102,7 +103,7 @@ impl Client {
     }
 
     /// Whether it is known to be there.
-    async fn bring(&mut self, manifest: &str, number: u64) -> bool {
+    pub(super) async fn bring(&mut self, manifest: &str, number: u64) -> bool {
         let text = manifest
             .replace("WORK", WORK)
             .replace("SPARED", &SPARED.to_string())
