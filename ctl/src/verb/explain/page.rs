@@ -8,7 +8,9 @@ use model::explain::{self, Explained};
 
 /// Kinds by name, each with its fields; then the types that stand in them, each once.
 pub(super) fn page() -> Result<String, String> {
-    let mut text = String::from("# Every field of every kind\n");
+    let mut text = String::from(
+        "# Every field of every kind\n\nMade of the schema by `ctl explain --all`; `ctl explain pod.spec` shows a part of it.\n",
+    );
     let mut types = BTreeMap::new();
     let kinds: BTreeSet<&str> = Kind::ALL.into_iter().map(Kind::as_str).collect();
     for kind in kinds.into_iter().filter_map(Kind::named) {
@@ -99,6 +101,16 @@ mod tests {
                 walk(&field, seen, missing, text);
             }
         }
+    }
+
+    #[test]
+    fn the_documentation_is_this_page() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/fields.md");
+        let written = std::fs::read_to_string(path).unwrap();
+        assert!(
+            written.trim_end() == page().unwrap().trim_end(),
+            "write it anew: ctl explain --all >docs/fields.md"
+        );
     }
 
     #[test]
