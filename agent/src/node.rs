@@ -18,6 +18,7 @@ use crate::pod::Allotments;
 use crate::pressure::Pressure;
 use crate::settings::Settings;
 use crate::volumes::Volumes;
+use crate::volumes::quota::Disk;
 
 /// One for the process, in an `Arc`.
 #[derive(Debug)]
@@ -59,6 +60,8 @@ pub struct Node {
     pub(crate) pressure: watch::Sender<Pressure>,
     /// The cpu and memory that it keeps for each pod.
     pub(crate) allotments: Allotments,
+    /// The disk that has pods' own files.
+    pub(crate) disk: Disk,
     /// The node's network, once its range is known and it was set up.
     pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
 }

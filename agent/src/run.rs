@@ -220,6 +220,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         travel: watch::Sender::default(),
         pressure: watch::Sender::new(pressure::at_start(&settings)),
         allotments: Allotments::default(),
+        disk: Default::default(),
         network,
         settings: settings.clone(),
     });

@@ -13,7 +13,7 @@
 
 mod image;
 mod label;
-mod quota;
+pub(crate) mod quota;
 mod size;
 mod subvolume;
 

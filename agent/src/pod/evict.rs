@@ -1,17 +1,12 @@
 //! The end of a pod that stays, as one that has failed: its Job has given it up, it breaks a limit of its own, or its node is
 //! short of something (`crate::pressure`).
 //!
-//! One limit is `activeDeadlineSeconds`. The others are about the node's disk, and measured: `sizeLimit` of volumes (the kernel holds
-//! those in memory to it) and `ephemeral-storage` of containers (Kubernetes, "Local ephemeral storage"; `localStorageEviction` of the
-//! kubelet).
+//! One limit is `activeDeadlineSeconds`. The others are about the node's disk, and measured (`scratch`).
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use model::kinds::job::GIVEN_UP;
-use model::sidecar;
-use proto::v1::volume::Source;
-use proto::v1::{Container, EmptyDirVolumeSource, Pod, PodSpec, Quantity};
+use proto::v1::Pod;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -19,11 +14,10 @@ use tokio_util::task::AbortOnDropHandle;
 use super::actor::{Actor, now};
 use super::container;
 use super::execute::{KILL, blocking};
-use super::files::Paths;
 use super::plan::{self, Observed, Sandbox, Wanted};
 use super::record::{self, Eviction};
+use super::scratch::{Limit, limits, measure};
 use super::status::EVICTED;
-use super::volume::usage::{self, Usage};
 
 /// Between two measurements of a pod's volumes; the kubelet's own interval.
 const MEASURE_EVERY_MS: i64 = 10_000;
@@ -37,31 +31,6 @@ const DEADLINE: (&str, &str) = (
 
 static MEASURED: Semaphore = Semaphore::const_new(MEASURED_AT_ONCE);
 
-/// Directories on disk that may hold so much together.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Limit {
-    paths: Vec<PathBuf>,
-    bytes: u64,
-    /// Why its pod is evicted when they hold more; the kubelet's own words.
-    message: String,
-    /// What they are, for people.
-    what: String,
-}
-
-impl Limit {
-    /// None where there is no limit: one of nothing is none, as with the kubelet.
-    fn new(paths: Vec<PathBuf>, quantity: Option<&Quantity>, what: String, message: String) -> Option<Limit> {
-        // What cannot be read was refused when the pod was written.
-        let bytes = u64::try_from(model::quantity::of(quantity?).ok()?.bytes()).ok()?;
-        (bytes > 0).then_some(Limit {
-            paths,
-            bytes,
-            message,
-            what,
-        })
-    }
-}
-
 /// Measurements of a pod.
 #[derive(Debug, Default)]
 pub(super) struct Measuring {
@@ -70,100 +39,6 @@ pub(super) struct Measuring {
     /// One is on its way: says why the pod is to be evicted if it is, or why it cannot tell.
     answer: Option<oneshot::Receiver<Result<Option<String>, String>>>,
     _task: Option<AbortOnDropHandle<()>>,
-}
-
-/// Volumes on disk, with their limits.
-fn volumes<'a>(spec: &'a PodSpec, paths: &'a Paths) -> impl Iterator<Item = (PathBuf, Option<Limit>)> + 'a {
-    spec.volumes.iter().filter_map(move |volume| {
-        let none = EmptyDirVolumeSource::default();
-        let source = match &volume.source {
-            Some(Source::EmptyDir(source)) => source,
-            None => &none,
-            Some(
-                Source::HostPath(_)
-                | Source::Nfs(_)
-                | Source::ConfigMap(_)
-                | Source::Secret(_)
-                | Source::DownwardApi(_)
-                | Source::Projected(_)
-                | Source::PersistentVolumeClaim(_)
-                | Source::Ephemeral(_),
-            ) => return None,
-        };
-        if !source.medium.is_empty() {
-            return None;
-        }
-        let path = paths.volume(&volume.name);
-        let limit = source.size_limit.as_ref();
-        let what = format!("EmptyDir volume \"{}\"", volume.name);
-        let text = limit.map_or("", |limit| &limit.text);
-        let message = format!("Usage of {what} exceeds the limit \"{text}\".");
-        Some((path.clone(), Limit::new(vec![path], limit, what, message)))
-    })
-}
-
-/// What a container writes and logs: its own limit, and what counts for that of its pod.
-fn storage_limit(container: &Container) -> Option<&Quantity> {
-    container.resources.as_ref()?.limits.get("ephemeral-storage")
-}
-
-/// All limits of a pod. `written`: where a container writes and logs, by its name.
-fn limits(spec: &PodSpec, paths: &Paths, written: impl Fn(&str) -> Vec<PathBuf>) -> Vec<Limit> {
-    let (all, mut limits): (Vec<PathBuf>, Vec<Option<Limit>>) = volumes(spec, paths).unzip();
-    let containers = spec.init_containers.iter().chain(&spec.containers);
-    for container in containers.clone() {
-        let (name, limit) = (&container.name, storage_limit(container));
-        let text = limit.map_or("", |limit| &limit.text);
-        let message = format!("Container {name} exceeded its local ephemeral storage limit \"{text}\".");
-        limits.push(Limit::new(
-            written(name),
-            limit,
-            format!("Container {name}"),
-            message,
-        ));
-    }
-    // As much as its containers may have together, whichever of them has it.
-    let sums = sidecar::together(spec).into_iter().map(|together| {
-        let limits = together.into_iter().filter_map(storage_limit);
-        let bytes = limits.filter_map(|limit| Some(model::quantity::of(limit).ok()?.bytes()));
-        bytes.fold(0, i64::saturating_add)
-    });
-    let sum = sums.max().filter(|sum| *sum > 0);
-    let sum = sum.map(|bytes| Quantity {
-        text: model::quantity::Amount::from_units(bytes).to_binary().text,
-    });
-    let text = sum.as_ref().map_or("", |sum| &sum.text);
-    let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {text}.");
-    let all = all
-        .into_iter()
-        .chain(containers.flat_map(|container| written(&container.name)));
-    limits.push(Limit::new(all.collect(), sum.as_ref(), "Pod".to_owned(), message));
-    limits.into_iter().flatten().collect()
-}
-
-/// Why a pod is evicted that has these.
-fn verdict(limit: &Limit, usage: Usage) -> Option<String> {
-    match usage {
-        Usage::Within => None,
-        Usage::Above => Some(limit.message.clone()),
-        // Deviation: the kubelet counts for as long as it takes. A limit that cannot be checked would be none.
-        Usage::Uncounted => Some(format!(
-            "{} has more files than can be counted against its limit of {} bytes.",
-            limit.what, limit.bytes
-        )),
-    }
-}
-
-/// The first limit that is broken.
-fn measure(limits: &[Limit]) -> Result<Option<String>, String> {
-    for limit in limits {
-        let usage = usage::measure(&limit.paths, limit.bytes)
-            .map_err(|error| format!("failed to measure {}: {error}", limit.what))?;
-        if let Some(message) = verdict(limit, usage) {
-            return Ok(Some(message));
-        }
-    }
-    Ok(None)
 }
 
 /// Reason and message where the pod's Job has given it up.
@@ -341,120 +216,5 @@ impl Actor {
                 self.failed(None, trouble);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proto::v1::{ResourceRequirements, Volume};
-
-    fn paths(temp: &std::path::Path) -> Paths {
-        Paths {
-            monitor: temp.join("run"),
-            data: temp.to_owned(),
-            claims: temp.join("volumes"),
-        }
-    }
-
-    fn volume(name: &str, medium: &str, limit: Option<&str>) -> Volume {
-        Volume {
-            name: name.into(),
-            source: Some(Source::EmptyDir(EmptyDirVolumeSource {
-                medium: medium.into(),
-                size_limit: limit.map(|text| Quantity { text: text.into() }),
-            })),
-        }
-    }
-
-    fn nothing(_: &str) -> Vec<PathBuf> {
-        Vec::new()
-    }
-
-    #[test]
-    fn volumes_on_disk_with_a_limit_are_measured() {
-        let spec = PodSpec {
-            volumes: vec![
-                volume("free", "", None),
-                volume("none", "", Some("0")),
-                volume("memory", "Memory", Some("1Mi")),
-                volume("data", "", Some("5Mi")),
-            ],
-            ..PodSpec::default()
-        };
-        let found = limits(&spec, &paths("/data".as_ref()), nothing);
-        let names: Vec<&str> = found.iter().map(|limit| limit.what.as_str()).collect();
-        assert_eq!(
-            (names, found[0].bytes),
-            (vec!["EmptyDir volume \"data\""], 5 << 20)
-        );
-    }
-
-    #[test]
-    fn the_volume_above_its_limit_is_named_with_it() {
-        let temp = tempfile::tempdir().unwrap();
-        let paths = paths(temp.path());
-        let spec = PodSpec {
-            volumes: vec![
-                volume("small", "", Some("1Mi")),
-                volume("data", "", Some("100Ki")),
-            ],
-            ..PodSpec::default()
-        };
-        let limits = limits(&spec, &paths, nothing);
-        for limit in &limits {
-            std::fs::create_dir_all(&limit.paths[0]).unwrap();
-            std::fs::write(limit.paths[0].join("file"), vec![1; 50 << 10]).unwrap();
-        }
-        assert_eq!(measure(&limits), Ok(None));
-        std::fs::write(paths.volume("data").join("more"), vec![1; 90 << 10]).unwrap();
-        let message = "Usage of EmptyDir volume \"data\" exceeds the limit \"100Ki\".";
-        assert_eq!(measure(&limits), Ok(Some(message.to_owned())));
-    }
-
-    #[test]
-    fn containers_are_held_to_what_they_may_write_each_and_together() {
-        let temp = tempfile::tempdir().unwrap();
-        let paths = paths(temp.path());
-        let container = |name: &str, limit: &str| Container {
-            name: name.into(),
-            resources: Some(ResourceRequirements {
-                limits: [("ephemeral-storage".to_owned(), Quantity { text: limit.into() })].into(),
-                ..ResourceRequirements::default()
-            }),
-            ..Container::default()
-        };
-        let spec = PodSpec {
-            containers: vec![container("a", "200Ki"), container("b", "100Ki")],
-            volumes: vec![volume("scratch", "", None)],
-            ..PodSpec::default()
-        };
-        let written = |name: &str| vec![temp.path().join(name)];
-        let write = |place: PathBuf, size: usize| {
-            std::fs::create_dir_all(&place).unwrap();
-            std::fs::write(place.join("file"), vec![1; size]).unwrap();
-        };
-        let found = || measure(&limits(&spec, &paths, written)).unwrap();
-        write(temp.path().join("a"), 150 << 10);
-        assert_eq!(found(), None);
-        write(temp.path().join("b"), 150 << 10);
-        let own = "Container b exceeded its local ephemeral storage limit \"100Ki\".";
-        assert_eq!(found().as_deref(), Some(own));
-        write(temp.path().join("b"), 1);
-        write(paths.volume("scratch"), 200 << 10);
-        let all = "Pod ephemeral local storage usage exceeds the total limit of containers 300Ki.";
-        assert_eq!(found().as_deref(), Some(all));
-    }
-
-    #[test]
-    fn a_limit_that_cannot_be_checked_is_broken() {
-        let limit = Limit {
-            paths: Vec::new(),
-            bytes: 1,
-            message: String::new(),
-            what: "data".into(),
-        };
-        assert_eq!(verdict(&limit, Usage::Within), None);
-        assert!(verdict(&limit, Usage::Uncounted).is_some());
     }
 }

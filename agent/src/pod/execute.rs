@@ -19,7 +19,7 @@ use super::monitor::{self, Client, MonitorError};
 use super::names::{self, ClusterNames, PodName};
 use super::plan::Step;
 use super::volume::Volumes;
-use super::{container, resources, selinux, spec};
+use super::{container, resources, scratch, selinux, spec};
 use crate::ledger::{Ledger, LedgerError};
 use crate::network::PodNet;
 use crate::network::policy::Identity;
@@ -267,6 +267,7 @@ impl Actor {
             .containers
             .values()
             .all(|container| container.current.is_none());
+        let node = Arc::clone(&self.node);
         let done = blocking(move || -> Result<(), Trouble> {
             let default = Default::default();
             let pod_spec = pod.spec.as_ref().unwrap_or(&default);
@@ -274,6 +275,7 @@ impl Actor {
             let owner = owner.map_err(|error| trouble(MOUNT, "MountVolume.SetUp failed")(&error))?;
             let files_failed = |error: files::FileError| trouble(MOUNT, "MountVolume.SetUp failed")(&error);
             files::make_dir(&paths.data, 0o711).map_err(files_failed)?;
+            scratch::hold_pod(&node.disk, pod_spec, &paths).map_err(files_failed)?;
             files::prepare_small(&paths, &owner, fresh).map_err(files_failed)?;
             files::write_etc(&paths, &pod, slot.address, &domain, &owner).map_err(files_failed)?;
             let namespace = pod.metadata.as_ref().map(|meta| meta.namespace.clone());
@@ -289,7 +291,11 @@ impl Actor {
             volumes.prepare(&account, fresh).map_err(|error| Trouble {
                 reason: MOUNT,
                 message: runtime::monitor::chain(&error),
-            })
+            })?;
+            if fresh {
+                scratch::hold_volumes(&node.disk, pod_spec, &paths).map_err(files_failed)?;
+            }
+            Ok(())
         });
         done.await??;
         self.volumes = true;

@@ -119,8 +119,12 @@ impl Paths {
         self.runs().join(run)
     }
 
+    pub(super) fn volumes(&self) -> PathBuf {
+        self.data.join("volumes")
+    }
+
     pub(super) fn volume(&self, name: &str) -> PathBuf {
-        self.data.join("volumes").join(name)
+        self.volumes().join(name)
     }
 
     /// Whether anything is there that would have to be removed.
@@ -386,6 +390,7 @@ pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
             unmount_below(directory)?;
         }
     }
+    super::scratch::give_back(paths);
     // The monitor's last: it holds the pod as last seen, without which a next try knows less.
     remove_tree(&paths.data)?;
     remove_tree(&paths.monitor)

@@ -37,6 +37,7 @@ mod refusal;
 mod resize;
 mod resources;
 mod runs;
+mod scratch;
 mod security;
 mod selinux;
 mod size;

@@ -127,6 +127,7 @@ impl Ground {
             travel: watch::Sender::default(),
             pressure: watch::Sender::default(),
             allotments: Default::default(),
+            disk: Default::default(),
             network,
             settings,
         };

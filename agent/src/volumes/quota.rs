@@ -2,7 +2,8 @@
 //! (`subvolume.rs`).
 //!
 //! Kernels take limits that they never look at. So one is tried: only where a write beyond it was refused is any volume said to be held.
-//! A volume is given its project while it is empty, and keeps it on disk; one that has none is measured.
+//! A volume is given its project while it is empty, and keeps it on disk; one that has none is measured. What pods write beside
+//! claims is held in the same way (`crate::pod::scratch`).
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -27,6 +28,8 @@ const TRIES: u32 = 16;
 const BYTES_A_FILE: u64 = 16 << 10;
 /// And so many whatever its size.
 const FILES_MIN: u64 = 4096;
+/// XFS rounds a limit up to its blocks, which are no larger.
+const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// The directory in which a limit is tried. It is no uid.
 const TRIAL: &str = ".trial";
 /// What is written there: once without a limit, so that a full disk is not taken for one, and once against a quarter.
@@ -34,11 +37,16 @@ const TRIAL_BYTES: usize = 256 << 10;
 /// CAP_SYS_RESOURCE, whose holders ext4 lets pass its limits (capabilities(7)). Containers with user ids of their own never have it here.
 const SYS_RESOURCE: u64 = 1 << 24;
 
-/// What is known of the disk of the volumes: which it is, and whether it keeps limits.
+/// What is known of a disk: which it is, and whether it keeps limits.
 #[derive(Debug, Default)]
-pub(super) struct Disk(Mutex<Option<(u64, bool)>>);
+pub(crate) struct Disk(Mutex<Option<(u64, bool)>>);
 
 impl Disk {
+    /// Whether the kernel keeps to limits of projects, which any empty directory can be given.
+    pub(crate) fn has_projects(&self, directory: &Path) -> bool {
+        !subvolume::is_btrfs(directory) && self.keeps_limits(directory)
+    }
+
     /// Whether the kernel keeps to limits in a directory. Tried once for each disk.
     pub(super) fn keeps_limits(&self, directory: &Path) -> bool {
         let mut known = locked(&self.0);
@@ -52,12 +60,13 @@ impl Disk {
             return keeps;
         }
         let tried = attempt(directory);
+        let directory = directory.display();
         match &tried {
-            Ok(true) => tracing::info!("the kernel holds volumes to their sizes"),
+            Ok(true) => tracing::info!(%directory, "the kernel holds what is on this disk to its size"),
             Ok(false) => {
-                tracing::info!("volumes are measured: the kernel takes limits and does not keep to them")
+                tracing::info!(%directory, "sizes are measured: the kernel takes limits and does not keep to them")
             }
-            Err(error) => tracing::info!(%error, "volumes are measured: their disk has no quotas for them"),
+            Err(error) => tracing::info!(%directory, %error, "sizes are measured: this disk has no quotas"),
         }
         let keeps = tried.unwrap_or(false);
         *known = Some((device, keeps));
@@ -87,7 +96,7 @@ fn remove(scratch: &Path) -> io::Result<()> {
 
 fn attempt_in(scratch: &Path) -> io::Result<bool> {
     let directory = File::open(scratch)?;
-    let project = unused(&directory, TRIAL)?;
+    let project = unused(&directory, scratch)?;
     quota::set_project(directory.as_fd(), project)?;
     // ext4 that was mounted without `prjquota` counts and refuses nothing until it is told to. That it does so already, or is no ext4, is
     // no failure: the write below tells.
@@ -142,7 +151,7 @@ fn write_as_a_container(file: &Path) -> io::Result<()> {
 }
 
 /// A project that has nothing and no limit. `name`: where to begin to look.
-fn unused(directory: &File, name: &str) -> io::Result<u32> {
+fn unused(directory: &File, name: impl Hash) -> io::Result<u32> {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     let begin = u32::try_from(hasher.finish() % u64::from(PROJECTS)).unwrap_or(0);
@@ -166,18 +175,28 @@ fn is_ours(project: u32) -> bool {
 /// Has a volume hold `bytes` at most from now on, whatever it holds. Whether the kernel keeps it to that: not where it had files before it
 /// had a project.
 pub(super) fn hold(data: &Path, uid: &str, bytes: u64) -> io::Result<bool> {
+    hold_to(data, uid, bytes, FILES_MIN.max(bytes / BYTES_A_FILE))
+}
+
+/// The same of any directory, with any number of files.
+pub(crate) fn hold_bytes(directory: &Path, bytes: u64) -> io::Result<bool> {
+    hold_to(directory, directory, bytes, 0)
+}
+
+fn hold_to(data: &Path, name: impl Hash, bytes: u64, files_max: u64) -> io::Result<bool> {
     let directory = File::open(data)?;
     let mut project = quota::project(directory.as_fd())?;
-    if !is_ours(project) {
+    let is_inherited = data.parent().and_then(self::project) == Some(project);
+    if !is_ours(project) || is_inherited {
         if fs::read_dir(data)?.next().is_some() {
             return Ok(false);
         }
-        project = unused(&directory, uid)?;
+        project = unused(&directory, name)?;
         quota::set_project(directory.as_fd(), project)?;
     }
     let wanted = Quota {
-        bytes_max: bytes.next_multiple_of(quota::BLOCK_BYTES),
-        files_max: FILES_MIN.max(bytes / BYTES_A_FILE),
+        bytes_max: bytes.next_multiple_of(BLOCK_BYTES_MAX),
+        files_max,
         ..Quota::default()
     };
     let limits = |quota: Quota| (quota.bytes_max, quota.files_max);
@@ -196,7 +215,7 @@ pub(super) fn hold(data: &Path, uid: &str, bytes: u64) -> io::Result<bool> {
 }
 
 /// What the kernel counts of a volume that it holds to its size; none of others.
-pub(super) fn held(data: &Path) -> io::Result<Option<u64>> {
+pub(crate) fn held(data: &Path) -> io::Result<Option<u64>> {
     let directory = File::open(data)?;
     let project = quota::project(directory.as_fd())?;
     if !is_ours(project) {
@@ -207,13 +226,13 @@ pub(super) fn held(data: &Path) -> io::Result<Option<u64>> {
 }
 
 /// The project of a volume, to be given back once its files are gone.
-pub(super) fn project(data: &Path) -> Option<u32> {
+pub(crate) fn project(data: &Path) -> Option<u32> {
     let project = quota::project(File::open(data).ok()?.as_fd()).ok()?;
     is_ours(project).then_some(project)
 }
 
 /// Nobody has this project any more.
-pub(super) fn give_back(directory: &Path, project: u32) -> io::Result<()> {
+pub(crate) fn give_back(directory: &Path, project: u32) -> io::Result<()> {
     quota::set(File::open(directory)?.as_fd(), project, Quota::default())
 }
 

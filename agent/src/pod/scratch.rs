@@ -1,0 +1,325 @@
+//! What a pod may have on its node's disk: `sizeLimit` of its volumes there, and `ephemeral-storage` of its containers (Kubernetes, "Local
+//! ephemeral storage"; `localStorageEviction` of the kubelet).
+//!
+//! Who has more is evicted. Where the disk has quotas, the pod's directory and each volume with a limit are projects: the kernel counts
+//! them, files that are deleted but open too, and refuses a write long before the next look. Elsewhere their files are walked.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use model::sidecar;
+use proto::v1::volume::Source;
+use proto::v1::{Container, EmptyDirVolumeSource, PodSpec, Quantity};
+
+use super::files::{self, FileError, Paths};
+use super::spec;
+use super::volume::usage::{self, Usage};
+use crate::volumes::quota::{self, Disk};
+
+/// The kernel lets a tenth more be written than a limit says, so that a pod gets above it and is evicted, as in Kubernetes. And at least
+/// so much more: a container takes some blocks to be made at all.
+const LEEWAY_BYTES_MIN: u64 = 256 << 10;
+/// More than any disk has, and less than the most that a quota can say.
+const BYTES_MAX: u64 = 1 << 60;
+
+/// Directories on disk that may hold so much together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Limit {
+    paths: Vec<PathBuf>,
+    bytes: u64,
+    /// Why its pod is evicted when they hold more; the kubelet's own words.
+    message: String,
+    /// What they are, for people.
+    what: String,
+    /// Their project is that of others too.
+    shares: bool,
+}
+
+impl Limit {
+    /// None where there is no limit: one of nothing is none, as with the kubelet.
+    fn new(paths: Vec<PathBuf>, quantity: Option<&Quantity>, what: String, message: String) -> Option<Limit> {
+        // What cannot be read was refused when the pod was written.
+        let bytes = u64::try_from(model::quantity::of(quantity?).ok()?.bytes()).ok()?;
+        (bytes > 0).then_some(Limit {
+            paths,
+            bytes,
+            message,
+            what,
+            shares: false,
+        })
+    }
+
+    fn usage(&self) -> io::Result<Usage> {
+        let (mut projects, mut counted, mut others) = (BTreeSet::new(), 0, Vec::new());
+        for path in &self.paths {
+            // A disk that is mounted without quotas by now has projects, and counts nothing.
+            let held = quota::project(path).and_then(|project| Some((project, quota::held(path).ok()??)));
+            match held {
+                Some((project, bytes)) if projects.insert(project) => counted += bytes,
+                Some(_) => {}
+                None => others.push(path),
+            }
+        }
+        let found = match self.bytes.checked_sub(counted) {
+            Some(left) => usage::measure(&others, left)?,
+            None => Usage::Above,
+        };
+        match found {
+            Usage::Above if self.shares && counted > 0 => usage::measure(&self.paths, self.bytes),
+            found => Ok(found),
+        }
+    }
+}
+
+/// Volumes on disk, with their limits.
+fn volumes<'a>(spec: &'a PodSpec, paths: &'a Paths) -> impl Iterator<Item = (PathBuf, Option<Limit>)> + 'a {
+    spec.volumes.iter().filter_map(move |volume| {
+        let none = EmptyDirVolumeSource::default();
+        let source = match &volume.source {
+            Some(Source::EmptyDir(source)) => source,
+            None => &none,
+            Some(
+                Source::HostPath(_)
+                | Source::Nfs(_)
+                | Source::ConfigMap(_)
+                | Source::Secret(_)
+                | Source::DownwardApi(_)
+                | Source::Projected(_)
+                | Source::PersistentVolumeClaim(_)
+                | Source::Ephemeral(_),
+            ) => return None,
+        };
+        if !source.medium.is_empty() {
+            return None;
+        }
+        let path = paths.volume(&volume.name);
+        let limit = source.size_limit.as_ref();
+        let what = format!("EmptyDir volume \"{}\"", volume.name);
+        let text = limit.map_or("", |limit| &limit.text);
+        let message = format!("Usage of {what} exceeds the limit \"{text}\".");
+        Some((path.clone(), Limit::new(vec![path], limit, what, message)))
+    })
+}
+
+/// What a container writes and logs: its own limit, and what counts for that of its pod.
+fn storage_limit(container: &Container) -> Option<&Quantity> {
+    container.resources.as_ref()?.limits.get("ephemeral-storage")
+}
+
+/// As much as a pod's containers may have together, whichever of them has it.
+fn pod_bytes(spec: &PodSpec) -> Option<i64> {
+    let sums = sidecar::together(spec).into_iter().map(|together| {
+        let limits = together.into_iter().filter_map(storage_limit);
+        let bytes = limits.filter_map(|limit| Some(model::quantity::of(limit).ok()?.bytes()));
+        bytes.fold(0, i64::saturating_add)
+    });
+    sums.max().filter(|sum| *sum > 0)
+}
+
+/// All limits of a pod. `written`: where a container writes and logs, by its name.
+pub(super) fn limits(spec: &PodSpec, paths: &Paths, written: impl Fn(&str) -> Vec<PathBuf>) -> Vec<Limit> {
+    let (all, mut limits): (Vec<PathBuf>, Vec<Option<Limit>>) = volumes(spec, paths).unzip();
+    let containers = spec.init_containers.iter().chain(&spec.containers);
+    for container in containers.clone() {
+        let (name, limit) = (&container.name, storage_limit(container));
+        let text = limit.map_or("", |limit| &limit.text);
+        let message = format!("Container {name} exceeded its local ephemeral storage limit \"{text}\".");
+        let limit = Limit::new(written(name), limit, format!("Container {name}"), message);
+        limits.push(limit.map(|limit| Limit {
+            shares: true,
+            ..limit
+        }));
+    }
+    let sum = pod_bytes(spec).map(|bytes| Quantity {
+        text: model::quantity::Amount::from_units(bytes).to_binary().text,
+    });
+    let text = sum.as_ref().map_or("", |sum| &sum.text);
+    let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {text}.");
+    let all = all
+        .into_iter()
+        .chain(containers.flat_map(|container| written(&container.name)));
+    limits.push(Limit::new(all.collect(), sum.as_ref(), "Pod".to_owned(), message));
+    limits.into_iter().flatten().collect()
+}
+
+/// Why a pod is evicted that has these.
+fn verdict(limit: &Limit, usage: Usage) -> Option<String> {
+    match usage {
+        Usage::Within => None,
+        Usage::Above => Some(limit.message.clone()),
+        // Deviation: the kubelet counts for as long as it takes. A limit that cannot be checked would be none.
+        Usage::Uncounted => Some(format!(
+            "{} has more files than can be counted against its limit of {} bytes.",
+            limit.what, limit.bytes
+        )),
+    }
+}
+
+/// The first limit that is broken.
+pub(super) fn measure(limits: &[Limit]) -> Result<Option<String>, String> {
+    for limit in limits {
+        let usage = limit
+            .usage()
+            .map_err(|error| format!("failed to measure {}: {error}", limit.what))?;
+        if let Some(message) = verdict(limit, usage) {
+            return Ok(Some(message));
+        }
+    }
+    Ok(None)
+}
+
+/// Has the kernel hold the pod's directory to the pod's limit. While it is empty.
+pub(super) fn hold_pod(disk: &Disk, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
+    pod_bytes(spec).map_or(Ok(()), |bytes| {
+        hold(disk, spec, &paths.data, bytes.unsigned_abs())
+    })
+}
+
+/// The same of each volume with a limit, which is then no longer of the pod's project.
+pub(super) fn hold_volumes(disk: &Disk, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
+    let most = pod_bytes(spec).map_or(u64::MAX, i64::unsigned_abs);
+    let mut limited = volumes(spec, paths).filter_map(|(path, limit)| Some((path, limit?.bytes)));
+    limited.try_for_each(|(path, bytes)| hold(disk, spec, &path, bytes.min(most)))
+}
+
+/// Not of a pod in the host's user namespace: there the owner of a file may give it to another project (Linux, `fileattr_set_prepare`).
+fn hold(disk: &Disk, spec: &PodSpec, directory: &Path, bytes: u64) -> Result<(), FileError> {
+    let held = || {
+        // One that has files has its project from an earlier start, or stays without.
+        if spec::has_users(spec) && fs::read_dir(directory)?.next().is_none() && disk.has_projects(directory)
+        {
+            let most = bytes.saturating_add(LEEWAY_BYTES_MIN.max(bytes / 10));
+            quota::hold_bytes(directory, most.min(BYTES_MAX))?;
+        }
+        Ok(())
+    };
+    held().map_err(files::failed("set the quota of", directory))
+}
+
+/// Takes the limits off the pod's projects, so that they are nobody's once its files are gone. Those go in any case.
+pub(super) fn give_back(paths: &Paths) {
+    let volumes = fs::read_dir(paths.volumes()).into_iter().flatten().flatten();
+    let directories = volumes.map(|volume| volume.path()).chain([paths.data.clone()]);
+    for project in BTreeSet::from_iter(directories.filter_map(|directory| quota::project(&directory))) {
+        if let Err(error) = quota::give_back(&paths.data, project) {
+            tracing::warn!(project, %error, "a quota stays, though its pod goes");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::v1::{ResourceRequirements, Volume};
+
+    fn paths(temp: &Path) -> Paths {
+        Paths {
+            monitor: temp.join("run"),
+            data: temp.to_owned(),
+            claims: temp.join("volumes"),
+        }
+    }
+
+    fn volume(name: &str, medium: &str, limit: Option<&str>) -> Volume {
+        Volume {
+            name: name.into(),
+            source: Some(Source::EmptyDir(EmptyDirVolumeSource {
+                medium: medium.into(),
+                size_limit: limit.map(|text| Quantity { text: text.into() }),
+            })),
+        }
+    }
+
+    fn nothing(_: &str) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    #[test]
+    fn volumes_on_disk_with_a_limit_are_measured() {
+        let spec = PodSpec {
+            volumes: vec![
+                volume("free", "", None),
+                volume("none", "", Some("0")),
+                volume("memory", "Memory", Some("1Mi")),
+                volume("data", "", Some("5Mi")),
+            ],
+            ..PodSpec::default()
+        };
+        let found = limits(&spec, &paths("/data".as_ref()), nothing);
+        let names: Vec<&str> = found.iter().map(|limit| limit.what.as_str()).collect();
+        assert_eq!(
+            (names, found[0].bytes),
+            (vec!["EmptyDir volume \"data\""], 5 << 20)
+        );
+    }
+
+    #[test]
+    fn the_volume_above_its_limit_is_named_with_it() {
+        let temp = tempfile::tempdir().unwrap();
+        let paths = paths(temp.path());
+        let spec = PodSpec {
+            volumes: vec![
+                volume("small", "", Some("1Mi")),
+                volume("data", "", Some("100Ki")),
+            ],
+            ..PodSpec::default()
+        };
+        let limits = limits(&spec, &paths, nothing);
+        for limit in &limits {
+            fs::create_dir_all(&limit.paths[0]).unwrap();
+            fs::write(limit.paths[0].join("file"), vec![1; 50 << 10]).unwrap();
+        }
+        assert_eq!(measure(&limits), Ok(None));
+        fs::write(paths.volume("data").join("more"), vec![1; 90 << 10]).unwrap();
+        let message = "Usage of EmptyDir volume \"data\" exceeds the limit \"100Ki\".";
+        assert_eq!(measure(&limits), Ok(Some(message.to_owned())));
+    }
+
+    #[test]
+    fn containers_are_held_to_what_they_may_write_each_and_together() {
+        let temp = tempfile::tempdir().unwrap();
+        let paths = paths(temp.path());
+        let container = |name: &str, limit: &str| Container {
+            name: name.into(),
+            resources: Some(ResourceRequirements {
+                limits: [("ephemeral-storage".to_owned(), Quantity { text: limit.into() })].into(),
+                ..ResourceRequirements::default()
+            }),
+            ..Container::default()
+        };
+        let spec = PodSpec {
+            containers: vec![container("a", "200Ki"), container("b", "100Ki")],
+            volumes: vec![volume("scratch", "", None)],
+            ..PodSpec::default()
+        };
+        let written = |name: &str| vec![temp.path().join(name)];
+        let write = |place: PathBuf, size: usize| {
+            fs::create_dir_all(&place).unwrap();
+            fs::write(place.join("file"), vec![1; size]).unwrap();
+        };
+        let found = || measure(&limits(&spec, &paths, written)).unwrap();
+        write(temp.path().join("a"), 150 << 10);
+        assert_eq!(found(), None);
+        write(temp.path().join("b"), 150 << 10);
+        let own = "Container b exceeded its local ephemeral storage limit \"100Ki\".";
+        assert_eq!(found().as_deref(), Some(own));
+        write(temp.path().join("b"), 1);
+        write(paths.volume("scratch"), 200 << 10);
+        let all = "Pod ephemeral local storage usage exceeds the total limit of containers 300Ki.";
+        assert_eq!(found().as_deref(), Some(all));
+    }
+
+    #[test]
+    fn a_limit_that_cannot_be_checked_is_broken() {
+        let limit = Limit {
+            paths: Vec::new(),
+            bytes: 1,
+            message: String::new(),
+            what: "data".into(),
+            shares: false,
+        };
+        assert_eq!(verdict(&limit, Usage::Within), None);
+        assert!(verdict(&limit, Usage::Uncounted).is_some());
+    }
+}
