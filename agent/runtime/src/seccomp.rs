@@ -5,9 +5,11 @@
 
 mod cache;
 mod calls;
+mod code;
 mod compile;
 mod newer;
 mod profile;
+mod ranges;
 mod table;
 
 use std::path::Path;

@@ -12,7 +12,7 @@ use oci_spec::runtime::{
 };
 use sys::seccomp::{INSTRUCTIONS_MAX, Instruction};
 
-use super::{SeccompError, newer};
+use super::{SeccompError, newer, ranges};
 
 fn invalid(field: impl Into<String>, reason: impl Into<String>) -> SeccompError {
     SeccompError::Invalid {
@@ -234,8 +234,12 @@ fn check_size(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
     Ok(())
 }
 
-/// Compiles; as a binary tree, which the kernel loads and runs faster than a line.
 pub(super) fn compile(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, SeccompError> {
+    by_calls(profile).map(ranges::shortened)
+}
+
+/// As libseccomp makes it: a binary tree with a leaf for each call.
+pub(super) fn by_calls(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, SeccompError> {
     examine(profile)?;
     check_size(profile)?;
     let default = action(profile.default_action(), profile.default_errno_ret())?;

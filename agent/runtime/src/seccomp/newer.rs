@@ -6,6 +6,8 @@ use nix::libc::ENOSYS;
 use oci_spec::runtime::LinuxSeccomp;
 use sys::seccomp::Instruction;
 
+use super::code::{ARCH, IF_ABOVE, IF_AT_LEAST, IF_EQUAL, LOAD, NUMBER, RETURN};
+
 /// No table of calls is this long. What lies beyond is for the profile: ARM's own calls, x32's with their bit 30, and -1,
 /// which a tracer leaves of a call that it took away.
 const TABLE_END: u32 = 0xf_0000;
@@ -59,18 +61,13 @@ fn number(name: &str, arch: ScmpArch) -> Option<u32> {
 
 /// Goes on behind its end, unless the call is one of this architecture's beyond the last.
 fn section(arch: u32, last: u32) -> [Instruction; 6] {
-    // linux/bpf_common.h, linux/seccomp.h.
-    const LOAD: u16 = 0x20;
-    const IF_EQUAL: u16 = 0x15;
-    const IF_AT_LEAST: u16 = 0x35;
-    const IF_ABOVE: u16 = 0x25;
-    const RETURN: u16 = 0x06;
+    // linux/seccomp.h.
     const ERRNO: u32 = 0x0005_0000;
     let one = |code, jt, jf, k| Instruction { code, jt, jf, k };
     [
-        one(LOAD, 0, 0, 4), // struct seccomp_data: the call's number, then the architecture
+        one(LOAD, 0, 0, ARCH),
         one(IF_EQUAL, 0, 4, arch),
-        one(LOAD, 0, 0, 0),
+        one(LOAD, 0, 0, NUMBER),
         one(IF_AT_LEAST, 2, 0, TABLE_END),
         one(IF_ABOVE, 0, 1, last),
         one(RETURN, 0, 0, ERRNO | ENOSYS as u32),

@@ -1,0 +1,115 @@
+#[path = "../../oci/tests/filter/mod.rs"]
+mod filter;
+
+use proptest::prelude::*;
+
+use self::filter::{Data, I386, X86_64};
+use super::*;
+use crate::capability;
+use crate::seccomp::{compile, default_profile};
+
+fn assert_same(
+    long: &[Instruction],
+    short: &[Instruction],
+    arches: &[u32],
+    numbers: &[u32],
+    arguments: &[u64],
+) {
+    filter::check(short).unwrap();
+    for (&arch, &number) in arches
+        .iter()
+        .flat_map(|arch| numbers.iter().map(move |number| (arch, number)))
+    {
+        for &argument in arguments {
+            let data = Data {
+                number,
+                arch,
+                arguments: [argument; 6],
+            };
+            assert_eq!(
+                filter::run(short, &data),
+                filter::run(long, &data),
+                "{arch:x} {number:x} {argument:x}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_default_profile_has_the_same_answers_in_a_third_of_the_instructions() {
+    const X32: u32 = 1 << 30;
+    let numbers: Vec<u32> = (0..600)
+        .chain(X32 - 2..X32 + 600)
+        .chain([0xf_0000, u32::MAX - 1, u32::MAX])
+        .collect();
+    let arguments = [
+        0,
+        1,
+        2,
+        3,
+        8,
+        10,
+        17,
+        38,
+        0x2_0000,
+        0x1000_0000,
+        0xffff_ffff,
+        1 << 32,
+        u64::MAX,
+    ];
+    // With EPERM, calls that are newer than the profile have an answer of their own.
+    for errno in [38, 1] {
+        let mut profile = default_profile(&capability::DEFAULT);
+        profile.set_default_errno_ret(Some(errno));
+        let (long, short) = (
+            compile::by_calls(&profile).unwrap(),
+            compile::compile(&profile).unwrap(),
+        );
+        assert!(short.len() * 3 < long.len(), "{} of {}", short.len(), long.len());
+        assert_same(
+            &long,
+            &short,
+            &[X86_64, I386, 0, X86_64 + 1, I386 - 1],
+            &numbers,
+            &arguments,
+        );
+    }
+}
+
+#[test]
+fn a_filter_that_reckons_with_the_number_stays_as_it_is() {
+    let one = |code, k| Instruction {
+        code,
+        jt: 0,
+        jf: 0,
+        k,
+    };
+    let program = vec![one(LOAD, NUMBER), one(AND, 1), one(JUMP, 0), one(RETURN, 0)];
+    assert_eq!(shortened(program.clone()), program);
+}
+
+/// Long enough for jumps that no comparison reaches.
+fn any_filter() -> impl Strategy<Value = Vec<Instruction>> {
+    let by = || prop_oneof![30 => 0..2_u8, 1 => any::<u8>()];
+    let word = prop_oneof![12 => Just(NUMBER), 2 => Just(ARCH), 1 => Just(16)];
+    let compared = (
+        prop::sample::select(&[IF_EQUAL, IF_ABOVE, IF_AT_LEAST][..]),
+        prop_oneof![20 => 0..12_u32, 1 => Just(u32::MAX)],
+    );
+    let what = prop_oneof![40 => compared, 8 => (Just(LOAD), word), 1 => (Just(JUMP), 0..9_u32), 2 => (Just(RETURN), 0..9_u32)];
+    prop::collection::vec((what, by(), by()), 0..900).prop_map(|middle| {
+        let answers = (0..256).map(|answer| ((RETURN, answer), 0, 0));
+        let all = [((LOAD, NUMBER), 0, 0)].into_iter().chain(middle).chain(answers);
+        all.map(|((code, k), jt, jf)| Instruction { code, jt, jf, k })
+            .collect()
+    })
+}
+
+proptest! {
+    #[test]
+    fn any_filter_keeps_its_answers(long in any_filter()) {
+        let short = Writer::default().all(&long, &fates(&long).unwrap()).unwrap();
+        let values: Vec<u32> = (0..14).chain([u32::MAX - 1, u32::MAX]).collect();
+        assert_same(&long, &short, &values, &values, &[0, 5, 13]);
+    }
+}
