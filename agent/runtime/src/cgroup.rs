@@ -217,6 +217,14 @@ impl Cgroup {
     fn make(&self, made: &mut Vec<PathBuf>) -> Result<(), CgroupError> {
         for mount in self.layout.mounts() {
             let cpuset = !self.layout.is_v2() && self.layout.controller("cpuset") == Some(mount);
+            // Mostly all above it stands. In v2 each of those has to pass its controllers on, which is looked at below.
+            let own = mount.join(&self.path);
+            if !self.layout.is_v2() && fs::create_dir(&own).is_ok() {
+                made.push(own.clone());
+                if !cpuset || begin_cpuset(&own)? {
+                    continue;
+                }
+            }
             let mut directory = mount.to_owned();
             for part in self.path.components() {
                 if self.layout.is_v2() {
@@ -368,9 +376,22 @@ fn enable_controllers(directory: &Path, controllers: &[&str]) -> Result<(), Cgro
     }
 }
 
-/// A new v1 cpuset is empty and takes no task: it gets what its parent has, unless it has something.
+const CPUSET: [&str; 2] = ["cpuset.cpus", "cpuset.mems"];
+
+/// A new v1 cpuset is empty and takes no task: it gets what its parent has. False where that has nothing itself.
+fn begin_cpuset(directory: &Path) -> Result<bool, CgroupError> {
+    for file in CPUSET {
+        match read(&directory.with_file_name(file))?.trim() {
+            "" => return Ok(false),
+            parents => write(&directory.join(file), parents)?,
+        }
+    }
+    Ok(true)
+}
+
+/// The same of one that may have something.
 fn inherit_cpuset(parent: &Path, directory: &Path) -> Result<(), CgroupError> {
-    for file in ["cpuset.cpus", "cpuset.mems"] {
+    for file in CPUSET {
         let own = directory.join(file);
         if read(&own)?.trim().is_empty() {
             write(&own, read(&parent.join(file))?.trim())?;

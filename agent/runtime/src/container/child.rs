@@ -239,8 +239,14 @@ fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<O
             mount::attach(itself.as_fd(), place.as_fd()),
         )?;
     }
+    let mut top = [0; inside_proc::PATH_BYTES];
+    let top = at(
+        Step::AttachRoot,
+        1,
+        inside_proc::whereabouts(whole.proc.as_fd(), root, &mut top),
+    )?;
     for (index, one) in plan.mounts.iter().enumerate() {
-        mount_one(root, whole.proc.as_fd(), one, index)?;
+        mount_one(root, top, whole.proc.as_fd(), one, index)?;
     }
     let terminal = open_terminal(&whole.process.stdio, Some(root))?;
     // As runc and crun: an image need not have it. A place where none can be made is told by chdir.
@@ -301,13 +307,14 @@ const MS_REC: u64 = nix::libc::MS_REC;
 
 fn mount_one(
     root: BorrowedFd<'_>,
+    top: &[u8],
     proc: BorrowedFd<'_>,
     plan: &MountPlan,
     index: usize,
 ) -> Result<(), Failure> {
     let place = |directory| -> Result<OwnedFd, Failure> {
         let place = at(Step::Target, index, make_target(root, &plan.target, directory))?;
-        inside_proc::check(proc, root, place.as_fd(), plan, index)?;
+        inside_proc::check(proc, top, place.as_fd(), plan, index)?;
         Ok(place)
     };
     match &plan.what {

@@ -56,19 +56,18 @@ pub(super) fn examine(field: &str, mount: &Mount, kind: &str) -> Result<(), Star
     }
 }
 
-const PATH_BYTES: usize = libc::PATH_MAX as usize;
+pub(super) const PATH_BYTES: usize = libc::PATH_MAX as usize;
 
 /// Refuses it of the place that was found, to which links of the image may have led. Runs between clone and exec: nothing here
-/// allocates.
+/// allocates. `top`: the `whereabouts` of the root.
 pub(super) fn check(
     proc: BorrowedFd<'_>,
-    root: BorrowedFd<'_>,
+    top: &[u8],
     place: BorrowedFd<'_>,
     plan: &MountPlan,
     index: usize,
 ) -> Result<(), Failure> {
-    let (mut top, mut found) = ([0; PATH_BYTES], [0; PATH_BYTES]);
-    let top = at(Step::Target, index, whereabouts(proc, root, &mut top))?;
+    let mut found = [0; PATH_BYTES];
     let found = at(Step::Target, index, whereabouts(proc, place, &mut found))?;
     let below = found.strip_prefix(top).unwrap_or(found);
     let below = below.strip_prefix(b"/").unwrap_or(below);
@@ -98,7 +97,11 @@ pub(super) fn check(
     at(step, index, Err(io::Error::from_raw_os_error(libc::EPERM)))
 }
 
-fn whereabouts<'a>(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>, into: &'a mut [u8]) -> io::Result<&'a [u8]> {
+pub(super) fn whereabouts<'a>(
+    proc: BorrowedFd<'_>,
+    fd: BorrowedFd<'_>,
+    into: &'a mut [u8],
+) -> io::Result<&'a [u8]> {
     let length = path::whereabouts(proc, fd, into)?;
     Ok(&into[..length])
 }

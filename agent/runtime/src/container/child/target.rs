@@ -27,9 +27,17 @@ pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool
         Err(error) if error.raw_os_error() == Some(ENOENT) => {}
         result => return result,
     }
-    let mut parent = path::open(root, c".", O_PATH | O_DIRECTORY, 0, target.resolve)?;
     let last = target.names.len().saturating_sub(1);
-    for (index, (prefix, name)) in target.prefixes.iter().zip(&target.names).enumerate() {
+    // Mostly the last step alone is missing.
+    let directory_at = |path| path::open(root, path, O_PATH | O_DIRECTORY, 0, target.resolve);
+    let (mut parent, there) = match last
+        .checked_sub(1)
+        .map(|above| directory_at(&target.prefixes[above]))
+    {
+        Some(Ok(parent)) => (parent, last),
+        Some(Err(_)) | None => (directory_at(c".")?, 0),
+    };
+    for (index, (prefix, name)) in target.prefixes.iter().zip(&target.names).enumerate().skip(there) {
         let file = index == last && !directory;
         parent = match open_or_make(root, prefix, target.resolve, parent.as_fd(), name, file)? {
             Some(found) => found,
