@@ -158,9 +158,11 @@ fn list() -> anyhow::Result<()> {
         figures.add_since(begin);
         Ok(())
     };
-    let [mut kubectl, mut ctl, mut start, mut served] = <[Figures; 4]>::default();
+    let [mut kubectl, mut ctl, mut start, mut served, mut own] = <[Figures; 5]>::default();
     for _ in 0..ROUNDS {
+        let before = childrens_ms()?;
         timed(tools.command("kubectl", "get pods"), &mut kubectl)?;
+        own.0.push(childrens_ms()? - before);
         timed(cluster.command(&["get", "pods"]), &mut ctl)?;
         timed(tools.command("kubectl", "get nodes"), &mut start)?;
         let begin = Instant::now();
@@ -169,11 +171,19 @@ fn list() -> anyhow::Result<()> {
     }
     println!(
         "get_{PODS}_pods_kubectl_vs_ctl   {kubectl} ms against {ctl}: {:.2} (budget {LIST_BUDGET}); its requests alone {served} ms: {:.2}; \
-         kubectl get of one node {start} ms",
+         kubectl's own processor time {own} ms; kubectl get of one node {start} ms",
         kubectl.median() / ctl.median(),
         served.median() / ctl.median(),
     );
     Ok(())
+}
+
+/// Processor time of the programs that were waited for: proc_pid_stat(5), fields 16 and 17, in hundredths of a second.
+fn childrens_ms() -> anyhow::Result<f64> {
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    let (_, from_third) = stat.rsplit_once(") ").context("a name in brackets")?;
+    let ticks = from_third.split(' ').skip(16 - 3).take(2);
+    Ok(ticks.map(str::parse::<f64>).sum::<Result<f64, _>>()? * 10.0)
 }
 
 /// What kubectl asks, without what it does with the answers.
