@@ -26,6 +26,8 @@ use crate::wiring::tenants;
 
 /// A pod whose actor ended by a bug gets another one after this time.
 const RESPAWN_PAUSE: Duration = Duration::from_secs(5);
+/// Most pods run by then. Each report of a step on the way there would be an entry of the cluster's log, and a change for all who watch.
+const FIRST_WORD_MAX: Duration = Duration::from_millis(50);
 /// Most reports in one message.
 const REPORTS_MAX: usize = 128;
 /// Bytes of reports after which no further one is added; with the largest status it stays below the 4 MiB that a message
@@ -367,6 +369,10 @@ impl Pods {
     /// Passes on what an actor reports until it ends.
     async fn follow(self: Arc<Self>, uid: String, actor: u64, handle: Handle) {
         let mut report = handle.report();
+        // Policies of other nodes need its address before it starts.
+        if self.node.told.borrow().policies.selections.is_empty() {
+            first_word(report.clone()).await;
+        }
         while report.changed().await.is_ok() {
             if report.borrow_and_update().gone {
                 break;
@@ -470,9 +476,35 @@ pub(crate) fn names(directory: &Path) -> BTreeSet<String> {
         .collect()
 }
 
+/// Returns when a new pod is no longer pending, or has taken long enough to say that it is.
+async fn first_word(mut report: watch::Receiver<PodReport>) {
+    let is_worth_it = |report: &PodReport| {
+        report
+            .status
+            .as_ref()
+            .is_some_and(|status| status.phase != "Pending")
+    };
+    tokio::select! {
+        _ = report.wait_for(is_worth_it) => {} // also when its actor ends
+        () = tokio::time::sleep(FIRST_WORD_MAX) => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_is_first_reported_when_it_runs_or_takes_long() {
+        for (phase, wait) in [("Running", Duration::ZERO), ("Pending", FIRST_WORD_MAX)] {
+            let (sender, report) = watch::channel(PodReport::default());
+            sender.send_modify(|report| report.status.get_or_insert_default().phase = phase.to_owned());
+            let began = tokio::time::Instant::now();
+            first_word(report.clone()).await;
+            assert_eq!(began.elapsed(), wait);
+            assert!(report.has_changed().unwrap(), "it is still to be passed on");
+        }
+    }
 
     #[test]
     fn leftovers_are_found_by_directory_and_group() {
