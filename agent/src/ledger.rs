@@ -328,28 +328,29 @@ impl Ledger {
 
     /// Gives a pod what it wants and does not have yet. It keeps what it has, until `release`.
     pub fn allot(&self, uid: &str, want: Want) -> Result<Slot, LedgerError> {
-        self.allot_but(uid, want, BTreeSet::new())
+        self.allot_but(uid, want, BTreeSet::new(), None)
     }
 
-    /// As `allot`; but an address that rests is given to nobody.
-    pub fn allot_but(&self, uid: &str, want: Want, resting: BTreeSet<Ipv4Addr>) -> Result<Slot, LedgerError> {
+    /// The user ids that a pod would get now.
+    pub(crate) fn next_ids(&self, preferred: Option<IdRange>) -> Result<IdRange, LedgerError> {
+        let mut taken = Taken::default();
+        holdings(&self.database.begin_read()?.open_table(SLOTS)?, "", &mut taken)?;
+        allot::ids(&taken, &self.pool, preferred)
+    }
+
+    /// As `allot`; but an address that rests is given to nobody, and `preferred` ids are if they are free.
+    pub fn allot_but(
+        &self,
+        uid: &str,
+        want: Want,
+        resting: BTreeSet<Ipv4Addr>,
+        preferred: Option<IdRange>,
+    ) -> Result<Slot, LedgerError> {
         let transaction = self.database.begin_write()?;
         let slot = {
             let mut slots = transaction.open_table(SLOTS)?;
-            let mut have = Slot::default();
             let mut taken = Taken::resting(resting);
-            for entry in slots.iter()? {
-                let (holder, bytes) = entry?;
-                // Its pod gives up what it has, and takes anew.
-                let Some(slot) = unless_damaged(from_json::<Slot>(SLOTS_NAME, bytes.value()))? else {
-                    continue;
-                };
-                if holder.value() == uid {
-                    have = slot;
-                } else {
-                    taken.add(&slot);
-                }
-            }
+            let have = holdings(&slots, uid, &mut taken)?;
             let range = match value(&transaction, FACTS)? {
                 Some(bytes) => unless_damaged(read_facts(&bytes))?.map(|facts| facts.pod_range),
                 None => None,
@@ -362,6 +363,7 @@ impl Ledger {
                 want,
                 &taken,
                 &self.pool,
+                preferred,
                 range,
                 u32::try_from(last).unwrap_or_default(),
             )?;
@@ -478,6 +480,28 @@ impl Ledger {
 }
 
 const SLOTS_NAME: &str = "slots";
+
+/// What a pod holds; what all others hold is added to `taken`.
+fn holdings(
+    slots: &impl ReadableTable<&'static str, &'static [u8]>,
+    uid: &str,
+    taken: &mut Taken,
+) -> Result<Slot, LedgerError> {
+    let mut have = Slot::default();
+    for entry in slots.iter()? {
+        let (holder, bytes) = entry?;
+        // Its pod gives up what it has, and takes anew.
+        let Some(slot) = unless_damaged(from_json::<Slot>(SLOTS_NAME, bytes.value()))? else {
+            continue;
+        };
+        if holder.value() == uid {
+            have = slot;
+        } else {
+            taken.add(&slot);
+        }
+    }
+    Ok(have)
+}
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -15,6 +15,7 @@ use crate::network::Network;
 use crate::network::encryption::Travel;
 use crate::objects::Services;
 use crate::pod::Allotments;
+use crate::pod::spare::Spares;
 use crate::pressure::Pressure;
 use crate::settings::Settings;
 use crate::volumes::Volumes;
@@ -60,6 +61,8 @@ pub struct Node {
     pub(crate) pressure: watch::Sender<Pressure>,
     /// The cpu and memory that it keeps for each pod.
     pub(crate) allotments: Allotments,
+    /// The monitor that waits for the next pod.
+    pub(crate) spares: Spares,
     /// The disk that has pods' own files.
     pub(crate) disk: Disk,
     /// The node's network, once its range is known and it was set up.

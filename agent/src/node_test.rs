@@ -80,6 +80,7 @@ impl Light {
             travel: watch::Sender::default(),
             pressure: watch::Sender::default(),
             allotments: Default::default(),
+            spares: Default::default(),
             disk: Default::default(),
             network,
             settings,

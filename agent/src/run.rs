@@ -30,7 +30,7 @@ use crate::network::{Network, dns};
 use crate::node::{ClusterFacts, Node};
 use crate::node_status::{NodeStatuses, system_info};
 use crate::objects::Objects;
-use crate::pod::Allotments;
+use crate::pod::{Allotments, spare};
 use crate::pods::{Found, Pods};
 use crate::session::{Reach, Session};
 use crate::settings::Settings;
@@ -220,6 +220,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         travel: watch::Sender::default(),
         pressure: watch::Sender::new(pressure::at_start(&settings)),
         allotments: Allotments::default(),
+        spares: Default::default(),
         disk: Default::default(),
         network,
         settings: settings.clone(),
@@ -275,6 +276,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = account::answer(link.clone(), asked) => {}
         () = renew::run(link.clone()) => {}
         () = pressure::run(node.clone(), pods.clone()) => {}
+        () = spare::keep(node.clone()) => {}
         () = garbage::run(node, pods) => {}
         () = service::metrics::serve(metrics_listener, shown) => {}
         never = service::manager::stay_small(sys::memory::give_back, holds) => match never {},

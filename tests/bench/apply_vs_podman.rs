@@ -12,6 +12,7 @@ use tests::{Cluster, can_run, kernel, wait_for};
 const ROUNDS: usize = 15;
 /// At most this part of podman's time.
 const BUDGET: f64 = 0.3;
+const BUDGET_MS: u32 = 25;
 /// How long nothing is done before processor time and memory are read: an agent gives back what work has left every half minute.
 const QUIET: Duration = Duration::from_secs(35);
 /// A monitor does so after a second.
@@ -38,7 +39,7 @@ fn main() {
         }
     }
     let (own, other) = (Figures::of(ours), Figures::of(theirs));
-    println!("ctl apply to running   {own}");
+    println!("ctl apply to running   {own} (budget {BUDGET_MS} ms)");
     println!("podman run -d          {other}");
     let ratio = own.median / other.median;
     println!("ratio of the medians   {ratio:.2} (budget {BUDGET})");

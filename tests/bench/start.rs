@@ -1,12 +1,13 @@
 //! The agent's own start of a container, against a bare clone3: from the decision until the program runs (its exec).
 //!
 //! Bare: one clone3 with the same seven namespaces, ids mapped, a root of bind, proc, sysfs and tmpfs, pivot_root, exec.
-//! Ours: a pod's monitor started, its sandbox made, and in it a container with limits, the default seccomp profile, masks,
-//! an overlay; and the same in a pod that stands already, as an init container's successor or a restart finds it.
+//! Ours: the node's spare monitor given its pod, the pod's groups made, and in them a container with limits, the default seccomp profile,
+//! masks, an overlay. Beside that the same without a spare, as all but the first of many pods at once have it, and a container in a
+//! pod that stands already, as an init container's successor or a restart finds it.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::fs;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -16,8 +17,10 @@ use std::time::{Duration, Instant};
 use nix::libc;
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::monitor::client::Client;
-use runtime::monitor::{ALLOCATOR, READY, SECCOMP_CACHE, SPEC};
-use runtime::spec::{CgroupSpec, ContainerSpec, IdRange, LogSpec, PidShare, Rootfs, SandboxSpec, Share};
+use runtime::monitor::{ALLOCATOR, READY, SECCOMP_CACHE, SPEC, spare};
+use runtime::spec::{
+    CgroupSpec, ContainerSpec, IdRange, LogSpec, PidShare, Rootfs, SandboxSpec, Share, WarmSpec,
+};
 use serde_json::json;
 use sys::mount::{self, FsContext};
 use sys::path::{self, Resolve};
@@ -32,6 +35,8 @@ const IDS: IdRange = IdRange {
     start: 900_000_000,
     count: 65_536,
 };
+/// Before each start, the bare one too: the kernel takes the last one's namespaces apart in the background, and a spare gets warm.
+const QUIET: Duration = Duration::from_millis(60);
 /// Ends a pod's processes that something holds up.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -50,24 +55,55 @@ fn main() {
     }
     fs::copy("/usr/bin/busybox", image.join("bin/sleep")).expect("busybox-static is installed");
     let bare_plan = Bare::new(&image);
-    let (mut bare, mut cold, mut warm) = (Vec::new(), Vec::new(), Vec::new());
+    // As a node has one above all its pods.
+    let top = Top::new();
+    let mut times = <[Vec<Duration>; 4]>::default();
     for round in 0..=ROUNDS {
-        let one = bare_plan.once().expect("a bare clone3");
-        let (pod, container) = pod(run.path(), directory.path(), &image, round);
+        let pod = |kind| pod(run.path(), directory.path(), &image, &top.0.path(), kind, round);
+        let ((warm, further), (cold, _)) = (pod(Kind::Warm), pod(Kind::Cold));
+        std::thread::sleep(QUIET);
+        let bare = bare_plan.once().expect("a bare clone3");
         // The first of each warms caches.
-        if round > 0 {
-            bare.push(one);
-            cold.push(pod);
-            warm.push(container);
+        for (all, one) in times.iter_mut().zip([bare, warm, cold, further]) {
+            all.extend((round > 0).then_some(one));
         }
     }
-    let (bare, cold, warm) = (middle(bare), middle(cold), middle(warm));
+    let [bare, warm, cold, further] = times.map(middle);
     println!(
-        "start                    bare clone3 {bare:.1} ms; pod and container {cold:.1} ms, {:.2} of it (budget {BUDGET}); \
-         container in a pod {warm:.1} ms, {:.2}",
+        "start                    bare clone3 {bare:.1} ms; pod and container {warm:.1} ms, {:.2} of it (budget {BUDGET}); \
+         without a spare {cold:.1} ms, {:.2}; container in a pod {further:.1} ms, {:.2}",
+        warm / bare,
         cold / bare,
-        warm / bare
+        further / bare
     );
+}
+
+/// Whether a spare waits for the pod.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    Warm,
+    Cold,
+}
+
+/// The group above those of the pods, gone with this value.
+struct Top(Cgroup);
+
+impl Top {
+    fn new() -> Self {
+        let spec = CgroupSpec {
+            path: format!("/bulkhead-bench-{}", std::process::id()).into(),
+            resources: Default::default(),
+        };
+        Self(Cgroup::create(&Layout::detect().expect("cgroups"), &spec).expect("a group"))
+    }
+}
+
+impl Drop for Top {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.end(PATIENCE) {
+            eprintln!("start: {error}");
+        }
+    }
 }
 
 fn middle(mut times: Vec<Duration>) -> f64 {
@@ -146,16 +182,42 @@ impl Bare {
 }
 
 /// Starts a pod with a container, then a further container in it; how long each took.
-fn pod(run: &Path, directory: &Path, image: &Path, round: usize) -> (Duration, Duration) {
-    let top = PathBuf::from(format!("/bulkhead-bench-{}-{round}", std::process::id()));
-    let home = directory.join(round.to_string());
-    let first = container(&home, image, &top, "first");
-    let second = container(&home, image, &top, "second");
+fn pod(
+    run: &Path,
+    directory: &Path,
+    image: &Path,
+    top: &Path,
+    kind: Kind,
+    round: usize,
+) -> (Duration, Duration) {
+    let name = format!("{kind:?}-{round}");
+    let (home, monitor_home) = (directory.join(&name), run.join(&name));
+    let first = container(&home, image, top, "first");
+    let second = container(&home, image, top, "second");
+    let spare = (kind == Kind::Warm).then(|| {
+        let spec = WarmSpec {
+            users: IDS,
+            sysctls: Default::default(),
+        };
+        let spec = serde_json::to_string(&spec).expect("JSON");
+        Monitor::start(run, [spare::VERB.as_ref(), run.as_ref(), spec.as_ref()])
+    });
+    std::thread::sleep(QUIET);
     let started = Instant::now();
-    let monitor_home = run.join(round.to_string());
     fs::create_dir(&monitor_home).expect("a directory");
-    let sandbox = sandbox(&top);
-    let mut monitor = Monitor::start(&monitor_home, &run.join("cache"), &sandbox);
+    let text = serde_json::to_vec(&sandbox(top)).expect("JSON");
+    fs::write(monitor_home.join(SPEC), text).expect("the specification");
+    let mut monitor = match spare {
+        Some(mut spare) => {
+            let mut input = spare.0.stdin.take().expect("a pipe");
+            input.write_all(name.as_bytes()).expect("the spare waits");
+            spare
+        }
+        None => Monitor::start(run, ["monitor".as_ref(), "--dir".as_ref(), monitor_home.as_ref()]),
+    };
+    let told = monitor.0.stdout.as_mut().expect("a pipe");
+    told.read_exact(&mut [0; READY.len()])
+        .expect("the monitor listens");
     let mut client = Client::connect(&monitor_home).expect("the monitor listens");
     client.start(first).expect("a container");
     let pod = started.elapsed();
@@ -167,10 +229,6 @@ fn pod(run: &Path, directory: &Path, image: &Path, round: usize) -> (Duration, D
     }
     client.shutdown().expect("the monitor ends");
     monitor.end();
-    let layout = Layout::detect().expect("cgroups");
-    Cgroup::open(&layout, &top)
-        .and_then(|cgroup| cgroup.end(PATIENCE))
-        .expect("the pod's groups go");
     (pod, container)
 }
 
@@ -195,30 +253,22 @@ fn sandbox(top: &Path) -> SandboxSpec {
 struct Monitor(Child);
 
 impl Monitor {
-    /// Starts one as the agent does, and waits until it listens.
-    fn start(home: &Path, cache: &Path, sandbox: &SandboxSpec) -> Monitor {
-        let text = serde_json::to_vec(sandbox).expect("JSON");
-        fs::write(home.join(SPEC), text).expect("the specification");
+    /// Starts one as the agent does.
+    fn start(run: &Path, words: [&OsStr; 3]) -> Monitor {
         let program = std::env::var_os("BULKHEAD_BIN").map_or_else(
             || PathBuf::from(env!("CARGO_BIN_EXE_bulkhead-runtime")),
             |bin| PathBuf::from(bin).join("bulkhead-runtime"),
         );
-        let mut monitor = Command::new(program)
-            .arg("monitor")
-            .arg("--dir")
-            .arg(home)
+        Command::new(program)
+            .args(words)
             .env_clear()
-            .env(SECCOMP_CACHE, cache)
+            .env(SECCOMP_CACHE, run.join("cache"))
             .envs([ALLOCATOR])
-            .stdin(Stdio::null())
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .map(Monitor)
-            .expect("the monitor");
-        let told = monitor.0.stdout.as_mut().expect("a pipe");
-        told.read_exact(&mut [0; READY.len()])
-            .expect("the monitor listens");
-        monitor
+            .expect("the monitor")
     }
 
     fn end(&mut self) {

@@ -97,6 +97,13 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
             (!has_pods(&cluster)).then_some(())
         });
         if before.is_none() {
+            wait_for("the spare, and no other", Duration::from_secs(20), || {
+                let traces = cluster.traces().0;
+                let mut spares = traces
+                    .iter()
+                    .filter(|trace| trace.contains("bulkhead-runtime spare"));
+                spares.next().filter(|_| spares.next().is_none()).map(drop)
+            });
             before = Some(counts(&cluster));
         }
     }

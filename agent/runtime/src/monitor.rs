@@ -27,13 +27,15 @@ mod oom;
 pub mod protocol;
 mod request;
 mod server;
+pub mod spare;
 mod streams;
 pub mod tail;
+mod title;
 mod watch;
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -47,7 +49,7 @@ pub use request::EXECS_AND_PROBES_MAX;
 pub use server::{CONTAINERS_MAX, MonitorError};
 
 use crate::cgroup::Layout;
-use crate::sandbox::Sandbox;
+use crate::sandbox::{Sandbox, Warm};
 use crate::spec::SandboxSpec;
 use fence::Fence;
 use server::{Server, step};
@@ -75,33 +77,54 @@ pub fn run(directory: &Path) -> Result<(), MonitorError> {
     if spec.users.is_none() {
         crate::binary::protect().map_err(step("run from a read-only mount"))?;
     }
-    // Whoever started the agent may have some. An exec keeps ours where the container forbids to change them, in a user
-    // namespace that its first process has made.
-    match sys::cred::setgroups(&[]) {
-        Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
-        result => result.map_err(step("leave the groups"))?,
-    }
-    let told = sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step("keep standard output"))?;
-    become_daemon(directory)?;
-    let signals = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT];
-    sys::process::block_signals(&signals).map_err(step("block signals"))?;
-    let signals = SignalFd::new(&signals).map_err(step("watch signals"))?;
-    sys::process::set_child_subreaper().map_err(step("become the parent of orphans"))?;
-    let layout = Layout::detect()?;
-    let fence = spec.fence.map(Fence::new).transpose();
-    let fence = fence.map_err(step("make timers"))?;
-    let sandbox = Sandbox::create(&spec, &layout)?;
-    drop(spec);
-    match Server::new(directory, sandbox, signals, fence) {
-        Ok(server) => {
-            // Who started us may have ended meanwhile; its successor finds the socket.
-            drop(sys::fd::write(told.as_fd(), READY));
-            drop(told);
-            server.run()
+    Process::new()?.serve(directory, spec, None)
+}
+
+/// What a monitor is before it has a pod.
+struct Process {
+    /// Where `READY` goes.
+    told: OwnedFd,
+    layout: Layout,
+}
+
+impl Process {
+    fn new() -> Result<Self, MonitorError> {
+        // Whoever started the agent may have some. An exec keeps ours where the container forbids to change them, in a user
+        // namespace that its first process has made.
+        match sys::cred::setgroups(&[]) {
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
+            result => result.map_err(step("leave the groups"))?,
         }
-        Err((sandbox, error)) => {
-            sandbox.destroy()?;
-            Err(step("open the monitor's socket")(error))
+        let told = sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step("keep standard output"))?;
+        let layout = Layout::detect()?;
+        Ok(Self { told, layout })
+    }
+
+    fn serve(self, directory: &Path, spec: SandboxSpec, warm: Option<Warm>) -> Result<(), MonitorError> {
+        let Self { told, layout } = self;
+        become_daemon(directory)?;
+        let signals = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT];
+        sys::process::block_signals(&signals).map_err(step("block signals"))?;
+        let signals = SignalFd::new(&signals).map_err(step("watch signals"))?;
+        sys::process::set_child_subreaper().map_err(step("become the parent of orphans"))?;
+        let fence = spec.fence.map(Fence::new).transpose();
+        let fence = fence.map_err(step("make timers"))?;
+        let sandbox = match warm {
+            Some(warm) => Sandbox::of_warm(warm, &spec, &layout)?,
+            None => Sandbox::create(&spec, &layout)?,
+        };
+        drop(spec);
+        match Server::new(directory, sandbox, signals, fence) {
+            Ok(server) => {
+                // Who started us may have ended meanwhile; its successor finds the socket.
+                drop(sys::fd::write(told.as_fd(), READY));
+                drop(told);
+                server.run()
+            }
+            Err((sandbox, error)) => {
+                sandbox.destroy()?;
+                Err(step("open the monitor's socket")(error))
+            }
         }
     }
 }

@@ -5,6 +5,7 @@
 mod namespaces;
 mod sysctl;
 mod users;
+mod warm;
 
 use std::ffi::CString;
 use std::fs;
@@ -22,6 +23,7 @@ use crate::spec::{IdRange, PidShare, SandboxSpec, Share};
 use namespaces::{Making, Namespaces};
 pub(crate) use sysctl::{sysctl_namespace, sysctl_path};
 pub(crate) use users::{IdMaps, make_user_namespace, root_of};
+pub(crate) use warm::Warm;
 
 /// Why a sandbox could not be made; nothing of it is left.
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +90,20 @@ impl Sandbox {
         let making = Making::start(spec)?;
         let cgroup = Cgroup::create(layout, &spec.cgroup);
         let namespaces = making.map_or(Ok(Namespaces::default()), Making::finish);
-        let cgroup = cgroup?;
+        Self::finish(spec, namespaces, cgroup?)
+    }
+
+    /// Makes it of namespaces that are there.
+    pub(crate) fn of_warm(warm: Warm, spec: &SandboxSpec, layout: &Layout) -> Result<Sandbox, SandboxError> {
+        check(spec)?;
+        Self::finish(spec, warm.take(spec), Cgroup::create(layout, &spec.cgroup)?)
+    }
+
+    fn finish(
+        spec: &SandboxSpec,
+        namespaces: Result<Namespaces, SandboxError>,
+        cgroup: Cgroup,
+    ) -> Result<Sandbox, SandboxError> {
         match namespaces.and_then(|namespaces| Self::build(spec, namespaces, cgroup.clone())) {
             Ok(sandbox) => Ok(sandbox),
             Err(error) => {

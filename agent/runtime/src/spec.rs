@@ -36,6 +36,16 @@ pub struct SandboxSpec {
     pub fence: Option<FenceSpec>,
 }
 
+/// What is made of a sandbox before its pod is known: its own user, network, IPC and UTS namespaces.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct WarmSpec {
+    /// The ids of the user namespace.
+    pub users: IdRange,
+    /// Those that are set as the namespaces are made.
+    pub sysctls: BTreeMap<String, String>,
+}
+
 /// How a pod that must not run twice ends when its monitor hears nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]

@@ -89,22 +89,14 @@ pub(super) fn allot(
     want: Want,
     taken: &Taken,
     pool: &Pool,
+    preferred: Option<IdRange>,
     range: Option<Ipv4Net>,
     last: u32,
 ) -> Result<(Slot, u32), LedgerError> {
     let mut slot = have;
     let mut last = last;
     if want.ids && slot.ids.is_none() {
-        // The lowest that is free: copies of layers with shifted owners are found again.
-        let start = pool
-            .ranges
-            .clone()
-            .map(|number| IDS_BEGIN + number * IDS)
-            .find(|start| !taken.starts.contains(start))
-            .ok_or(LedgerError::Exhausted {
-                what: "range of user ids",
-            })?;
-        slot.ids = Some(IdRange { start, count: IDS });
+        slot.ids = Some(ids(taken, pool, preferred)?);
     }
     if want.address {
         let range = range.ok_or(LedgerError::NoRange)?;
@@ -126,6 +118,19 @@ pub(super) fn allot(
         })?);
     }
     Ok((slot, last))
+}
+
+/// The range that is preferred, if that is free; else the lowest that is.
+pub(super) fn ids(taken: &Taken, pool: &Pool, preferred: Option<IdRange>) -> Result<IdRange, LedgerError> {
+    let all = pool.ranges.clone().map(|number| IdRange {
+        start: IDS_BEGIN + number * IDS,
+        count: IDS,
+    });
+    let free = all.filter(|ids| !taken.starts.contains(&ids.start));
+    free.min_by_key(|ids| Some(*ids) != preferred)
+        .ok_or(LedgerError::Exhausted {
+            what: "range of user ids",
+        })
 }
 
 /// The next free address behind the last one, so that one that was just given back rests: peers may still have it in mind.
@@ -194,6 +199,7 @@ mod tests {
             ALL,
             &Taken::default(),
             &Pool::of_part(0),
+            None,
             Some(net("10.244.1.0/24")),
             0,
         )
@@ -220,7 +226,7 @@ mod tests {
             ..Want::default()
         };
         let range = Some(net("10.244.1.0/24"));
-        let (slot, _) = allot(have, want, &Taken::default(), &Pool::of_part(0), range, 0).unwrap();
+        let (slot, _) = allot(have, want, &Taken::default(), &Pool::of_part(0), None, range, 0).unwrap();
         assert_eq!(slot.address, Some(Ipv4Addr::new(10, 244, 1, 2)));
     }
 
@@ -266,7 +272,9 @@ mod tests {
                 let have = held.get(&pod).copied().unwrap_or_default();
                 let mut taken = Taken::default();
                 held.iter().filter(|(other, _)| **other != pod).for_each(|(_, slot)| taken.add(slot));
-                match allot(have, want, &taken, &pool, range, last) {
+                // Another's, or one of no pool, is not given however much it is preferred.
+                let preferred = held.values().find_map(|slot: &Slot| slot.ids).or(Some(IdRange { start: 1, count: IDS }));
+                match allot(have, want, &taken, &pool, preferred, range, last) {
                     Ok((slot, number)) => {
                         last = number;
                         prop_assert!(have.ids.is_none() || have.ids == slot.ids);

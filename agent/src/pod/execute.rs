@@ -130,7 +130,7 @@ impl Actor {
             Some(network) => network.resting(settled).await,
             None => BTreeSet::new(),
         };
-        let slot = blocking(move || node.ledger.allot_but(&uid, want, resting)).await?;
+        let slot = blocking(move || node.ledger.allot_but(&uid, want, resting, node.spares.ids())).await?;
         let slot = slot.map_err(|error| trouble(SANDBOX, "Failed to create pod sandbox")(&error))?;
         self.slot = Some(slot);
         Ok(())
@@ -153,8 +153,7 @@ impl Actor {
         let sandbox = sandbox.map_err(|error| trouble(SANDBOX, failed)(&error))?;
         self.files = true;
         let paths = self.paths.clone();
-        // Root's alone: who may write there may weaken every filter.
-        let cache = self.node.settings.data_dir.join("seccomp-cache");
+        let cache = files::seccomp_cache(&self.node.settings);
         let made = || -> Result<(), files::FileError> {
             files::make_dir(&cache, 0o700)?;
             files::make_dir(&paths.monitor, 0o700)?;
@@ -163,7 +162,9 @@ impl Actor {
             fs::write(paths.pod(), pod.encode_to_vec()).map_err(files::failed("write", &paths.pod()))
         };
         made().map_err(|error| trouble(SANDBOX, failed)(&error))?;
-        let starting = monitor::start(&self.node.settings.runtime, &self.paths.monitor, &cache, &sandbox)
+        let program = &self.node.settings.runtime;
+        let spare = self.node.spares.take(program, &sandbox);
+        let starting = monitor::start(program, &self.paths.monitor, &cache, &sandbox, spare)
             .map_err(|error| trouble(SANDBOX, failed)(&error))?;
         self.set_sandbox(sandbox);
         // Each sandbox runs its init containers; what ran in an earlier one is no more.

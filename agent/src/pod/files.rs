@@ -133,6 +133,11 @@ impl Paths {
     }
 }
 
+/// Where monitors keep compiled filters. Root's alone: who may write there may weaken every filter.
+pub(super) fn seccomp_cache(settings: &Settings) -> PathBuf {
+    settings.data_dir.join("seccomp-cache")
+}
+
 /// Whom files for containers belong to, and their label where SELinux is on.
 #[derive(Clone, Debug)]
 pub(super) struct Owner {

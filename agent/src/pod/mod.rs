@@ -41,6 +41,7 @@ mod scratch;
 mod security;
 mod selinux;
 mod size;
+pub(crate) mod spare;
 mod spec;
 mod status;
 mod stop;
@@ -65,6 +66,8 @@ mod mounts_test;
 mod names_test;
 #[cfg(test)]
 mod real_test;
+#[cfg(test)]
+mod spare_test;
 #[cfg(test)]
 mod strange_test;
 

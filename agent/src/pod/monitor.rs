@@ -17,6 +17,8 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, ChildStdout, Command};
 
+use super::spare::Spare;
+
 /// How long a monitor may take to answer a request that does not wait: it starts and removes containers meanwhile, and
 /// removal waits for processes up to ten seconds each.
 const ANSWER_WAIT: Duration = Duration::from_secs(120);
@@ -322,12 +324,25 @@ pub(super) struct Starting {
     told: ChildStdout,
 }
 
-/// Starts a monitor. It goes on when the agent ends. `cache` is where it keeps compiled seccomp filters.
+/// What monitors and spares are started with. `cache` is where they keep compiled seccomp filters.
+pub(super) fn command(program: &Path, cache: &Path) -> Command {
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .env(SECCOMP_CACHE, cache)
+        .envs([ALLOCATOR])
+        .current_dir("/")
+        .stdout(Stdio::piped());
+    command
+}
+
+/// Starts a monitor, or makes one of the spare. It goes on when the agent ends.
 pub(super) fn start(
     program: &Path,
     directory: &Path,
     cache: &Path,
     spec: &SandboxSpec,
+    spare: Option<Spare>,
 ) -> Result<Starting, MonitorError> {
     let path = directory.join(SPEC);
     let text = serde_json::to_vec(spec).map_err(MonitorError::Json)?;
@@ -340,18 +355,15 @@ pub(super) fn start(
         .open(&log)
         .map_err(MonitorError::file("open", &log))?;
     let failed = MonitorError::file("start", program);
-    let mut child = Command::new(program)
-        .arg("monitor")
-        .arg("--dir")
-        .arg(directory)
-        .env_clear()
-        .env(SECCOMP_CACHE, cache)
-        .envs([ALLOCATOR])
-        .current_dir("/")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(words)
-        .spawn();
+    let mut child = match spare.and_then(|spare| spare.assign(&spec.id)) {
+        Some(child) => Ok(child),
+        None => command(program, cache)
+            .args(["monitor", "--dir"])
+            .arg(directory)
+            .stdin(Stdio::null())
+            .stderr(words)
+            .spawn(),
+    };
     let told = child.as_mut().ok().and_then(|child| child.stdout.take());
     match (child, told) {
         (Ok(child), Some(told)) => Ok(Starting {
@@ -480,7 +492,14 @@ mod tests {
     #[tokio::test]
     async fn a_monitor_that_ends_at_once_is_told_of() {
         let temp = tempfile::tempdir().unwrap();
-        let starting = start(Path::new("/bin/false"), temp.path(), temp.path(), &sandbox()).unwrap();
+        let starting = start(
+            Path::new("/bin/false"),
+            temp.path(),
+            temp.path(),
+            &sandbox(),
+            None,
+        )
+        .unwrap();
         let error = starting.ready().await.unwrap_err();
         assert!(matches!(error, MonitorError::NotStarted { .. }), "{error}");
         let error = Client::connect(temp.path()).await.unwrap_err();
@@ -499,7 +518,7 @@ mod tests {
             .arg(&program)
             .status();
         assert!(written.unwrap().success());
-        let starting = start(&program, temp.path(), temp.path(), &sandbox()).unwrap();
+        let starting = start(&program, temp.path(), temp.path(), &sandbox(), None).unwrap();
         let pid = starting.child.id().unwrap();
         let error = starting
             .ready_within(Duration::from_millis(50))

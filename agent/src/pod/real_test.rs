@@ -127,6 +127,7 @@ impl Ground {
             travel: watch::Sender::default(),
             pressure: watch::Sender::default(),
             allotments: Default::default(),
+            spares: Default::default(),
             disk: Default::default(),
             network,
             settings,

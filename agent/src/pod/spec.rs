@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use model::sidecar;
 use proto::v1::{Pod, PodSpec};
-use runtime::spec::{CgroupSpec, FenceSpec, PidShare, SandboxSpec, Share};
+use runtime::spec::{CgroupSpec, FenceSpec, IdRange, PidShare, SandboxSpec, Share, WarmSpec};
 
 use super::fence;
 use super::plan::Restart;
@@ -68,6 +68,12 @@ fn sysctls(spec: &PodSpec, groups: u32) -> BTreeMap<String, String> {
 
 /// Groups of a pod without a user namespace: the kernel takes no more (Documentation/networking/ip-sysctl.rst, ping_group_range).
 const GROUPS_MAX: u32 = 1 << 31;
+
+/// The namespaces of a pod that asks for nothing.
+pub(super) fn warm(users: IdRange) -> WarmSpec {
+    let sysctls = sysctls(&PodSpec::default(), users.count);
+    WarmSpec { users, sysctls }
+}
 
 /// The pod's shared parts.
 pub(super) fn sandbox(

@@ -80,14 +80,17 @@ const EARLY: [&str; 2] = [
     "sys/net/ipv4/ip_unprivileged_port_start",
 ];
 
+pub(super) fn is_early(name: &str) -> bool {
+    EARLY.contains(&sysctl_path(name).as_str())
+}
+
 pub(super) fn writes(spec: &SandboxSpec, early: bool) -> Result<Vec<Write>, SandboxError> {
     let mut writes = Vec::new();
     for (name, value) in &spec.sysctls {
-        let path = sysctl_path(name);
-        if EARLY.contains(&path.as_str()) == early {
+        if is_early(name) == early {
             writes.push(Write {
                 name: name.clone(),
-                path: c_string("sysctl", &path)?,
+                path: c_string("sysctl", &sysctl_path(name))?,
                 value: c_string("sysctl value", value)?,
             });
         }

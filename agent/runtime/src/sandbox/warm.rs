@@ -1,0 +1,75 @@
+//! Namespaces that are made before their pod is known: that of the network alone takes as long as a bare process with all others.
+
+use std::fs::File;
+use std::os::fd::AsFd;
+
+use nix::libc::CLONE_NEWUTS;
+use sys::{cred, process};
+
+use super::namespaces::{Making, Namespaces};
+use super::{SandboxError, c_string, step, sysctl};
+use crate::spec::{CgroupSpec, PidShare, SandboxSpec, Share, WarmSpec};
+
+/// No process is in them, and none has been but the helper that made them.
+#[derive(Debug)]
+pub(crate) struct Warm {
+    spec: WarmSpec,
+    namespaces: Namespaces,
+    /// The caller's own UTS namespace.
+    home: File,
+}
+
+impl WarmSpec {
+    /// Whether these are the namespaces that a sandbox would make for itself.
+    pub fn suits(&self, sandbox: &SandboxSpec) -> bool {
+        let early = sandbox.sysctls.iter().filter(|(name, _)| sysctl::is_early(name));
+        sandbox.users == Some(self.users)
+            && (sandbox.network, sandbox.ipc) == (Share::Pod, Share::Pod)
+            && sandbox.hostname.is_some()
+            && early.eq(&self.sysctls)
+    }
+}
+
+impl Warm {
+    pub(crate) fn create(spec: WarmSpec) -> Result<Self, SandboxError> {
+        let nobodys = SandboxSpec {
+            id: String::new(),
+            hostname: Some(String::new()),
+            users: Some(spec.users),
+            network: Share::Pod,
+            ipc: Share::Pod,
+            pid: PidShare::Container,
+            cgroup: CgroupSpec {
+                path: Default::default(),
+                resources: Default::default(),
+            },
+            sysctls: spec.sysctls.clone(),
+            fence: None,
+        };
+        super::check(&nobodys)?;
+        let home = File::open("/proc/self/ns/uts").map_err(step("open our UTS namespace"))?;
+        let namespaces = Making::start(&nobodys)?.map_or(Ok(Namespaces::default()), Making::finish)?;
+        Ok(Self {
+            spec,
+            namespaces,
+            home,
+        })
+    }
+
+    /// Makes them those of a sandbox. The caller has one thread, and ends after an error.
+    pub(super) fn take(self, sandbox: &SandboxSpec) -> Result<Namespaces, SandboxError> {
+        let (true, Some(name), Some(uts)) =
+            (self.spec.suits(sandbox), &sandbox.hostname, &self.namespaces.uts)
+        else {
+            return Err(SandboxError::Unsupported {
+                reason: "the pod needs other namespaces than those that were kept warm",
+            });
+        };
+        let name = c_string("hostname", name)?;
+        process::setns(uts.as_fd(), CLONE_NEWUTS)
+            .and_then(|()| cred::sethostname(&name))
+            .and_then(|()| process::setns(self.home.as_fd(), CLONE_NEWUTS))
+            .map_err(step("give the pod its host name"))?;
+        Ok(self.namespaces)
+    }
+}

@@ -1,0 +1,73 @@
+//! Pods that start in what was kept warm, and those that can't, with the real runtime.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use proto::v1::Pod;
+
+use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, until};
+use super::{monitor, spare};
+
+/// What a pod finds of its namespaces.
+const LOOK: &str = "hostname; cat /proc/sys/net/ipv4/ping_group_range /proc/sys/net/ipv4/ip_unprivileged_port_start \
+                    /sys/class/net/lo/flags; ls /sys/class/net; grep -E '^(Cap|Seccomp|NoNew|Sig[BI])' /proc/1/status; ls /proc/1/fd";
+
+fn sleeper() -> Pod {
+    pod("exec sleep 3600")
+}
+
+fn new_spare(ground: &Ground) -> i32 {
+    spare::renew(&ground.node).unwrap();
+    ground.node.spares.pid().unwrap()
+}
+
+/// From its start to its end: its monitor as the next agent would find it, and what it saw.
+async fn life(ground: &Ground, pod: &Pod) -> (Vec<i32>, String) {
+    let (sender, handle) = ground.start(pod);
+    let status = until(&handle, "ready", is_ready).await;
+    assert_eq!(status.container_statuses[0].restart_count, 0);
+    let monitors = monitor::processes(&handle.container("").unwrap().monitor_dir).unwrap();
+    let seen = output(&handle, &["sh", "-c", LOOK]).await;
+    delete(&sender, handle).await;
+    (monitors, seen)
+}
+
+async fn ended(pid: i32) {
+    let deadline = Instant::now() + PATIENCE;
+    while fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z ")) {
+        assert!(Instant::now() < deadline, "{pid} goes on");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[test]
+fn a_pod_in_the_spare_finds_what_any_other_does() {
+    in_own_network("a_pod_in_the_spare", |program| async move {
+        let ground = Ground::new(program).await;
+        let (_, cold) = life(&ground, &sleeper()).await;
+        assert!(cold.starts_with("web\n"), "{cold}");
+        let spare = new_spare(&ground);
+        assert_eq!(life(&ground, &sleeper()).await, (vec![spare], cold));
+        ground.end();
+    });
+}
+
+#[test]
+fn a_spare_that_has_died_or_does_not_suit_keeps_no_pod_from_starting() {
+    in_own_network("a_spare_that_has_died", |program| async move {
+        let ground = Ground::new(program).await;
+        let dead = new_spare(&ground);
+        kill(Pid::from_raw(dead), Signal::SIGKILL).unwrap();
+        ended(dead).await;
+        assert_ne!(life(&ground, &sleeper()).await.0, [dead]);
+
+        let spare = new_spare(&ground);
+        let mut other = sleeper();
+        other.spec.as_mut().unwrap().host_users = Some(true);
+        assert_ne!(life(&ground, &other).await.0, [spare]);
+        ground.end();
+        ended(spare).await;
+    });
+}
