@@ -285,6 +285,31 @@ fn everybody_reaches_all_endpoints_by_routes() {
     everybody_reaches_all_endpoints(Backend::HostGateway);
 }
 
+/// Pods can't answer to it. Were ports drawn from all, one of 17 would be at or below it.
+#[test]
+fn no_caller_is_given_the_port_of_the_tunnels() {
+    let cluster = Cluster::new(Backend::Vxlan);
+    let socket = cluster.a.run(|| UdpSocket::bind((AT_A, 9000)).expect("bind"));
+    std::thread::spawn(move || {
+        while let Ok((_, caller)) = socket.recv_from(&mut [0; 16]) {
+            socket
+                .send_to(caller.port().to_string().as_bytes(), caller)
+                .expect("send");
+        }
+    });
+    let mut udp = service("UDP", &[(AT_A, &cluster.one)]);
+    udp.endpoints[0].ports = vec![9000];
+    let mut agents = [Agent::start(&cluster.one), Agent::start(&cluster.two)];
+    agents.iter_mut().for_each(|agent| agent.serve(&[&udp]));
+    let other_node = at(cluster.two.config.node_address, NODE_PORT);
+    for (caller, to) in [(&cluster.a, at(VIP, 80)), (&cluster.outsider, other_node)] {
+        for _ in 0..300 {
+            let port: u16 = ask_by_udp(caller, to).unwrap().parse().unwrap();
+            assert!(port > 4789, "{port}, on the way to {to}");
+        }
+    }
+}
+
 #[test]
 fn endpoints_may_be_programs_of_the_nodes_themselves() {
     let cluster = Cluster::new(Backend::Vxlan);

@@ -10,6 +10,7 @@ use ipnet::Ipv4Net;
 
 use super::element::{GUARD, LEARN, NEAR, NEAR_MAX};
 use crate::network::nft::SERVICES;
+use crate::network::node::VXLAN_PORT;
 use crate::network::{NetworkConfig, gateway};
 
 /// How often a number is drawn, of which over half are taken, before it is one of the lower half, which all are. So endpoints
@@ -46,6 +47,10 @@ pub(super) fn rules(
     let choices = choices();
     let learning = learning(affinities);
     let guarding = guarding(guards);
+    let passing = format!("ct status dnat ip saddr != {cluster} ip daddr {cluster} oifname != \"{bridge}\"");
+    // What pods send to the tunnels' port of a node is dropped (`firewall`), answers too: no caller may be given it. For a port below
+    // 1024 the kernel gives another such.
+    let ports = format!("{}-65535", VXLAN_PORT + 1);
     // The priorities -100 and 100 are those of the table `inet bulkhead`; whoever is first to change an address has decided.
     // `input` is for endpoints that are programs of this node itself.
     format!(
@@ -124,8 +129,10 @@ pub(super) fn rules(
   chain postrouting {{
     type nat hook postrouting priority 90;
     jump learn
+    udp sport >= 1024 ip saddr . ip daddr @self snat to {gateway}:{ports} fully-random
     ip saddr . ip daddr @self snat to {gateway} fully-random
-    ct status dnat ip saddr != {cluster} ip daddr {cluster} oifname != \"{bridge}\" masquerade fully-random
+    udp sport >= 1024 {passing} masquerade to :{ports} fully-random
+    {passing} masquerade fully-random
     ip saddr {cluster} return
     ip daddr {cluster} return
     oifname \"lo\" return
