@@ -196,6 +196,13 @@ impl Drop for Podman {
         {
             eprintln!("{}: {error}", storage.display());
         }
+        // Without netavark it uses CNI's plugins, which leave their bridge. One that stays is found by the cluster's look for leaks.
+        if let Err(error) = Command::new("ip")
+            .args(["link", "delete", "cni-podman0"])
+            .output()
+        {
+            eprintln!("ip link delete: {error}");
+        }
         // Its firewall, in the network of this run alone.
         for table in ["filter", "nat"] {
             let deleted = Command::new("nft")

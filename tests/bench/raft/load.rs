@@ -14,6 +14,9 @@ use crate::{bulkhead, etcd};
 /// Keys of each client: it writes them in turn.
 const KEYS: usize = 10;
 
+/// Writes of all runs, whose keys are the same.
+static WRITTEN: AtomicU64 = AtomicU64::new(0);
+
 /// A connection to a member.
 #[derive(Clone)]
 pub(crate) enum Peer {
@@ -128,7 +131,7 @@ pub(crate) async fn run(
                 match load {
                     // Never the same twice: a write that changes nothing costs nothing.
                     Load::Write { bytes } => {
-                        let value = format!("{:0bytes$}", started.duration_since(begin - warm_up).as_nanos());
+                        let value = format!("{:0bytes$}", WRITTEN.fetch_add(1, Ordering::Relaxed));
                         peer.write(&key(client, round), value).await?;
                     }
                     Load::Read => peer.read(&key(0, 0)).await?,
