@@ -120,7 +120,7 @@ pub(super) fn allot(
     Ok((slot, last))
 }
 
-/// The range that is preferred, if that is free; else the lowest that is.
+/// The range that is preferred, if that is free; else the lowest that is, so that copies of layers with shifted owners are found again.
 pub(super) fn ids(taken: &Taken, pool: &Pool, preferred: Option<IdRange>) -> Result<IdRange, LedgerError> {
     let all = pool.ranges.clone().map(|number| IdRange {
         start: IDS_BEGIN + number * IDS,
