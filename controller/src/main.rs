@@ -208,10 +208,11 @@ fn main() -> ExitCode {
     // The libraries warn at each heartbeat to a member that is away, where we say ourselves who leads, and at each connection
     // of a client that takes back its calls: nobody from outside fills the log.
     let log = service::log::begin("info,openraft=error,h2=error");
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    // First come, first served: else each answer wakes its connection and is written alone, ahead of those that are ready too.
+    #[cfg(tokio_unstable)]
+    runtime.disable_lifo_slot();
+    let runtime = runtime.worker_threads(2).enable_all().build();
     let done = runtime
         .context("failed to start the runtime")
         .and_then(|runtime| runtime.block_on(carry_out(cli.verb, log)));

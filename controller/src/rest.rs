@@ -18,9 +18,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use kube::{Channel, Door, Held};
 use model::custom::Definitions;
+use rpc::tls::Corked;
 use state::services;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::either::Either;
 use tonic::body::Body;
 use tonic::transport::server::Connected;
 use tower::ServiceExt;
@@ -199,6 +201,10 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX);
+    let connection = match connection.is_http2() {
+        true => Either::Left(Corked::new(connection)),
+        false => Either::Right(connection),
+    };
     let mut serving = pin!(server.serve_connection_with_upgrades(TokioIo::new(connection), service));
     let served = tokio::select! {
         served = serving.as_mut() => served,

@@ -7,7 +7,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
+use rpc::tls::Corked;
 use rpc::v1::join_server::JoinServer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -220,7 +222,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming, wait(stopped)),
+            .serve_with_incoming_shutdown(incoming.map_ok(Corked::new), wait(stopped)),
     );
 
     notify("READY=1");

@@ -3,6 +3,8 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
+use rpc::tls::Corked;
 use rpc::v1::raft_server::RaftServer;
 use tokio::net::TcpListener;
 use tonic::service::Routes;
@@ -22,6 +24,8 @@ const CONNECTIONS_MAX: usize = 256;
 const STREAMS_MAX: u32 = 1024;
 /// Bytes on their way: a snapshot's chunks and large entries should not wait for the window.
 const WINDOW_BYTES: u32 = 4 << 20;
+/// Of HTTP/2: most entries are one frame, and one write.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,12 +52,13 @@ impl<D: Dir> Node<D> {
         Server::builder()
             .max_connection_age(CONNECTION_AGE_MAX)
             .max_concurrent_streams(STREAMS_MAX)
+            .max_frame_size(FRAME_BYTES_MAX)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_routes(self.routes(more))
-            .serve_with_incoming_shutdown(incoming, stop)
+            .serve_with_incoming_shutdown(incoming.map_ok(Corked::new), stop)
             .await
     }
 }

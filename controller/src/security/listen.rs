@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustls::pki_types::CertificateDer;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -119,8 +120,9 @@ async fn stay(mut until: watch::Receiver<Instant>) {
 pub struct Connection {
     stream: TlsStream<TcpStream>,
     caller: Caller,
-    /// When it is to be cut, whoever uses it: a certificate may be revoked, and who has none may not stay.
-    end: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// When it is to be cut, whoever uses it: a certificate may be revoked, and who has none may not stay. A set of one,
+    /// which polls it when it was woken and not at each read.
+    end: FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// Of one with a certificate.
     _counted: Option<Counted>,
     _permit: OwnedSemaphorePermit,
@@ -290,7 +292,7 @@ async fn run(
                     Connection {
                         stream,
                         caller,
-                        end,
+                        end: FuturesUnordered::from_iter([end]),
                         _counted: known,
                         _permit: permit,
                     }
@@ -354,10 +356,13 @@ impl Connected for Connection {
 }
 
 impl Connection {
+    /// Whether that was agreed on in the handshake (RFC 7301).
+    pub(crate) fn is_http2(&self) -> bool {
+        self.stream.get_ref().1.alpn_protocol() == Some(b"h2")
+    }
+
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if self.end.as_mut().poll(cx).is_ready() {
-            // Not to be polled again, and over all the same.
-            self.end = Box::pin(std::future::ready(()));
+        if self.end.poll_next_unpin(cx).is_ready() {
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())

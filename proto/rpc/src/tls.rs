@@ -4,6 +4,9 @@
 //! whatever the address: so clusters move between addresses, tunnels and test networks without new certificates.
 
 mod connect;
+mod cork;
+#[cfg(test)]
+mod cork_test;
 mod pin;
 
 use std::sync::Arc;
@@ -16,6 +19,7 @@ use rustls::{ClientConfig, RootCertStore};
 use tonic::transport::{Channel, Endpoint};
 
 pub use connect::{ConnectError, Reached};
+pub use cork::Corked;
 pub use pin::spki_sha256;
 
 /// The name in every member's server certificate.

@@ -3,12 +3,16 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use http::uri::PathAndQuery;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::client::Grpc;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
@@ -84,13 +88,23 @@ impl Members {
 
     /// Connections, spread over the members; made when they are used.
     pub(crate) async fn peers(&self, count: usize) -> anyhow::Result<Vec<Peer>> {
-        let read = |name: &str| fs::read(self.directory.join(name));
-        let tls = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(read("ca.pem")?))
-            .identity(Identity::from_pem(read("cert.pem")?, read("key.pem")?));
+        let certificate = |name| CertificateDer::from_pem_file(self.directory.join(name));
+        let key = PrivateKeyDer::from_pem_file(self.directory.join("key.pem"))?;
+        let mut roots = RootCertStore::empty();
+        roots.add(certificate("ca.pem")?)?;
+        let mut tls = ClientConfig::builder()
+            .with_root_certificates(roots)
+            .with_client_auth_cert(vec![certificate("cert.pem")?], key)?;
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        let tls = Arc::new(tls);
+        // As those to controllers: what the generator saves by its way to write, it saves with both.
         let connect = |number: usize| {
-            let endpoint = Endpoint::from_shared(address(number % 3, false))?.tls_config(tls.clone())?;
-            anyhow::Ok(Peer::Etcd(endpoint.tcp_nodelay(true).connect_lazy()))
+            let endpoint = address(number % 3, false).replace("https://", "");
+            anyhow::Ok(Peer::Etcd(rpc::tls::channel_with(
+                &[endpoint],
+                tls.clone(),
+                "127.0.0.1",
+            )?))
         };
         (0..count).map(connect).collect()
     }

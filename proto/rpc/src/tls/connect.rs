@@ -92,7 +92,7 @@ impl Connector {
 }
 
 impl tower_service::Service<http::Uri> for Connector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = TokioIo<super::Corked<TlsStream<TcpStream>>>;
     type Error = ConnectError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, ConnectError>> + Send>>;
 
@@ -102,7 +102,7 @@ impl tower_service::Service<http::Uri> for Connector {
 
     fn call(&mut self, _: http::Uri) -> Self::Future {
         let shared = self.shared.clone();
-        Box::pin(async move { shared.connect().await.map(TokioIo::new) })
+        Box::pin(async move { shared.connect().await.map(super::Corked::new).map(TokioIo::new) })
     }
 }
 
