@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -27,14 +27,24 @@ const LONG_SECONDS: [f64; 16] = [
 /// A call of the API.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Call {
-    call: String,
+    call: &'static str,
 }
 
 /// A call and how it was answered.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Answer {
-    call: String,
-    code: String,
+    call: &'static str,
+    code: Outcome,
+}
+
+/// A code of gRPC, by its name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Outcome(tonic::Code);
+
+impl EncodeLabelValue for Outcome {
+    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> std::fmt::Result {
+        EncodeLabelValue::encode(&format!("{:?}", self.0), encoder)
+    }
 }
 
 /// How far a pod has come.
@@ -73,13 +83,10 @@ impl Default for Figures {
 
 impl Figures {
     /// A call was answered, or its answer began. `call` is a name of the schema's, or there would be no end of them.
-    pub(crate) fn answered(&self, call: &str, code: &str, took: Duration) {
-        let answer = Answer {
-            call: call.to_owned(),
-            code: code.to_owned(),
-        };
-        self.answers.get_or_create(&answer).inc();
-        let call = Call { call: answer.call };
+    pub(crate) fn answered(&self, call: &'static str, code: tonic::Code, took: Duration) {
+        let code = Outcome(code);
+        self.answers.get_or_create(&Answer { call, code }).inc();
+        let call = Call { call };
         self.answering.get_or_create(&call).observe(took.as_secs_f64());
     }
 
@@ -120,7 +127,7 @@ impl Figures {
                 continue;
             }
             let now = clock::now_ms();
-            for pod in set.iter().filter_map(state::Change::began) {
+            for pod in set.iter().flatten().filter_map(state::Change::began) {
                 let scheduled = pod.scheduled_ms.saturating_sub(pod.created_ms).max(0);
                 let running = now.saturating_sub(pod.created_ms).max(0);
                 for (until, ms) in [("scheduled", scheduled), ("running", running)] {

@@ -3,12 +3,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use model::{Kind, object};
 use proto::v1::Object;
 use state::{Change, Happened};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
+use tokio::time::Instant;
 
 use crate::raft::{Applied, Changed};
 
@@ -17,6 +19,10 @@ const CHANGES_MAX: usize = 16_384;
 /// Bytes of objects kept, as they are encoded, before and after each change: a reader may be seconds behind a busy cluster.
 /// In memory the newest are shared with the state; the others take three times that.
 const BYTES_MAX: usize = 8 << 20;
+/// So many readers of one kind are woken a moment after a change, and once for all changes until then: whoever wrote, and agents, have the
+/// processors first.
+const CROWD: usize = 32;
+const CROWD_WAIT: Duration = Duration::from_millis(2);
 const _: () = assert!(CHANGES_MAX > state::OPERATIONS_MAX);
 
 /// What a reader who is shown the objects that `matches` accepts is shown of a change: what happened to its set of objects,
@@ -77,13 +83,24 @@ struct Track {
     gone: u64,
     newest: u64,
     news: watch::Sender<u64>,
+    /// When a crowd of readers is woken next, or was last.
+    wakes: Option<Instant>,
 }
 
 impl Track {
     fn reach(&mut self, revision: u64) {
         self.newest = revision;
-        if !self.news.is_closed() {
-            self.news.send_replace(revision);
+        match self.news.receiver_count() {
+            0 => {}
+            1..CROWD => self.news.send_modify(|told| *told = revision),
+            _ if self.wakes.is_some_and(|at| Instant::now() < at) => {}
+            _ => {
+                let (at, news) = (*self.wakes.insert(Instant::now() + CROWD_WAIT), self.news.clone());
+                tokio::spawn(async move {
+                    tokio::time::sleep_until(at).await;
+                    news.send_modify(|told| *told = revision.max(*told));
+                });
+            }
         }
     }
 }
@@ -197,7 +214,7 @@ pub(crate) async fn feed(
     loop {
         match changes.recv().await {
             Ok(Changed::By(set)) => {
-                let news = set.iter().filter(|change| change.revision > head);
+                let news = set.iter().flatten().filter(|change| change.revision > head);
                 ring.push(news.cloned());
             }
             Ok(Changed::All) | Err(RecvError::Lagged(_)) => head = begin(&ring, &applied),

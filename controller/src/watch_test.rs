@@ -227,7 +227,7 @@ async fn a_ring_follows_what_is_applied() {
         state: state.clone(),
         log_id: None,
     });
-    changes.send(Changed::By(set.clone())).unwrap();
+    changes.send(Changed::By([set.to_vec()].into())).unwrap();
     head.wait_for(|head| *head == start + 1).await.unwrap();
     assert_eq!(ring.after(start, None, 10).unwrap().changes.len(), 1);
     // A snapshot took the place of everything.
@@ -236,4 +236,21 @@ async fn a_ring_follows_what_is_applied() {
     feeding.await.unwrap();
     assert!(ring.after(start, None, 10).is_err());
     assert!(ring.after(start + 1, None, 10).unwrap().changes.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_few_readers_are_woken_at_once_and_a_crowd_a_moment_later() {
+    for (readers, wait) in [(CROWD - 1, Duration::ZERO), (CROWD, CROWD_WAIT)] {
+        let ring = Ring::new(0);
+        let mut all = vec![ring.news(Some(Kind::ConfigMap)); readers];
+        for revision in [1, 3] {
+            let began = Instant::now();
+            ring.push([put(revision, map("a", "red"), None)]);
+            ring.push([put(revision + 1, map("b", "red"), None)]);
+            for news in &mut all {
+                news.changed().await.unwrap();
+            }
+            assert_eq!(began.elapsed(), wait);
+        }
+    }
 }

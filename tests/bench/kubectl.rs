@@ -212,8 +212,9 @@ struct Felt {
 fn watches() -> anyhow::Result<()> {
     let cluster = Cluster::up(3, 2);
     let access = Access::of(&cluster);
-    let runtime = runtime()?;
-    let mut api = runtime.block_on(async { access.channel(0).map(ApiClient::new) })?;
+    // The writer is another program than the readers: on their thread its answer would wait behind their events.
+    let (runtime, writer) = (runtime()?, runtime()?);
+    let mut api = writer.block_on(async { access.channel(0).map(ApiClient::new) })?;
     let leader = cluster.leader();
     let loads: [(&str, &[&str]); 3] = [
         ("none", &[]),
@@ -227,7 +228,7 @@ fn watches() -> anyhow::Result<()> {
             let mut readers = runtime.block_on(open(&access, kinds, &seen))?;
             let Felt { writes, starts } = &mut felt[place];
             std::thread::scope(|scope| {
-                let writing = scope.spawn(|| runtime.block_on(write(&mut api, &name, writes)));
+                let writing = scope.spawn(|| writer.block_on(write(&mut api, &name, writes)));
                 start(&cluster, &name, starts);
                 writing.join().expect("the writer")
             })?;

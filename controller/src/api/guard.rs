@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::{Request, Response};
@@ -15,7 +16,7 @@ use tower::Service;
 
 use super::bearer::{self, Bearers, Cut, End};
 use super::intake::{Held, Intake, collect, streamed};
-use super::wire::{self, Frames, Input, MESSAGE_BYTES_MAX};
+use super::wire::{self, Input, MESSAGE_BYTES_MAX};
 use super::{authorize, impersonate, unread};
 use crate::audit::{Audit, Entry};
 use crate::figures::Figures;
@@ -26,6 +27,11 @@ use crate::security::listen::Caller;
 #[derive(Clone)]
 pub(crate) struct Guard<S> {
     inner: S,
+    /// Behind one pointer: a service is cloned several times for each call.
+    shared: Arc<Shared>,
+}
+
+struct Shared {
     bearers: Bearers,
     audit: Audit,
     figures: Figures,
@@ -37,14 +43,14 @@ pub(crate) struct Guard<S> {
 impl<S> Guard<S> {
     /// Who is not let in is noted.
     pub(crate) fn new(inner: S, bearers: Bearers, audit: Audit, figures: Figures) -> Self {
-        Self {
-            inner,
+        let shared = Arc::new(Shared {
             bearers,
             audit,
             figures,
             intake: Intake::default(),
             answers: Intake::default(),
-        }
+        });
+        Self { inner, shared }
     }
 }
 
@@ -69,12 +75,18 @@ where
         // The one that is ready is the one that is called.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
-        let (bearers, audit, figures) = (self.bearers.clone(), self.audit.clone(), self.figures.clone());
-        let (intake, answers) = (self.intake.clone(), self.answers.clone());
+        let shared = self.shared.clone();
         Box::pin(async move {
-            let (began, path) = (Instant::now(), request.uri().path().to_owned());
-            let call = wire::input(&path).and_then(|_| path.rsplit('/').next());
-            let answer = match admit(request, &bearers, &audit, &intake).await {
+            let Shared {
+                bearers,
+                audit,
+                figures,
+                intake,
+                answers,
+            } = &*shared;
+            let (began, input) = (Instant::now(), wire::input(request.uri().path()));
+            let call = input.map(|input| input.call.as_str());
+            let answer = match admit(request, input, bearers, audit, intake).await {
                 Ok((request, end, held)) => {
                     let reader = request.extensions().get::<Identity>();
                     let reader = reader.filter(|_| call.is_some_and(unread::counts));
@@ -95,7 +107,7 @@ where
             };
             // One that is refused has its status in front.
             let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code());
-            figures.answered(call.unwrap_or("unknown"), &format!("{code:?}"), began.elapsed());
+            figures.answered(call.unwrap_or("unknown"), code, began.elapsed());
             Ok(answer)
         })
     }
@@ -105,6 +117,7 @@ where
 /// of one that is one message, until it is answered.
 async fn admit(
     mut request: Request<Body>,
+    input: Option<&'static Input>,
     bearers: &Bearers,
     audit: &Audit,
     intake: &Intake,
@@ -120,7 +133,7 @@ async fn admit(
     let (identity, real) = acting.inspect_err(|status| {
         audit.record_stranger(refused(path, request.extensions(), status));
     })?;
-    let Some(input) = wire::input(path) else {
+    let Some(input) = input else {
         return Err(Status::unimplemented(format!("there is no call {path}")));
     };
     let (mut parts, body) = request.into_parts();
@@ -169,9 +182,7 @@ fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry 
 async fn whole(body: Body, input: &Input, held: &mut Held) -> Result<Body, Status> {
     let bytes = collect(body, MESSAGE_BYTES_MAX, held).await?;
     let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;
-    let mut frames = Frames::default();
-    frames.push(bytes.clone());
-    while frames.next(input)?.is_some() {}
+    wire::check_all(input, &bytes)?;
     Ok(Body::new(Full::new(bytes)))
 }
 

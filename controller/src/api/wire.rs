@@ -18,6 +18,8 @@ const NAMED_MAX: usize = 10;
 /// What a call takes.
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
+    /// Its own name.
+    pub(crate) call: String,
     /// The full name of its message.
     pub(crate) message: String,
     /// Many of them, one after the other.
@@ -41,6 +43,7 @@ static CALLS: LazyLock<Calls> = LazyLock::new(|| {
         methods.into_iter().map(move |method| {
             let path = format!("/{}/{}", service.full_name(), method.name());
             let input = Input {
+                call: method.name().to_owned(),
                 message: method.input().full_name().to_owned(),
                 streamed: method.is_client_streaming(),
                 answered_by_many: method.is_server_streaming(),
@@ -92,6 +95,28 @@ pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
     )))
 }
 
+/// Checks the messages of a body. Half a one, or one that is compressed, is left to the server, which refuses it.
+pub(super) fn check_all(input: &Input, mut body: &[u8]) -> Result<(), Status> {
+    while let Some(end) = first_end(body)? {
+        if body[0] == 0 {
+            check(input, &body[PREFIX_BYTES..end])?;
+        }
+        body = &body[end..];
+    }
+    Ok(())
+}
+
+/// Where the first message of a body ends, if it is whole.
+fn first_end(body: &[u8]) -> Result<Option<usize>, Status> {
+    let Some(([_, length @ ..], rest)) = body.split_first_chunk::<PREFIX_BYTES>() else {
+        return Ok(None);
+    };
+    match u32::from_be_bytes(*length) as usize {
+        length if length > MESSAGE_BYTES_MAX => Err(too_large(length)),
+        length => Ok((length <= rest.len()).then_some(PREFIX_BYTES + length)),
+    }
+}
+
 /// Cuts a body into its messages.
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
@@ -109,41 +134,21 @@ impl Frames {
         }
     }
 
-    /// The next whole message with its prefix, checked. A compressed one is left to the server, which refuses it.
+    /// The next whole message with its prefix, checked.
     pub(crate) fn next(&mut self, input: &Input) -> Result<Option<Bytes>, Status> {
         let frame = self.cut()?;
-        if let Some(bytes) = &frame
-            && bytes.first() == Some(&0)
-        {
-            check(input, bytes.get(PREFIX_BYTES..).unwrap_or_default())?;
-        }
+        check_all(input, frame.as_deref().unwrap_or_default())?;
         Ok(frame)
     }
 
     /// The same, whatever is in it.
     pub(super) fn cut(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some(length) = self.length() else {
-            return Ok(None);
-        };
-        if length > MESSAGE_BYTES_MAX {
-            return Err(too_large(length));
-        }
-        if self.buffer.len() < PREFIX_BYTES + length {
-            return Ok(None);
-        }
-        Ok(Some(self.buffer.split_to(PREFIX_BYTES + length).freeze()))
+        Ok(first_end(&self.buffer)?.map(|end| self.buffer.split_to(end).freeze()))
     }
 
     /// What no message came of.
     pub(crate) fn rest(self) -> Bytes {
         self.buffer.freeze()
-    }
-
-    /// Of the next message, as its prefix says.
-    fn length(&self) -> Option<usize> {
-        let prefix: [u8; PREFIX_BYTES] = self.buffer.get(..PREFIX_BYTES)?.try_into().ok()?;
-        let [_, length @ ..] = prefix;
-        Some(u32::from_be_bytes(length) as usize)
     }
 }
 

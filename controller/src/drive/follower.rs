@@ -54,7 +54,7 @@ impl Follower {
         match self.changes.recv().await {
             Ok(Changed::By(set)) => {
                 let seen = self.board.revision();
-                let news = set.iter().filter(|change| change.revision > seen);
+                let news = set.iter().flatten().filter(|change| change.revision > seen);
                 news.for_each(|change| self.board.follow(change));
             }
             Ok(Changed::All) | Err(RecvError::Lagged(_)) => self.is_outdated = true,

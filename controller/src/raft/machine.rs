@@ -44,11 +44,11 @@ impl Applied {
     }
 }
 
-/// What one entry changed, in order.
+/// What was changed, in order.
 #[derive(Clone, Debug)]
 pub enum Changed {
-    /// All changes of one transaction: a watch shows all of them or none.
-    By(Arc<[Change]>),
+    /// Transactions that were carried out together, each with its changes: a watch shows all of those or none.
+    By(Arc<[Vec<Change>]>),
     /// A snapshot or a backup took the place of everything; watches list again.
     All,
 }
@@ -230,22 +230,33 @@ struct Done {
     replies: Vec<CommandReply>,
 }
 
+impl Done {
+    /// In one message: each wakes all who follow the state.
+    fn tell(&mut self, transactions: Vec<Vec<Change>>) {
+        if !transactions.is_empty() {
+            self.changes.push(Changed::By(transactions.into()));
+        }
+    }
+}
+
 impl Part {
     fn carry_out(self, applied: &mut Applied) -> Done {
         let mut done = Done::default();
-        done.changes.reserve(self.commands.len());
+        let mut transactions = Vec::with_capacity(self.commands.len());
         for (command, is_awaited) in self.commands {
             let outcome = match is_awaited && !is_of_a_loop(&command) {
                 true => applied.state.apply(&command),
                 false => applied.state.apply_unanswered(&command),
             };
             if outcome.replaced {
+                done.tell(std::mem::take(&mut transactions));
                 done.changes.push(Changed::All);
             } else if !outcome.changes.is_empty() {
-                done.changes.push(Changed::By(outcome.changes.into()));
+                transactions.push(outcome.changes);
             }
             done.replies.extend(is_awaited.then_some(outcome.reply));
         }
+        done.tell(transactions);
         applied.log_id = self.last.or(applied.log_id);
         done
     }

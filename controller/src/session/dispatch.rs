@@ -135,8 +135,8 @@ impl Gathered {
         self.tell(true);
     }
 
-    fn follow(&mut self, changes: &[Change]) {
-        for change in changes {
+    fn follow(&mut self, transactions: &[Vec<Change>]) {
+        for change in transactions.iter().flatten() {
             if self.view.follow(change) && self.due.is_none() && self.state.is_none() {
                 self.due = Some(Instant::now() + GATHER);
             }
@@ -186,10 +186,10 @@ fn all_peers(state: &State) -> Peers {
     peers.map(|peer| (peer.name.clone(), peer)).collect()
 }
 
-/// Marks the sessions that one transaction concerns; whether the peers have changed.
-fn tell(changes: &[Change], sessions: &Sessions, peers: &mut Peers) -> bool {
+/// Marks the sessions that these concern; whether the peers have changed.
+fn tell(transactions: &[Vec<Change>], sessions: &Sessions, peers: &mut Peers) -> bool {
     let (mut peers_changed, mut used_changed) = (false, false);
-    for change in changes {
+    for change in transactions.iter().flatten() {
         match change.kind() {
             Some(Kind::Pod) => {
                 let node = change.node_of_pod();

@@ -252,23 +252,27 @@ impl History {
         drop(network.spawn(0, async move {
             loop {
                 match changes.recv().await {
-                    Ok(Changed::By(set)) => {
-                        let last = set.last().map_or(0, |change| change.revision);
-                        for change in set.iter() {
-                            if change.revision <= head && change.revision != 0 {
-                                let what =
-                                    format!("member {id} goes from revision {head} to {}", change.revision);
-                                history.violated(what);
+                    Ok(Changed::By(sets)) => {
+                        for set in sets.iter() {
+                            let last = set.last().map_or(0, |change| change.revision);
+                            for change in set.iter() {
+                                if change.revision <= head && change.revision != 0 {
+                                    let what = format!(
+                                        "member {id} goes from revision {head} to {}",
+                                        change.revision
+                                    );
+                                    history.violated(what);
+                                }
+                                head = change.revision;
+                                let applied = Change {
+                                    kind: change.happened.as_str().to_owned(),
+                                    object: change.object().clone(),
+                                    last: change.revision == last,
+                                };
+                                history.applied(id, change.revision, applied);
                             }
-                            head = change.revision;
-                            let applied = Change {
-                                kind: change.happened.as_str().to_owned(),
-                                object: change.object().clone(),
-                                last: change.revision == last,
-                            };
-                            history.applied(id, change.revision, applied);
+                            log.note(format_args!("{id}.{life} applied {last}"));
                         }
-                        log.note(format_args!("{id}.{life} applied {last}"));
                     }
                     Ok(Changed::All) => head = 0,
                     Err(RecvError::Lagged(_)) => {
