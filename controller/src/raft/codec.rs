@@ -1,5 +1,6 @@
 //! Messages of the consensus library on the wire: a version byte, then postcard.
 
+use postcard::ser_flavors::Size;
 use rpc::v1::Envelope;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -9,7 +10,10 @@ use tonic::Status;
 const VERSION: u8 = 1;
 
 pub(super) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, postcard::Error> {
-    postcard::to_extend(message, vec![VERSION])
+    // Else the bytes behind the entries would have all of them moved.
+    let mut bytes = Vec::with_capacity(1 + postcard::serialize_with_flavor(message, Size::default())?);
+    bytes.push(VERSION);
+    postcard::to_extend(message, bytes)
 }
 
 pub(super) fn envelope<T: Serialize>(message: &T) -> Result<Envelope, Status> {

@@ -10,6 +10,7 @@ use proto::Message;
 use proto::Timestamp;
 use proto::state::v1::{LastApplies, Past};
 use proto::v1::{Object, ObjectMeta};
+use smol_str::SmolStr;
 
 use crate::REVISION_ANNOTATION;
 use crate::key::{Lookup, ObjectKey};
@@ -48,11 +49,11 @@ struct Forms {
 struct Entry {
     key: ObjectKey,
     time: Option<Timestamp>,
-    actor: String,
-    verb: String,
+    actor: SmolStr,
+    verb: SmolStr,
     created: bool,
     /// Encoded; none for a deletion.
-    form: Option<Arc<[u8]>>,
+    form: Option<Box<[u8]>>,
     /// What had been said of the form when it became another one or went.
     said: Option<Words>,
 }
@@ -71,8 +72,8 @@ impl Entry {
             key: Some(self.key.to_proto()),
             revision,
             time: self.time,
-            actor: self.actor.clone(),
-            verb: self.verb.clone(),
+            actor: self.actor.to_string(),
+            verb: self.verb.to_string(),
             created: self.created,
             object: form.map(|form| Object::decode(form.as_ref()).expect("it was encoded before")),
             said: self.said.as_ref().map(|said| LastApplies {
@@ -125,7 +126,7 @@ impl History {
         said: Option<Words>,
         change: &Change<'_>,
     ) {
-        let form = |record: &Record| -> Arc<[u8]> { form(record.object(key)).encode_to_vec().into() };
+        let form = |record: &Record| -> Box<[u8]> { form(record.object(key)).encode_to_vec().into() };
         let new = after.as_ref().map(form);
         let last = self.by_key.get(key).and_then(|forms| forms.revisions.last());
         let last = last.and_then(|revision| self.entries.get(revision));
@@ -178,7 +179,10 @@ impl History {
         let more = entry.bytes() - before;
         forms.bytes += more;
         self.bytes += more;
-        self.keep_bounds(key);
+        if forms.too_many() {
+            self.keep_bounds_of(key);
+        }
+        self.keep_bounds();
     }
 
     /// Forgets what was in a namespace of this name before a revision.
@@ -209,16 +213,16 @@ impl History {
         };
         let form = past.object.as_ref().map(Message::encode_to_vec);
         let said = past.said.as_ref().map(|all| said::encoded(&all.said));
-        self.push(&key, form.map(Arc::from), said, &change);
+        self.push(&key, form.map(Box::from), said, &change);
         true
     }
 
-    fn push(&mut self, key: &ObjectKey, form: Option<Arc<[u8]>>, said: Option<Words>, change: &Change<'_>) {
+    fn push(&mut self, key: &ObjectKey, form: Option<Box<[u8]>>, said: Option<Words>, change: &Change<'_>) {
         let entry = Entry {
             key: key.clone(),
             time: change.time,
-            actor: change.actor.to_owned(),
-            verb: change.verb.to_owned(),
+            actor: change.actor.into(),
+            verb: change.verb.into(),
             created: change.created,
             form,
             said,
@@ -229,11 +233,14 @@ impl History {
         let forms = self.by_key.entry(key.clone()).or_default();
         forms.bytes += bytes;
         forms.revisions.push(change.revision);
-        self.keep_bounds(key);
+        if forms.too_many() {
+            self.keep_bounds_of(key);
+        }
+        self.keep_bounds();
     }
 
-    /// Lets go what is too much, of one object and in all.
-    fn keep_bounds(&mut self, key: &ObjectKey) {
+    /// Lets go what is too much of one object.
+    fn keep_bounds_of(&mut self, key: &ObjectKey) {
         while let Some(forms) = self.by_key.get(key).filter(|forms| forms.too_many()) {
             let first = forms.revisions.first().copied();
             let entry = first.and_then(|first| self.entries.get(&first));
@@ -245,6 +252,10 @@ impl History {
                 self.recount(key);
             }
         }
+    }
+
+    /// Lets go what is too much in all.
+    fn keep_bounds(&mut self) {
         while self.entries.len() > ALL_FORMS_MAX || self.bytes > ALL_BYTES_MAX {
             let oldest = self.entries.get_min().map(|(revision, _)| *revision);
             if oldest.is_none() {

@@ -1,7 +1,7 @@
 //! Keys of the maps: ordered by kind, namespace, name, so that a list is a range.
 
 use std::cmp::Ordering;
-use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use model::{Kind, object};
@@ -21,7 +21,7 @@ const HEAD_BYTES: usize = 37;
 ///
 /// Maps are searched through it all the time, and a pointer that is followed at each step of a search is a line of memory that no cache
 /// has. So most keys have none: they are made, copied and compared as a few numbers.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ObjectKey {
     pub(crate) kind: Kind,
     /// The first bytes of the text, with zeros behind a short one.
@@ -33,11 +33,21 @@ pub(crate) struct ObjectKey {
 }
 
 /// A text that is longer than a head.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Long {
     text: String,
     /// Length of the namespace.
     split: usize,
+}
+
+impl Hash for ObjectKey {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.kind.hash(hasher);
+        hasher.write(match &self.long {
+            Some(long) => long.text.as_bytes(),
+            None => &self.head[..self.length.into()],
+        });
+    }
 }
 
 impl Ord for ObjectKey {

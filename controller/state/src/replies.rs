@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use imbl::Vector;
+use model::{Kind, object};
 use prost::encoding::encode_varint;
 use proto::Message;
-use proto::state::v1::CommandReply;
 use proto::state::v1::command_reply::Reply;
+use proto::state::v1::{Applied, CommandReply};
 use proto::v1::Object;
 
 use crate::key::Lookup;
@@ -23,15 +24,72 @@ const OBJECTS: u8 = 2 << 3 | 2;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replies {
     order: Vector<Arc<str>>,
-    /// Encoded: few are ever asked for.
-    by_id: Lookup<Arc<str>, Arc<[u8]>>,
+    by_id: Lookup<Arc<str>, Kept>,
     bytes: usize,
+}
+
+/// An answer. Few are ever asked for.
+#[derive(Clone, Debug)]
+enum Kept {
+    Encoded(Arc<[u8]>),
+    /// As most are: one object was written, which is shared with the state.
+    Written {
+        revision: u64,
+        object: Arc<Object>,
+        /// Were it encoded.
+        bytes: usize,
+    },
+}
+
+impl Kept {
+    fn new(reply: &CommandReply, shown: &[Arc<Object>]) -> Self {
+        match (&reply.reply, shown) {
+            // The state has no pod whole.
+            (
+                Some(Reply::Applied(
+                    applied @ Applied {
+                        revision,
+                        objects,
+                        deleted,
+                    },
+                )),
+                [object],
+            ) if objects.is_empty() && deleted.is_empty() && object::try_kind(object) != Some(Kind::Pod) => {
+                Self::Written {
+                    revision: *revision,
+                    object: object.clone(),
+                    bytes: field(applied.encoded_len() + field(object.encoded_len())),
+                }
+            }
+            _ => Self::Encoded(encoded(reply, shown)),
+        }
+    }
+
+    /// The same in either form: members of all versions forget the same answers.
+    fn len(&self) -> usize {
+        match self {
+            Self::Encoded(bytes) => bytes.len(),
+            Self::Written { bytes, .. } => *bytes,
+        }
+    }
+
+    fn reply(&self) -> CommandReply {
+        match self {
+            Self::Encoded(bytes) => CommandReply::decode(bytes).expect("it was encoded by `new`"),
+            Self::Written { revision, object, .. } => CommandReply {
+                reply: Some(Reply::Applied(Applied {
+                    revision: *revision,
+                    objects: vec![Object::clone(object)],
+                    deleted: Vec::new(),
+                })),
+            },
+        }
+    }
 }
 
 impl Replies {
     pub(crate) fn get(&self, id: &str) -> Option<CommandReply> {
-        let reply = self.by_id.get(id)?;
-        Some(CommandReply::decode(reply.as_ref()).expect("it was encoded by `push`"))
+        self.by_id.get(id).map(Kept::reply)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, CommandReply)> {
@@ -46,7 +104,7 @@ impl Replies {
             return;
         }
         let id: Arc<str> = id.into();
-        let reply = encoded(reply, shown);
+        let reply = Kept::new(reply, shown);
         self.bytes += reply.len() + id.len();
         self.by_id.insert(id.clone(), reply);
         self.order.push_back(id);
@@ -61,13 +119,17 @@ impl Replies {
     }
 }
 
+/// Bytes of a field whose content has so many.
+fn field(length: usize) -> usize {
+    1 + prost::length_delimiter_len(length) + length
+}
+
 /// As long as if the objects were in it, and decoded to the same: fields may stand in any order (protobuf.dev, "Encoding").
 fn encoded(reply: &CommandReply, shown: &[Arc<Object>]) -> Arc<[u8]> {
     let Some(Reply::Applied(applied)) = &reply.reply else {
         return reply.encode_to_vec().into();
     };
     let lengths: Vec<usize> = shown.iter().map(|object| object.encoded_len()).collect();
-    let field = |length: usize| 1 + prost::length_delimiter_len(length) + length;
     let length = applied.encoded_len() + lengths.iter().copied().map(field).sum::<usize>();
     let mut bytes = Vec::with_capacity(field(length));
     bytes.push(APPLIED);
@@ -83,25 +145,30 @@ fn encoded(reply: &CommandReply, shown: &[Arc<Object>]) -> Arc<[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use model::{Kind, object};
-    use proto::state::v1::Applied;
-
     use super::*;
 
     #[test]
     fn objects_that_are_handed_in_beside_a_reply_are_kept_as_its_own() {
         let objects = ["a", &"b".repeat(200)].map(|name| object::named(Kind::Secret, "shop", name));
-        let reply = |objects: &[Object]| CommandReply {
-            reply: Some(Reply::Applied(Applied {
-                revision: 7,
-                objects: objects.to_vec(),
-                deleted: vec![object::key_of(Kind::Pod, "shop", "c")],
-            })),
-        };
-        let mut replies = Replies::default();
-        replies.push("r", &reply(&[]), &objects.clone().map(Arc::new));
-        assert_eq!(replies.get("r"), Some(reply(&objects)));
-        // Members of all versions forget the same ones.
-        assert_eq!(replies.bytes, "r".len() + reply(&objects).encoded_len());
+        let gone = [object::key_of(Kind::Pod, "shop", "c")];
+        for (objects, deleted) in [
+            (&objects[..], &gone[..]),
+            (&objects[1..], &gone),
+            (&objects[1..], &[]),
+        ] {
+            let reply = |objects: &[Object]| CommandReply {
+                reply: Some(Reply::Applied(Applied {
+                    revision: 7,
+                    objects: objects.to_vec(),
+                    deleted: deleted.to_vec(),
+                })),
+            };
+            let mut replies = Replies::default();
+            let shown: Vec<_> = objects.iter().cloned().map(Arc::new).collect();
+            replies.push("r", &reply(&[]), &shown);
+            assert_eq!(replies.get("r"), Some(reply(objects)));
+            // Members of all versions forget the same ones.
+            assert_eq!(replies.bytes, "r".len() + reply(objects).encoded_len());
+        }
     }
 }

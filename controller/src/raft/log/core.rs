@@ -20,8 +20,8 @@ pub const SEGMENT_BYTES: u32 = 16 << 20;
 const CHECKPOINT_BYTES_MAX: usize = 320;
 /// Largest frame aimed at: what a disk writes in a few milliseconds; one larger record is a frame of its own.
 pub(super) const FRAME_BYTES: usize = 4 << 20;
-/// Zeros written at a time.
-const FILL_BYTES: usize = 1 << 20;
+/// Zeros written at a time. The kernel caches a file in pieces as large as it was written in, and larger ones are dearer to find.
+const FILL_BYTES: usize = 64 << 10;
 
 const _: () = assert!(
     ENTRY_BYTES_MAX

@@ -188,6 +188,9 @@ pub(super) struct FrameBuilder {
 /// What a frame takes beside its records.
 pub(super) const FRAME_OVERHEAD: usize = FRAME_HEADER + SALT_BYTES;
 
+/// Room for what mostly follows a record: what is committed, and padding.
+const TAIL_BYTES: usize = 128;
+
 impl FrameBuilder {
     pub(super) fn new() -> Self {
         Self {
@@ -209,6 +212,7 @@ impl FrameBuilder {
     pub(super) fn push(&mut self, record: &Encoded) -> usize {
         let at = self.bytes.len();
         let len = record.payload.len() + TAG_BYTES;
+        self.bytes.reserve(RECORD_HEADER + len + TAIL_BYTES);
         self.bytes.extend_from_slice(&record.kind.to_le_bytes());
         self.bytes.extend_from_slice(&(len as u32).to_le_bytes());
         self.bytes.extend_from_slice(&[0; RECORD_HEADER - RECORD_CRC_AT]);
