@@ -19,9 +19,9 @@ pub use wire::{DecodeError, Message};
 /// of others have, quotas and bounds of namespaces, preemption, containers for a look, Leases, kinds that people define, endpoints
 /// that they write, volumes held to their size, encryption between nodes; 12: extended resources, nodes under pressure that take
 /// no pods, pods that are resized in place, rules in CEL; 13: huge pages, containers that are told their room on the disk; 14: nodes
-/// that say which images they have, huge pages in the bounds of namespaces. Which field came with which level stands behind the field
-/// (`since` in `schema/options.proto`).
-pub const SCHEMA_LEVEL: u32 = 14;
+/// that say which images they have, huge pages in the bounds of namespaces; 15: pods that are made with their node. Which field came
+/// with which level stands behind the field (`since` in `schema/options.proto`).
+pub const SCHEMA_LEVEL: u32 = 15;
 /// What members and agents know that do not say more, and what a cluster is at before its members agree on more. Versions
 /// below it do not work together with this one.
 pub const SCHEMA_LEVEL_MIN: u32 = 3;

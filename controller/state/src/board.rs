@@ -14,6 +14,7 @@
 //! a look at everything says nothing. So who missed a change makes the board anew, and nobody repairs one.
 
 mod batch;
+mod births;
 pub(crate) mod classes;
 mod news;
 mod places;
@@ -198,11 +199,11 @@ impl Board {
         Vec::new()
     }
 
-    /// What the loops say of the objects that are due.
+    /// What the loops say of the objects that are due. New pods may have their nodes (`births`).
     pub fn plan(&mut self, state: &State, now: i64) -> Vec<Batch> {
         self.take_in(state, now);
         let due = self.queue.take(now);
-        let mut batches = Batches::new(now, &self.refused);
+        let mut steps = Vec::new();
         let view = View {
             state,
             classes: &self.classes,
@@ -235,12 +236,9 @@ impl Board {
                 }
                 changed.insert(key.clone());
                 changed.extend(look.changed);
-                for step in look.steps {
-                    batches.add(key, step);
-                }
+                steps.extend(look.steps.into_iter().map(|step| (key, step)));
             }
         }
-        let batches = batches.done();
         self.unsettled.extend(unsettled);
         self.short.extend(short);
         for (key, time) in again {
@@ -251,6 +249,10 @@ impl Board {
         if due.iter().any(is_refused_pod) {
             self.places.add(self.classes.waiting());
         }
+        self.place_new(state, &mut steps);
+        let mut batches = Batches::new(now, &self.refused);
+        steps.into_iter().for_each(|(key, step)| batches.add(key, step));
+        let batches = batches.done();
         for key in due {
             if changed.contains(&key) {
                 self.lately.insert(key, now);

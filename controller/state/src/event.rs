@@ -1,6 +1,7 @@
 //! What people are told of what the leader decides, as Kubernetes' controllers and scheduler name it.
 
 use model::Kind;
+use proto::state::v1::NewPod;
 use proto::v1::{Event, EventSource, ObjectReference};
 use smol_str::SmolStr;
 
@@ -106,18 +107,24 @@ impl Subject<'_> {
 
 /// A pod gets a node.
 pub(crate) fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Notice {
-    let message = [
-        "Successfully assigned ",
-        key.namespace(),
-        "/",
-        key.name(),
-        " to ",
-        node,
-    ]
-    .concat();
-    of_pod(key, pod, now, |pod| {
-        pod.event("Normal", "Scheduled", message, SCHEDULER)
-    })
+    of_pod(key, pod, now, |pod| scheduled(pod, node))
+}
+
+/// A pod is made with its node.
+pub(crate) fn born(namespace: &str, pod: &NewPod, now: i64) -> Notice {
+    let subject = Subject {
+        key: &ObjectKey::new(Kind::Pod, namespace, &pod.name),
+        uid: &pod.uid,
+        version: "",
+        now,
+    };
+    scheduled(subject, &pod.node)
+}
+
+fn scheduled(pod: Subject<'_>, node: &str) -> Notice {
+    let (namespace, name) = (pod.key.namespace(), pod.key.name());
+    let message = ["Successfully assigned ", namespace, "/", name, " to ", node].concat();
+    pod.event("Normal", "Scheduled", message, SCHEDULER)
 }
 
 /// No node takes a pod.

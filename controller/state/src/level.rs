@@ -78,6 +78,8 @@ pub(crate) const RESIZE: u32 = 12;
 const RULES: u32 = 12;
 /// The level of what a node's status says of its images.
 pub const IMAGES: u32 = 14;
+/// The level of pods that are made with their node.
+pub(crate) const BORN_BOUND: u32 = 15;
 /// The level of tokens that remember who used them, and of nodes that join in the same step.
 pub const JOINS_TRIED_AGAIN: u32 = 7;
 

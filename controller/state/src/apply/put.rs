@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use proto::state::v1::{Apply, CreatePods, NewPod, Undo};
 use proto::v1::object::Object as Any;
-use proto::v1::{
-    NodeSpec, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplate, PodTemplateSpec,
-};
+use proto::v1::{NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplate, PodTemplateSpec};
 use smol_str::SmolStr;
 
 use super::check::{check, check_said, named};
@@ -22,6 +20,7 @@ use crate::qos;
 use crate::rbac::aggregate::with_rules;
 use crate::record::{PodRecord, Record, Status, Template};
 use crate::said;
+use crate::storage::has_claims;
 use crate::{MANAGERS_MAX, OPERATIONS_MAX, REVISION_ANNOTATION};
 use model::{Kind, at_most_once, default, object};
 
@@ -253,7 +252,7 @@ impl Trial {
         template: Arc<Template>,
         status: Status,
     ) -> Result<(), Refusal> {
-        let record = PodRecord {
+        let mut record = PodRecord {
             template: template.clone(),
             uid: new.uid.as_str().into(),
             resource_version: 0,
@@ -269,6 +268,15 @@ impl Trial {
             pinned: (!new.pinned.is_empty()).then(|| new.pinned.as_str().into()),
             status,
         };
+        if !new.node.is_empty() {
+            if template.spec().is_some_and(has_claims) {
+                return refuse(
+                    Reason::Invalid,
+                    format!("{key} gets its node when it has its claims"),
+                );
+            }
+            self.seat(&key, &mut record, &new.node)?;
+        }
         self.store_pod(key.clone(), record);
         self.make_claims(&key, &new.uid, &template)
     }
@@ -283,7 +291,7 @@ impl Trial {
         if record.deleting() {
             return refuse(Reason::Conflict, format!("{owner} is being deleted"));
         }
-        let content = self.template_of(&owner, &record, &create.revision)?;
+        let content = self.state.template_of(&owner, &record, &create.revision)?;
         if let Some(spec) = &content.spec {
             let account = ObjectKey::new(
                 Kind::ServiceAccount,
@@ -292,28 +300,18 @@ impl Trial {
             );
             self.require_account(&account)?;
         }
-        let PodTemplate { metadata, spec } = content.into();
-        let mut meta = metadata.unwrap_or_default();
+        let meta = content.metadata.as_ref();
+        let is_fenced = meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations));
         // Of a StatefulSet none can be too many: each has a name of its own.
         let is_replicated = matches!(owner.kind, Kind::ReplicaSet | Kind::ReplicationController);
-        let counted = is_replicated && at_most_once::is_asked(&meta.annotations);
+        let counted = is_replicated && is_fenced;
         if counted || owner.kind == Kind::Job {
             self.require_room(&owner, &record, create.pods.len())?;
         }
-        self.require_nodes(&owner, &record, create, at_most_once::is_asked(&meta.annotations))?;
+        self.require_nodes(&owner, &record, create, is_fenced)?;
         self.require_indexes(&owner, &record, create)?;
-        meta.owner_references = vec![OwnerReference {
-            api_version: owner.kind.api_version().to_owned(),
-            kind: owner.kind.as_str().to_owned(),
-            name: owner.name().to_owned(),
-            uid: record.uid().to_owned(),
-            controller: Some(true),
-            block_owner_deletion: Some(true),
-        }];
-        let mut spec = spec.unwrap_or_default();
-        self.admit(owner.namespace(), &mut meta, &mut spec)?;
-        let status = first_status(&spec);
-        let template = self.state.intern(template(meta, Some(spec)));
+        let template = self.state.shared(&owner, &record, content)?;
+        let status = first_status(template.spec().unwrap_or(&PodSpec::default()));
         self.require_ports(&template)?;
         for (index, pod) in create.pods.iter().enumerate() {
             let key = ObjectKey::new(Kind::Pod, owner.namespace(), &pod.name);

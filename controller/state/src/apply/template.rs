@@ -1,16 +1,54 @@
 //! What makes pods by itself, and what they are made from.
 
+use std::sync::Arc;
+
 use model::Kind;
 use model::kinds::daemon_set;
 use model::kinds::stateful_set::{REVISION, mount_claims};
-use proto::v1::{ControllerRevision, PodTemplateSpec, ReplicationController, StatefulSet};
+use proto::state::v1::CreatePods;
+use proto::v1::{
+    ControllerRevision, OwnerReference, PodTemplate, PodTemplateSpec, ReplicationController, StatefulSet,
+};
 
-use super::{Reason, Refusal, Trial, refuse};
+use super::put::template;
+use super::{Reason, Refusal, refuse};
 use crate::job;
 use crate::key::ObjectKey;
-use crate::record::{Record, controller};
+use crate::record::{Record, Template, controller};
+use crate::store::State;
 
-impl Trial {
+impl State {
+    /// The owner of the pods that this would make, and what they would share; none where they would be refused for it.
+    pub(crate) fn foresee(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
+        let owner = ObjectKey::from_proto(create.owner.as_ref()?)?;
+        let record = self.records.get(&owner)?;
+        let content = self.template_of(&owner, record, &create.revision).ok()?;
+        let shared = self.shared(&owner, record, content).ok()?;
+        Some((owner, shared))
+    }
+
+    /// What pods share that are made from this: with their owner, and what their namespace adds.
+    pub(super) fn shared(
+        &self,
+        owner: &ObjectKey,
+        record: &Record,
+        content: PodTemplateSpec,
+    ) -> Result<Arc<Template>, Refusal> {
+        let PodTemplate { metadata, spec } = content.into();
+        let (mut meta, mut spec) = (metadata.unwrap_or_default(), spec.unwrap_or_default());
+        meta.owner_references = vec![OwnerReference {
+            api_version: owner.kind.api_version().to_owned(),
+            kind: owner.kind.as_str().to_owned(),
+            name: owner.name().to_owned(),
+            uid: record.uid().to_owned(),
+            controller: Some(true),
+            block_owner_deletion: Some(true),
+        }];
+        let admitted = self.admitted(owner.namespace(), &mut meta, &mut spec);
+        admitted.or_else(|message| refuse(Reason::Forbidden, message))?;
+        Ok(self.intern(template(meta, Some(spec))))
+    }
+
     /// What an owner's new pods are made from.
     pub(super) fn template_of(
         &self,
@@ -25,7 +63,7 @@ impl Trial {
             return refuse(Reason::Invalid, format!("{owner} makes no pods"));
         }
         let key = ObjectKey::new(Kind::ControllerRevision, owner.namespace(), revision);
-        let kept = self.state.records.get(&key).filter(|kept| {
+        let kept = self.records.get(&key).filter(|kept| {
             let manager = controller(kept.owners());
             manager.is_some_and(|manager| manager.uid == record.uid())
         });

@@ -12,7 +12,7 @@ use super::{Reason, Refusal, Trial, refuse};
 use crate::history::Change;
 use crate::key::ObjectKey;
 use crate::place::Slot;
-use crate::record::{Record, Status};
+use crate::record::{PodRecord, Record, Status};
 use crate::store::State;
 use crate::{OPERATIONS_MAX, conditions, level, place, rbac, storage};
 use model::{Kind, object};
@@ -177,43 +177,49 @@ impl Trial {
         if pod.deleted.is_some() || pod.status.finished {
             return refuse(Reason::Conflict, format!("{key} is ending"));
         }
-        let Some(node) = Slot::of(&self.state, &bind.node) else {
-            return refuse(Reason::NotFound, format!("Node {} does not exist", bind.node));
+        let mut bound = pod.as_ref().clone();
+        self.seat(&key, &mut bound, &bind.node)?;
+        if let Some(spec) = pod.template.spec() {
+            self.bind_claims(&key, spec, &bind.node)?;
+        }
+        self.store_pod(key, bound);
+        Ok(())
+    }
+
+    /// Gives a pod that is still to be stored this node, if it may go there.
+    pub(super) fn seat(&mut self, key: &ObjectKey, pod: &mut PodRecord, name: &str) -> Result<(), Refusal> {
+        let Some(node) = Slot::of(&self.state, name) else {
+            return refuse(Reason::NotFound, format!("Node {name} does not exist"));
         };
         if let Some(pinned) = &pod.pinned
-            && **pinned != *bind.node
+            && **pinned != *name
         {
             return refuse(Reason::Conflict, format!("{key} may go to Node {pinned} alone"));
         }
         // Whoever decided may have seen an older state, without the pods that another leader placed.
         if self.state.level() >= level::ROOM_WHEN_BOUND
-            && let Some(why) = place::misfit(&node, &pod)
+            && let Some(why) = place::misfit(&node, pod)
         {
             return refuse(
                 Reason::Conflict,
-                format!("{key} does not go on Node {}: {why}", bind.node),
+                format!("{key} does not go on Node {name}: {why}"),
             );
         }
         // Who names a node gets it, cordoned or not, as in Kubernetes.
         let spec = pod.template.spec();
-        let named = pod.pinned.is_some() || spec.is_some_and(|spec| spec.node_name == bind.node);
+        let named = pod.pinned.is_some() || spec.is_some_and(|spec| spec.node_name == name);
         let bears_it = named || place::bears_cordon(&pod.template);
         if !bears_it && node.cordoned {
-            return refuse(Reason::Conflict, format!("Node {} is cordoned", bind.node));
+            return refuse(Reason::Conflict, format!("Node {name} is cordoned"));
         }
-        let mut bound = pod.as_ref().clone();
-        bound.node = bind.node.as_str().into();
+        pod.node = name.into();
         // One text for all pods of the node.
-        if bound.node.is_heap_allocated()
-            && let Some(known) = self.state.by_node.key(&bind.node)
+        if pod.node.is_heap_allocated()
+            && let Some(known) = self.state.by_node.key(name)
         {
-            bound.node = known.clone();
+            pod.node = known.clone();
         }
-        bound.status = self.scheduled(&pod.status);
-        if let Some(spec) = pod.template.spec() {
-            self.bind_claims(&key, spec, &bind.node)?;
-        }
-        self.store_pod(key, bound);
+        pod.status = self.scheduled(&pod.status);
         Ok(())
     }
 

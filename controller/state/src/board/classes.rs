@@ -214,7 +214,7 @@ impl Class {
 
 impl Class {
     /// One pod more or less on a node.
-    fn place(&mut self, node: &SmolStr, one: i32, is_active: bool) {
+    pub(super) fn place(&mut self, node: &SmolStr, one: i32, is_active: bool) {
         let here = self.on_node.entry(node.clone()).or_default();
         here.running = here.running.saturating_add_signed(one);
         here.active = here.active.saturating_add_signed(one * i32::from(is_active));
@@ -274,30 +274,35 @@ impl Classes {
 
     /// A pod is there.
     fn enter(&mut self, key: &ObjectKey, pod: &PodRecord) {
-        let manager = Manager::of(key, &pod.template);
-        let shape = Shape::of(key, pod);
-        let group = match self.groups.get_mut(&manager) {
-            Some(group) => group,
-            None => self.groups.entry(manager.clone()).or_default(),
-        };
-        if let Some(class) = group.get_mut(&shape) {
-            return class.enter(key, pod);
-        }
-        group.entry(shape.clone()).or_default().enter(key, pod);
-        *self.priorities.entry(shape.template.priority()).or_default() += 1;
-        self.relations.enter(&Arc::new(ClassKey { manager, shape }));
+        self.open(ClassKey::of(key, pod)).enter(key, pod);
+    }
+
+    /// A class, which is made where no pod of it is there yet.
+    pub(super) fn open(&mut self, key: ClassKey) -> &mut Class {
+        let ClassKey { manager, shape } = key;
+        let group = self.groups.entry(manager.clone()).or_default();
+        group.entry(shape).or_insert_with_key(|shape| {
+            *self.priorities.entry(shape.template.priority()).or_default() += 1;
+            let shape = shape.clone();
+            self.relations.enter(&Arc::new(ClassKey { manager, shape }));
+            Class::default()
+        })
     }
 
     /// A pod that was there as this is so no more.
     fn leave(&mut self, key: &ObjectKey, pod: &PodRecord) {
-        let class_key = ClassKey::of(key, pod);
+        self.close(&ClassKey::of(key, pod), |class| class.leave(key, pod));
+    }
+
+    /// Forgets a class that has no pods after a last change.
+    pub(super) fn close(&mut self, class_key: &ClassKey, last: impl FnOnce(&mut Class)) {
         let Some(group) = self.groups.get_mut(&class_key.manager) else {
             return;
         };
         let Some(class) = group.get_mut(&class_key.shape) else {
             return;
         };
-        class.leave(key, pod);
+        last(class);
         if class.pods > 0 {
             return;
         }
@@ -312,7 +317,7 @@ impl Classes {
                 self.priorities.remove(&priority);
             }
         }
-        self.relations.leave(&class_key);
+        self.relations.leave(class_key);
     }
 
     /// Counts pods that are to come to nodes with the pods there, or no longer.

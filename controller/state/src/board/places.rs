@@ -23,7 +23,7 @@ const PLACED_MAX: usize = 10 * BATCH_MAX;
 
 /// Of those so many are told of it by an event, and as many of those that get none. A member keeps 10,000 events: more of these would only
 /// drive out the ones that matter.
-const TOLD_MAX: usize = BATCH_MAX;
+pub(super) const TOLD_MAX: usize = BATCH_MAX;
 
 /// Classes with pods that wait.
 #[derive(Clone, Debug, Default)]
@@ -192,6 +192,12 @@ impl Board {
         batches
     }
 
+    /// Whether pods wait that may get room now, or for which some is kept.
+    pub(super) fn is_anybody_first(&mut self, state: &State) -> bool {
+        self.wake_parked(state, self.now);
+        !self.places.due.is_empty() || !self.nominated.is_empty()
+    }
+
     /// Parked classes are due that a better node takes, and those that may be told another reason.
     fn wake_parked(&mut self, state: &State, now: i64) {
         let (classes, nodes, places) = (&self.classes, &self.nodes, &mut self.places);
@@ -292,7 +298,7 @@ impl Board {
     }
 
     /// Nodes for up to so many pods of a class; with why there are no more, where they are fewer.
-    fn choose(
+    pub(super) fn choose(
         &mut self,
         state: &State,
         key: &ClassKey,
@@ -326,7 +332,7 @@ impl Board {
 }
 
 /// Why pods go nowhere.
-struct Refusal {
+pub(super) struct Refusal {
     message: String,
     looks_at_pods: bool,
 }

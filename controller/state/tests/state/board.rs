@@ -1,5 +1,6 @@
 //! The leader's board: following changes comes to what a look at everything comes to, and where nothing is due, nothing follows.
 
+mod births;
 mod incident;
 
 use std::collections::BTreeMap;
@@ -51,8 +52,12 @@ impl Leader {
     }
 
     pub(crate) fn with_nodes(nodes: &[&str]) -> Leader {
+        Leader::at_level(SCHEMA_LEVEL, nodes)
+    }
+
+    fn at_level(level: u32, nodes: &[&str]) -> Leader {
         let mut leader = Leader::new(cluster());
-        raise(&mut leader.state, SCHEMA_LEVEL);
+        raise(&mut leader.state, level);
         for name in nodes {
             leader.apply(&join(leader.now, name));
             leader.apply(&node_status(

@@ -11,7 +11,7 @@ use crate::budget::{Bound, budget};
 use crate::simulation::Cluster;
 use crate::support::*;
 
-fn class(name: &str, value: i32, global_default: bool) -> Object {
+pub(crate) fn class(name: &str, value: i32, global_default: bool) -> Object {
     from(PriorityClass {
         metadata: Some(ObjectMeta {
             namespace: String::new(),

@@ -172,9 +172,9 @@ fn any_operation() -> impl Strategy<Value = Op> {
         1 => any_object().prop_map(|object| {
             Op::SetStatus(Box::new(SetStatus { object: Some(object), remove_conditions: vec!["Ready".to_owned()] }))
         }),
-        1 => (any_namespace(), any_name(), any_name(), any_uid()).prop_map(|(namespace, owner, name, uid)| {
+        1 => (any_namespace(), any_name(), any_name(), any_uid(), prop::option::of(any_name())).prop_map(|(namespace, owner, name, uid, node)| {
             let owner = Key { kind: "ReplicaSet".to_owned(), namespace, name: owner };
-            let pods = vec![NewPod { name, uid, ..Default::default() }];
+            let pods = vec![NewPod { name, uid, node: node.unwrap_or_default(), ..Default::default() }];
             Op::CreatePods(Box::new(CreatePods { owner: Some(owner), pods, ..Default::default() }))
         }),
     ]

@@ -1,0 +1,146 @@
+//! Pods that get their node as they are made: one write for each, and one entry of the log less until a node hears of them.
+//!
+//! It is a short cut, taken where the next turn of placing would decide by the same facts. A pod that gets no node here waits for that turn,
+//! which also says why one fits nowhere, and ends others for it.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use model::{Kind, object};
+use proto::state::v1::CreatePods;
+use proto::state::v1::operation::Operation as Op;
+use proto::v1::Object;
+use smol_str::SmolStr;
+
+use super::Board;
+use super::classes::{ClassKey, Manager, Shape};
+use super::places::TOLD_MAX;
+use crate::event;
+use crate::key::ObjectKey;
+use crate::level::BORN_BOUND;
+use crate::loops::Step;
+use crate::record::Template;
+use crate::storage::{Reach, has_claims};
+use crate::store::State;
+
+/// Pods that one operation makes.
+struct Birth<'a> {
+    create: &'a mut CreatePods,
+    owner: ObjectKey,
+    template: Arc<Template>,
+    /// Which step of the turn has it.
+    step: usize,
+}
+
+impl Board {
+    /// Gives nodes to pods that the steps of one turn make.
+    pub(super) fn place_new(&mut self, state: &State, steps: &mut [(&ObjectKey, Step)]) {
+        let Some(mut births) = births(state, steps).filter(|births| !births.is_empty()) else {
+            return;
+        };
+        if self.is_anybody_first(state) {
+            return;
+        }
+        births.sort_by_key(|birth| Reverse(birth.template.priority()));
+        let (mut placed, mut events) = (Vec::new(), Vec::new());
+        // Of the most important pod that has to wait: less important ones take no room ahead of it.
+        let mut least = i32::MIN;
+        for mut birth in births {
+            let priority = birth.template.priority();
+            if priority < least {
+                break;
+            }
+            // After a refusal the pods are made in any case: it may have been for a node.
+            if !self.refused.contains_key(&birth.owner) && !birth.template.spec().is_some_and(has_claims) {
+                self.place_birth(state, &mut birth, &mut placed);
+            }
+            for pod in &birth.create.pods {
+                if pod.node.is_empty() {
+                    least = priority;
+                } else if events.len() < TOLD_MAX {
+                    events.push((birth.step, event::born(birth.owner.namespace(), pod, self.now)));
+                }
+            }
+        }
+        for (step, event) in events {
+            steps[step].1.events.push(event);
+        }
+        // What was taken is given back: only changes count, so a refusal needs no repair.
+        for (key, nodes) in placed {
+            self.classes.close(&key, |class| {
+                nodes.iter().for_each(|node| class.place(node, -1, true))
+            });
+            self.news.taken.extend(nodes);
+        }
+    }
+
+    fn place_birth(
+        &mut self,
+        state: &State,
+        birth: &mut Birth<'_>,
+        placed: &mut Vec<(ClassKey, Vec<SmolStr>)>,
+    ) {
+        for pods in birth
+            .create
+            .pods
+            .chunk_by_mut(|one, next| one.pinned == next.pinned)
+        {
+            let pinned = pods[0].pinned.as_str();
+            let key = ClassKey {
+                manager: Manager::of(&birth.owner, &birth.template),
+                shape: Shape {
+                    namespace: birth.owner.namespace().into(),
+                    template: birth.template.clone(),
+                    pinned: (!pinned.is_empty()).then(|| pinned.into()),
+                },
+            };
+            self.classes.open(key.clone());
+            let (chosen, _) = self.choose(state, &key, &Ok(Reach::default()), pods.len());
+            for (pod, node) in pods.iter_mut().zip(&chosen) {
+                node.as_str().clone_into(&mut pod.node);
+            }
+            self.classes.count_placed(&key, &chosen, 1);
+            placed.push((key, chosen));
+        }
+    }
+}
+
+/// All that these steps make. None where they also change what pods are placed by, or where it is not known what some pods will be.
+fn births<'a>(state: &State, steps: &'a mut [(&ObjectKey, Step)]) -> Option<Vec<Birth<'a>>> {
+    let mut operations = steps.iter().flat_map(|(_, step)| &step.operations);
+    if state.level() < BORN_BOUND || operations.any(moves_the_ground) {
+        return None;
+    }
+    let mut births = Vec::new();
+    for (step, (_, Step { operations, .. })) in steps.iter_mut().enumerate() {
+        for operation in operations {
+            if let Op::CreatePods(create) = operation {
+                let (owner, template) = state.foresee(create)?;
+                births.push(Birth {
+                    create,
+                    owner,
+                    template,
+                    step,
+                });
+            }
+        }
+    }
+    Some(births)
+}
+
+/// Whether an operation may change nodes, namespaces or pods that are there.
+fn moves_the_ground(operation: &Op) -> bool {
+    let is_ground = |object: &Option<Object>| {
+        matches!(
+            object.as_ref().and_then(object::try_kind),
+            Some(Kind::Node | Kind::Namespace | Kind::Pod)
+        )
+    };
+    match operation {
+        Op::CreatePods(_) | Op::Scale(_) | Op::BindClaim(_) => false,
+        Op::Put(put) => is_ground(&put.object),
+        Op::SetStatus(set) => is_ground(&set.object),
+        Op::Apply(_) | Op::Undo(_) | Op::Delete(_) | Op::Remove(_) | Op::Discard(_) => true,
+        Op::Bind(_) | Op::Evict(_) | Op::Preempt(_) | Op::GiveUp(_) => true,
+    }
+}
