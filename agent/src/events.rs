@@ -3,16 +3,22 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use proto::Timestamp;
 use proto::v1::{Event, EventSource, ObjectMeta, ObjectReference, Pod};
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
 /// Events that wait for a session. Enough for a burst of a full node (a dozen for each of 110 pods would be more, but the
 /// oldest of those say least); beyond it the oldest is dropped.
 const WAITING_MAX: usize = 1024;
 /// Longest message; Kubernetes' limit.
 const MESSAGE_BYTES_MAX: usize = 1024;
+/// So long an event waits for others, and lets the report of what it is about go ahead.
+const GATHER: Duration = Duration::from_millis(4);
+/// Most pods run by then.
+const START: Duration = Duration::from_millis(50);
 
 /// Events of this node. Clones are the same.
 #[derive(Clone, Debug)]
@@ -31,6 +37,8 @@ struct Shared {
 struct Queue {
     waiting: VecDeque<Event>,
     dropped: u64,
+    /// When they are to be sent.
+    due: Option<Instant>,
 }
 
 impl Events {
@@ -46,6 +54,15 @@ impl Events {
     pub fn record(&self, pod: &Pod, kind: &str, reason: &str, message: String) {
         if let Some(meta) = &pod.metadata {
             self.note("Pod", meta, kind, reason, message);
+            self.send_within(GATHER);
+        }
+    }
+
+    /// Something normal on the way to a start, which goes with the events of that unless it takes long.
+    pub(crate) fn mention(&self, pod: &Pod, reason: &str, message: String) {
+        if let Some(meta) = &pod.metadata {
+            self.note("Pod", meta, "Normal", reason, message);
+            self.send_within(START);
         }
     }
 
@@ -56,6 +73,15 @@ impl Events {
             ..ObjectMeta::default()
         };
         self.note("Node", &meta, "Warning", reason, message);
+        self.send_within(GATHER);
+    }
+
+    fn send_within(&self, wait: Duration) {
+        let (latest, mut queue) = (Instant::now() + wait, self.lock());
+        if queue.due.is_none_or(|due| due > latest) {
+            queue.due = Some(latest);
+            self.shared.filled.notify_one();
+        }
     }
 
     fn note(&self, of: &str, meta: &ObjectMeta, kind: &str, reason: &str, mut message: String) {
@@ -104,8 +130,6 @@ impl Events {
             count: 1,
             r#type: kind.to_owned(),
         });
-        drop(queue);
-        self.shared.filled.notify_one();
     }
 
     /// Takes up to `most` events to send. A session that fails meanwhile loses them, which costs nobody a pod.
@@ -121,9 +145,17 @@ impl Events {
         taken
     }
 
-    /// Returns when there may be something to take.
+    /// Returns when it is time to take what there is. May be dropped while it waits.
     pub(crate) async fn filled(&self) {
-        self.shared.filled.notified().await;
+        loop {
+            let (due, sooner) = (self.lock().due, self.shared.filled.notified());
+            match due {
+                None => sooner.await,
+                Some(due) if timeout_at(due, sooner).await.is_err() => break,
+                Some(_) => {}
+            }
+        }
+        self.lock().due = None;
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue> {
@@ -205,5 +237,24 @@ mod tests {
         let mut text = "a".repeat(1023) + "\u{e9}";
         truncate(&mut text, 1024);
         assert_eq!(text.len(), 1023);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_mentioned_goes_with_the_next_event_or_by_itself() {
+        let events = Events::new("n1");
+        let pod = Pod {
+            metadata: Some(ObjectMeta::default()),
+            ..Pod::default()
+        };
+        for (follows, wait) in [(true, GATHER), (false, START)] {
+            let began = Instant::now();
+            events.mention(&pod, "Pulled", String::new());
+            let next = async { follows.then(|| events.record(&pod, "Normal", "Started", String::new())) };
+            tokio::join!(events.filled(), next);
+            assert_eq!(
+                (began.elapsed(), events.take(9).len()),
+                (wait, 1 + usize::from(follows))
+            );
+        }
     }
 }

@@ -362,7 +362,6 @@ impl Pods {
             gone: false,
         };
         tokio::spawn(self.clone().follow(uid.clone(), inner.actors, handle));
-        inner.dirty.insert(uid.clone());
         inner.entries.insert(uid, entry);
     }
 

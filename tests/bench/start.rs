@@ -1,7 +1,7 @@
 //! The agent's own start of a container, against a bare clone3: from the decision until the program runs (its exec).
 //!
 //! Bare: one clone3 with the same seven namespaces, ids mapped, a root of bind, proc, sysfs and tmpfs, pivot_root, exec.
-//! Ours: the node's spare monitor given its pod, the pod's groups made, and in them a container with limits, the default seccomp profile,
+//! Ours: the node's spare monitor given its pod, the groups that wait for it taken, and in them a container with limits, the default seccomp profile,
 //! masks, an overlay. Beside that the same without a spare, as all but the first of many pods at once have it, and a container in a
 //! pod that stands already, as an init container's successor or a restart finds it.
 
@@ -59,7 +59,7 @@ fn main() {
     let top = Top::new();
     let mut times = <[Vec<Duration>; 4]>::default();
     for round in 0..=ROUNDS {
-        let pod = |kind| pod(run.path(), directory.path(), &image, &top.0.path(), kind, round);
+        let pod = |kind| pod(run.path(), directory.path(), &image, &top.0, kind, round);
         let ((warm, further), (cold, _)) = (pod(Kind::Warm), pod(Kind::Cold));
         std::thread::sleep(QUIET);
         let bare = bare_plan.once().expect("a bare clone3");
@@ -186,15 +186,16 @@ fn pod(
     run: &Path,
     directory: &Path,
     image: &Path,
-    top: &Path,
+    above: &Cgroup,
     kind: Kind,
     round: usize,
 ) -> (Duration, Duration) {
-    let name = format!("{kind:?}-{round}");
+    let (name, top) = (format!("{kind:?}-{round}"), &above.path());
     let (home, monitor_home) = (directory.join(&name), run.join(&name));
     let first = container(&home, image, top, "first");
     let second = container(&home, image, top, "second");
     let spare = (kind == Kind::Warm).then(|| {
+        above.make_ahead().expect("groups");
         let spec = WarmSpec {
             users: IDS,
             sysctls: Default::default(),
@@ -292,7 +293,7 @@ fn container(home: &Path, image: &Path, top: &Path, id: &str) -> ContainerSpec {
     for path in ["upper", "work", "log"] {
         fs::create_dir_all(base.join(path)).expect("a directory");
     }
-    let mut config = runtime::defaults::spec();
+    let mut config = runtime::defaults::spec_with(None);
     let mut process = config.process().clone().unwrap_or_default();
     process.set_args(Some(vec!["/bin/sleep".into(), "1000".into()]));
     process.set_cwd("/".into());
@@ -321,5 +322,6 @@ fn container(home: &Path, image: &Path, top: &Path, id: &str) -> ContainerSpec {
         }),
         stdin: false,
         stop_signal: None,
+        default_seccomp: true,
     }
 }

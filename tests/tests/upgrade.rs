@@ -10,9 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 use tests::cluster::{is_ready, run, text};
-use tests::{Cluster, Output, SetAtEnd, can_run, machine, wait_for};
+use tests::{Cluster, Output, SetAtEnd, can_run, kernel, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -434,6 +436,17 @@ fn a_cluster_of_the_last_release_goes_on_while_it_is_upgraded() {
     let word = text(&changed, "/spec/template/spec/containers/0/env/0/value");
     assert_eq!(word, "first");
     assert_eq!(containers(&cluster), before, "containers restarted");
+    starts_again_with_a_filter(&cluster, "door", before["door"][0]);
+}
+
+/// Of a pod whose monitor is still the last release's, which takes no profile by name.
+fn starts_again_with_a_filter(cluster: &Cluster, pod: &str, first: i32) {
+    kill(Pid::from_raw(first), Signal::SIGKILL).expect("it runs");
+    wait_for("the container's next run", MINUTE, || {
+        let pod = cluster.get(&format!("pod/{pod}"));
+        (is_ready(&pod) && pod["status"]["containerStatuses"][0]["restartCount"] == 1).then_some(())
+    });
+    assert_eq!(kernel::status(containers(cluster)[pod][0])["Seccomp"], "2");
 }
 
 /// What a backup has to bring back.

@@ -83,6 +83,17 @@ pub fn mask(set: &Capabilities) -> u64 {
         .fold(0, |mask, bit| mask | 1 << bit)
 }
 
+/// All that a process may ever have, in the kernel's order.
+pub(crate) fn bounding(process: &oci_spec::runtime::Process) -> Vec<Capability> {
+    let set = process
+        .capabilities()
+        .as_ref()
+        .and_then(|sets| sets.bounding().as_ref());
+    let mut held: Vec<Capability> = set.into_iter().flatten().copied().collect();
+    held.sort_by_cached_key(|capability| number(*capability));
+    held
+}
+
 /// What this process can give to a container in its own user namespace, as a mask; in a user namespace of the container's
 /// own every capability can be given. Asking for others is no error, they are left out: a caller with somebody to tell
 /// should.

@@ -4,6 +4,7 @@
 //! Plain files: `Layout` finds the hierarchies once, `Cgroup` is a path below all of them. Writing limits is in `limits`,
 //! reading them back in `values`, killing, freezing and removing in `lifecycle`. A process is put into its group by itself (v1, see `Entry`) or by clone3 (v2).
 
+mod ahead;
 mod block;
 mod devices;
 mod layout;
@@ -21,6 +22,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
+pub(crate) use ahead::Next;
 pub(crate) use devices::examine;
 pub use layout::{Hierarchy, Layout};
 pub use limits::weight_of_shares;
@@ -127,10 +129,19 @@ impl Cgroup {
     /// Makes the group where it is missing, with its parents, and sets its limits. After an error the directories that
     /// this call made are gone again.
     pub fn create(layout: &Layout, spec: &CgroupSpec) -> Result<Cgroup, CgroupError> {
+        Self::create_of(layout, spec, None)
+    }
+
+    /// The same, of a group that was made ahead where there is one.
+    pub(crate) fn create_of(
+        layout: &Layout,
+        spec: &CgroupSpec,
+        next: Option<Next>,
+    ) -> Result<Cgroup, CgroupError> {
         let group = Self::open(layout, &spec.path)?;
         let mut made = Vec::new();
         let result = group
-            .make(&mut made)
+            .make(next, &mut made)
             .and_then(|()| group.set(&spec.resources, limits::When::Creation));
         match result {
             Ok(()) => Ok(group),
@@ -214,13 +225,15 @@ impl Cgroup {
         self.layout.unified().map(|mount| mount.join(&self.path))
     }
 
-    fn make(&self, made: &mut Vec<PathBuf>) -> Result<(), CgroupError> {
+    fn make(&self, next: Option<Next>, made: &mut Vec<PathBuf>) -> Result<(), CgroupError> {
         for mount in self.layout.mounts() {
             let cpuset = !self.layout.is_v2() && self.layout.controller("cpuset") == Some(mount);
             // Mostly all above it stands. In v2 each of those has to pass its controllers on, which is looked at below.
             let own = mount.join(&self.path);
-            if !self.layout.is_v2() && fs::create_dir(&own).is_ok() {
+            let taken = next.filter(|next| Some(mount) != self.layout.unified() && next.take(&own));
+            if taken.is_some() || (!self.layout.is_v2() && fs::create_dir(&own).is_ok()) {
                 made.push(own.clone());
+                made.extend(taken.and_then(Next::below).map(|below| own.join(below)));
                 if !cpuset || begin_cpuset(&own)? {
                     continue;
                 }
@@ -450,13 +463,21 @@ const ENODEV: i32 = nix::errno::Errno::ENODEV as i32;
 
 /// One write, as the kernel wants; never makes the file.
 fn write(path: &Path, value: &str) -> Result<(), CgroupError> {
+    write_by(&mut None, path, value)
+}
+
+/// As `write`, by a file that stays open for the next value.
+fn write_by(file: &mut Option<fs::File>, path: &Path, value: &str) -> Result<(), CgroupError> {
     let fail = |source| CgroupError::File {
         action: "write",
         path: path.to_owned(),
         value: Some(value.to_owned()),
         source,
     };
-    let file = fs::OpenOptions::new().write(true).open(path).map_err(fail)?;
+    let file = match file {
+        Some(file) => file,
+        None => file.insert(fs::OpenOptions::new().write(true).open(path).map_err(fail)?),
+    };
     sys::fd::write(file.as_fd(), value.as_bytes())
         .map(drop)
         .map_err(fail)

@@ -49,6 +49,7 @@ pub use program::selinux_enabled;
 pub use scheduling::personality;
 
 pub(crate) use explain::Names;
+pub(crate) use mounts::dev_ahead;
 pub(crate) use program::{Within, has_variable, home, open_proc, plan_process};
 pub(crate) use recipe::Plan;
 pub(crate) use scheduling::exec_cpus;
@@ -113,6 +114,8 @@ impl Stdio {
 pub struct Options<'a> {
     /// Where compiled seccomp profiles are kept; none compiles each time.
     pub seccomp_cache: Option<&'a Path>,
+    /// Of a further process: [`ContainerSpec::default_seccomp`].
+    pub default_seccomp: bool,
     /// This many descriptors from 3 on are passed to the program, but for those with close-on-exec.
     pub preserve_fds: u32,
     /// Stay in the caller's session keyring.

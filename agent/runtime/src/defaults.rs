@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use oci_spec::runtime::{
-    Linux, LinuxDeviceCgroup, LinuxDeviceType, LinuxNamespace, LinuxNamespaceType, Mount, PosixRlimit,
-    PosixRlimitBuilder, PosixRlimitType, Process, Spec,
+    Linux, LinuxDeviceCgroup, LinuxDeviceType, LinuxNamespace, LinuxNamespaceType, LinuxSeccomp, Mount,
+    PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, Spec,
 };
 
 use crate::capability;
@@ -113,15 +113,19 @@ fn mount(destination: &str, kind: &str, options: &[&str]) -> Mount {
     mount
 }
 
+pub(crate) fn dev() -> Mount {
+    mount(
+        "/dev",
+        "tmpfs",
+        &["nosuid", "noexec", "strictatime", "mode=755", "size=65536k"],
+    )
+}
+
 /// The mounts of every container.
 pub fn mounts() -> Vec<Mount> {
     vec![
         mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
-        mount(
-            "/dev",
-            "tmpfs",
-            &["nosuid", "noexec", "strictatime", "mode=755", "size=65536k"],
-        ),
+        dev(),
         mount(
             "/dev/pts",
             "devpts",
@@ -153,6 +157,11 @@ pub fn mounts() -> Vec<Mount> {
 /// capabilities and seccomp profile, no new privileges. The agent sets arguments, environment, user, resources, volumes.
 /// A pod that shares a PID namespace takes `LinuxNamespaceType::Pid` out of the list.
 pub fn spec() -> Spec {
+    spec_with(Some(crate::seccomp::default_profile(&capability::DEFAULT)))
+}
+
+/// The same with another profile, or none.
+pub fn spec_with(seccomp: Option<LinuxSeccomp>) -> Spec {
     let namespace = |kind| {
         let mut namespace = LinuxNamespace::default();
         namespace.set_typ(kind).set_path(None);
@@ -175,7 +184,7 @@ pub fn spec() -> Spec {
         .set_resources(None)
         .set_uid_mappings(None)
         .set_gid_mappings(None)
-        .set_seccomp(Some(crate::seccomp::default_profile(&capability::DEFAULT)));
+        .set_seccomp(seccomp);
     let mut process = Process::default();
     process
         .set_terminal(Some(false))

@@ -95,6 +95,12 @@ impl Process {
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             result => result.map_err(step("leave the groups"))?,
         }
+        // A session of our own: signals to the agent's are not for us.
+        match sys::process::setsid() {
+            // EPERM: we lead a group already, as one does whom the agent has started that way.
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
+            result => result.map_err(step("begin a session"))?,
+        }
         let told = sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step("keep standard output"))?;
         let layout = Layout::detect()?;
         Ok(Self { told, layout })
@@ -114,18 +120,11 @@ impl Process {
             None => Sandbox::create(&spec, &layout)?,
         };
         drop(spec);
-        match Server::new(directory, sandbox, signals, fence) {
-            Ok(server) => {
-                // Who started us may have ended meanwhile; its successor finds the socket.
-                drop(sys::fd::write(told.as_fd(), READY));
-                drop(told);
-                server.run()
-            }
-            Err((sandbox, error)) => {
-                sandbox.destroy()?;
-                Err(step("open the monitor's socket")(error))
-            }
-        }
+        let server = Server::new(directory, sandbox, signals, fence)?;
+        // Who started us may have ended meanwhile; its successor finds the socket.
+        drop(sys::fd::write(told.as_fd(), READY));
+        drop(told);
+        server.run()
     }
 }
 
@@ -142,13 +141,8 @@ fn read_spec(directory: &Path) -> Result<SandboxSpec, MonitorError> {
     serde_json::from_str(&text).map_err(|source| MonitorError::Spec { path, source })
 }
 
-/// Leaves the agent's session and streams, so that nothing that ends the agent ends us.
+/// Leaves the agent's streams and working directory.
 fn become_daemon(directory: &Path) -> Result<(), MonitorError> {
-    match sys::process::setsid() {
-        // EPERM: we lead a group already, as one does whom the agent has started that way.
-        Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
-        result => result.map_err(step("begin a session"))?,
-    }
     let path = directory.join(LOG);
     let fail = |source| MonitorError::File {
         action: "open",

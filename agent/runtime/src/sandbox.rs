@@ -7,6 +7,7 @@ mod sysctl;
 mod users;
 mod warm;
 
+use std::cell::RefCell;
 use std::ffi::CString;
 use std::fs;
 use std::io;
@@ -18,7 +19,7 @@ use sys::mount::FsContext;
 use sys::process::CloneArgs;
 use sys::{cred, fd, mount, path, process, socket};
 
-use crate::cgroup::{Cgroup, CgroupError, Layout};
+use crate::cgroup::{Cgroup, CgroupError, Layout, Next};
 use crate::spec::{IdRange, PidShare, SandboxSpec, Share};
 use namespaces::{Making, Namespaces};
 pub(crate) use sysctl::{sysctl_namespace, sysctl_path};
@@ -80,6 +81,8 @@ pub struct Sandbox {
     /// First process of the shared PID namespace.
     init: Option<(i32, OwnedFd)>,
     cgroup: Cgroup,
+    /// A /dev that was made ahead.
+    dev: RefCell<Option<OwnedFd>>,
 }
 
 impl Sandbox {
@@ -88,15 +91,26 @@ impl Sandbox {
         check(spec)?;
         // Namespaces and groups take the kernel about as long: they are made beside each other.
         let making = Making::start(spec)?;
-        let cgroup = Cgroup::create(layout, &spec.cgroup);
+        let cgroup = Cgroup::create_of(layout, &spec.cgroup, Some(Next::Pod));
         let namespaces = making.map_or(Ok(Namespaces::default()), Making::finish);
         Self::finish(spec, namespaces, cgroup?)
     }
 
     /// Makes it of namespaces that are there.
-    pub(crate) fn of_warm(warm: Warm, spec: &SandboxSpec, layout: &Layout) -> Result<Sandbox, SandboxError> {
+    pub(crate) fn of_warm(
+        mut warm: Warm,
+        spec: &SandboxSpec,
+        layout: &Layout,
+    ) -> Result<Sandbox, SandboxError> {
         check(spec)?;
-        Self::finish(spec, warm.take(spec), Cgroup::create(layout, &spec.cgroup)?)
+        let dev = RefCell::new(warm.dev.take());
+        let cgroup = Cgroup::create_of(layout, &spec.cgroup, Some(Next::Pod))?;
+        Self::finish(spec, warm.take(spec), cgroup).map(|sandbox| Sandbox { dev, ..sandbox })
+    }
+
+    /// For its first container, which has it or lets it go.
+    pub(crate) fn take_dev(&self) -> Option<OwnedFd> {
+        self.dev.take()
     }
 
     fn finish(
@@ -119,6 +133,7 @@ impl Sandbox {
             namespaces,
             pid: None,
             init: None,
+            dev: RefCell::default(),
             cgroup,
         };
         sysctl::set(&sandbox, spec)?;

@@ -14,10 +14,10 @@ mod table;
 
 use std::path::Path;
 
-use oci_spec::runtime::LinuxSeccomp;
+use oci_spec::runtime::{Capability, LinuxSeccomp};
 use sys::seccomp::Instruction;
 
-pub use profile::default_profile;
+pub use profile::{DEFAULT_EDITION, default_profile};
 pub use table::table;
 
 /// Why a profile cannot be used.
@@ -71,4 +71,21 @@ pub fn prepare(
         None => compile::compile(profile)?,
     };
     Ok((program, flags))
+}
+
+/// The same of the default profile, which has no flags. It is made only to be compiled.
+pub(crate) fn prepare_default(
+    held: &[Capability],
+    cache: Option<&Path>,
+) -> Result<(Vec<Instruction>, u32), SeccompError> {
+    let compile = || compile::compile(&default_profile(held));
+    let program = match cache {
+        Some(directory) => cache::get_or(
+            format!("default {DEFAULT_EDITION} {held:?}").as_bytes(),
+            directory,
+            compile,
+        )?,
+        None => compile()?,
+    };
+    Ok((program, 0))
 }

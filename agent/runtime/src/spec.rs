@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use oci_spec::runtime::{LinuxResources, Spec};
 use serde::{Deserialize, Serialize};
 
+use crate::{capability, seccomp};
+
 /// Version of the OCI runtime specification that a container's `Spec` is read by.
 pub const SPEC_VERSION: &str = "1.2.1";
 
@@ -117,6 +119,23 @@ pub struct ContainerSpec {
     /// The signal by which a monitor asks it to end by itself, when its pod has a fence; SIGTERM for none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<i32>,
+    /// Where `config` has no seccomp profile, it gets the default one for its capabilities: spelt out, that is most of a specification.
+    /// A monitor that does not know this field refuses it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub default_seccomp: bool,
+}
+
+impl ContainerSpec {
+    /// Puts the default profile itself in the place of its name, for a monitor that has another one or none.
+    pub fn spell_out_seccomp(&mut self) {
+        if std::mem::take(&mut self.default_seccomp) {
+            let held = self.config.process().as_ref().map(capability::bounding);
+            let linux = self.config.linux_mut().get_or_insert_default();
+            linux
+                .seccomp_mut()
+                .get_or_insert_with(|| seccomp::default_profile(&held.unwrap_or_default()));
+        }
+    }
 }
 
 /// An annotation of a container's configuration: directories, one a line, that stay writable when its root is read-only.

@@ -27,16 +27,14 @@ use super::probe::Results;
 use super::record::Record;
 use super::refusal::Refusal;
 use super::view::View;
-use super::{account, evict, isolation, resize};
+use super::{account, evict, resize};
 use crate::configs::Configs;
 use crate::image::Image;
 use crate::ledger::Slot;
 use crate::node::Node;
 
-/// How often isolation is read back.
-const INSPECT_EVERY_MS: i64 = 60_000;
 /// Longest wait without a look at the clock, which may have been set.
-const WAIT_MS_MAX: i64 = 60_000;
+pub(super) const WAIT_MS_MAX: i64 = 60_000;
 /// How long a look for a change of the pod's state lasts.
 const STATE_WAIT: Duration = Duration::from_secs(240);
 /// Steps that a pod takes without a wait at most, for each of its containers and beside them. A round of its life has half as
@@ -259,7 +257,9 @@ impl Actor {
                 }
             };
             steps = 0;
-            if let Err(trouble) = self.save().await {
+            // Of a new pod there is nothing to be kept yet, and its monitor answers sooner than a disk.
+            let is_new = self.saved.is_empty() && observed.sandbox == Sandbox::Starting;
+            if !is_new && let Err(trouble) = self.save().await {
                 self.failed(None, trouble);
             }
             // Also where the disk is full: the machine must not wait for it.
@@ -469,25 +469,6 @@ impl Actor {
             self.backoff.failed(now_ms);
             self.trouble = Some(trouble);
         }
-    }
-
-    /// Reads isolation back when it is time; until when to wait.
-    fn inspect(&mut self, wait: Option<i64>, now_ms: i64) -> i64 {
-        let latest = now_ms.saturating_add(WAIT_MS_MAX);
-        if self.view.lock().running.is_empty() {
-            return wait.unwrap_or(latest);
-        }
-        if self.inspect_at <= now_ms || self.inspect_at > now_ms.saturating_add(INSPECT_EVERY_MS) {
-            self.inspect_at = now_ms.saturating_add(INSPECT_EVERY_MS);
-            let (view, node) = (Arc::clone(&self.view), Arc::clone(&self.node));
-            let uid = self.uid.clone();
-            tokio::spawn(async move {
-                if let Err(error) = isolation::inspect(&node, &view).await {
-                    tracing::debug!(uid, %error, "isolation was not read back");
-                }
-            });
-        }
-        wait.unwrap_or(latest).min(self.inspect_at)
     }
 
     /// Puts the record into the ledger when it has changed.

@@ -29,7 +29,7 @@ use super::{container, downward, probe};
 use crate::durable;
 use crate::ledger::LedgerError;
 
-/// What is read of a run's specification: its seccomp profile is the largest part. None when there is none that can be read.
+/// What is read of a run's specification. None when there is none that can be read.
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let bytes = moment::read(path)?;
     Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))

@@ -20,7 +20,7 @@ use super::links::Links;
 use super::names::PodName;
 use super::record;
 use super::resources::{self, ResourceError};
-use super::security::{self, Ids, SecurityError};
+use super::security::{self, Filter, Ids, SecurityError};
 use super::selinux::{self, Labels};
 use super::spec;
 use super::sub_paths;
@@ -146,7 +146,7 @@ impl Build<'_> {
             host_ip,
             pod_ip,
             node_name: self.node_name,
-            room: Room::here().with_disk(&self.settings.data_dir),
+            room: &|| Room::here().with_disk(&self.settings.data_dir),
         };
         let name = PodName::new(self.pod, self.domain, files::node_name);
         let (args, environment) =
@@ -195,7 +195,7 @@ impl Build<'_> {
         {
             make_cwd(&self.lowers, &upper, cwd, &own)?;
         }
-        let mut config = defaults::spec();
+        let (mut config, default_seccomp) = self.filtered(pod_spec)?;
         let mut lines = environment.lines();
         if self.container.tty && !lines.iter().any(|line| line.starts_with("TERM=")) {
             lines.push("TERM=xterm".to_owned()); // as engines have it
@@ -224,6 +224,7 @@ impl Build<'_> {
             }),
             stdin: self.container.stdin,
             stop_signal: fence::is_asked(self.pod).then_some(stop_signal),
+            default_seccomp,
         };
         let kept = without_words(&spec);
         let path = self.paths.spec(&id);
@@ -293,7 +294,7 @@ impl Build<'_> {
         if !ids.groups.is_empty() {
             user.set_additional_gids(Some(ids.groups.clone()));
         }
-        let mut process = config.process().clone().unwrap_or_default();
+        let mut process = config.process_mut().take().unwrap_or_default();
         process
             .set_args(Some(args))
             .set_env(Some(environment))
@@ -320,14 +321,21 @@ impl Build<'_> {
         Ok(())
     }
 
+    /// What its configuration begins as, and whether the default filter goes with it.
+    fn filtered(&self, pod_spec: &PodSpec) -> Result<(Spec, bool), SecurityError> {
+        let profiles = self.settings.data_dir.join("seccomp");
+        Ok(match security::seccomp(pod_spec, self.container, &profiles)? {
+            Filter::None => (defaults::spec_with(None), false),
+            Filter::Default => (defaults::spec_with(None), true),
+            Filter::Own(profile) => (defaults::spec_with(Some(profile)), false),
+        })
+    }
+
     fn rights(&self, config: &mut Spec, pod_spec: &PodSpec, id: &str) -> Result<(), BuildError> {
         let privileged = security::is_privileged(self.container);
-        let held = security::capabilities(self.container)?;
-        let profiles = self.settings.data_dir.join("seccomp");
-        let seccomp = security::seccomp(pod_spec, self.container, &held, &profiles)?;
         let mut resources =
             resources::container(self.container, || resources::device_of(&self.settings.data_dir))?;
-        let mut linux = config.linux().clone().unwrap_or_default();
+        let mut linux = config.linux_mut().take().unwrap_or_default();
         if privileged {
             let mut all = LinuxDeviceCgroup::default();
             all.set_allow(true)
@@ -361,11 +369,10 @@ impl Build<'_> {
         }
         linux
             .set_cgroups_path(Some(self.settings.pod_cgroup(self.uid).join(id)))
-            .set_resources(Some(resources))
-            .set_seccomp(seccomp);
+            .set_resources(Some(resources));
         config.set_linux(Some(linux));
         if privileged {
-            let mut mounts = config.mounts().clone().unwrap_or_default();
+            let mut mounts = config.mounts_mut().take().unwrap_or_default();
             for mount in &mut mounts {
                 let sys = mount.destination().starts_with("/sys");
                 let options = mount.options().clone().filter(|_| sys);
@@ -384,21 +391,19 @@ impl Build<'_> {
 /// needs them. Where the directory for volatile files lies on a disk, they would come onto it.
 pub(super) fn without_words(spec: &ContainerSpec) -> ContainerSpec {
     let mut spec = spec.clone();
-    let mut process = spec.config.process().clone();
-    if let Some(process) = &mut process {
+    if let Some(process) = spec.config.process_mut() {
         process.set_args(None).set_env(None);
     }
-    spec.config.set_process(process);
     spec
 }
 
 /// Puts the SELinux labels, if there are any, where the runtime reads them.
 fn label(config: &mut Spec, labels: Option<Labels>) {
     let Some(labels) = labels else { return };
-    let mut process = config.process().clone().unwrap_or_default();
+    let mut process = config.process_mut().take().unwrap_or_default();
     process.set_selinux_label(Some(labels.process));
     config.set_process(Some(process));
-    let mut linux = config.linux().clone().unwrap_or_default();
+    let mut linux = config.linux_mut().take().unwrap_or_default();
     linux.set_mount_label(Some(labels.files));
     config.set_linux(Some(linux));
 }
@@ -421,13 +426,13 @@ fn shared_files(paths: &Paths, container: &Container, message: &Path) -> Vec<Mou
 
 /// All mounts, those nearer the root first; of two at one place the later one.
 fn merge(defaults: Vec<Mount>, own: Vec<Mount>) -> Vec<Mount> {
-    let clean = |mount: &Mount| -> PathBuf { mount.destination().components().collect() };
     let mut all: Vec<Mount> = Vec::new();
     for mount in defaults.into_iter().chain(own) {
-        all.retain(|other| clean(other) != clean(&mount));
+        // Paths are compared by their components.
+        all.retain(|other| other.destination() != mount.destination());
         all.push(mount);
     }
-    all.sort_by_key(|mount| clean(mount).components().count());
+    all.sort_by_cached_key(|mount| mount.destination().components().count());
     all
 }
 

@@ -108,7 +108,7 @@ fn a_plain_container_has_the_defaults_and_a_group_of_its_run() {
         linux.cgroups_path().as_deref(),
         Some(Path::new("/bulkhead/pod-u1/web-3"))
     );
-    assert!(linux.seccomp().is_some() && linux.masked_paths().is_some());
+    assert!(built.spec.default_seccomp && linux.masked_paths().is_some());
     let process = built.spec.config.process().clone().unwrap();
     assert_eq!(process.no_new_privileges(), Some(true));
     assert_eq!(process.args().clone().unwrap(), ["sh"]);
@@ -150,7 +150,10 @@ fn what_a_program_is_told_is_written_down_nowhere() {
     let process = built.spec.config.process().clone().unwrap();
     assert_eq!(process.args().clone().unwrap(), ["sh", "sesame"]);
     let kept = fs::read_to_string(Paths::new(&ground.settings, "u1").spec("web-3")).unwrap();
-    assert!(!kept.contains("sesame") && kept.contains("seccomp"), "{kept}");
+    assert!(
+        !kept.contains("sesame") && kept.contains("defaultSeccomp"),
+        "{kept}"
+    );
 }
 
 #[test]
@@ -175,7 +178,7 @@ fn a_privileged_container_has_no_walls() {
     };
     let built = ground.build(&container, spec).unwrap();
     let linux = built.spec.config.linux().clone().unwrap();
-    assert!(linux.seccomp().is_none() && linux.masked_paths().is_none());
+    assert!(!built.spec.default_seccomp && linux.seccomp().is_none() && linux.masked_paths().is_none());
     let namespaces = linux.namespaces().clone().unwrap();
     assert!(namespaces.iter().all(|one| one.typ() != LinuxNamespaceType::Pid));
     let mounts = built.spec.config.mounts().clone().unwrap();

@@ -49,7 +49,8 @@ pub(super) struct Sources<'a> {
     pub(super) host_ip: String,
     pub(super) pod_ip: String,
     pub(super) node_name: &'a str,
-    pub(super) room: Room,
+    /// The node's, which takes a dozen files to find: few ask.
+    pub(super) room: &'a dyn Fn() -> Room,
 }
 
 impl Sources<'_> {
@@ -151,7 +152,7 @@ fn referred(
         Some(Source::ResourceFieldRef(it)) => {
             let default = PodSpec::default();
             let spec = sources.pod.spec.as_ref().unwrap_or(&default);
-            let amount = downward::resource(spec, container, it, sources.room);
+            let amount = downward::resource(spec, container, it, (sources.room)());
             let path = it.resource.clone();
             return amount.map(Some).ok_or(EnvError::Field { path });
         }

@@ -98,7 +98,7 @@ fn run(container: &Container, image: &ImageConfig) -> Result<(Vec<String>, Vec<S
         host_ip: "10.0.0.1".into(),
         pod_ip: "10.244.0.2".into(),
         node_name: "n1",
-        room: Room::default(),
+        room: &Room::default,
     };
     process(container, image, "web", &sources).map(|(line, env)| (line, env.lines()))
 }
@@ -309,7 +309,7 @@ fn an_optional_secret_is_waited_for_until_a_controller_has_spoken() {
             host_ip: String::new(),
             pod_ip: String::new(),
             node_name: "n1",
-            room: Room::default(),
+            room: &Room::default,
         };
         process(&container, &ImageConfig::default(), "web", &sources).map(|(line, _)| line)
     };

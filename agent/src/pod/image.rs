@@ -53,7 +53,7 @@ pub(super) fn look(node: &Node, pod: &Pod, reference: &str, policy: &str) -> Loo
     match node.images.resolve(reference) {
         Ok(Some(image)) => {
             let message = format!("Container image \"{reference}\" already present on machine");
-            node.events.record(pod, "Normal", "Pulled", message);
+            node.events.mention(pod, "Pulled", message);
             Look::Here(Box::new(image))
         }
         Ok(None) if policy == "Never" => Look::Failed(ImageFailure {

@@ -7,9 +7,15 @@ use rpc::v1::{ContainerIsolation, InspectResponse, IsolationRow};
 use runtime::cgroup::Cgroup;
 use runtime::inspect::{self, InspectError, Row};
 
+use super::actor::{Actor, WAIT_MS_MAX};
 use super::view::{Limited, RunningContainer, Verdict, View};
 use crate::network::{Bandwidth, NetworkError};
 use crate::node::Node;
+
+/// How often it is read back.
+const INSPECT_EVERY_MS: i64 = 60_000;
+/// From a container's start to the first time: its program, and the word that it runs, have the processor before that.
+pub(super) const AFTER_START_MS: i64 = 5;
 
 /// Why nothing was read.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +37,27 @@ pub enum IsolationError {
     /// The task that read it died.
     #[error("the readback was interrupted")]
     Interrupted,
+}
+
+impl Actor {
+    /// Reads isolation back when it is time; until when to wait.
+    pub(super) fn inspect(&mut self, wait: Option<i64>, now_ms: i64) -> i64 {
+        let latest = now_ms.saturating_add(WAIT_MS_MAX);
+        if self.view.lock().running.is_empty() {
+            return wait.unwrap_or(latest);
+        }
+        if self.inspect_at <= now_ms || self.inspect_at > now_ms.saturating_add(INSPECT_EVERY_MS) {
+            self.inspect_at = now_ms.saturating_add(INSPECT_EVERY_MS);
+            let (view, node) = (Arc::clone(&self.view), Arc::clone(&self.node));
+            let uid = self.uid.clone();
+            tokio::spawn(async move {
+                if let Err(error) = inspect(&node, &view).await {
+                    tracing::debug!(uid, %error, "isolation was not read back");
+                }
+            });
+        }
+        wait.unwrap_or(latest).min(self.inspect_at)
+    }
 }
 
 /// Reads back what every running container has; the verdict goes into the pod's status.

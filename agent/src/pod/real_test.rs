@@ -169,6 +169,7 @@ impl Ground {
             let below = fs::read_dir(&directory).into_iter().flatten().flatten();
             let left: Vec<_> = below
                 .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+                .filter(|entry| entry.file_name() != "next.pod")
                 .collect();
             assert!(left.is_empty(), "{left:?}");
         }

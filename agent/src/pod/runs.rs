@@ -7,6 +7,7 @@ use model::sidecar;
 use proto::v1::Container;
 use runtime::monitor::NEEDS_COPY;
 use runtime::monitor::protocol::{ContainerState, Exit, PodState};
+use runtime::seccomp::DEFAULT_EDITION;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::actor::{Actor, Monitor, Trouble, now};
@@ -16,6 +17,7 @@ use super::execute::{blocking, trouble};
 use super::fence;
 use super::files;
 use super::image::{self, Fetched, Look};
+use super::isolation;
 use super::last_words;
 use super::monitor::MonitorError;
 use super::names;
@@ -117,7 +119,7 @@ impl Actor {
             self.unmade(&container, "CreateContainerError", trouble.message);
             return Ok(());
         }
-        let built = match self.build(&container, &image, lowers, number).await? {
+        let mut built = match self.build(&container, &image, lowers, number).await? {
             Ok(built) => built,
             Err(error) => {
                 self.unmade(&container, error.reason(), runtime::monitor::chain(&error));
@@ -134,6 +136,10 @@ impl Actor {
                 container.name, built.unlinked
             );
             self.event("Warning", "TooManyServices", message);
+        }
+        // A monitor outlives upgrades, and what starts after one has the profile of now.
+        if !matches!(&self.monitor, Monitor::Up { state, .. } if state.seccomp_edition == DEFAULT_EDITION) {
+            built.spec.spell_out_seccomp();
         }
         let begun = now();
         let spec = Arc::new(built.kept);
@@ -278,7 +284,7 @@ impl Actor {
         live.spec = Some(spec);
         self.backoff.reset();
         self.trouble = None;
-        self.inspect_at = 0;
+        self.inspect_at = now() + isolation::AFTER_START_MS;
         self.resizing.is_due |= self.record.resized;
         let id = record::run_id(&container.name, number);
         if has_begun {

@@ -151,13 +151,21 @@ pub(super) fn capabilities(container: &Container) -> Result<Vec<Capability>, Sec
     Ok(held)
 }
 
+/// What a container's system calls pass.
+#[derive(Debug, PartialEq)]
+pub(super) enum Filter {
+    None,
+    /// The runtime's, for the container's capabilities.
+    Default,
+    Own(LinuxSeccomp),
+}
+
 /// The filter of system calls; none for Unconfined. Profiles of files lie in `directory`.
 pub(super) fn seccomp(
     spec: &PodSpec,
     container: &Container,
-    held: &[Capability],
     directory: &Path,
-) -> Result<Option<LinuxSeccomp>, SecurityError> {
+) -> Result<Filter, SecurityError> {
     let own = container
         .security_context
         .as_ref()
@@ -169,7 +177,7 @@ pub(super) fn seccomp(
     let default = SeccompProfile::default();
     let profile = own.or(pod).unwrap_or(&default);
     match profile.r#type.as_str() {
-        "Unconfined" => Ok(None),
+        "Unconfined" => Ok(Filter::None),
         "Localhost" => {
             let path = directory.join(&profile.localhost_profile);
             let read = || -> io::Result<Vec<u8>> {
@@ -186,10 +194,10 @@ pub(super) fn seccomp(
             })?;
             let parsed = serde_json::from_slice(&bytes);
             parsed
-                .map(Some)
+                .map(Filter::Own)
                 .map_err(|source| SecurityError::Malformed { path, source })
         }
-        _ => Ok(Some(runtime::seccomp::default_profile(held))),
+        _ => Ok(Filter::Default),
     }
 }
 
@@ -334,12 +342,14 @@ mod tests {
                 }),
                 ..SecurityContext::default()
             });
-            seccomp(&PodSpec::default(), &container, &[], temp.path())
+            seccomp(&PodSpec::default(), &container, temp.path())
         };
-        let profile = of("own.json").unwrap().unwrap();
+        let Filter::Own(profile) = of("own.json").unwrap() else {
+            panic!("the file's is not taken");
+        };
         assert_eq!(profile.syscalls().as_ref().map(Vec::len), Some(1));
         assert!(of("absent.json").unwrap_err().to_string().contains("absent.json"));
-        let default = seccomp(&PodSpec::default(), &Container::default(), &[], temp.path());
-        assert!(default.unwrap().is_some(), "nothing said is the default profile");
+        let default = seccomp(&PodSpec::default(), &Container::default(), temp.path());
+        assert_eq!(default.unwrap(), Filter::Default, "where nothing is said");
     }
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use runtime::cgroup::Cgroup;
 use runtime::monitor::spare::{NAME_BYTES_MAX, VERB};
 use runtime::spec::{IdRange, SandboxSpec, WarmSpec};
 use tokio::process::Child;
@@ -98,14 +99,15 @@ fn file(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
-/// Sees to it that there is a spare whose ids are free. Without one pods start as well, and it is tried again after the next.
+/// Sees to it that there is a spare whose ids are free, and groups for it. Without them pods start as well, and it is tried again after the next.
 pub(super) fn renew(node: &Node) -> Result<(), Box<dyn std::error::Error>> {
     let had = node.spares.ids();
     let ids = node.ledger.next_ids(had)?;
     if had != Some(ids) {
+        files::make_dir(&files::seccomp_cache(&node.settings), 0o700)?;
         *node.spares.kept() = Some(Spare::start(&node.settings, spec::warm(ids))?);
     }
-    Ok(())
+    Ok(Cgroup::open(&node.layout, &node.settings.cgroup_parent)?.make_ahead()?)
 }
 
 /// Keeps a spare. It does not return.

@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use proto::v1::Pod;
+use runtime::cgroup::Cgroup;
 
 use super::real_test::{Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, until};
 use super::{monitor, spare};
 
 /// What a pod finds of its namespaces.
 const LOOK: &str = "hostname; cat /proc/sys/net/ipv4/ping_group_range /proc/sys/net/ipv4/ip_unprivileged_port_start \
-                    /sys/class/net/lo/flags; ls /sys/class/net; grep -E '^(Cap|Seccomp|NoNew|Sig[BI])' /proc/1/status; ls /proc/1/fd";
+                    /sys/class/net/lo/flags; ls /sys/class/net; grep -E '^(Cap|Seccomp|NoNew|Sig[BI])' /proc/1/status; ls /proc/1/fd; \
+                    stat -c '%N %A %u %g %t %T' /dev /dev/*; grep -E ' /(dev|sys)' /proc/1/mounts | sort; cat /proc/1/cgroup; nproc";
 
 fn sleeper() -> Pod {
     pod("exec sleep 3600")
@@ -49,7 +51,19 @@ fn a_pod_in_the_spare_finds_what_any_other_does() {
         let (_, cold) = life(&ground, &sleeper()).await;
         assert!(cold.starts_with("web\n"), "{cold}");
         let spare = new_spare(&ground);
+        assert!(
+            cold.contains("Seccomp:\t2") && cold.contains("/dev/null crw-rw-rw- 0 0 1 3"),
+            "{cold}"
+        );
+        let node = &ground.node;
+        let ahead = Cgroup::open(
+            &node.layout,
+            &node.settings.cgroup_parent.join("next.pod/next.container"),
+        )
+        .unwrap();
+        assert_eq!(ahead.exists(), !node.layout.is_v2());
         assert_eq!(life(&ground, &sleeper()).await, (vec![spare], cold));
+        assert!(!ahead.exists(), "the pod had them");
         ground.end();
     });
 }

@@ -76,7 +76,7 @@ mod tests {
             host_ip: String::new(),
             pod_ip: String::new(),
             node_name: "n1",
-            room: Room::default(),
+            room: &Room::default,
         };
         let settled = settled(&container, &sources).map_err(|error| error.to_string())?;
         let mount = &settled.volume_mounts[0];

@@ -54,6 +54,28 @@ fn a_container_runs_logs_and_leaves_its_exit_code() {
 }
 
 #[test]
+fn the_default_profile_holds_by_name_as_it_does_spelt_out_and_for_further_processes() {
+    const LOOK: &str = "grep Seccomp: /proc/self/status; busybox unshare -U true || echo refused";
+    let pod = Pod::start("profile");
+    for id in ["named", "spelt"] {
+        let mut spec = pod.container(id, &format!("{LOOK}; sleep 1000"));
+        let profile = spec.config.linux_mut().as_mut().unwrap().seccomp_mut().take();
+        spec.default_seccomp = true;
+        if id == "spelt" {
+            spec.spell_out_seccomp();
+            assert_eq!(spec.config.linux().as_ref().unwrap().seccomp(), &profile);
+            assert!(!serde_json::to_string(&spec).unwrap().contains("defaultSeccomp"));
+        }
+        pod.client().start(spec).unwrap();
+        pod.wait_log(id, "Seccomp:\t2");
+        let request = exec(id, &["sh", "-c", LOOK], false, false, None);
+        let frames = pod::all(&mut pod.client().stream(&request).unwrap());
+        assert_eq!(stdout_of(&frames), "Seccomp:\t2\nrefused\n");
+    }
+    pod.shutdown();
+}
+
+#[test]
 fn starting_twice_is_starting_once_and_a_failed_start_leaves_nothing() {
     let pod = Pod::start("idem");
     let mut client = pod.client();

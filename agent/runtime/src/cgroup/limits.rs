@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use nix::libc::EINVAL;
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 
-use super::{Cgroup, CgroupError, devices, read_if_there, write};
+use super::{Cgroup, CgroupError, devices, read_if_there, write, write_by};
 
 /// Whether the group is new: device rules can only be replaced as a whole before it has children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -274,12 +274,11 @@ impl Cgroup {
             let directory = self.controller("").unwrap_or_default();
             return attach_device_program(&directory, &devices::program(all));
         }
-        let (allow, deny) = (
-            self.file("devices", "devices.allow")?,
-            self.file("devices", "devices.deny")?,
-        );
+        let mut allow = (None, self.file("devices", "devices.allow")?);
+        let mut deny = (None, self.file("devices", "devices.deny")?);
         for rule in all {
-            write(if rule.allow() { &allow } else { &deny }, &devices::line(rule))?;
+            let (file, path) = if rule.allow() { &mut allow } else { &mut deny };
+            write_by(file, path, &devices::line(rule))?;
         }
         Ok(())
     }

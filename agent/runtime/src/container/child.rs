@@ -2,25 +2,26 @@
 //! failure is a record to the parent. The order is the kernel's; each step says what holds it in its place.
 
 mod ids;
+mod mounts;
 mod target;
 
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use sys::mount::{Change, FsContext};
+use sys::mount::Change;
 use sys::path::Resolve;
 use sys::process::CloneArgs;
 use sys::{cred, fd, mount, path, process, socket};
 
 use ids::{await_ids, become_root};
-use target::{find, make_target};
+use mounts::{make_readonly, mask};
+use target::make_target;
 
 use super::become_process::run;
-use super::recipe::{MountPlan, Plan, RootPlan, Target, What};
+use super::recipe::{Plan, RootPlan};
 use super::report::{Failure, Record, Step, at};
 use super::streams::open_terminal;
-use super::{filesystem, inside_proc};
 
 /// The first child: what is done with the host's rights, then joining.
 pub(crate) fn first(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
@@ -144,8 +145,6 @@ pub(super) fn write_file(dir: BorrowedFd<'_>, name: &CStr, value: &[u8]) -> io::
 }
 
 const O_WRONLY: i32 = nix::libc::O_WRONLY;
-const ENOENT: i32 = nix::libc::ENOENT;
-const ENOTDIR: i32 = nix::libc::ENOTDIR;
 
 /// The container's process.
 fn second(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
@@ -239,15 +238,7 @@ fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<O
             mount::attach(itself.as_fd(), place.as_fd()),
         )?;
     }
-    let mut top = [0; inside_proc::PATH_BYTES];
-    let top = at(
-        Step::AttachRoot,
-        1,
-        inside_proc::whereabouts(whole.proc.as_fd(), root, &mut top),
-    )?;
-    for (index, one) in plan.mounts.iter().enumerate() {
-        mount_one(root, top, whole.proc.as_fd(), one, index)?;
-    }
+    mounts::all(root, whole.proc.as_fd(), &plan.mounts)?;
     let terminal = open_terminal(&whole.process.stdio, Some(root))?;
     // As runc and crun: an image need not have it. A place where none can be made is told by chdir.
     drop(make_target(root, &plan.directory, true));
@@ -304,187 +295,3 @@ fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<O
 }
 
 const MS_REC: u64 = nix::libc::MS_REC;
-
-fn mount_one(
-    root: BorrowedFd<'_>,
-    top: &[u8],
-    proc: BorrowedFd<'_>,
-    plan: &MountPlan,
-    index: usize,
-) -> Result<(), Failure> {
-    let place = |directory| -> Result<OwnedFd, Failure> {
-        let place = at(Step::Target, index, make_target(root, &plan.target, directory))?;
-        inside_proc::check(proc, top, place.as_fd(), plan, index)?;
-        Ok(place)
-    };
-    match &plan.what {
-        What::Tree {
-            tree,
-            directory,
-            unbindable,
-            again,
-        } => {
-            let target = place(*directory)?;
-            at(
-                Step::AttachMount,
-                index,
-                mount::attach(tree.as_fd(), target.as_fd()),
-            )?;
-            let copy = if *again {
-                Some(at(
-                    Step::AttachMount,
-                    index,
-                    replace(proc, tree.as_fd(), target.as_fd()),
-                )?)
-            } else {
-                None
-            };
-            let Some(recursive) = unbindable else {
-                return Ok(());
-            };
-            let change = Change {
-                propagation: nix::libc::MS_UNBINDABLE,
-                ..Change::default()
-            };
-            let tree = copy.as_ref().unwrap_or(tree);
-            at(
-                Step::ChangeMount,
-                index,
-                mount::change(tree.as_fd(), change, *recursive),
-            )
-        }
-        What::New {
-            fstype,
-            options,
-            attributes,
-            propagation,
-            label,
-        } => {
-            let target = place(true)?;
-            let tree = at(
-                Step::MakeFilesystem,
-                index,
-                filesystem::make(fstype, options, *attributes, label.as_deref()),
-            )?;
-            attach(tree.as_fd(), target.as_fd(), *propagation, index)
-        }
-        What::Overlay {
-            source,
-            options,
-            attributes,
-            propagation,
-        } => {
-            let target = place(true)?;
-            let tree = filesystem::overlay(source.as_deref(), options, *attributes, target.as_fd(), proc);
-            let tree = at(Step::MakeFilesystem, index, tree)?;
-            attach(tree.as_fd(), target.as_fd(), *propagation, index)
-        }
-        What::Change { change, recursive } => {
-            let target = at(Step::Target, index, find(root, &plan.target))?;
-            at(
-                Step::ChangeMount,
-                index,
-                mount::change(target.as_fd(), *change, *recursive),
-            )
-        }
-    }
-}
-
-/// Attaches a new file system; `propagation` is 0 where nobody asks for one.
-fn attach(
-    tree: BorrowedFd<'_>,
-    target: BorrowedFd<'_>,
-    propagation: u64,
-    index: usize,
-) -> Result<(), Failure> {
-    at(Step::AttachMount, index, mount::attach(tree, target))?;
-    if propagation == 0 {
-        return Ok(());
-    }
-    let change = Change {
-        propagation,
-        ..Change::default()
-    };
-    at(Step::ChangeMount, index, mount::change(tree, change, false))
-}
-
-/// Puts a copy in the place of an attached tree. Linux 6.8 and later list mounts by when they were made, and many read
-/// their order from that list.
-fn replace(proc: BorrowedFd<'_>, tree: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    let copy = mount::clone_tree(tree, c"", true)?;
-    mount::detach_fd(proc, tree)?;
-    mount::attach(copy.as_fd(), target)?;
-    Ok(copy)
-}
-
-/// Hides files behind the host's /dev/null and directories behind an empty read-only tmpfs.
-fn mask(root: BorrowedFd<'_>, targets: &[Target]) -> Result<(), Failure> {
-    let mut empty: Option<OwnedFd> = None;
-    for (index, target) in targets.iter().enumerate() {
-        let place = match find(root, target) {
-            Ok(place) => place,
-            // Nothing there to hide.
-            Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ENOTDIR)) => continue,
-            Err(error) => return at(Step::Mask, index, Err(error)),
-        };
-        let stat = at(Step::Mask, index, path::stat(place.as_fd()))?;
-        let tree = if !stat.is_dir() {
-            // The path is the host's: the pivot comes later.
-            let null = at(
-                Step::Mask,
-                index,
-                mount::clone_tree(path::here(), c"/dev/null", false),
-            )?;
-            let stat = at(Step::Mask, index, path::stat(null.as_fd()))?;
-            if !stat.is_char_device() || stat.rdev != path::makedev(1, 3) {
-                return at(
-                    Step::Mask,
-                    index,
-                    Err(io::Error::from_raw_os_error(nix::libc::ENODEV)),
-                );
-            }
-            null
-        } else if let Some(first) = &empty {
-            at(Step::Mask, index, mount::clone_tree(first.as_fd(), c"", false))?
-        } else {
-            let attributes = mount::MOUNT_ATTR_RDONLY
-                | mount::MOUNT_ATTR_NOSUID
-                | mount::MOUNT_ATTR_NODEV
-                | mount::MOUNT_ATTR_NOEXEC;
-            let context = at(Step::Mask, index, FsContext::open(c"tmpfs"))?;
-            at(Step::Mask, index, context.mount(attributes))?
-        };
-        at(Step::Mask, index, mount::attach(tree.as_fd(), place.as_fd()))?;
-        if stat.is_dir() && empty.is_none() {
-            empty = Some(tree);
-        }
-    }
-    Ok(())
-}
-
-fn make_readonly(root: BorrowedFd<'_>, target: &Target, index: usize) -> Result<(), Failure> {
-    let place = match find(root, target) {
-        Ok(place) => place,
-        Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ENOTDIR)) => return Ok(()),
-        Err(error) => return at(Step::ReadonlyPath, index, Err(error)),
-    };
-    let tree = at(
-        Step::ReadonlyPath,
-        index,
-        mount::clone_tree(place.as_fd(), c"", true),
-    )?;
-    let change = Change {
-        set: mount::MOUNT_ATTR_RDONLY,
-        ..Change::default()
-    };
-    at(
-        Step::ReadonlyPath,
-        index,
-        mount::change(tree.as_fd(), change, true),
-    )?;
-    at(
-        Step::ReadonlyPath,
-        index,
-        mount::attach(tree.as_fd(), place.as_fd()),
-    )
-}

@@ -1,5 +1,6 @@
 //! Device nodes: in the /dev that we make, or where the configuration puts them in the image's own files.
 
+use std::cell::RefCell;
 use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -65,13 +66,13 @@ pub(super) fn node_or_bound(
     name: &CStr,
     place: PathBuf,
     node: Node,
-    context: &Context<'_>,
+    bound: &RefCell<Vec<Bound>>,
 ) -> io::Result<()> {
     match self::node(dir, name, node.mode, node.device, node.uid, node.gid) {
         Err(error)
             if error.raw_os_error() == Some(libc::EPERM) && node.mode & libc::S_IFMT != libc::S_IFIFO =>
         {
-            context.bound.borrow_mut().push(Bound {
+            bound.borrow_mut().push(Bound {
                 place,
                 kind: node.mode & libc::S_IFMT,
                 device: node.device,
@@ -147,7 +148,7 @@ pub(super) fn make(
         uid,
         gid,
     };
-    node_or_bound(dir.as_fd(), last, clean(device.path()), node, context)
+    node_or_bound(dir.as_fd(), last, clean(device.path()), node, &context.bound)
 }
 
 /// Devices that the configuration puts elsewhere than into /dev, and all of them where nothing is mounted on /dev: in the

@@ -31,7 +31,13 @@ pub(super) fn mount(
                   host: &Path,
                   kind: &str,
                   data: Vec<(CString, Option<CString>)>| {
-        let what = if context.cgroup_namespace {
+        let what = if context.cgroup_namespace && !context.cgroup.layout().is_v2() {
+            What::Within {
+                fstype: string("mounts", kind)?,
+                options: data,
+                attributes,
+            }
+        } else if context.cgroup_namespace {
             What::New {
                 fstype: string("mounts", kind)?,
                 options: data,

@@ -76,7 +76,7 @@ pub(super) fn check(
         let is_proc = match &plan.what {
             What::Tree { tree, .. } => at(Step::Target, index, path::fs_magic(tree.as_fd()))? == PROC_MAGIC,
             What::New { fstype, .. } => fstype.as_c_str() == c"proc",
-            What::Overlay { .. } | What::Change { .. } => false,
+            What::Within { .. } | What::Overlay { .. } | What::Change { .. } => false,
         };
         if is_proc {
             return Ok(());

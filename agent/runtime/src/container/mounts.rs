@@ -1,7 +1,7 @@
 //! The mounts of the configuration, prepared: bind sources and /dev as trees made here, the others as recipes for the
 //! child, which alone is in the namespaces that proc, sysfs, mqueue and devpts belong to.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -44,6 +44,8 @@ pub(super) struct Context<'a> {
     pub(super) label: Option<&'a str>,
     /// Devices that could not be made and are to be bound, in the order of `plan`'s mounts.
     pub(super) bound: RefCell<Vec<devices::Bound>>,
+    /// What [`dev_ahead`] made for these ids.
+    pub(super) dev_ahead: Cell<Option<OwnedFd>>,
     /// Places of read-only binds in which the child may make places for others: they are closed last.
     pub(super) nesting: Vec<PathBuf>,
     /// The kernel's list of mounts shall have the configuration's order.
@@ -55,6 +57,12 @@ pub(super) struct Context<'a> {
     /// As the configuration has them.
     pub(super) uid_mappings: &'a [LinuxIdMapping],
     pub(super) gid_mappings: &'a [LinuxIdMapping],
+}
+
+impl Context<'_> {
+    fn root_ids(&self) -> (u32, u32) {
+        (self.root_uid, self.root_gid)
+    }
 }
 
 /// Refuses what no machine could mount, without looking at any file.
@@ -156,7 +164,7 @@ pub(super) fn plan(mounts: &[Mount], context: &Context<'_>) -> Result<Vec<MountP
         for plan in &mut plans {
             match &mut plan.what {
                 What::Tree { again, .. } => *again = made,
-                What::New { .. } | What::Overlay { .. } => made = true,
+                What::New { .. } | What::Within { .. } | What::Overlay { .. } => made = true,
                 What::Change { .. } => {}
             }
         }
@@ -210,7 +218,8 @@ fn copied(
     let place = target(mount.destination(), Resolve::InRoot, None)?;
     let top = copyup::Top::of(field, options, context)?;
     let make = || -> io::Result<OwnedFd> {
-        let tree = tmpfs(mount, options, context)?.mount(options.change.set & !mount::MOUNT_ATTR_RDONLY)?;
+        let tree = tmpfs(mount, options, context.root_ids(), context.label)?
+            .mount(options.change.set & !mount::MOUNT_ATTR_RDONLY)?;
         if let Some(path) = place.prefixes.last() {
             copyup::copy(context.root, path, tree.as_fd())?;
         }
@@ -420,7 +429,12 @@ fn bind(
 }
 
 /// A tmpfs that belongs to whoever is root inside.
-fn tmpfs(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> io::Result<FsContext> {
+fn tmpfs(
+    mount: &Mount,
+    options: &MountOptions,
+    (uid, gid): (u32, u32),
+    label: Option<&str>,
+) -> io::Result<FsContext> {
     let tmpfs = FsContext::open(c"tmpfs")?;
     if let Some(source) = mount.source() {
         // A name and no more, which the kernel's list of mounts shows.
@@ -436,9 +450,9 @@ fn tmpfs(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> io::Re
             None => tmpfs.flag(&CString::new(key.as_str())?)?,
         }
     }
-    tmpfs.string(c"uid", &CString::new(context.root_uid.to_string())?)?;
-    tmpfs.string(c"gid", &CString::new(context.root_gid.to_string())?)?;
-    if let Some(label) = context.label {
+    tmpfs.string(c"uid", &CString::new(uid.to_string())?)?;
+    tmpfs.string(c"gid", &CString::new(gid.to_string())?)?;
+    if let Some(label) = label {
         tmpfs.string(c"context", &CString::new(label)?)?;
     }
     Ok(tmpfs)
@@ -446,8 +460,16 @@ fn tmpfs(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> io::Re
 
 /// /dev: a tmpfs of ours with nodes made on the detached tree, so that they work in a user namespace too.
 fn dev(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> Result<OwnedFd, StartError> {
+    let is_plain = context.label.is_none() && !context.terminal && context.devices.is_empty();
+    if let Some(tree) = context
+        .dev_ahead
+        .take()
+        .filter(|_| is_plain && *mount == crate::defaults::dev())
+    {
+        return Ok(tree);
+    }
     let make = || -> io::Result<OwnedFd> {
-        let tmpfs = tmpfs(mount, options, context)?;
+        let tmpfs = tmpfs(mount, options, context.root_ids(), context.label)?;
         tmpfs.mount(options.change.set & !mount::MOUNT_ATTR_NODEV & !mount::MOUNT_ATTR_RDONLY)
     };
     let tree = make().map_err(host("make /dev"))?;
@@ -462,30 +484,7 @@ fn dev(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> Result<O
 }
 
 pub(super) fn fill(dev: BorrowedFd<'_>, context: &Context<'_>) -> io::Result<()> {
-    for (name, major, minor) in crate::defaults::DEVICES {
-        let node = devices::Node {
-            mode: libc::S_IFCHR | 0o666,
-            device: path::makedev(major, minor),
-            uid: context.root_uid,
-            gid: context.root_gid,
-        };
-        let place = Path::new("/dev").join(name);
-        devices::node_or_bound(dev, &CString::new(name)?, place, node, context)?;
-    }
-    for (name, to) in [
-        (c"fd", c"/proc/self/fd"),
-        (c"stdin", c"/proc/self/fd/0"),
-        (c"stdout", c"/proc/self/fd/1"),
-        (c"stderr", c"/proc/self/fd/2"),
-        (c"ptmx", c"pts/ptmx"),
-    ] {
-        devices::there(path::symlink(to, dev, name))?;
-        path::chown(dev, name, context.root_uid, context.root_gid)?;
-    }
-    for name in [c"pts", c"shm", c"mqueue"] {
-        devices::there(path::mkdir(dev, name, 0o755))?;
-        path::chown(dev, name, context.root_uid, context.root_gid)?;
-    }
+    fill_defaults(dev, context.root_ids(), &context.bound)?;
     if context.terminal {
         devices::node(
             dev,
@@ -506,4 +505,48 @@ pub(super) fn fill(dev: BorrowedFd<'_>, context: &Context<'_>) -> io::Result<()>
         }
     }
     Ok(())
+}
+
+/// What every /dev has.
+fn fill_defaults(
+    dev: BorrowedFd<'_>,
+    (uid, gid): (u32, u32),
+    bound: &RefCell<Vec<devices::Bound>>,
+) -> io::Result<()> {
+    for (name, major, minor) in crate::defaults::DEVICES {
+        let node = devices::Node {
+            mode: libc::S_IFCHR | 0o666,
+            device: path::makedev(major, minor),
+            uid,
+            gid,
+        };
+        let place = Path::new("/dev").join(name);
+        devices::node_or_bound(dev, &CString::new(name)?, place, node, bound)?;
+    }
+    for (name, to) in [
+        (c"fd", c"/proc/self/fd"),
+        (c"stdin", c"/proc/self/fd/0"),
+        (c"stdout", c"/proc/self/fd/1"),
+        (c"stderr", c"/proc/self/fd/2"),
+        (c"ptmx", c"pts/ptmx"),
+    ] {
+        devices::there(path::symlink(to, dev, name))?;
+        path::chown(dev, name, uid, gid)?;
+    }
+    for name in [c"pts", c"shm", c"mqueue"] {
+        devices::there(path::mkdir(dev, name, 0o755))?;
+        path::chown(dev, name, uid, gid)?;
+    }
+    Ok(())
+}
+
+/// The /dev of most containers, made before one is known, for a root with this id on the host. None where devices would have to be bound.
+pub(crate) fn dev_ahead(root: u32) -> io::Result<Option<OwnedFd>> {
+    let (mount, bound) = (crate::defaults::dev(), RefCell::default());
+    let options = options::parse(mount.options().as_deref().unwrap_or_default());
+    let tree = tmpfs(&mount, &options, (root, root), None)?.mount(options.change.set)?;
+    let old = path::umask(0); // the nodes are for everybody
+    let filled = fill_defaults(tree.as_fd(), (root, root), &bound);
+    path::umask(old);
+    filled.map(|()| bound.into_inner().is_empty().then_some(tree))
 }

@@ -137,6 +137,7 @@ pub(super) fn plan(
         bundle,
         label,
         bound: Default::default(),
+        dev_ahead: sandbox.and_then(Sandbox::take_dev).into(),
         nesting: listed_by(config, NESTING, &spec.rootfs)
             .iter()
             .map(|place| mounts::clean(Path::new(place)))
@@ -216,7 +217,10 @@ pub(super) fn plan(
         linux.seccomp().as_ref(),
         cgroup,
         stdio,
-        options,
+        &Options {
+            default_seccomp: spec.default_seccomp,
+            ..*options
+        },
         within,
         environment_home,
     )?;

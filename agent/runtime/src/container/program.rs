@@ -197,6 +197,10 @@ pub(crate) fn plan_process(
     };
     let seccomp = match profile {
         Some(profile) => Some(seccomp::prepare(profile, options.seccomp_cache)?),
+        None if options.default_seccomp => Some(seccomp::prepare_default(
+            &capability::bounding(process),
+            options.seccomp_cache,
+        )?),
         None => None,
     };
     let notify = profile

@@ -49,6 +49,12 @@ pub(crate) enum What {
         /// SELinux label of its root directory, where an option cannot say it.
         label: Option<CString>,
     },
+    /// The same, right in the last `New` one. That holds nothing of the image's, so that no way to it has to be checked.
+    Within {
+        fstype: CString,
+        options: Vec<(CString, Option<CString>)>,
+        attributes: u64,
+    },
     /// An overlay, whose list of layers is more than the newer calls take.
     Overlay {
         source: Option<CString>,

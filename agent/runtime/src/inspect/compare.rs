@@ -140,7 +140,7 @@ fn uid_map(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Obser
 fn privileges(spec: &ContainerSpec, observed: &Observed, rows: &mut Vec<Row>) {
     let linux = spec.config.linux().as_ref();
     let process = spec.config.process().as_ref();
-    let filter = linux.is_some_and(|linux| linux.seccomp().is_some());
+    let filter = spec.default_seccomp || linux.is_some_and(|linux| linux.seccomp().is_some());
     let seen = match (observed.seccomp_mode, observed.seccomp_filters) {
         (0, _) => "none".to_owned(),
         (1, _) => "strict".to_owned(),

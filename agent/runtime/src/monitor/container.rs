@@ -19,7 +19,7 @@ use super::protocol::{ContainerState, Exit, Hook, OomKill};
 use super::streams::{Ends, pipes, receive_master};
 use super::tail::{self, Tail};
 use super::watch::{Input, Member, Read, Source, Watch};
-use crate::cgroup::{Cgroup, CgroupError};
+use crate::cgroup::{Cgroup, CgroupError, Next};
 use crate::container::{self, Options, Running, StartError, Stdio};
 use crate::exec::{self, ExecTarget};
 use crate::sandbox::Sandbox;
@@ -39,24 +39,13 @@ pub const SECCOMP_CACHE: &str = "BULKHEAD_SECCOMP_CACHE";
 pub const NEEDS_COPY: &str = "LayerNotIdmapped";
 
 /// How containers of a pod are started: they die with their monitor, which alone has their streams and reaps them.
-fn options() -> Options<'static> {
+pub(super) fn options() -> Options<'static> {
     static CACHE: OnceLock<Option<PathBuf>> = OnceLock::new();
     let cache = CACHE.get_or_init(|| std::env::var_os(SECCOMP_CACHE).map(PathBuf::from));
     Options {
-        inside_user: false,
         seccomp_cache: cache.as_deref(),
-        preserve_fds: 0,
-        keep_keyring: false,
-        bundle: None,
-        in_order: false,
-        bare_environment: false,
-        personality: None,
-        shared_mounts: false,
         die_with_parent: true,
-        program: None,
-        own_program: false,
-        no_program: false,
-        state: None,
+        ..Options::default()
     }
 }
 
@@ -128,6 +117,7 @@ pub(super) struct Owned {
 struct Program<'a> {
     process: Option<Cow<'a, Process>>,
     seccomp: Option<Cow<'a, LinuxSeccomp>>,
+    default_seccomp: bool,
 }
 
 #[derive(Debug)]
@@ -160,7 +150,7 @@ impl Owned {
                 .and_then(|linux| linux.resources().clone())
                 .unwrap_or_default(),
         };
-        let cgroup = Cgroup::create(sandbox.cgroup().layout(), &cgroup)?;
+        let cgroup = Cgroup::create_of(sandbox.cgroup().layout(), &cgroup, Some(Next::Container))?;
         match Self::run(spec, sandbox, watch, cgroup.clone(), log) {
             Ok(owned) => Ok(owned),
             Err(error) => {
@@ -192,6 +182,7 @@ impl Owned {
         let program = Program {
             process: process.map(Cow::Borrowed),
             seccomp: seccomp.map(Cow::Borrowed),
+            default_seccomp: spec.default_seccomp,
         };
         let program =
             serde_json::to_vec(&program).map_err(|error| streams("keep the configuration")(error.into()))?;
@@ -366,6 +357,7 @@ impl Owned {
         let terminal = matches!(stdio, Stdio::Terminal { .. });
         let options = Options {
             own_program: args.first().is_some_and(|program| program == binary::FILES),
+            default_seccomp: program.default_seccomp,
             ..options()
         };
         process.set_args(Some(args));

@@ -128,6 +128,9 @@ pub enum Reply {
 pub struct PodState {
     /// Version of the protocol.
     pub version: u32,
+    /// Of the monitor's default profile; 0 where it takes none by name.
+    #[serde(default)]
+    pub seccomp_edition: u64,
     /// Rises with every change below.
     pub revision: u64,
     /// The monitor's own process id.

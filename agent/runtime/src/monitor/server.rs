@@ -122,13 +122,13 @@ fn bind(directory: &Path) -> io::Result<UnixListener> {
 }
 
 impl Server {
-    /// Signals must be blocked: their descriptor is made here.
+    /// Signals must be blocked: their descriptor is made here. After an error the sandbox is gone.
     pub(super) fn new(
         directory: &Path,
         sandbox: Sandbox,
         signals: SignalFd,
         fence: Option<Fence>,
-    ) -> Result<Server, (Sandbox, io::Error)> {
+    ) -> Result<Server, MonitorError> {
         let parts = (|| {
             let mut watch = Watch::new()?;
             watch.add(signals.as_fd(), Member::Signals)?;
@@ -154,7 +154,10 @@ impl Server {
                 revision: 1,
                 ending: None,
             }),
-            Err(error) => Err((sandbox, error)),
+            Err(error) => {
+                sandbox.destroy()?;
+                Err(step("open the monitor's socket")(error))
+            }
         }
     }
 
@@ -387,6 +390,7 @@ impl Server {
         let number = |fd: Option<BorrowedFd<'_>>| fd.map(|fd| fd.as_raw_fd());
         PodState {
             version: VERSION,
+            seccomp_edition: crate::seccomp::DEFAULT_EDITION,
             revision: self.revision,
             pid: sys::process::getpid(),
             namespaces: SandboxFds {

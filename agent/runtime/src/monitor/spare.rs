@@ -1,4 +1,4 @@
-//! A monitor that is started before its pod is known, and makes the namespaces that most pods have.
+//! A monitor that is started before its pod is known, and makes the namespaces and the /dev that most pods have.
 //!
 //! It waits for the name of its directory on standard input, and is from then on what `monitor --dir` is, by its command line too. Until
 //! then it has nothing but descriptors, and ends with whoever started it: there is never anything of a spare to be cleared away.
@@ -9,12 +9,15 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use nix::unistd::getppid;
+use oci_spec::runtime::Spec;
 
+use super::container::options;
 use super::server::{MonitorError, step};
 use super::title::Title;
 use super::{Process, read_spec};
 use crate::sandbox::Warm;
 use crate::spec::WarmSpec;
+use crate::{capability, defaults, seccomp};
 
 /// The word behind the program's name. The directory of all monitors follows, then a `WarmSpec` as JSON.
 pub const VERB: &str = "spare";
@@ -29,6 +32,7 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
     let process = Process::new()?;
     let title = Title::find().map_err(step("find the command line"))?;
     let warm = Warm::create(spec)?;
+    rehearse().map_err(step("prepare the default seccomp filter"))?;
     let mut name = Vec::new();
     io::stdin()
         .take(NAME_BYTES_MAX as u64)
@@ -50,4 +54,18 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
         return Ok(());
     }
     process.serve(&directory, read_spec(&directory)?, Some(warm))
+}
+
+/// Reads a configuration and prepares its filter, as a start does: the pages of code and heap that this takes are there afterwards, and
+/// a node's first pod finds the filter compiled.
+fn rehearse() -> io::Result<()> {
+    let config: Spec = serde_json::from_slice(&serde_json::to_vec(&defaults::spec_with(None))?)?;
+    let held = config
+        .process()
+        .as_ref()
+        .map(capability::bounding)
+        .unwrap_or_default();
+    seccomp::prepare_default(&held, options().seccomp_cache)
+        .map(drop)
+        .map_err(io::Error::other)
 }

@@ -1,13 +1,14 @@
 //! Namespaces that are made before their pod is known: that of the network alone takes as long as a bare process with all others.
 
 use std::fs::File;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 use nix::libc::CLONE_NEWUTS;
 use sys::{cred, process};
 
 use super::namespaces::{Making, Namespaces};
 use super::{SandboxError, c_string, step, sysctl};
+use crate::container::{dev_ahead, selinux_enabled};
 use crate::spec::{CgroupSpec, PidShare, SandboxSpec, Share, WarmSpec};
 
 /// No process is in them, and none has been but the helper that made them.
@@ -17,6 +18,8 @@ pub(crate) struct Warm {
     namespaces: Namespaces,
     /// The caller's own UTS namespace.
     home: File,
+    /// For the first container.
+    pub(super) dev: Option<OwnedFd>,
 }
 
 impl WarmSpec {
@@ -49,7 +52,10 @@ impl Warm {
         super::check(&nobodys)?;
         let home = File::open("/proc/self/ns/uts").map_err(step("open our UTS namespace"))?;
         let namespaces = Making::start(&nobodys)?.map_or(Ok(Namespaces::default()), Making::finish)?;
+        // With SELinux each has the label of its container from the beginning.
+        let dev = (!selinux_enabled()).then(|| dev_ahead(spec.users.start));
         Ok(Self {
+            dev: dev.transpose().map_err(step("make /dev"))?.flatten(),
             spec,
             namespaces,
             home,

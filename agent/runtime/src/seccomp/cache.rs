@@ -19,20 +19,22 @@ const VERSION: u32 = 3;
 const SUFFIX: &str = "bpf";
 const HASH_BYTES: usize = 32;
 
-fn key(profile: &LinuxSeccomp) -> Result<String, SeccompError> {
-    let fail = |source| SeccompError::Io {
+fn unnamed(source: io::Error) -> SeccompError {
+    SeccompError::Io {
         action: "name the profile",
         source,
-    };
-    let text = serde_json::to_vec(profile).map_err(|error| fail(io::Error::other(error)))?;
-    let kernel = fs::read("/proc/sys/kernel/osrelease").map_err(fail)?;
+    }
+}
+
+fn key(text: &[u8]) -> Result<String, SeccompError> {
+    let kernel = fs::read("/proc/sys/kernel/osrelease").map_err(unnamed)?;
     let library = libseccomp::ScmpVersion::current()
         .map(|version| version.to_string())
         .unwrap_or_default();
     let mut hash = Sha256::new();
     for part in [
         &VERSION.to_le_bytes()[..],
-        &text,
+        text,
         &kernel,
         library.as_bytes(),
         std::env::consts::ARCH.as_bytes(),
@@ -48,13 +50,23 @@ pub(super) fn get_or_compile(
     profile: &LinuxSeccomp,
     directory: &Path,
 ) -> Result<Vec<Instruction>, SeccompError> {
-    let key = key(profile)?;
+    let text = serde_json::to_vec(profile).map_err(|error| unnamed(error.into()))?;
+    get_or(&text, directory, || compile::compile(profile))
+}
+
+/// The same of the profile that `text` stands for.
+pub(super) fn get_or(
+    text: &[u8],
+    directory: &Path,
+    compile: impl FnOnce() -> Result<Vec<Instruction>, SeccompError>,
+) -> Result<Vec<Instruction>, SeccompError> {
+    let key = key(text)?;
     let path = directory.join(format!("{key}.{SUFFIX}"));
     let kept = fs::read(&path).ok().and_then(|bytes| checked(&bytes));
     if let Some(program) = kept {
         return Ok(program);
     }
-    let program = compile::compile(profile)?;
+    let program = compile()?;
     // It only spares time: a disk that is full or read-only keeps no container from its start.
     drop(keep(directory, &path, &key, &program));
     Ok(program)

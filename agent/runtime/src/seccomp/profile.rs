@@ -8,6 +8,19 @@ use oci_spec::runtime::{
 
 use super::calls::{ALLOWED, BY_CAPABILITY, Group, REFUSED};
 
+/// Tells this version's default profile from those of others: a hash of its sources, so that nobody can forget to change it.
+pub const DEFAULT_EDITION: u64 =
+    fnv(concat!(include_str!("profile.rs"), include_str!("calls.rs")).as_bytes());
+
+/// FNV-1a, which a compiler can work out.
+const fn fnv(mut bytes: &[u8]) -> u64 {
+    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+    while let [first, rest @ ..] = bytes {
+        (hash, bytes) = ((hash ^ *first as u64).wrapping_mul(0x100_0000_01b3), rest);
+    }
+    hash
+}
+
 /// Domains of personality(2) that programs use: Linux, Linux 32 bit, both without address randomisation, and the query.
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x20000, 0x20008, 0xffff_ffff];
 
@@ -81,7 +94,7 @@ pub fn default_profile(capabilities: &[Capability]) -> LinuxSeccomp {
     allowed.sort_unstable();
     allowed.dedup();
     let refused = names(&REFUSED)
-        .filter(|name| !allowed.contains(name))
+        .filter(|name| allowed.binary_search(name).is_err())
         .map(str::to_owned)
         .collect();
     let mut rules = vec![

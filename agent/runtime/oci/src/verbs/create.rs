@@ -361,6 +361,7 @@ fn build(
         log: None,
         stdin: true,
         stop_signal: None,
+        default_seccomp: false,
     };
     let bundle = record.bundle.clone();
     let state = record.describe(Status::Creating);

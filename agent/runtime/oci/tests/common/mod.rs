@@ -113,6 +113,7 @@ impl Ground {
             log: None,
             stdin: false,
             stop_signal: None,
+            default_seccomp: false,
         }
     }
 

@@ -158,6 +158,7 @@ impl Pod {
             }),
             stdin: false,
             stop_signal: None,
+            default_seccomp: false,
         }
     }
 

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use nix::libc::{EEXIST, EINVAL, ELOOP, ENAMETOOLONG, ENOENT, EXDEV, O_DIRECTORY, O_PATH, PATH_MAX, S_IFREG};
 use sys::path::{self, Resolve};
 
+use super::super::devices::there;
 use super::super::recipe::Target;
 
 /// Finds a place; the directory, file or link must be there.
@@ -49,6 +50,15 @@ pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool
         };
     }
     Ok(parent)
+}
+
+/// Makes the last step of a place, a directory, in the one above it.
+pub(super) fn make_within(above: Option<&OwnedFd>, target: &Target) -> io::Result<OwnedFd> {
+    let (above, name) = above
+        .zip(target.names.last())
+        .ok_or_else(|| io::Error::from_raw_os_error(EINVAL))?;
+    there(path::mkdir(above.as_fd(), name, 0o755))?;
+    path::open(above.as_fd(), name, O_PATH, 0, Resolve::NoLinks)
 }
 
 /// Opens `whole`, which is `name` in `parent`, and makes it if it is missing; none for a link that leads nowhere.
