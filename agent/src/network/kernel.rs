@@ -340,7 +340,7 @@ pub(super) async fn make(handle: &Handle, name: &str, wanted: &Link) -> Result<(
 
 /// Gives the bridge or a tunnel what can be changed about it.
 pub(super) async fn set(handle: &Handle, name: &str, wanted: &Link) -> Result<(), NetworkError> {
-    let index = link::index(handle, name).await?;
+    let index = link::index(name)?;
     let mut message = LinkUnspec::new_with_index(index).mtu(wanted.mtu).up();
     if let Kind::Bridge { mac } = &wanted.kind {
         message = message.address(mac.to_vec());

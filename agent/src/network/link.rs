@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkMessage, State};
+use nix::net::if_::if_nametoindex;
 use rtnetlink::Handle;
 use tokio::time::Instant;
 
@@ -33,14 +34,9 @@ pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkMessa
     }
 }
 
-/// The index of an interface that must be there.
-pub(super) async fn index(handle: &Handle, name: &str) -> Result<u32, NetworkError> {
-    match find(handle, name).await? {
-        Some(link) => Ok(link.header.index),
-        None => Err(NetworkError::io(format!("find interface {name}"))(
-            std::io::ErrorKind::NotFound.into(),
-        )),
-    }
+/// The index of an interface that must be there, in the namespace of the calling thread. Netlink would tell all else of it too.
+pub(super) fn index(name: &str) -> Result<u32, NetworkError> {
+    if_nametoindex(name).map_err(|errno| NetworkError::io(format!("find interface {name}"))(errno.into()))
 }
 
 /// Waits until an interface that has just got its carrier takes packets. It drops them until a worker of the kernel has seen to it

@@ -202,7 +202,7 @@ async fn change(handle: &Handle, wanted: &Wanted, step: &Step) -> Result<(), Net
         Step::Delete(entry) => kernel::delete(handle, entry).await,
         Step::Add(entry) => {
             let index = match entry.link() {
-                Some(link) => link::index(handle, link).await?,
+                Some(link) => link::index(link)?,
                 None => 0,
             };
             kernel::add(handle, entry, index).await

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use netlink_packet_route::link::{InfoData, InfoVeth, State};
+use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage, State};
 use nix::sched::CloneFlags;
 use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
@@ -78,7 +78,7 @@ pub(super) async fn plug(
     let host = host_name(uid);
     let what = || format!("link pod {uid} to the bridge");
     let inside = Inside::new(config, mtu, pod.address);
-    let bridge = link::index(handle, &config.bridge).await?;
+    let bridge = link::index(&config.bridge)?;
     let port = link::find(handle, &host).await?;
     if let Some(found) = port {
         let has_mtu = link::mtu(&found) == Some(mtu);
@@ -101,15 +101,13 @@ pub(super) async fn plug(
         .address(inside.mac.to_vec())
         .mtu(mtu)
         // Made in the pod's namespace from the first; brought up there afterwards (with IFF_UP here: ENOTCONN).
-        .setns_by_fd(pod.netns.as_raw_fd())
-        .build();
+        .setns_by_fd(pod.netns.as_raw_fd());
     let pair = LinkVeth::new(&host, "eth0")
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
-        .mtu(mtu)
-        .build();
-    let made = handle.link().add(pair).execute().await;
+        .set_info_data(InfoData::Veth(InfoVeth::Peer(with_one_queue(peer))))
+        .mtu(mtu);
+    let made = handle.link().add(with_one_queue(pair)).execute().await;
     made.map_err(NetworkError::netlink(what()))?;
-    let port = link::index(handle, &host).await?;
+    let port = link::index(&host)?;
     let joined = join(handle, port, bridge, mtu).await;
     joined.map_err(NetworkError::netlink(what()))?;
     in_netns(&pod.netns, move || inside.set_up()).await??;
@@ -122,6 +120,13 @@ pub(super) async fn plug(
         bridge,
         port,
     })
+}
+
+/// Else the kernel makes a queue for each processor and takes all but one away again (drivers/net/veth.c, `veth_init_queues`).
+fn with_one_queue<T>(end: LinkMessageBuilder<T>) -> LinkMessage {
+    end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
+        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
+        .build()
 }
 
 /// Makes an interface a port of the bridge that takes nothing but what is for its pod, and then brings it up.
@@ -199,7 +204,7 @@ impl Inside {
     fn resize(self) -> Result<(), NetworkError> {
         runtime()?.block_on(async {
             let handle = link::connect()?;
-            let index = link::index(&handle, "eth0").await?;
+            let index = link::index("eth0")?;
             let set = LinkUnspec::new_with_index(index).mtu(self.mtu).build();
             let done = handle.link().set(set).execute().await;
             done.map_err(NetworkError::netlink("change the MTU of eth0 in the pod"))
@@ -210,14 +215,14 @@ impl Inside {
         runtime()?.block_on(async {
             let handle = link::connect()?;
             let what = || NetworkError::netlink("set up eth0 in the pod");
-            let lo = link::index(&handle, "lo").await?;
+            let lo = link::index("lo")?;
             handle
                 .link()
                 .set(LinkUnspec::new_with_index(lo).up().build())
                 .execute()
                 .await
                 .map_err(what())?;
-            let index = link::index(&handle, "eth0").await?;
+            let index = link::index("eth0")?;
             let address = IpAddr::V4(self.address);
             handle
                 .address()
