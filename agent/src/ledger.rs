@@ -1,6 +1,6 @@
 //! What outlives the agent's process: what is desired on this node, and what its pods hold of the machine.
 //!
-//! One file, synced with every change; a second process that opens it is refused. A user-id range, an address or a pair of
+//! One file, synced before anything is done by what it says; a second process that opens it is refused. A user-id range, an address or a pair of
 //! SELinux categories has one holder at most, from `allot` to `vacate` or `release`, whatever crashes meanwhile. Ranges and pairs
 //! come out of a part of the machine's that this ledger has claimed for itself (`claim`), so that two agents of one
 //! machine never hand out the same.
@@ -8,6 +8,7 @@
 //! An entry that is damaged costs what it said and nothing else: a controller tells it again with its first word.
 
 mod allot;
+mod change;
 mod claim;
 mod volume;
 
@@ -16,20 +17,19 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use proto::Message;
-use proto::v1::{ConfigMap, ObjectMeta, Pod, Secret};
+use proto::v1::{ConfigMap, ObjectMeta, Pod};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use rpc::v1::{Desired, Item, Peer};
 use runtime::spec::IdRange;
 use serde::{Deserialize, Serialize};
 
 pub use allot::Want;
+pub use change::Change;
 pub use claim::{CLAIMS, ClaimError};
 pub use volume::VolumeNote;
 
 use self::allot::{Pool, Taken};
-use crate::configs::key_of;
 use crate::node::ClusterFacts;
-use crate::objects;
 
 /// Single values by name.
 const VALUES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("values");
@@ -108,33 +108,6 @@ pub struct Slot {
     pub address: Option<Ipv4Addr>,
     /// Its SELinux categories, the smaller one first.
     pub categories: Option<(u16, u16)>,
-}
-
-/// A change of what is desired: all of it or nothing is in the ledger afterwards.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Change {
-    /// Revision that is complete with it.
-    pub revision: Option<u64>,
-    /// New or changed pods.
-    pub pods: Vec<Pod>,
-    /// Uids of pods that are to go.
-    pub removed: Vec<String>,
-    /// New or changed ConfigMaps.
-    pub config_maps: Vec<ConfigMap>,
-    /// NAMESPACE/NAME of those that are gone.
-    pub removed_config_maps: Vec<String>,
-    /// New or changed Secrets: they do not come into the ledger.
-    pub secrets: Vec<Secret>,
-    /// NAMESPACE/NAME of those that are gone.
-    pub removed_secrets: Vec<String>,
-    /// Of service accounts, the Secrets by which images of their pods are pulled: all of them. Neither do they.
-    pub pullers: Option<BTreeMap<String, Vec<String>>>,
-    /// All other nodes.
-    pub peers: Option<Vec<Peer>>,
-    /// Of `pods`, those that are to go and that a Service leads to: the revision with which no node does any more.
-    pub leaving: BTreeMap<String, u64>,
-    /// What else the node is told of the cluster.
-    pub objects: objects::Change,
 }
 
 /// The items of a ledger.
@@ -279,53 +252,6 @@ impl Ledger {
         Ok(transaction.commit()?)
     }
 
-    /// Takes over a change of what is desired.
-    pub fn commit(&self, change: &Change) -> Result<(), LedgerError> {
-        let transaction = self.database.begin_write()?;
-        {
-            let mut pods = transaction.open_table(PODS)?;
-            for pod in &change.pods {
-                let uid = pod.metadata.as_ref().map(|meta| &*meta.uid).unwrap_or_default();
-                pods.insert(uid, &*pod.encode_to_vec())?;
-            }
-            for uid in &change.removed {
-                pods.remove(&**uid)?;
-            }
-            let mut maps = transaction.open_table(CONFIG_MAPS)?;
-            for map in &change.config_maps {
-                maps.insert(&*key_of(map.metadata.as_ref()), &*map.encode_to_vec())?;
-            }
-            for key in &change.removed_config_maps {
-                maps.remove(&**key)?;
-            }
-            let mut items = transaction.open_table(ITEMS)?;
-            for key in &change.objects.removed {
-                items.remove(&**key)?;
-            }
-            for item in &change.objects.items {
-                items.insert(&*item.key, &*item.encode_to_vec())?;
-            }
-        }
-        if let Some(revision) = change.objects.revision {
-            let stored = StoredRevision {
-                revision,
-                schema_level: proto::SCHEMA_LEVEL,
-            };
-            put_value(&transaction, ITEMS_REVISION, &to_json(ITEMS_REVISION, &stored)?)?;
-        }
-        if let Some(peers) = &change.peers {
-            let message = Desired {
-                peers: peers.clone(),
-                ..Desired::default()
-            };
-            put_value(&transaction, PEERS, &message.encode_to_vec())?;
-        }
-        if let Some(revision) = change.revision {
-            put_value(&transaction, REVISION, &revision.to_le_bytes())?;
-        }
-        Ok(transaction.commit()?)
-    }
-
     /// Gives a pod what it wants and does not have yet. It keeps what it has, until `release`.
     pub fn allot(&self, uid: &str, want: Want) -> Result<Slot, LedgerError> {
         self.allot_but(uid, want, BTreeSet::new(), None)
@@ -367,11 +293,12 @@ impl Ledger {
                 range,
                 u32::try_from(last).unwrap_or_default(),
             )?;
-            if slot == have {
-                return Ok(slot); // nothing new: nothing to sync
+            if slot != have {
+                slots.insert(uid, &*to_json(SLOTS_NAME, &slot)?)?;
+                put_value(&transaction, ADDRESS, &u64::from(last).to_le_bytes())?;
+            } else if slot != Slot::default() {
+                return Ok(slot); // it was synced, and the pod with it
             }
-            slots.insert(uid, &*to_json(SLOTS_NAME, &slot)?)?;
-            put_value(&transaction, ADDRESS, &u64::from(last).to_le_bytes())?;
             slot
         };
         transaction.commit()?;

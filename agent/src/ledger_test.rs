@@ -240,3 +240,42 @@ fn a_damaged_entry_costs_itself_alone() {
     transaction.commit().unwrap();
     assert_eq!(ledger.facts().unwrap(), None);
 }
+
+#[test]
+fn a_new_pod_outlives_a_crash_from_its_allotment_on_and_any_other_change_at_once() {
+    let nothing = Want {
+        ids: false,
+        address: false,
+        categories: false,
+    };
+    for want in [ALL, nothing] {
+        let place = Place::new();
+        let ledger = place.open().unwrap();
+        ledger.put_facts(&facts()).unwrap();
+        // The file as it is, which nobody has closed.
+        let after_a_crash = || {
+            let other = Place::new();
+            let [from, to] = [&place, &other].map(|place| place.top.path().join("ledger.redb"));
+            std::fs::copy(from, to).unwrap();
+            let found = other.open().unwrap();
+            (found.revision().unwrap(), found.pods().unwrap())
+        };
+        let tell = |revision, uid, removed: &[String]| {
+            let change = Change {
+                revision: Some(revision),
+                pods: vec![pod(uid)],
+                removed: removed.to_vec(),
+                ..Change::default()
+            };
+            ledger.commit(&change).unwrap();
+        };
+        tell(7, "a", &[]);
+        assert_eq!(after_a_crash(), (0, vec![]), "it is told again");
+        ledger.allot("a", want).unwrap();
+        assert_eq!(after_a_crash(), (7, vec![pod("a")]));
+        tell(8, "a", &[]);
+        assert_eq!(after_a_crash().0, 8);
+        tell(9, "b", &["a".to_owned()]);
+        assert_eq!(after_a_crash(), (9, vec![pod("b")]));
+    }
+}

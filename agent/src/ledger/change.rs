@@ -1,0 +1,108 @@
+//! What a controller has said, on its way into the ledger.
+
+use std::collections::BTreeMap;
+
+use proto::Message;
+use proto::v1::{ConfigMap, Pod, Secret};
+use redb::Durability;
+use rpc::v1::{Desired, Peer};
+
+use super::{
+    CONFIG_MAPS, ITEMS, ITEMS_REVISION, Ledger, LedgerError, PEERS, PODS, REVISION, StoredRevision,
+    put_value, to_json,
+};
+use crate::configs::key_of;
+use crate::objects;
+
+/// A change of what is desired: all of it or nothing is in the ledger afterwards.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Change {
+    /// Revision that is complete with it.
+    pub revision: Option<u64>,
+    /// New or changed pods.
+    pub pods: Vec<Pod>,
+    /// Uids of pods that are to go.
+    pub removed: Vec<String>,
+    /// New or changed ConfigMaps.
+    pub config_maps: Vec<ConfigMap>,
+    /// NAMESPACE/NAME of those that are gone.
+    pub removed_config_maps: Vec<String>,
+    /// New or changed Secrets: they do not come into the ledger.
+    pub secrets: Vec<Secret>,
+    /// NAMESPACE/NAME of those that are gone.
+    pub removed_secrets: Vec<String>,
+    /// Of service accounts, the Secrets by which images of their pods are pulled: all of them. Neither do they.
+    pub pullers: Option<BTreeMap<String, Vec<String>>>,
+    /// All other nodes.
+    pub peers: Option<Vec<Peer>>,
+    /// Of `pods`, those that are to go and that a Service leads to: the revision with which no node does any more.
+    pub leaving: BTreeMap<String, u64>,
+    /// What else the node is told of the cluster.
+    pub objects: objects::Change,
+}
+
+impl Change {
+    /// Whether it brings pods, and nothing else that the ledger keeps but revisions.
+    fn is_of_pods_alone(&self) -> bool {
+        let removes = [&self.removed, &self.removed_config_maps, &self.objects.removed];
+        !self.pods.is_empty()
+            && removes.iter().all(|keys| keys.is_empty())
+            && self.config_maps.is_empty()
+            && self.objects.items.is_empty()
+            && self.peers.is_none()
+    }
+}
+
+impl Ledger {
+    /// Takes over a change of what is desired. New pods alone reach the disk with the next change, `allot` at the latest: until then nothing of
+    /// them is on the machine, and after a crash a controller tells them again.
+    pub fn commit(&self, change: &Change) -> Result<(), LedgerError> {
+        let mut transaction = self.database.begin_write()?;
+        let mut can_wait = change.is_of_pods_alone();
+        {
+            let mut pods = transaction.open_table(PODS)?;
+            for pod in &change.pods {
+                let uid = pod.metadata.as_ref().map(|meta| &*meta.uid).unwrap_or_default();
+                can_wait &= pods.insert(uid, &*pod.encode_to_vec())?.is_none();
+            }
+            for uid in &change.removed {
+                pods.remove(&**uid)?;
+            }
+            let mut maps = transaction.open_table(CONFIG_MAPS)?;
+            for map in &change.config_maps {
+                maps.insert(&*key_of(map.metadata.as_ref()), &*map.encode_to_vec())?;
+            }
+            for key in &change.removed_config_maps {
+                maps.remove(&**key)?;
+            }
+            let mut items = transaction.open_table(ITEMS)?;
+            for key in &change.objects.removed {
+                items.remove(&**key)?;
+            }
+            for item in &change.objects.items {
+                items.insert(&*item.key, &*item.encode_to_vec())?;
+            }
+        }
+        if let Some(revision) = change.objects.revision {
+            let stored = StoredRevision {
+                revision,
+                schema_level: proto::SCHEMA_LEVEL,
+            };
+            put_value(&transaction, ITEMS_REVISION, &to_json(ITEMS_REVISION, &stored)?)?;
+        }
+        if let Some(peers) = &change.peers {
+            let message = Desired {
+                peers: peers.clone(),
+                ..Desired::default()
+            };
+            put_value(&transaction, PEERS, &message.encode_to_vec())?;
+        }
+        if let Some(revision) = change.revision {
+            put_value(&transaction, REVISION, &revision.to_le_bytes())?;
+        }
+        if can_wait {
+            transaction.set_durability(Durability::None)?;
+        }
+        Ok(transaction.commit()?)
+    }
+}
