@@ -59,8 +59,21 @@ struct Global {
     config: Option<PathBuf>,
 }
 
-#[derive(Subcommand)]
-enum Verb {
+/// Makes `Verb`, and `VERBS` of the same lines.
+macro_rules! verbs {
+    ($($(#[$($attribute:tt)*])* $name:ident($($arguments:tt)*),)*) => {
+        #[derive(Subcommand)]
+        enum Verb {
+            $($(#[$($attribute)*])* $name($($arguments)*),)*
+        }
+
+        /// Each case's name, and what gives a command its arguments.
+        const VERBS: &[(&str, fn(clap::Command) -> clap::Command)] =
+            &[$((stringify!($name), <$($arguments)* as clap::Args>::augment_args),)*];
+    };
+}
+
+verbs! {
     /// Create or update what manifests describe: all of it or nothing
     Apply(verb::apply::Apply),
     /// Show what an apply would change

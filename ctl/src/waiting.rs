@@ -6,6 +6,7 @@ use model::rules::Progress;
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::Object;
+use rpc::v1::ListResponse;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::{Cluster, Query};
@@ -13,8 +14,23 @@ use crate::error::{CtlError, is_lost};
 use crate::output::Output;
 use crate::{age, target};
 
+const READY: &str = "to be ready";
+
 /// Watches one object until `judge` is content with it; it is asked with none while the object is not there.
 pub(crate) async fn until(
+    cluster: &Cluster,
+    key: &Key,
+    what: &str,
+    seconds: u64,
+    out: &mut Output,
+    judge: impl FnMut(Option<&Object>) -> Progress,
+) -> Result<(), CtlError> {
+    until_from(None, cluster, key, what, seconds, out, judge).await
+}
+
+/// The same, where it may be `known` what a list of it would say.
+async fn until_from(
+    mut known: Option<ListResponse>,
     cluster: &Cluster,
     key: &Key,
     what: &str,
@@ -41,7 +57,10 @@ pub(crate) async fn until(
         seconds,
     };
     loop {
-        let now = cluster.list(&query).await?;
+        let now = match known.take() {
+            Some(known) => known,
+            None => cluster.list(&query).await?,
+        };
         match judge(now.items.first()) {
             Progress::Reached => return Ok(()),
             Progress::Failed(why) => return Err(CtlError::refused(format!("{}: {why}", target::shown(key)))),
@@ -82,11 +101,36 @@ pub(crate) async fn until_ready(
     seconds: u64,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    until(cluster, key, "to be ready", seconds, out, |object| match object {
+    until(cluster, key, READY, seconds, out, readiness).await
+}
+
+/// The same of all that an apply has answered with, which led to `revision`.
+pub(crate) async fn until_all_ready(
+    cluster: &Cluster,
+    applied: Vec<Object>,
+    revision: u64,
+    seconds: u64,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    for (place, object) in applied.into_iter().enumerate() {
+        let key = object::key(&object);
+        // Just written, and nothing was waited for since.
+        let is_current = place == 0 && object::meta(&object).resource_version.parse() == Ok(revision);
+        let known = is_current.then(|| ListResponse {
+            items: vec![object],
+            revision,
+            ..ListResponse::default()
+        });
+        until_from(known, cluster, &key, READY, seconds, out, readiness).await?;
+    }
+    Ok(())
+}
+
+fn readiness(object: Option<&Object>) -> Progress {
+    match object {
         None => Progress::Failed("not found".to_owned()),
         Some(object) => object::progress(object, age::now()),
-    })
-    .await
+    }
 }
 
 /// Waits until an object is gone; another one of its name counts as gone.

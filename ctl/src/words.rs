@@ -1,13 +1,14 @@
 //! How the command line is read where people know kubectl's: flags take `=true` and `=false`, and a word that we do not have
 //! is answered with what does the same here.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
-use clap::{ArgAction, Command, FromArgMatches, Parser};
+use clap::{ArgAction, Args, Command, FromArgMatches, Parser, Subcommand};
 use model::{Kind, KindError};
 
-use crate::Arguments;
+use crate::{Arguments, Global, VERBS, Verb};
 
 const KUSTOMIZE: &str = "`kustomize build DIR | ctl apply -f -`";
 const SELECTOR: &str = "name one pod, or what has pods: `ctl logs deploy/NAME`";
@@ -54,8 +55,9 @@ const INSTEAD: &[(&str, &str, &str)] = &[
 
 /// What the words of a command line mean, the program's name being the first.
 pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
-    let matches = with_values(crate::command()).try_get_matches_from(words);
-    let read = matches.and_then(|matches| Arguments::from_arg_matches(&matches));
+    let by = |command| Arguments::from_arg_matches(&with_values(command).try_get_matches_from(words)?);
+    // Help, and what is wrong, are told by who knows all verbs.
+    let read = by(of_named_verbs(words)).or_else(|_| by(crate::command()));
     read.or_else(|error| match error.kind() {
         // The help is that of plain flags: nobody needs to know of `=true`.
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -66,6 +68,20 @@ pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
         }
         _ => Err(error),
     })
+}
+
+/// The command with only those verbs that are among the words: to make all takes as long as a call.
+fn of_named_verbs(words: &[OsString]) -> Command {
+    let words = words.iter().filter_map(|word| word.to_str());
+    let named: BTreeSet<&str> = words.filter(|word| Verb::has_subcommand(word)).collect();
+    let verbs = named.into_iter().filter_map(|word| {
+        let case = word.replace('-', "");
+        let (_, arguments) = VERBS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&case))?;
+        Some(arguments(Command::new(&*word.to_owned().leak())))
+    });
+    Global::augment_args(Command::new("ctl"))
+        .disable_help_subcommand(true)
+        .subcommands(verbs)
 }
 
 /// Lets each flag take a value, behind `=` alone, so that `-it` and `--wait pod/web` stay what they are.
@@ -165,5 +181,21 @@ mod tests {
             panic!("help is no verb")
         };
         assert!(!help.to_string().contains("true|false"), "{help}");
+    }
+
+    #[test]
+    fn a_verb_that_is_made_alone_is_what_it_is_among_all() {
+        let shape = |verb: &Command| {
+            verb.clone()
+                .about(None)
+                .long_about(None)
+                .render_long_help()
+                .to_string()
+        };
+        for verb in crate::command().get_subcommands() {
+            let alone = of_named_verbs(&words(&format!("ctl -n shop {0} {0}", verb.get_name())));
+            let alone: Vec<_> = alone.get_subcommands().map(shape).collect();
+            assert_eq!(alone, [shape(verb)]);
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tests::{Cluster, can_run, kernel, wait_for};
 
 /// Starts of each kind; enough for a median on a machine that does other work too.
-const ROUNDS: usize = 15;
+const ROUNDS: usize = 41;
 /// At most this part of podman's time.
 const BUDGET: f64 = 0.3;
 const BUDGET_MS: u32 = 25;
@@ -86,10 +86,15 @@ fn apply(cluster: &Cluster, round: usize) -> Duration {
              resources:\n        limits: {{cpu: 500m, memory: 64Mi}}\n"
         ),
     );
-    let path = path.display().to_string();
+    // By itself, as podman is: the harness would start `timeout` first.
+    let mut ctl = Command::new(tests::machine::binaries().join("ctl"));
+    ctl.args(["apply", "--wait", "-f"])
+        .arg(path)
+        .env("BULKHEAD_CONFIG", cluster.directory().join("config.yaml"));
     let started = Instant::now();
-    cluster.ok(&["apply", "--wait", "-f", &path]);
+    let output = ctl.output().expect("ctl");
     let time = started.elapsed();
+    assert!(output.status.success(), "{output:?}");
     cluster.ok(&["delete", &format!("pod/bench-{round}")]);
     time
 }

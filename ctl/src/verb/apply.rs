@@ -96,11 +96,10 @@ pub(crate) async fn run(
         .map_err(|status| refuse(cluster, &manifests, status))?;
     warn(&manifests, &response, out);
     let suffix = if dry_run { " (server dry run)" } else { "" };
+    let revision = response.revision;
     let applied = show(&args, response, suffix, out)?;
     if args.wait && !dry_run {
-        for object in &applied {
-            waiting::until_ready(cluster, &object::key(object), args.timeout, out).await?;
-        }
+        waiting::until_all_ready(cluster, applied, revision, args.timeout, out).await?;
     }
     Ok(())
 }
