@@ -175,12 +175,14 @@ impl Service {
     }
 }
 
+/// One that joins can be elected while its promotion is half done, and until that is over most of the earlier voters are needed too: of
+/// two, both. Shown as the leader it would be counted on, and whoever then took one of those away would stop the cluster for good.
 fn shown(member: MemberInfo, leader: Option<MemberId>, progress: Option<ProgressReply>) -> Member {
     let role = match &progress {
         None => "unreachable",
+        Some(_) if !member.voter => "learner",
         Some(_) if leader == Some(member.id) => "leader",
-        Some(_) if member.voter => "follower",
-        Some(_) => "learner",
+        Some(_) => "follower",
     };
     let schema_level = progress.map_or(0, |progress| progress.schema_level.max(SCHEMA_LEVEL_MIN));
     let progress = progress.unwrap_or_default();
@@ -239,16 +241,23 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_member_that_does_not_answer_is_unreachable_whoever_it_was() {
-        let member = |id, voter| MemberInfo {
+    /// While member 1 leads.
+    fn role(id: MemberId, voter: bool, answers: bool) -> String {
+        let member = MemberInfo {
             id,
             member: crate::raft::Member::default(),
             voter,
         };
-        let role = |id, voter, there: bool| {
-            shown(member(id, voter), Some(1), there.then(ProgressReply::default)).role
-        };
+        shown(member, Some(1), answers.then(ProgressReply::default)).role
+    }
+
+    #[test]
+    fn a_leader_whose_vote_is_not_certain_is_not_counted_on() {
+        assert_eq!(role(1, false, true), "learner");
+    }
+
+    #[test]
+    fn a_member_that_does_not_answer_is_unreachable_whoever_it_was() {
         assert_eq!(role(1, true, true), "leader");
         assert_eq!(role(2, true, true), "follower");
         assert_eq!(role(3, false, true), "learner");
