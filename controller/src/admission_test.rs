@@ -473,6 +473,16 @@ fn an_owner_has_to_be_there_and_stays_when_it_is_not_named() {
         outcomes(&cluster.apply(&[item(map("owned", "", "1"))], "r3")),
         ["unchanged"]
     );
+    let owners = |cluster: &Cluster| {
+        let owned = cluster.get(Kind::ConfigMap, "owned");
+        object::meta(&owned).owner_references.len()
+    };
+    cluster.apply(&[in_mode("REPLACE", map("owned", "", "2"))], "r4");
+    assert_eq!(owners(&cluster), 1);
+    let mut released = cluster.get(Kind::ConfigMap, "owned");
+    object::meta_mut(&mut released).owner_references.clear();
+    cluster.apply(&[in_mode("REPLACE", released)], "r5");
+    assert_eq!(owners(&cluster), 0, "it was read with its owner");
 }
 
 #[test]

@@ -545,11 +545,11 @@ fn finalizes(object: &Object, live: &Object) -> bool {
 }
 
 /// What stays when a replacement does not speak of it. (Labels and annotations of the cluster's own the state itself keeps.) An
-/// undo speaks of all that people write.
+/// undo speaks of all that people write, and whoever names a resourceVersion has seen the owners: to leave them out releases it.
 fn keep(object: &mut Object, live: &Object, undoes: bool) {
     let owners = &object::meta(live).owner_references;
     let meta = object::meta_mut(object);
-    if meta.owner_references.is_empty() && !undoes {
+    if meta.owner_references.is_empty() && meta.resource_version.is_empty() && !undoes {
         meta.owner_references.clone_from(owners);
     }
     if let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut object.object, &live.object) {
