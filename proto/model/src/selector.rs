@@ -292,6 +292,7 @@ impl Fields {
             {
                 return Ok(()); // what it says is known to its definition
             }
+            let path = meant(kind, path);
             let mut message = schema::Outline::find(&kind.message());
             for (step, name) in path.iter().enumerate() {
                 let Some(field) = message.and_then(|message| message.field(name)) else {
@@ -331,17 +332,20 @@ impl Fields {
         self.terms.iter().find(named).map(|(_, _, name)| name.as_str())
     }
 
-    /// Whether this object is meant. An absent field is the empty text.
+    /// Whether this object is meant. An absent field is the empty text; a number or a flag that is not written has its zero too.
     pub fn matches(&self, object: &Object) -> bool {
         if self.terms.is_empty() {
             return true;
         }
+        let Some(kind) = crate::object::try_kind(object) else {
+            return false;
+        };
         let meta = crate::object::meta(object);
         // The usual fields without making JSON of a whole object.
         let mut tree = None;
         let pod = crate::object::of::<proto::v1::Pod>(object);
         self.terms.iter().all(|(path, equal, wanted)| {
-            let path: Vec<&str> = path.iter().map(String::as_str).collect();
+            let path = meant(kind, path);
             let found = match (path.as_slice(), pod) {
                 (["metadata", "name"], _) => meta.name == *wanted || is_of(object, wanted),
                 (["metadata", "namespace"], _) => meta.namespace == *wanted,
@@ -352,10 +356,39 @@ impl Fields {
                 (["status", "phase"], Some(pod)) => {
                     pod.status.as_ref().map_or("", |status| &status.phase) == wanted
                 }
-                (path, _) => text_at(tree.get_or_insert_with(|| write::json(object)), path) == *wanted,
+                (path, _) => {
+                    let text = text_at(tree.get_or_insert_with(|| write::json(object)), path);
+                    text == *wanted || (text.is_empty() && zero(kind, path) == Some(wanted))
+                }
             };
             found == *equal
         })
+    }
+}
+
+/// The field that a path stands for: a few have another name in selectors (Kubernetes, "Field Selectors", supported fields).
+fn meant(kind: Kind, path: &[String]) -> Vec<&str> {
+    let path: Vec<&str> = path.iter().map(String::as_str).collect();
+    match (kind, path.as_slice()) {
+        (Kind::Job, ["status", "successful"]) => vec!["status", "succeeded"],
+        (Kind::Event, ["source"]) => vec!["source", "component"],
+        _ => path,
+    }
+}
+
+/// What a flag or a number is that JSON leaves out; none where silence is something else than that.
+fn zero(kind: Kind, path: &[&str]) -> Option<&'static str> {
+    use schema::Type;
+
+    let (last, around) = path.split_last()?;
+    let mut message = schema::Outline::find(&kind.message())?;
+    for name in around {
+        message = message.field(name)?.holds.message()?;
+    }
+    match message.field(last).filter(|field| !field.has_presence)?.holds {
+        Type::Bool => Some("false"),
+        Type::Int32 | Type::Int64 | Type::Uint32 | Type::Uint64 => Some("0"),
+        Type::String | Type::Bytes | Type::Message(_) | Type::Other => None,
     }
 }
 
@@ -455,6 +488,26 @@ mod tests {
             "metadata.labels=x",
         ] {
             assert!(told(Kind::Pod, text).contains("not a single value"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_flag_or_a_number_that_nobody_has_set_is_found_by_its_zero() {
+        for (kind, text, hit) in [
+            (Kind::Node, "spec.unschedulable=false", true),
+            (Kind::Node, "spec.unschedulable!=false", false),
+            (Kind::Node, "spec.unschedulable=true", false),
+            (Kind::Pod, "spec.hostNetwork=false", true),
+            (Kind::Pod, "spec.hostname=false", false),
+            (Kind::Pod, "spec.activeDeadlineSeconds=0", false),
+            (Kind::ReplicaSet, "status.readyReplicas=0", true),
+            (Kind::Job, "status.successful=0", true),
+            (Kind::Job, "status.successful=1", false),
+            (Kind::Event, "source=", true),
+        ] {
+            let fields = Fields::parse(text).unwrap();
+            assert_eq!(fields.fits(kind), Ok(()), "{text}");
+            assert_eq!(fields.matches(&object::named(kind, "", "a")), hit, "{text}");
         }
     }
 

@@ -73,7 +73,9 @@ fn forms(tools: &Tools) {
     let named = tools.kubectl("get pods --field-selector=metadata.name=echo,spec.nodeName=node-1 -o name");
     assert_eq!(named, "pod/echo\n");
     assert_eq!(
-        tools.kubectl("get nodes -o jsonpath={.items[*].metadata.name}"),
+        tools.kubectl(
+            "get nodes --field-selector=spec.unschedulable=false -o jsonpath={.items[*].metadata.name}"
+        ),
         "node-1"
     );
     tools.refuses(
