@@ -136,6 +136,12 @@ fn auth(tools: &Tools) {
     assert!(no.code == 1 && no.stdout.starts_with("no"), "{no:?}");
     tools.refuses("get pods --as=ann", "Forbidden");
 
+    tools.kubectl("create clusterrolebinding asks --clusterrole=system:auth-delegator --user=vault");
+    tools.says(
+        "auth can-i create tokenreviews.authentication.k8s.io --as=vault",
+        "yes",
+    );
+
     let token = tools.kubectl("create token robot");
     tools.kubectl(&format!("config set-credentials robot --token={token}"));
     tools.says("--user=robot get pods", "echo");

@@ -1,4 +1,4 @@
-//! Roles that every cluster has: Kubernetes' cluster-admin, admin, edit and view, over the resources that there are here; and
+//! Roles that every cluster has: Kubernetes' cluster-admin, admin, edit, view and system:auth-delegator, over the resources that there are here; and
 //! its priority classes and storage classes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -170,7 +170,20 @@ fn make() -> Vec<Object> {
         rules: everything(),
         ..Default::default()
     };
-    let roles = [cluster_admin].into_iter().chain(view).chain(edit).chain(admin);
+    // Charts bind it for programs that ask whose a token is and what that one may: Vault, proxies before metrics.
+    let delegator = ClusterRole {
+        metadata: Some(meta("system:auth-delegator")),
+        rules: vec![
+            rule(&["authentication.k8s.io"], &["tokenreviews"], &["create"]),
+            rule(&["authorization.k8s.io"], &["subjectaccessreviews"], &["create"]),
+        ],
+        ..Default::default()
+    };
+    let roles = [cluster_admin, delegator]
+        .into_iter()
+        .chain(view)
+        .chain(edit)
+        .chain(admin);
     let binding = ClusterRoleBinding {
         metadata: Some(meta("cluster-admin")),
         role_ref: Some(RoleRef {
