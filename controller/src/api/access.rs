@@ -9,7 +9,7 @@
 //! | Top | list of the pods or nodes |
 //! | Delete | delete of each object |
 //! | Evict | create of `pods/eviction`, or delete of the pod |
-//! | Scale | get of the object, update of its `scale` |
+//! | Scale | get of the object, update or patch of its `scale` |
 //! | SetSchedulable, Rollback | patch |
 //! | Logs, Describe | get of `pods/log` |
 //! | Exec | create of `pods/exec`, or of `pods/attach` |
@@ -308,10 +308,15 @@ pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<N
     }))
 }
 
-pub(super) fn scale(request: &ScaleRequest) -> Result<Vec<Need>, Status> {
+/// `kubectl scale` patches and autoscalers update; roles name the one or the other, and both do the same.
+pub(super) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<Vec<Need>, Status> {
     let (kind, key) = super::key(request.key.as_ref())?;
     let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
-    Ok(vec![right(0, to("get")), right(0, to("update").part("scale"))])
+    let change = match rbac::allows(state, who, &to("patch").part("scale")) {
+        Some(_) => to("patch"),
+        None => to("update"),
+    };
+    Ok(vec![right(0, to("get")), right(0, change.part("scale"))])
 }
 
 pub(super) fn set_schedulable(request: &SetSchedulableRequest) -> Vec<Need> {

@@ -71,8 +71,9 @@ impl Api for Service {
     async fn scale(&self, request: Request<ScaleRequest>) -> Result<Response<Object>, Status> {
         let asker = Asker::of(request.extensions())?;
         let request = request.into_inner();
-        let needs = access::scale(&request)?;
-        let admitted = self.admit(Call::writes("Scale"), asker, |_| Ok(needs)).await?;
+        let who = asker.who.clone();
+        let needs = |state: &_| access::scale(state, &who, &request);
+        let admitted = self.admit(Call::writes("Scale"), asker, needs).await?;
         let by = By::new(&admitted.who, "scale");
         admitted
             .done(self.do_scale(&request, &by).await)

@@ -187,9 +187,48 @@ fn patch(tools: &Tools) {
     assert_eq!(spec["template"]["spec"]["containers"][0]["image"], "hello:2");
 }
 
+/// Kubernetes has none of these in a template, so no client takes them back.
+fn defaults(tools: &Tools) {
+    let plain = applied(tools, "implied");
+    let with = |fields: &str| {
+        tools.write("implied", &format!("{plain}        {fields}\n"));
+        tools.kubectl("apply -f implied");
+        tools.get("deployment implied")["spec"]["template"]["spec"].take()
+    };
+    assert_eq!(with("securityContext: {privileged: true}")["hostUsers"], true);
+    assert_eq!(with("resources: {limits: {memory: 1Gi}}")["hostUsers"], false);
+    let larger = with("resources: {limits: {memory: 2Gi}}");
+    assert_eq!(larger["containers"][0]["resources"]["requests"]["memory"], "2Gi");
+    let smaller = tools.run("set resources deployment implied --limits=memory=64Mi");
+    assert!(
+        smaller.code == 0 && smaller.stderr.contains("requests[memory]: was"),
+        "{smaller:?}"
+    );
+}
+
+fn service_type(tools: &Tools) {
+    tools.kubectl("create service nodeport typed --tcp=80:8080");
+    let before = tools.get("service typed")["spec"].take();
+    assert_eq!(before["clusterIPs"], json!([before["clusterIP"]]));
+    tools.kubectl(r#"patch service typed -p {"spec":{"type":"ClusterIP"}}"#);
+    let after = tools.get("service typed")["spec"].take();
+    assert!(
+        after["clusterIP"] == before["clusterIP"] && after["ports"][0]["nodePort"].is_null(),
+        "{after}"
+    );
+    tools.kubectl(
+        r#"patch service typed -p {"spec":{"type":"ExternalName","externalName":"a.example","clusterIP":""}}"#,
+    );
+    assert!(tools.get("service typed")["spec"]["clusterIPs"].is_null());
+    tools.kubectl("delete service typed");
+}
+
 fn scale(tools: &Tools) {
     applied(tools, "scaled");
-    tools.kubectl("scale deployment/scaled --replicas=1");
+    tools.kubectl("create role scaler --verb=get,patch --resource=deployments/scale");
+    tools.kubectl("create rolebinding scaler --role=scaler --user=sam");
+    tools.kubectl("create rolebinding sam --clusterrole=view --user=sam");
+    tools.kubectl("scale deployment/scaled --replicas=1 --as=sam");
     tools.refuses(
         "scale deployment/scaled --current-replicas=2 --replicas=0",
         "Expected replicas to be 2, was 1",
