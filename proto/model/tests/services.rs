@@ -318,3 +318,18 @@ fn endpoints_lead_nowhere_that_means_something_else_to_a_node() {
         check(&slice(rest), path, message);
     }
 }
+
+/// As `kubectl patch`, `kubectl apply` and `ctl edit` change it: all else is as it was read.
+#[test]
+fn a_change_of_the_type_alone_is_not_refused_for_what_the_old_type_brought() {
+    let before = read("type: LoadBalancer, clusterIP: 10.96.0.8, ports: [{port: 80, nodePort: 30080}]");
+    let changed = |kind: &str, node_port: u16| {
+        let mut after = model::write::json(&before);
+        after["spec"]["type"] = kind.into();
+        after["spec"]["ports"][0]["nodePort"] = node_port.into();
+        model::read::changed("f.json", after.to_string().as_bytes(), &before).map(drop)
+    };
+    assert_eq!(changed("NodePort", 30080), Ok(()));
+    assert_eq!(changed("ClusterIP", 30080), Ok(()));
+    assert!(changed("ClusterIP", 30081).is_err(), "this one was written anew");
+}

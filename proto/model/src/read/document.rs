@@ -2,12 +2,14 @@
 
 use std::rc::Rc;
 
+use proto::v1::object::Object as Any;
+
 use super::tree::{Entry, Node, Value};
 use super::walk::{self, Walk};
 use super::{
     DEPTH_MAX, Manifest, NODES_MAX, Position, REFUSALS_MAX, Reader, Rules, nearest_position, parent, refusal,
 };
-use crate::kinds::horizontal_pod_autoscaler;
+use crate::kinds::{horizontal_pod_autoscaler, job, service};
 use crate::{Kind, KindError, default, object, schema, text, validate};
 
 /// What a list may have besides its items.
@@ -165,6 +167,7 @@ impl Reader<'_> {
         let Some(message) = message else { return };
         let mut object = schema::decoded(&message, kind);
         horizontal_pod_autoscaler::read_older(&mut object);
+        job::forget_made_selector(&mut object);
         if !kind.namespaced() {
             // Kubernetes clears it too: tools write the namespace into everything, the Namespace itself included.
             object::meta_mut(&mut object).namespace.clear();
@@ -172,7 +175,13 @@ impl Reader<'_> {
         let mut defaulted = object.clone();
         default::object(&mut defaulted);
         let errors = match self.rules {
-            Rules::OfChange(before) => validate::changed(before, &defaulted),
+            Rules::OfChange(before) => {
+                // As the cluster will, or a new type would be refused for the node ports that came with the old one.
+                if let (Some(Any::Service(new)), Some(old)) = (&mut defaulted.object, object::of(before)) {
+                    service::follow(new, old);
+                }
+                validate::changed(before, &defaulted)
+            }
             Rules::OfWhole => validate::object(&defaulted),
             Rules::None => Vec::new(),
         };
