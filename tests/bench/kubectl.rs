@@ -191,7 +191,8 @@ async fn pages(rest: &Rest) -> anyhow::Result<()> {
     let mut go_on = String::new();
     loop {
         let path = format!("/api/v1/namespaces/default/pods?limit=500&continue={go_on}");
-        let page = rest.get(&path, TABLE).await?.bytes().await?;
+        let headers = [("accept", TABLE), ("kubectl-command", "kubectl get")];
+        let page = rest.get_with(&path, &headers).await?.bytes().await?;
         let head = String::from_utf8_lossy(&page[..page.len().min(1024)]);
         let Some((_, token)) = head.split_once(r#""continue":""#) else {
             return Ok(());

@@ -69,7 +69,12 @@ impl Rest {
 
     /// The answer to a GET, which must succeed; nothing of its body is read yet.
     pub async fn get(&self, path: &str, accept: &str) -> anyhow::Result<Answer> {
-        let (response, _) = self.begin("GET", path, &[("accept", accept)]).await?;
+        self.get_with(path, &[("accept", accept)]).await
+    }
+
+    /// The same with any headers.
+    pub async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> anyhow::Result<Answer> {
+        let (response, _) = self.begin("GET", path, headers).await?;
         let answer = Answer::new(response.await?);
         ensure!(answer.code == 200, "GET {path}: {}", answer.code);
         Ok(answer)

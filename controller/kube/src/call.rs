@@ -17,7 +17,7 @@ use crate::{Channel, Door};
 /// Before the names of headers by which somebody acts as somebody else. The API carries them out, or refuses what it does not know of them.
 const IMPERSONATION: &str = "impersonate-";
 /// What `kubectl` says that it does, as `kubectl rollout`.
-const COMMAND: &str = "kubectl-command";
+pub(crate) const COMMAND: &str = "kubectl-command";
 
 /// A request.
 pub(crate) struct Call {

@@ -190,7 +190,7 @@ impl Custom {
         let cells = table::cells(&self.version(), &whole, now);
         let object = match included {
             Included::Nothing => Value::Null,
-            Included::Metadata => shown::metadata(&whole),
+            Included::Labels | Included::Metadata => shown::metadata(&whole),
             Included::Object => whole,
         };
         json!({ "cells": cells, "object": object })

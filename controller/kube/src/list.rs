@@ -17,7 +17,7 @@ use crate::call::Call;
 use crate::failure::{self, Failure};
 use crate::place::Target;
 use crate::query::Query;
-use crate::shown;
+use crate::shown::{self, Form, Included};
 
 /// Objects that are written in place; more take the processor for a while, off the threads that serve connections.
 const IN_PLACE_MAX: usize = 50;
@@ -25,6 +25,8 @@ const IN_PLACE_MAX: usize = 50;
 const TRIES_MAX: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
 const PASSING: [StatusCode; 2] = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
+/// What `kubectl get` asks for unless `--chunk-size` says otherwise.
+const KUBECTL_LIMIT: u64 = 500;
 
 /// Text that was made of an answer of the API. That counts against its caller for as long as there are its extensions: until this is sent.
 struct Unsent {
@@ -138,7 +140,7 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
     let go_on = call.query.text("continue");
     let request = ListRequest {
         stale: wanted == Wanted::Any,
-        limit: u32::try_from(limit).unwrap_or(u32::MAX),
+        limit: page_size(call.form, limit),
         r#continue: go_on.to_owned(),
         ..request(call, target)?
     };
@@ -184,6 +186,15 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
         begun, more,
     ))));
     Ok(shown::with_body(StatusCode::OK, "application/json", body))
+}
+
+/// Deviation: the tables of `kubectl get` come in the largest pages that the API has, where nobody chose their size. kubectl asks for no
+/// more than five pages a second, so 150,000 pods would take a minute. Servers are free to send more (Kubernetes, `ListOptions.limit`).
+fn page_size(form: Form, limit: u64) -> u32 {
+    match (form, limit) {
+        (Form::Table(Included::Labels), KUBECTL_LIMIT) => u32::MAX,
+        _ => u32::try_from(limit).unwrap_or(u32::MAX),
+    }
 }
 
 /// Another page of a list that is written whole, and where it goes on.
@@ -267,6 +278,21 @@ mod tests {
         ] {
             assert!(Wanted::parse(&Query::parse(wrong)).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn only_the_tables_of_kubectl_get_have_larger_pages_and_only_where_nobody_chose() {
+        let size = |command: &'static str, accept: &'static str, limit| {
+            let headers = [("kubectl-command", command), ("accept", accept)];
+            let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            let form = Form::parse(&headers.into_iter().collect(), &Query::parse("")).unwrap();
+            page_size(form, limit)
+        };
+        let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+        assert_eq!(size("kubectl get", table, 500), u32::MAX);
+        assert_eq!(size("kubectl get", table, 499), 499);
+        assert_eq!(size("kubectl get", "application/json", 500), 500);
+        assert_eq!(size("", table, 500), 500);
     }
 
     #[test]

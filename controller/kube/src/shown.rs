@@ -10,10 +10,11 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use model::kinds::horizontal_pod_autoscaler::OLDER_VERSION;
 use model::{Kind, default, object, write};
-use proto::v1::Object;
+use proto::v1::{Object, ObjectMeta};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
+use crate::call::COMMAND;
 use crate::failure::{self, Failure};
 use crate::query::Query;
 use crate::{VERSION, table};
@@ -43,6 +44,8 @@ pub(crate) enum Form {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Included {
     Nothing,
+    /// Of its metadata the name, the namespace and the labels.
+    Labels,
     Metadata,
     Object,
 }
@@ -62,6 +65,8 @@ impl Form {
             }
         });
         match (wanted.unwrap_or(Self::Whole), query.text("includeObject")) {
+            // It shows nothing else of them, and reads each row's object three times: that is most of its time.
+            (Self::Table(_), "") if is_kubectl_get(headers) => Ok(Self::Table(Included::Labels)),
             (Self::Table(_), "" | "Metadata") => Ok(Self::Table(Included::Metadata)),
             (Self::Table(_), "None") => Ok(Self::Table(Included::Nothing)),
             (Self::Table(_), "Object") => Ok(Self::Table(Included::Object)),
@@ -98,7 +103,7 @@ impl Form {
             Self::Older => append(&older(self::object(object)), text),
             Self::Metadata => {
                 default::object(&mut object);
-                metadata_alone(&object, text);
+                metadata_alone(object::meta(&object), text);
             }
             Self::Table(included) => {
                 text.extend(br#"{"cells":"#);
@@ -106,7 +111,8 @@ impl Form {
                 text.extend(br#","object":"#);
                 match included {
                     Included::Nothing => text.extend(b"null"),
-                    Included::Metadata => metadata_alone(&object, text),
+                    Included::Labels => labels_alone(&mut object, text),
+                    Included::Metadata => metadata_alone(object::meta(&object), text),
                     Included::Object => Self::Whole.item(object, now, text),
                 }
                 text.push(b'}');
@@ -192,7 +198,7 @@ pub(crate) fn metadata(object: &Value) -> Value {
 }
 
 /// The same without writing the rest, which is most of a pod.
-fn metadata_alone(object: &Object, text: &mut Vec<u8>) {
+fn metadata_alone(metadata: &ObjectMeta, text: &mut Vec<u8>) {
     for part in [
         r#"{"kind":"PartialObjectMetadata","apiVersion":""#,
         META,
@@ -200,8 +206,23 @@ fn metadata_alone(object: &Object, text: &mut Vec<u8>) {
     ] {
         text.extend_from_slice(part.as_bytes());
     }
-    write::client_metadata(object::meta(object), text);
+    write::client_metadata(metadata, text);
     text.push(b'}');
+}
+
+fn labels_alone(object: &mut Object, text: &mut Vec<u8>) {
+    let whole = std::mem::take(object::meta_mut(object));
+    let shown = ObjectMeta {
+        name: whole.name,
+        namespace: whole.namespace,
+        labels: whole.labels,
+        ..ObjectMeta::default()
+    };
+    metadata_alone(&shown, text);
+}
+
+fn is_kubectl_get(headers: &HeaderMap<HeaderValue>) -> bool {
+    headers.get(COMMAND).is_some_and(|said| said == "kubectl get")
 }
 
 /// An object as Kubernetes' own server writes it, whichever version stored it: with all defaults, as clients follow pointers to them.
@@ -549,6 +570,7 @@ mod tests {
             let bare = json!({ "cells": table::cells(&one, 0), "object": null });
             assert_eq!(row(Included::Nothing), bare);
             assert_eq!(row(Included::Metadata)["object"]["metadata"]["name"], "a\"b");
+            assert_eq!(row(Included::Labels)["object"]["metadata"]["name"], "a\"b");
             assert_eq!(row(Included::Object)["object"], whole);
         }
     }
