@@ -8,6 +8,7 @@
 //! What always holds: a request that asks for more than is carried out is refused by a `Status`; nothing in it is ignored that would
 //! change what it means.
 
+mod amendment;
 mod body;
 mod call;
 mod custom;

@@ -14,13 +14,12 @@ use proto::v1::{Object, ObjectMeta};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
+use crate::amendment::amendment;
 use crate::call::COMMAND;
 use crate::failure::{self, Failure};
 use crate::query::Query;
-use crate::{VERSION, table};
+use crate::table;
 
-/// How nodes call what runs their containers; Kubernetes has `containerd://2.1.0` there.
-pub(crate) const RUNTIME: &str = concat!("bulkhead://", env!("CARGO_PKG_VERSION"));
 /// Group of tables and of objects without all but their metadata.
 pub(crate) const META: &str = "meta.k8s.io/v1";
 
@@ -233,54 +232,6 @@ pub(crate) fn object(mut object: Object) -> Value {
         amend(&mut value);
     }
     value
-}
-
-/// Of the few kinds of which clients ask for more than the schema says. Others are written without a tree.
-fn amendment(object: &Object) -> Option<fn(&mut Value)> {
-    match object::try_kind(object)? {
-        Kind::Node => Some(amend_node),
-        Kind::PodDisruptionBudget | Kind::Service => Some(amend_conditions),
-        Kind::ControllerRevision => Some(amend_revision),
-        _ => None,
-    }
-}
-
-/// Names that say what is not here; clients ask for each.
-fn amend_node(node: &mut Value) {
-    if let Some(info) = node
-        .pointer_mut("/status/nodeInfo")
-        .filter(|info| info.is_object())
-    {
-        info["kubeletVersion"] = VERSION.into();
-        info["kubeProxyVersion"] = VERSION.into();
-        info["containerRuntimeVersion"] = RUNTIME.into();
-        info["systemUUID"] = info["machineID"].clone();
-    }
-}
-
-/// Conditions of Kubernetes' newer type, in which each of these is required.
-fn amend_conditions(object: &mut Value) {
-    let made = object["metadata"]["creationTimestamp"].clone();
-    let conditions = object
-        .pointer_mut("/status/conditions")
-        .and_then(Value::as_array_mut);
-    for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
-        for (name, unsaid) in [
-            ("reason", "".into()),
-            ("message", "".into()),
-            ("lastTransitionTime", made.clone()),
-        ] {
-            condition.entry(name).or_insert(unsaid);
-        }
-    }
-}
-
-/// With Kubernetes it is a patch of what has the revision: `kubectl rollout undo` sends it back as it is.
-fn amend_revision(revision: &mut Value) {
-    if let Some(template) = revision.pointer("/data/template").cloned() {
-        revision["data"] = json!({ "spec": { "template": template } });
-        revision["data"]["spec"]["template"]["$patch"] = "replace".into();
-    }
 }
 
 /// An autoscaler of autoscaling/v2 in the words of v1, which knows of cpu alone.

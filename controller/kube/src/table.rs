@@ -5,7 +5,7 @@ use model::{Kind, object};
 use proto::v1::Object;
 use serde_json::{Value, json};
 
-use crate::shown::RUNTIME;
+use crate::amendment::RUNTIME;
 
 /// What stands for nothing in kubectl's tables.
 const NONE: &str = "<none>";

@@ -9,7 +9,7 @@ pub(crate) use index::{due, hostname, identify, is_indexed, pending, strip, succ
 use std::collections::BTreeMap;
 
 use model::indexes::Indexes;
-use model::kinds::job::{BACKOFF_LIMIT, replaces_ended};
+use model::kinds::job::{BACKOFF_LIMIT, CONTROLLER_UID, replaces_ended};
 use proto::v1::{Job, JobSpec, JobStatus, PodTemplateSpec};
 
 use crate::conditions;
@@ -84,7 +84,7 @@ pub(crate) fn template(job: &Job) -> PodTemplateSpec {
     let is_chosen = spec.is_some_and(|spec| spec.manual_selector);
     if let Some(meta) = job.metadata.as_ref().filter(|_| !is_chosen) {
         let labels: BTreeMap<String, String> = [
-            ("batch.kubernetes.io/controller-uid", &meta.uid),
+            (CONTROLLER_UID, &meta.uid),
             ("batch.kubernetes.io/job-name", &meta.name),
             // As they were called before.
             ("controller-uid", &meta.uid),

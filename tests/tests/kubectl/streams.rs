@@ -11,6 +11,7 @@ use crate::{MINUTE, Row};
 
 pub(crate) const ROWS: &[Row] = &[
     ("logs", logs),
+    ("logs of a job", job_logs),
     ("exec", exec),
     ("exec that nobody reads", unread),
     ("cp", copy),
@@ -35,6 +36,16 @@ fn logs(tools: &Tools) {
     assert!(following.until("three").ends_with("Z three"));
     tools.kubectl("exec echo -- sh -c 'echo four > /proc/1/fd/1'");
     following.until("Z four");
+}
+
+/// Pods that run come first for kubectl, if it takes them for the Job's.
+fn job_logs(tools: &Tools) {
+    tools.kubectl("create job report --image=hello:1 -- echo reported");
+    tools.kubectl("wait --for=condition=Complete job/report --timeout=50s");
+    assert_eq!(tools.kubectl("logs job/report"), "reported\n");
+    tools.kubectl("label job report read=yes");
+    tools.told("replace -f -", &tools.kubectl("get job report -o yaml"));
+    tools.kubectl("delete job report");
 }
 
 fn exec(tools: &Tools) {

@@ -2,7 +2,8 @@
 
 mod policy;
 
-use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, PodTemplate, PodTemplateSpec};
+use proto::v1::object::Object as Any;
+use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, Object, PodTemplate, PodTemplateSpec};
 
 use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
 use crate::validate::{Errors, pod};
@@ -14,6 +15,8 @@ pub const BACKOFF_LIMIT: i32 = 6;
 pub const INDEXED: &str = "Indexed";
 /// Label and annotation of a pod: its part.
 pub const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
+/// Label of a pod: the uid of its Job, unless that has a selector of somebody's own.
+pub const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
 
 /// Condition of a pod that its Job has given up: it ends, and its logs stay.
 pub const GIVEN_UP: &str = "bulkhead.io/GivenUp";
@@ -200,6 +203,20 @@ pub(super) fn check(errors: &mut Errors, path: &str, spec: &JobSpec) {
         (selector, true) => workload::selector(errors, selector.as_ref(), spec.template.as_ref()),
     }
     template(errors, &format!("{path}.template"), spec.template.as_ref());
+}
+
+/// Clients of Kubernetes' API are shown the selector by which they find the pods of a Job, and send it back. It is not stored.
+pub(crate) fn forget_made_selector(object: &mut Object) {
+    let Some(Any::Job(job)) = &mut object.object else {
+        return;
+    };
+    if let (Some(meta), Some(spec)) = (&job.metadata, &mut job.spec)
+        && !spec.manual_selector
+    {
+        let made = [(CONTROLLER_UID.to_owned(), meta.uid.clone())].into();
+        spec.selector
+            .take_if(|selector| selector.match_labels == made && selector.match_expressions.is_empty());
+    }
 }
 
 /// Whether a pod that is to go is followed by another only when it has ended.

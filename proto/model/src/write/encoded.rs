@@ -14,14 +14,17 @@ use crate::time;
 use crate::wire::{self, Fields, Value};
 
 /// Fields that the types of Kubernetes' clients ask for, also where they say nothing; that of Python refuses a whole list without
-/// them. Those that people may want to see so too are `always` in the schema.
-const REQUIRED: [(&str, &[&str]); 13] = [
+/// them, programs follow pointers, and JSON patches name paths. Those that people may want to see so too are `always` in the schema.
+const REQUIRED: [(&str, &[&str]); 16] = [
     ("bulkhead.v1.Condition", &["type", "status"]),
+    ("bulkhead.v1.Container", &["resources"]),
     ("bulkhead.v1.ContainerStatus", &["name", "image", "imageID"]),
+    ("bulkhead.v1.CronJobSpec", &["suspend"]),
     ("bulkhead.v1.EndpointPort", &["name"]), // `kubectl describe service` follows its pointer
     ("bulkhead.v1.Event", &["metadata", "involvedObject"]),
     ("bulkhead.v1.HTTPHeader", &["name", "value"]),
     ("bulkhead.v1.HostIP", &["ip"]),
+    ("bulkhead.v1.JobSpec", &["suspend"]),
     ("bulkhead.v1.NodeAddress", &["type", "address"]),
     (
         "bulkhead.v1.NodeSystemInfo",
