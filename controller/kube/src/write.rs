@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use crate::body::{How, Patch};
 use crate::call::Call;
 use crate::custom::{self, own_name};
-use crate::failure::{self, Failure};
+use crate::failure::{self, Failure, Subject};
 use crate::place::Target;
 use crate::{list, shown};
 
@@ -167,12 +167,21 @@ fn given(
 
 /// The object that a body says. What is wrong with one that is there already, `before`, may stay.
 fn read(target: &Target, body: Value, before: Option<&Object>) -> Result<Object, Failure> {
+    // The path of a new object has no name.
+    let name = match target.name.as_str() {
+        "" => model::text::shown(body["metadata"]["name"].as_str().unwrap_or_default()),
+        name => name.to_owned(),
+    };
+    let subject = Subject {
+        name: &name,
+        ..target.subject()
+    };
     let text = text(target, body)?;
     let manifests = match before {
         Some(before) => read::changed("body", text.as_bytes(), before),
         None => read::manifests("body", text.as_bytes()),
     };
-    one(manifests.map_err(|refusals| target.subject().refused(&refusals))?).map(|manifest| manifest.object)
+    one(manifests.map_err(|refusals| subject.refused(&refusals))?).map(|manifest| manifest.object)
 }
 
 fn one(mut manifests: Vec<Manifest>) -> Result<Manifest, Failure> {

@@ -148,6 +148,7 @@ fn create(tools: &Tools) {
         let made: Value = serde_json::from_str(&made).expect("JSON");
         assert_eq!(made.pointer(pointer), Some(&wanted), "{words}: {made}");
     }
+    tools.refuses("create configmap No_Name", r#"ConfigMap "No_Name" is invalid"#);
     tools.says("expose deployment a --name=b -n made -o yaml", "targetPort: 80");
     tools.says("autoscale deployment a --max=3 -n made -o yaml", "maxReplicas: 3");
     tools.kubectl("delete namespace made --wait=false");
