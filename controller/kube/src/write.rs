@@ -3,7 +3,7 @@
 use http::header::WARNING;
 use http::{HeaderValue, Method, Response, StatusCode};
 use model::read::Manifest;
-use model::{object, patch, read, write};
+use model::{Kind, object, patch, read, write};
 use proto::v1::Object;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, Warning};
 use serde_json::Value;
@@ -77,7 +77,7 @@ pub(crate) async fn patch(
     for _ in 0..ATTEMPTS_MAX {
         let live = list::get(call, target, false).await?;
         let version = object::meta(&live).resource_version.clone();
-        let patched = patched(target, &live, &patch.value, how)?;
+        let (patched, adjusted) = patched(target, &live, &patch.value, how)?;
         let (object, warnings) = given(call, target, patched, Some(&live))?;
         // The patch may say itself of which form it is. And where the object is as it was, something else speaks against it.
         let is_final = object::meta(&object).resource_version != version || before == version;
@@ -85,7 +85,7 @@ pub(crate) async fn patch(
             Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => before = version,
             answer => {
                 let mut answer = answer?;
-                answer.warnings.extend(warnings);
+                answer.warnings.extend(warnings.into_iter().chain(adjusted));
                 return written(call, target, answer, StatusCode::OK);
             }
         }
@@ -95,16 +95,40 @@ pub(crate) async fn patch(
     ))
 }
 
-/// What a patch makes of an object as clients see it: with its defaults, and without what nobody but the cluster writes.
-fn patched(target: &Target, live: &Object, patch: &Value, how: patch::Patch) -> Result<Value, Failure> {
+/// What a patch makes of an object as clients see it: with its defaults, and without what nobody but the cluster writes. And which
+/// defaults have followed it.
+fn patched(
+    target: &Target,
+    live: &Object,
+    patch: &Value,
+    how: patch::Patch,
+) -> Result<(Value, Vec<Warning>), Failure> {
     let (mut document, kind) = match &target.custom {
         Some(_) if how == patch::Patch::Strategic => return Err(custom::strategic()),
         Some(custom) => (custom.version().shown(live), None),
         None => (shown::object(live.clone()), Some(target.kind)),
     };
     bare(target, &mut document);
+    let before = kind.filter(|kind| *kind == Kind::Service || kind.makes_pods());
+    let before = before.map(|_| document.clone());
     let patched = patch::patched_json(document, kind, patch, how);
-    patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))
+    let mut patched = patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
+    let Some(before) = before else {
+        return Ok((patched, Vec::new()));
+    };
+    // It is shown as a copy of clusterIP, which a patch may take away.
+    if let Some(Value::Object(spec)) = patched.get_mut("spec")
+        && spec.get("clusterIPs") == before.pointer("/spec/clusterIPs")
+    {
+        spec.remove("clusterIPs");
+    }
+    let adjustments = patch::renew_defaults(&before, patch, &mut patched);
+    let warnings = adjustments.into_iter().map(|adjustment| Warning {
+        path: adjustment.path,
+        message: adjustment.message,
+        ..Warning::default()
+    });
+    Ok((patched, warnings.collect()))
 }
 
 /// Server-side apply: what one manager says of the object, maybe a part of it, merged by the cluster into what is there.
@@ -328,7 +352,6 @@ pub(crate) fn written(
 
 #[cfg(test)]
 mod tests {
-    use model::Kind;
     use serde_json::json;
 
     use super::*;
@@ -400,7 +423,7 @@ mod tests {
         let web = target(Kind::Deployment, "web");
         let live = read(&web, self::web(), None).unwrap();
         let spec = |patch: Value, how| {
-            let patched = patched(&web, &live, &patch, how).unwrap();
+            let (patched, _) = patched(&web, &live, &patch, how).unwrap();
             let object = read(&web, patched, Some(&live)).unwrap();
             shown::object(object)
         };
@@ -419,5 +442,26 @@ mod tests {
         let changed = spec(steps, patch::Patch::Json);
         assert_eq!(changed["spec"]["strategy"]["rollingUpdate"]["maxSurge"], 1);
         assert_eq!(changed["metadata"]["annotations"], json!({ "c": "d" }));
+
+        let limits = "/spec/template/spec/containers/0/resources/limits";
+        let steps = json!([{ "op": "add", "path": limits, "value": { "cpu": "1" } }]);
+        assert_eq!(
+            spec(steps, patch::Patch::Json).pointer(limits),
+            Some(&json!({ "cpu": "1" }))
+        );
+    }
+
+    /// Or each `kubectl label` would be a rollout.
+    #[test]
+    fn what_only_clients_are_shown_is_no_change_when_it_comes_back() {
+        let web = target(Kind::Deployment, "web");
+        let mut live = read(&web, self::web(), None).unwrap();
+        let (patched, _) = patched(&web, &live, &json!({}), patch::Patch::Strategic).unwrap();
+        let mut back = read(&web, patched, Some(&live)).unwrap();
+        for object in [&mut live, &mut back] {
+            model::default::object(object);
+        }
+        model::same::keep(&mut back, &live);
+        assert_eq!(back, live);
     }
 }

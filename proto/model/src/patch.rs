@@ -6,6 +6,10 @@
 //! | merge | RFC 7396: a part of the object, each list as a whole; null removes a field |
 //! | json | RFC 6902: a list of operations |
 
+mod implied;
+
+pub use implied::{Adjustment, renew_defaults};
+
 use std::collections::HashMap;
 
 use prost_reflect::{FieldDescriptor, MessageDescriptor};

@@ -13,6 +13,8 @@ pub(crate) const ROWS: &[Row] = &[
     ("create -f, replace", replace),
     ("create", create),
     ("patch, label, annotate, set, edit", patch),
+    ("defaults follow a change", defaults),
+    ("the type of a service", service_type),
     ("scale", scale),
     ("rollout", rollout),
     ("wait, delete", delete),

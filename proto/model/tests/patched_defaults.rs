@@ -1,0 +1,164 @@
+//! What a patch makes of the defaults of a template that follow from the fields that it changes.
+
+#![allow(clippy::unwrap_used)]
+
+use model::patch::{Patch, patched_json, renew_defaults};
+use model::{default, object, read, write};
+use proto::v1::Object;
+use serde_json::{Value, json};
+
+const SPEC: &str = "/spec/template/spec";
+
+/// A Deployment whose second container has these fields.
+fn manifest(fields: &Value) -> Value {
+    let mut container = json!({ "name": "main", "image": "web:1" });
+    let fields = fields.as_object().unwrap().clone();
+    container.as_object_mut().unwrap().extend(fields);
+    json!({
+        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "web" },
+        "spec": {
+            "selector": { "matchLabels": { "app": "web" } },
+            "template": {
+                "metadata": { "labels": { "app": "web" } },
+                "spec": { "containers": [{ "name": "first", "image": "web:1" }, container] },
+            },
+        },
+    })
+}
+
+fn stored(manifest: &Value) -> Object {
+    let read = read::manifests("f.json", manifest.to_string().as_bytes());
+    let mut object = read.unwrap().remove(0).object;
+    default::object(&mut object);
+    object
+}
+
+fn part(mut container: Value) -> Value {
+    container["name"] = "main".into();
+    json!({ "spec": { "template": { "spec": { "containers": [container] } } } })
+}
+
+/// The object afterwards with the paths that were told, or what is refused.
+fn patch(live: &Object, patch: &Value) -> Result<(Value, Vec<String>), String> {
+    let how = match patch.is_array() {
+        true => Patch::Json,
+        false => Patch::Strategic,
+    };
+    let before = write::client_json(live);
+    let mut after = patched_json(before.clone(), object::try_kind(live), patch, how).unwrap();
+    let told = renew_defaults(&before, patch, &mut after);
+    let read = read::changed("body", after.to_string().as_bytes(), live);
+    let mut object = read.map_err(|refusals| refusals.to_string())?.remove(0).object;
+    default::object(&mut object);
+    let told = told.into_iter().map(|adjustment| adjustment.path);
+    Ok((write::client_json(&object), told.collect()))
+}
+
+fn limit(name: &str, amount: &str) -> Value {
+    json!({ "resources": { "limits": { name: amount } } })
+}
+
+fn privileged(is: Value) -> Value {
+    json!({ "securityContext": { "privileged": is } })
+}
+
+#[test]
+fn a_default_that_would_be_refused_follows_and_is_told() {
+    for (old, new, paths) in [
+        (
+            limit("memory", "1Gi"),
+            limit("memory", "512Mi"),
+            &["containers[1].resources.requests[memory]"][..],
+        ),
+        (
+            limit("example.com/gpu", "1"),
+            limit("example.com/gpu", "2"),
+            &["containers[1].resources.requests[example.com/gpu]"],
+        ),
+        (
+            json!({}),
+            privileged(true.into()),
+            &[
+                "hostUsers",
+                "containers[1].securityContext.allowPrivilegeEscalation",
+            ],
+        ),
+    ] {
+        let (after, told) = patch(&stored(&manifest(&old)), &part(new.clone())).unwrap();
+        let anew = write::client_json(&stored(&manifest(&new)));
+        assert_eq!(after.pointer(SPEC), anew.pointer(SPEC));
+        let paths = paths.iter().map(|path| format!("spec.template.spec.{path}"));
+        assert_eq!(told, paths.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn what_may_have_been_written_and_still_fits_stays() {
+    let live = stored(&manifest(&limit("memory", "1Gi")));
+    let (after, told) = patch(&live, &part(limit("memory", "2Gi"))).unwrap();
+    let resources = &after.pointer(SPEC).unwrap()["containers"][1]["resources"];
+    assert_eq!(resources["requests"]["memory"], "1Gi");
+    assert!(told.is_empty(), "{told:?}");
+}
+
+#[test]
+fn what_is_written_is_refused_rather_than_changed() {
+    let both = |request, limit| json!({ "requests": { "cpu": request }, "limits": { "cpu": limit } });
+    let pointer = format!("{SPEC}/containers/1/resources");
+    for (old, change) in [
+        (both("2", "3"), part(limit("cpu", "1"))),
+        (both("2", "2"), part(json!({ "resources": both("2", "1") }))),
+        (
+            both("2", "2"),
+            json!([{ "op": "replace", "path": pointer, "value": both("2", "1") }]),
+        ),
+        (
+            both("2", "2"),
+            applied(part(limit("cpu", "1")), &json!({ "resources": both("2", "1") })),
+        ),
+    ] {
+        let refused = patch(&stored(&manifest(&json!({ "resources": old }))), &change).unwrap_err();
+        assert!(refused.contains("more than the limit"), "{change}: {refused}");
+    }
+    let live = stored(&manifest(&limit("cpu", "2")));
+    let alone = json!([{ "op": "replace", "path": format!("{pointer}/limits/cpu"), "value": "1" }]);
+    assert_eq!(patch(&live, &alone).unwrap().1.len(), 1);
+}
+
+/// As `kubectl apply` sends a change.
+fn applied(mut change: Value, fields: &Value) -> Value {
+    let whole = manifest(fields).to_string();
+    change["metadata"]["annotations"] = json!({ "kubectl.kubernetes.io/last-applied-configuration": whole });
+    change
+}
+
+/// Above all a pod that is privileged no more has its user namespace and its filter again.
+#[test]
+fn a_patch_with_its_manifest_ends_as_that_would_if_it_were_new() {
+    for (old, change, new) in [
+        (limit("cpu", "1"), limit("cpu", "2"), limit("cpu", "2")),
+        (limit("cpu", "2"), limit("cpu", "1"), limit("cpu", "1")),
+        (privileged(true.into()), privileged(Value::Null), json!({})),
+        (json!({}), privileged(true.into()), privileged(true.into())),
+    ] {
+        let (after, told) = patch(&stored(&manifest(&old)), &applied(part(change), &new)).unwrap();
+        let anew = write::client_json(&stored(&manifest(&new)));
+        assert_eq!(after.pointer(SPEC), anew.pointer(SPEC), "from {old}");
+        assert!(told.is_empty(), "{told:?}");
+    }
+}
+
+#[test]
+fn the_template_of_a_cron_job_follows_too() {
+    let cron_job = |amount| {
+        let mut template = manifest(&limit("cpu", amount))["spec"]["template"].take();
+        template["spec"]["restartPolicy"] = "Never".into();
+        json!({
+            "apiVersion": "batch/v1", "kind": "CronJob", "metadata": { "name": "report" },
+            "spec": { "schedule": "@daily", "jobTemplate": { "spec": { "template": template } } },
+        })
+    };
+    let change = json!({ "spec": { "jobTemplate": part(limit("cpu", "1")) } });
+    let (after, _) = patch(&stored(&cron_job("2")), &change).unwrap();
+    assert_eq!(after, write::client_json(&stored(&cron_job("1"))));
+}
