@@ -16,6 +16,7 @@ pub(crate) const ROWS: &[Row] = &[
     ("exec that nobody reads", unread),
     ("cp", copy),
     ("attach", attach),
+    ("debug", debug),
     ("port-forward", forward),
 ];
 
@@ -93,6 +94,17 @@ fn attach(tools: &Tools) {
         "heard\n",
     );
     assert!(said.contains("heard"), "{said}");
+}
+
+fn debug(tools: &Tools) {
+    tools.kubectl("run looked --image=hello:1 --command -- sleep 4321");
+    tools.kubectl("wait --for=condition=Ready pod/looked --timeout=50s");
+    let said = tools.told(
+        "debug looked -i --image=hello:1 --target=looked -- sh",
+        "ps\nexit\n",
+    );
+    assert!(said.contains("sleep 4321"), "{said}");
+    tools.kubectl("delete pod looked --grace-period=1");
 }
 
 fn connect(forwarding: &Following) -> impl Fn() -> TcpStream + use<> {
