@@ -511,6 +511,32 @@ mod tests {
     }
 
     #[test]
+    fn rows_for_kubectl_get_keep_what_it_shows() {
+        let mut pod = object::named(Kind::Pod, "shop", "web");
+        let meta = object::meta_mut(&mut pod);
+        meta.labels.insert("app".to_owned(), "web".to_owned());
+        meta.annotations.insert("note".to_owned(), "long".to_owned());
+        let table = written(Form::Table(Included::Labels), pod);
+        let kept = json!({ "name": "web", "namespace": "shop", "labels": { "app": "web" } });
+        assert_eq!(table["rows"][0]["object"]["metadata"], kept);
+    }
+
+    #[test]
+    fn jobs_that_are_not_suspended_say_so() {
+        let job = object::from(proto::v1::Job {
+            spec: Some(proto::v1::JobSpec::default()),
+            ..Default::default()
+        });
+        let cron_job = object::from(proto::v1::CronJob {
+            spec: Some(proto::v1::CronJobSpec::default()),
+            ..Default::default()
+        });
+        for one in [job, cron_job] {
+            assert_eq!(object(one)["spec"]["suspend"], false);
+        }
+    }
+
+    #[test]
     fn each_form_has_as_much_of_any_object_as_was_asked_for() {
         for kind in Kind::ALL {
             let one = object::named(kind, "default", "a\"b");
