@@ -46,6 +46,24 @@ fn amend_service(service: &mut Value) {
     }
 }
 
+/// A Service that was read and is put back without its clusterIP still has the copy. That stands for the address, unless it is to have none.
+pub(crate) fn read_back_service(service: &mut Value) {
+    let Some(Value::Object(spec)) = service.get_mut("spec") else {
+        return;
+    };
+    let is_said = spec
+        .get("clusterIP")
+        .is_some_and(|said| said != "" && !said.is_null());
+    let copies = spec.get("clusterIPs").and_then(Value::as_array);
+    if let (false, Some([address])) = (is_said, copies.map(Vec::as_slice)) {
+        let address = address.clone();
+        spec.remove("clusterIPs");
+        if spec.get("type").is_none_or(|kind| kind != "ExternalName") {
+            spec.insert("clusterIP".to_owned(), address);
+        }
+    }
+}
+
 /// Clients find the pods of a Job by its selector: without one `kubectl logs job/NAME` takes any pod of the namespace.
 fn amend_job(job: &mut Value) {
     let uid = job.pointer("/metadata/uid").cloned();

@@ -15,7 +15,7 @@ use crate::call::Call;
 use crate::custom::{self, own_name};
 use crate::failure::{self, Failure, Subject};
 use crate::place::Target;
-use crate::{list, shown};
+use crate::{amendment, list, shown};
 
 /// How often a patch is made anew of what came between, where whoever sent it did not say of which form it is.
 pub(crate) const ATTEMPTS_MAX: u32 = 16;
@@ -56,7 +56,11 @@ pub(crate) async fn replace(
     body: &Value,
     mode: &str,
 ) -> Result<Response<Body>, Failure> {
-    let (object, warnings) = given(call, target, body.clone(), None)?;
+    let mut body = body.clone();
+    if target.kind == Kind::Service {
+        amendment::read_back_service(&mut body);
+    }
+    let (object, warnings) = given(call, target, body, None)?;
     let mut answer = apply(call, target, item(object, mode), "", "replace").await?;
     answer.warnings.extend(warnings);
     written(call, target, answer, StatusCode::OK)

@@ -219,6 +219,17 @@ fn service_type(tools: &Tools) {
         after["clusterIP"] == before["clusterIP"] && after["ports"][0]["nodePort"].is_null(),
         "{after}"
     );
+    let put_back = |spec: Value| {
+        let mut service = tools.get("service typed");
+        let fields = spec.as_object().expect("fields").clone();
+        service["spec"].as_object_mut().expect("a spec").extend(fields);
+        tools.told("replace -f -", &service.to_string());
+        tools.get("service typed")["spec"]["clusterIP"].take()
+    };
+    assert_eq!(put_back(json!({ "clusterIP": "" })), before["clusterIP"]);
+    let named = json!({ "type": "ExternalName", "externalName": "a.example", "clusterIP": "" });
+    assert!(put_back(named).is_null());
+    assert!(put_back(json!({ "type": "ClusterIP", "externalName": "" })).is_string());
     tools.kubectl(
         r#"patch service typed -p {"spec":{"type":"ExternalName","externalName":"a.example","clusterIP":""}}"#,
     );
