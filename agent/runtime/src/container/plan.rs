@@ -108,11 +108,11 @@ pub(super) fn plan(
         _ => None,
     };
     let in_users = !matches!(namespaces.user, UserNamespace::None) || options.inside_user;
-    let root = match &spec.rootfs {
+    let (root, layers) = match &spec.rootfs {
         Rootfs::Bundle => {
             let root = config.root().as_ref().ok_or_else(|| invalid("root", "missing"))?;
             let slave = slave(linux.rootfs_propagation().as_deref());
-            rootfs::bundle(&bundle.join(root.path()), slave)?
+            (rootfs::bundle(&bundle.join(root.path()), slave)?, Vec::new())
         }
         Rootfs::Overlay { lowers, upper, work } => {
             let users = users.map(|users| (users, namespaces.range));
@@ -191,6 +191,7 @@ pub(super) fn plan(
     };
     let root = RootPlan {
         root,
+        layers,
         shared,
         place,
         writable: writable(listed_by(config, WRITABLE, &spec.rootfs))?,

@@ -78,6 +78,9 @@ pub(crate) struct MountPlan {
 pub(crate) struct RootPlan {
     /// Detached.
     pub(crate) root: OwnedFd,
+    /// What an overlay was made of, and no longer needs. Who closes the last descriptor of such a tree waits for all processors (Linux,
+    /// fs/namespace.c, `dissolve_on_fput`), 0.15 ms and more for each: the parent does, while the child builds.
+    pub(crate) layers: Vec<OwnedFd>,
     /// The mount namespace is not the container's own: its root is left where it is attached, and entered by chroot.
     pub(crate) shared: bool,
     /// An existing directory of the host's, covered in the container's mount namespace until the pivot.

@@ -68,14 +68,14 @@ pub(crate) fn private(tree: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// An overlay, `volatile`: without it every end of a container syncs the whole disk beneath. Whoever keeps `upper` must
-/// discard it after a power cut.
+/// discard it after a power cut. With it come the trees of its layers ([`RootPlan::layers`](super::recipe::RootPlan::layers)).
 pub(crate) fn overlay(
     lowers: &[PathBuf],
     upper: &Path,
     work: &Path,
     users: Option<(BorrowedFd<'_>, Option<IdRange>)>,
     label: Option<&str>,
-) -> Result<OwnedFd, StartError> {
+) -> Result<(OwnedFd, Vec<OwnedFd>), StartError> {
     if lowers.is_empty() || lowers.len() > LOWERS_MAX {
         return Err(StartError::Invalid {
             field: "rootfs.overlay.lowers".into(),
@@ -109,12 +109,11 @@ pub(crate) fn overlay(
         .set_permissions(fs::Permissions::from_mode(mode))
         .map_err(failed("set the mode of", upper))?;
     let attributes = 0;
-    match by_descriptors(&layers, upper, work, label, attributes) {
-        Ok(tree) => Ok(tree),
+    let tree = match by_descriptors(&layers, upper, work, label, attributes) {
         Err(error) if older_kernel(&error) => by_paths(&layers, upper, work, label),
-        Err(error) => Err(error),
-    }
-    // `layers` close here: before, the kernel would have dissolved the trees that the overlay is to be made of.
+        made => made,
+    };
+    Ok((tree?, layers))
 }
 
 /// Whether a layer's files already belong to the pod's ids: the agent's copy for file systems without idmapped mounts.
