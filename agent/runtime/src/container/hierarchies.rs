@@ -1,6 +1,5 @@
 //! The cgroup hierarchies as a container sees them.
 
-use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::path::Path;
 
@@ -26,21 +25,17 @@ pub(super) fn mount(
 ) -> Result<(), StartError> {
     let attributes = options.change.set;
     let whole = |path: &Path| target(path, Resolve::InRoot, None);
-    let attach = |plans: &mut Vec<MountPlan>,
-                  place: &Path,
-                  host: &Path,
-                  kind: &str,
-                  data: Vec<(CString, Option<CString>)>| {
+    let attach = |plans: &mut Vec<MountPlan>, place: &Path, host: &Path, kind: &str, controllers: &str| {
         let what = if context.cgroup_namespace && !context.cgroup.layout().is_v2() {
             What::Within {
                 fstype: string("mounts", kind)?,
-                options: data,
-                attributes,
+                options: string("mounts", controllers)?,
+                flags: mount::flags_of(attributes),
             }
         } else if context.cgroup_namespace {
             What::New {
                 fstype: string("mounts", kind)?,
-                options: data,
+                options: Vec::new(),
                 attributes,
                 propagation: 0,
                 label: None,
@@ -80,7 +75,7 @@ pub(super) fn mount(
     };
     let destination = mount.destination();
     match context.cgroup.layout() {
-        Layout::V2 { mount: host } => attach(plans, destination, host, "cgroup2", Vec::new()),
+        Layout::V2 { mount: host } => attach(plans, destination, host, "cgroup2", ""),
         Layout::V1 { hierarchies, unified } => {
             plans.push(MountPlan {
                 target: whole(destination)?,
@@ -94,18 +89,18 @@ pub(super) fn mount(
             });
             for hierarchy in hierarchies {
                 let name = hierarchy.mount.file_name().unwrap_or(hierarchy.mount.as_os_str());
-                let mut data = Vec::new();
-                for controller in &hierarchy.controllers {
-                    data.push(match controller.strip_prefix("name=") {
-                        Some(name) => (c"name".to_owned(), Some(string("mounts", name)?)),
-                        None => (string("mounts", controller)?, None),
-                    });
-                }
-                attach(plans, &destination.join(name), &hierarchy.mount, "cgroup", data)?;
+                let controllers = Vec::from_iter(hierarchy.controllers.iter().map(String::as_str)).join(",");
+                attach(
+                    plans,
+                    &destination.join(name),
+                    &hierarchy.mount,
+                    "cgroup",
+                    &controllers,
+                )?;
             }
             if let Some(host) = unified {
                 let name = host.file_name().unwrap_or(host.as_os_str());
-                attach(plans, &destination.join(name), host, "cgroup2", Vec::new())?;
+                attach(plans, &destination.join(name), host, "cgroup2", "")?;
             }
             if attributes & mount::MOUNT_ATTR_RDONLY != 0 {
                 plans.push(MountPlan {

@@ -49,11 +49,13 @@ pub(crate) enum What {
         /// SELinux label of its root directory, where an option cannot say it.
         label: Option<CString>,
     },
-    /// The same, right in the last `New` one. That holds nothing of the image's, so that no way to it has to be checked.
+    /// The same, right in the last `New` one. That holds nothing of the image's, so that its place can be named: one mount(2) does
+    /// in half of the time what takes eight calls by descriptors.
     Within {
         fstype: CString,
-        options: Vec<(CString, Option<CString>)>,
-        attributes: u64,
+        options: CString,
+        /// `MS_*`.
+        flags: u64,
     },
     /// An overlay, whose list of layers is more than the newer calls take.
     Overlay {

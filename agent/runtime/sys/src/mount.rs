@@ -174,6 +174,22 @@ fn setattr(fd: BorrowedFd<'_>, change: Change, recursive: bool, users: u64) -> i
     cvt(ret).map(drop)
 }
 
+/// The `MS_*` of mount(2) that say what these `MOUNT_ATTR_*` do (mount_setattr(2)). Both mean `relatime` where they name no other way.
+pub fn flags_of(attributes: u64) -> u64 {
+    let pairs = [
+        (MOUNT_ATTR_RDONLY, libc::MS_RDONLY),
+        (MOUNT_ATTR_NOSUID, libc::MS_NOSUID),
+        (MOUNT_ATTR_NODEV, libc::MS_NODEV),
+        (MOUNT_ATTR_NOEXEC, libc::MS_NOEXEC),
+        (MOUNT_ATTR_NOATIME, libc::MS_NOATIME),
+        (MOUNT_ATTR_STRICTATIME, libc::MS_STRICTATIME),
+        (MOUNT_ATTR_NODIRATIME, libc::MS_NODIRATIME),
+        (MOUNT_ATTR_NOSYMFOLLOW, libc::MS_NOSYMFOLLOW),
+    ];
+    let set = pairs.iter().filter(|(attribute, _)| attributes & attribute != 0);
+    set.map(|(_, flag)| flag).sum()
+}
+
 /// mount(2), for what the newer calls do not do.
 pub fn mount(
     source: Option<&CStr>,

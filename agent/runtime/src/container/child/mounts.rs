@@ -85,12 +85,11 @@ fn one(
         What::Within {
             fstype,
             options,
-            attributes,
+            flags,
         } => {
-            let target = at(Step::Target, index, make_within(last_new.as_ref(), &plan.target))?;
-            let tree = filesystem::make(fstype, options, *attributes, None);
-            let tree = at(Step::MakeFilesystem, index, tree)?;
-            attach(tree.as_fd(), target.as_fd(), 0, index)
+            let name = at(Step::Target, index, make_within(last_new.as_ref(), &plan.target))?;
+            let made = mount::mount(Some(fstype), name, Some(fstype), *flags, Some(options));
+            at(Step::MakeFilesystem, index, made)
         }
         What::Overlay {
             source,

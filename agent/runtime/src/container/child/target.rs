@@ -52,13 +52,14 @@ pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool
     Ok(parent)
 }
 
-/// Makes the last step of a place, a directory, in the one above it.
-pub(super) fn make_within(above: Option<&OwnedFd>, target: &Target) -> io::Result<OwnedFd> {
+/// Makes the last step of a place, a directory, in the one above it, which becomes the working directory; its name there.
+pub(super) fn make_within<'a>(above: Option<&OwnedFd>, target: &'a Target) -> io::Result<&'a CStr> {
     let (above, name) = above
         .zip(target.names.last())
         .ok_or_else(|| io::Error::from_raw_os_error(EINVAL))?;
     there(path::mkdir(above.as_fd(), name, 0o755))?;
-    path::open(above.as_fd(), name, O_PATH, 0, Resolve::NoLinks)
+    path::fchdir(above.as_fd())?;
+    Ok(name)
 }
 
 /// Opens `whole`, which is `name` in `parent`, and makes it if it is missing; none for a link that leads nowhere.
