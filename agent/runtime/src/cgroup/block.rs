@@ -124,12 +124,9 @@ impl Cgroup {
             } else {
                 rate.to_string()
             };
-            write(
-                &self.file("io", "io.max")?,
-                &format!("{major}:{minor} {key}={rate}"),
-            )
+            self.put("io", "io.max", &format!("{major}:{minor} {key}={rate}"))
         } else {
-            write(&self.file("blkio", name)?, &format!("{major}:{minor} {rate}"))
+            self.put("blkio", name, &format!("{major}:{minor} {rate}"))
         }
     }
 }

@@ -39,6 +39,12 @@ fn or_max(value: i64) -> String {
     }
 }
 
+fn unsupported(name: &str) -> CgroupError {
+    CgroupError::Unsupported {
+        what: name.to_owned(),
+    }
+}
+
 impl Cgroup {
     pub(super) fn set(&self, resources: &LinuxResources, when: When) -> Result<(), CgroupError> {
         devices::examine(resources)?;
@@ -59,7 +65,7 @@ impl Cgroup {
             } else {
                 pids.limit().to_string()
             };
-            write(&self.file("pids", "pids.max")?, &value)?;
+            self.put("pids", "pids.max", &value)?;
         }
         if let Some(block) = resources.block_io() {
             self.set_block_io(block)?;
@@ -89,14 +95,16 @@ impl Cgroup {
 
     /// A file of a controller; `Unsupported` where the machine lacks the controller.
     pub(super) fn file(&self, controller: &str, name: &str) -> Result<PathBuf, CgroupError> {
-        let unsupported = || CgroupError::Unsupported {
-            what: name.to_owned(),
-        };
-        let path = self.controller(controller).ok_or_else(unsupported)?.join(name);
-        if path.exists() {
-            Ok(path)
-        } else {
-            Err(unsupported())
+        let path = self.controller(controller).map(|directory| directory.join(name));
+        path.filter(|path| path.exists()).ok_or_else(|| unsupported(name))
+    }
+
+    /// Writes one. Its way is gone once, as that takes the kernel longer than the writing.
+    pub(super) fn put(&self, controller: &str, name: &str, value: &str) -> Result<(), CgroupError> {
+        let directory = self.controller(controller).ok_or_else(|| unsupported(name))?;
+        match write(&directory.join(name), value) {
+            Err(CgroupError::File { path, .. }) if !path.exists() => Err(unsupported(name)),
+            written => written,
         }
     }
 
@@ -104,11 +112,8 @@ impl Cgroup {
         let v2 = self.layout.is_v2();
         if let Some(shares) = cpu.shares().filter(|shares| *shares != 0) {
             match v2 {
-                true => write(
-                    &self.file("cpu", "cpu.weight")?,
-                    &weight_of_shares(shares).to_string(),
-                )?,
-                false => write(&self.file("cpu", "cpu.shares")?, &shares.to_string())?,
+                true => self.put("cpu", "cpu.weight", &weight_of_shares(shares).to_string())?,
+                false => self.put("cpu", "cpu.shares", &shares.to_string())?,
             }
         }
         let period = cpu.period().filter(|period| *period != 0);
@@ -131,22 +136,22 @@ impl Cgroup {
         } else {
             self.set_quota_v1(period, quota)?;
             if let Some(period) = cpu.realtime_period().filter(|period| *period != 0) {
-                write(&self.file("cpu", "cpu.rt_period_us")?, &period.to_string())?;
+                self.put("cpu", "cpu.rt_period_us", &period.to_string())?;
             }
             if let Some(runtime) = cpu.realtime_runtime().filter(|runtime| *runtime != 0) {
-                write(&self.file("cpu", "cpu.rt_runtime_us")?, &runtime.to_string())?;
+                self.put("cpu", "cpu.rt_runtime_us", &runtime.to_string())?;
             }
         }
         if let Some(burst) = cpu.burst() {
             let name = if v2 { "cpu.max.burst" } else { "cpu.cfs_burst_us" };
-            write(&self.file("cpu", name)?, &burst.to_string())?;
+            self.put("cpu", name, &burst.to_string())?;
         }
         if let Some(idle) = cpu.idle() {
-            write(&self.file("cpu", "cpu.idle")?, &idle.to_string())?;
+            self.put("cpu", "cpu.idle", &idle.to_string())?;
         }
         for (name, value) in [("cpuset.cpus", cpu.cpus()), ("cpuset.mems", cpu.mems())] {
             if let Some(value) = value.as_ref().filter(|value| !value.is_empty()) {
-                write(&self.file("cpuset", name)?, value)?;
+                self.put("cpuset", name, value)?;
             }
         }
         Ok(())
@@ -155,7 +160,7 @@ impl Cgroup {
     /// Two files of v1: with either first, what holds in between may be more than the parent has, and is refused with EINVAL.
     fn set_quota_v1(&self, period: Option<u64>, quota: Option<i64>) -> Result<(), CgroupError> {
         let set_period = || match period {
-            Some(period) => write(&self.file("cpu", "cpu.cfs_period_us")?, &period.to_string()),
+            Some(period) => self.put("cpu", "cpu.cfs_period_us", &period.to_string()),
             None => Ok(()),
         };
         let again = match (set_period(), quota) {
@@ -166,7 +171,7 @@ impl Cgroup {
             }
         };
         if let Some(quota) = quota {
-            write(&self.file("cpu", "cpu.cfs_quota_us")?, &quota.to_string())?;
+            self.put("cpu", "cpu.cfs_quota_us", &quota.to_string())?;
         }
         if again { set_period() } else { Ok(()) }
     }
@@ -207,25 +212,16 @@ impl Cgroup {
             (None, _, _) => {}
         }
         if let Some(low) = memory.reservation().filter(|low| *low != 0) {
-            write(
-                &self.file("memory", "memory.soft_limit_in_bytes")?,
-                &low.to_string(),
-            )?;
+            self.put("memory", "memory.soft_limit_in_bytes", &low.to_string())?;
         }
         if let Some(swappiness) = memory.swappiness() {
-            write(
-                &self.file("memory", "memory.swappiness")?,
-                &swappiness.to_string(),
-            )?;
+            self.put("memory", "memory.swappiness", &swappiness.to_string())?;
         }
         if memory.disable_oom_killer() == Some(true) {
-            write(&self.file("memory", "memory.oom_control")?, "1")?;
+            self.put("memory", "memory.oom_control", "1")?;
         }
         if let Some(tcp) = memory.kernel_tcp().filter(|tcp| *tcp != 0) {
-            write(
-                &self.file("memory", "memory.kmem.tcp.limit_in_bytes")?,
-                &tcp.to_string(),
-            )?;
+            self.put("memory", "memory.kmem.tcp.limit_in_bytes", &tcp.to_string())?;
         }
         // `kernel`: the specification deprecates it and the kernel ignores what is written.
         Ok(())
@@ -253,10 +249,10 @@ impl Cgroup {
             }
         }
         if let Some(limit) = limit {
-            write(&self.file("memory", "memory.max")?, &or_max(limit))?;
+            self.put("memory", "memory.max", &or_max(limit))?;
         }
         if let Some(low) = memory.reservation().filter(|low| *low != 0) {
-            write(&self.file("memory", "memory.low")?, &or_max(low))?;
+            self.put("memory", "memory.low", &or_max(low))?;
         }
         if memory.swappiness().is_some() || memory.disable_oom_killer() == Some(true) {
             return Err(CgroupError::Unsupported {

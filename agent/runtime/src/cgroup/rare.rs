@@ -18,7 +18,7 @@ impl Cgroup {
             };
             self.enable("hugetlb")?;
             let limit = page.limit().to_string();
-            write(&self.file("hugetlb", &format!("{name}.{suffix}"))?, &limit)?;
+            self.put("hugetlb", &format!("{name}.{suffix}"), &limit)?;
             // What is reserved is not yet used, and would end the process at the first touch; kernels before 5.7 have no
             // such file.
             if let Ok(reserved) = self.file("hugetlb", &format!("{name}.rsvd.{suffix}")) {
@@ -42,7 +42,7 @@ impl Cgroup {
                 max(limit.hca_objects())
             );
             self.enable("rdma")?;
-            write(&self.file("rdma", "rdma.max")?, &line)?;
+            self.put("rdma", "rdma.max", &line)?;
         }
         Ok(())
     }
