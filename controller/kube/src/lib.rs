@@ -103,7 +103,10 @@ impl Door {
         }
     }
 
-    async fn translate(&self, request: Request<Body>) -> Result<Response<Body>, Failure> {
+    async fn translate(&self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
+        if let Some(uri) = watch::by_query(request.uri()).filter(|_| request.method() == Method::GET) {
+            *request.uri_mut() = uri;
+        }
         let definitions = self.process.definitions();
         let path = request.uri().path();
         let place = match Place::parse(path) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use http::{Response, StatusCode};
+use http::{Response, StatusCode, Uri};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use model::object;
@@ -22,6 +22,33 @@ use crate::list;
 use crate::place::Target;
 use crate::query::Query;
 use crate::shown::{self, Form};
+
+/// `/api/v1/watch/pods` is the old way to say `/api/v1/pods?watch=true`, which Ruby's client still goes (Kubernetes, apiserver,
+/// pkg/endpoints/request/requestinfo.go). None for other paths.
+pub(crate) fn by_query(uri: &Uri) -> Option<Uri> {
+    let (version, rest) = uri.path().split_once("/watch/")?;
+    if !matches!(
+        Vec::from_iter(version.split('/'))[..],
+        ["", "api", _] | ["", "apis", _, _]
+    ) {
+        return None;
+    }
+    let rest = rest.trim_end_matches('/');
+    // One object is watched as a list of one.
+    let (all, one) = match rest.rsplit_once('/') {
+        Some((all, name)) if rest.split('/').count() % 2 == 0 => {
+            (all, format!("&fieldSelector=metadata.name={name}"))
+        }
+        _ => (rest, String::new()),
+    };
+    let query = uri.query().unwrap_or_default();
+    if one.matches('&').count() > 1
+        || (!one.is_empty() && !Query::parse(query).text("fieldSelector").is_empty())
+    {
+        return None; // no name, or one of two selectors would be lost
+    }
+    format!("{version}/{all}?watch=true{one}&{query}").parse().ok()
+}
 
 /// Where a watch begins, and which marks it has.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -206,6 +233,38 @@ fn line(happened: &str, object: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_watch_may_be_asked_for_by_its_path() {
+        let meant = |old: &str| by_query(&old.parse().unwrap()).map(|uri| uri.to_string());
+        for (old, new) in [
+            (
+                "/api/v1/watch/pods?resourceVersion=7",
+                "/api/v1/pods?watch=true&resourceVersion=7",
+            ),
+            (
+                "/apis/apps/v1/watch/namespaces/shop/deployments",
+                "/apis/apps/v1/namespaces/shop/deployments?watch=true&",
+            ),
+            (
+                "/api/v1/watch/namespaces/shop",
+                "/api/v1/namespaces?watch=true&fieldSelector=metadata.name=shop&",
+            ),
+            (
+                "/api/v1/watch/namespaces/a/pods/b",
+                "/api/v1/namespaces/a/pods?watch=true&fieldSelector=metadata.name=b&",
+            ),
+        ] {
+            assert_eq!(meant(old).as_deref(), Some(new));
+        }
+        for other in [
+            "/api/v1/namespaces/watch/pods",
+            "/api/v1/watch/nodes/a&b=c",
+            "/api/v1/watch/nodes/a?fieldSelector=b=c",
+        ] {
+            assert_eq!(meant(other), None, "{other}");
+        }
+    }
 
     fn asked(query: &str) -> Option<(Start, bool)> {
         let asked = Asked::parse(&Query::parse(query)).ok()?;
