@@ -129,6 +129,7 @@ impl Events {
             last_timestamp: Some(now),
             count: 1,
             r#type: kind.to_owned(),
+            ..Event::default()
         });
     }
 

@@ -20,6 +20,7 @@ use crate::clock;
 use crate::raft::Node;
 use crate::watch::Ring;
 use store::Store;
+pub(crate) use store::fit;
 
 /// Events that wait to be sent to the other members; beyond that the oldest are not sent.
 const QUEUE_MAX: usize = 4096;
@@ -110,7 +111,12 @@ impl Events {
         self.store().get(namespace, name)
     }
 
-    /// Every event about the object with this uid, the latest last.
+    /// Whether there is an event of this name that no program has written.
+    pub(crate) fn is_the_clusters(&self, namespace: &str, name: &str) -> bool {
+        self.store().is_the_clusters(namespace, name)
+    }
+
+    /// Every event of the cluster's about the object with this uid, the latest last.
     pub(crate) fn about(&self, uid: &str) -> Vec<Event> {
         self.expire();
         let mut events: Vec<Event> = self.store().about(uid);

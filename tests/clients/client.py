@@ -5,6 +5,7 @@ It makes a class of each answer, and refuses a whole list in which a required fi
 """
 
 import re
+from datetime import datetime, timezone
 
 from kubernetes import client, config, dynamic, stream, watch
 
@@ -75,6 +76,22 @@ def pods_are_talked_to():
     forwarded.close()
 
 
+def a_program_records_events():
+    rbac, account = client.RbacAuthorizationV1Api(), {"kind": "ServiceAccount", "name": "default", "namespace": "default"}
+    named = {"metadata": {"name": "recorder"}}
+    rbac.create_namespaced_role("default", named | {"rules": [{"apiGroups": [""], "resources": ["events"], "verbs": ["create", "patch"]}]})
+    rbac.create_namespaced_role_binding("default", named | {"roleRef": {"kind": "Role", "name": "recorder"}, "subjects": [account]})
+    program = client.ApiClient(header_name="Impersonate-User", header_value="system:serviceaccount:default:default")
+    about, now = client.V1ObjectReference(kind="Pod", namespace="default", name="echo"), datetime.now(timezone.utc)
+    older = client.CoreV1Event(metadata=client.V1ObjectMeta(name="a"), involved_object=about, reason="Seen", message="once", first_timestamp=now)
+    assert refused(core.create_namespaced_event, "default", older) == 403
+    client.CoreV1Api(program).create_namespaced_event("default", older)
+    assert client.CoreV1Api(program).patch_namespaced_event("a", "default", {"count": 2}).count == 2
+    newer = client.EventsV1Event(metadata=client.V1ObjectMeta(name="b"), regarding=about, reason="Seen", note="twice", event_time=now)
+    assert client.EventsV1Api(program).create_namespaced_event("default", newer).event_time == now
+    assert [event.message for event in core.list_namespaced_event("default", field_selector="reason=Seen").items] == ["once", "twice"]
+
+
 def kinds_are_discovered():
     secrets = dynamic.DynamicClient(client.ApiClient()).resources.get(api_version="v1", kind="Secret")
     secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "stringData": {"k": "v"}}
@@ -86,5 +103,6 @@ every_kind_is_listed()
 what_is_written_is_watched()
 what_is_read_is_written_back()
 pods_are_talked_to()
+a_program_records_events()
 kinds_are_discovered()
 print("done")

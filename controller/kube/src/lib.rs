@@ -14,6 +14,7 @@ mod call;
 mod custom;
 mod delete;
 mod discovery;
+mod event;
 mod exec;
 mod failure;
 mod forward;
@@ -39,6 +40,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
+use model::Kind;
 use model::custom::Definitions;
 use rpc::v1::WhoAmIRequest;
 use rpc::v1::api_client::ApiClient;
@@ -131,6 +133,9 @@ impl Door {
                     .into_inner();
                 match &place {
                     Place::Objects(target) => self.write(&call, target, request, &who.name).await,
+                    Place::NewerEvents(target) => {
+                        event::write_newer(&call, target, request, self.process.hold(&who.name)).await
+                    }
                     Place::Review { review, namespace } => {
                         only(&Method::POST, request.method())?;
                         let body = body::read(request, self.process.hold(&who.name)).await?;
@@ -193,6 +198,9 @@ impl Door {
             return part::write(call, target, part, request, hold).await;
         }
         match (&method, target.name.is_empty()) {
+            (&Method::POST | &Method::PATCH, _) if target.kind == Kind::Event => {
+                event::write(call, target, request, hold).await
+            }
             (&Method::POST, true) => write::create(call, target, &body::read(request, hold).await?).await,
             (&Method::PUT, false) => {
                 write::replace(call, target, &body::read(request, hold).await?, "REPLACE").await

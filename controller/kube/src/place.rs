@@ -12,7 +12,7 @@ use crate::metrics::{self, Measurements};
 use crate::part::{self, Part};
 use crate::query::decode;
 use crate::review::{self, Review};
-use crate::shown;
+use crate::{event, shown};
 
 /// What a path leads to.
 #[derive(Clone, Debug, PartialEq)]
@@ -37,6 +37,8 @@ pub(crate) enum Place {
     /// That of a version of a group.
     Schema(String),
     Objects(Target),
+    /// Events by the path of their newer group.
+    NewerEvents(Target),
     /// What pods or nodes use.
     Metrics(Measurements),
     /// A question about rights or about oneself.
@@ -106,6 +108,12 @@ impl Place {
             ["openapi", "v3", "apis", group, version] => Self::Schema(format!("{group}/{version}")),
             ["apis", group] => Self::Group(group.to_string()),
             ["api", version, rest @ ..] => Self::below(version.to_string(), rest)?,
+            ["apis", group, version, rest @ ..] if event::NEWER.split_once('/') == Some((group, version)) => {
+                match Self::below(Kind::Event.api_version().to_owned(), rest)? {
+                    Self::Objects(target) if target.kind == Kind::Event => Self::NewerEvents(target),
+                    _ => return Err(failure::no_path()),
+                }
+            }
             ["apis", group, version, rest @ ..] => Self::below(format!("{group}/{version}"), rest)?,
             _ => return Err(failure::no_path()),
         })
@@ -214,6 +222,8 @@ mod tests {
             "/api/v2/pods",
             "/apis/apps/v1/pods",
             "/api/v1/gadgets",
+            "/apis/events.k8s.io/v1",
+            "/apis/events.k8s.io/v1/namespaces/shop/pods",
             "/api/v1/namespaces/shop/nodes",
             "/api/v1/namespaces/shop/pods/web-1/proxy",
             "/api/v1/nodes/n1/proxy/metrics",

@@ -149,9 +149,7 @@ async fn merge(call: &Call, target: &Target, manifest: &Value) -> Result<Respons
             (object, Vec::new(), warnings)
         }
         None => {
-            let text = text(target, manifest.clone())?;
-            let parts = read::parts("body", text.as_bytes());
-            let part = one(parts.map_err(|refusals| target.subject().refused(&refusals))?)?;
+            let part = part(target, manifest.clone())?;
             (part.object, part.empty, Vec::new())
         }
     };
@@ -204,7 +202,7 @@ fn read(target: &Target, body: Value, before: Option<&Object>) -> Result<Object,
         name: &name,
         ..target.subject()
     };
-    let text = text(target, body)?;
+    let text = write::value_json(&fit(target, body)?);
     let manifests = match before {
         Some(before) => read::changed("body", text.as_bytes(), before),
         None => read::manifests("body", text.as_bytes()),
@@ -212,16 +210,22 @@ fn read(target: &Target, body: Value, before: Option<&Object>) -> Result<Object,
     one(manifests.map_err(|refusals| subject.refused(&refusals))?).map(|manifest| manifest.object)
 }
 
+/// What a body says, not held against any rule yet.
+pub(crate) fn part(target: &Target, body: Value) -> Result<Manifest, Failure> {
+    part_of(target, &fit(target, body)?)
+}
+
+/// The same of one that fits its path.
+pub(crate) fn part_of(target: &Target, body: &Value) -> Result<Manifest, Failure> {
+    let parts = read::parts("body", write::value_json(body).as_bytes());
+    one(parts.map_err(|refusals| target.subject().refused(&refusals))?)
+}
+
 fn one(mut manifests: Vec<Manifest>) -> Result<Manifest, Failure> {
     match manifests.len() {
         1 => Ok(manifests.remove(0)),
         count => Err(failure::bad(format!("the body has {count} objects, not one"))),
     }
-}
-
-/// A body as a manifest.
-fn text(target: &Target, body: Value) -> Result<String, Failure> {
-    fit(target, body).map(|body| write::value_json(&body))
 }
 
 /// A body that says what the path says too.

@@ -9,6 +9,7 @@
 //! | Top | list of the pods or nodes |
 //! | Delete | delete of each object |
 //! | Evict | create of `pods/eviction`, or delete of the pod |
+//! | RecordEvent | create or patch of `events`, of either group; and to be a service account |
 //! | Scale | get of the object, update or patch of its `scale` |
 //! | SetSchedulable, Rollback | patch |
 //! | Logs, Describe | get of `pods/log` |
@@ -31,7 +32,7 @@ use model::selector::Fields;
 use model::{Kind, default, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Key, Operation};
-use proto::v1::{Object, PolicyRule};
+use proto::v1::{Object, ObjectMeta, PolicyRule};
 use rpc::v1::{
     ApplyItem, CreateServiceAccountTokenRequest, CreateTokenRequest, DeleteRequest, IssueCertificateRequest,
     PodRef, RollbackRequest, ScaleRequest, SetSchedulableRequest, open,
@@ -306,6 +307,19 @@ pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<N
         Some(_) => to("delete"),
         None => to("create").part("eviction"),
     }))
+}
+
+/// Kubernetes has the same events in two groups, and a program's role names the one that it writes to.
+pub(super) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) -> Vec<Need> {
+    let older = Access::to(verb, Kind::Event, &event.namespace, &event.name);
+    let newer = Access {
+        group: "events.k8s.io".to_owned(),
+        ..older.clone()
+    };
+    one(match rbac::allows(state, who, &newer) {
+        Some(_) => newer,
+        None => older,
+    })
 }
 
 /// `kubectl scale` patches and autoscalers update; roles name the one or the other, and both do the same.

@@ -47,6 +47,7 @@ const TABLE: &[(&str, &str, Callers)] = &[
     ("Api", "Watch", Callers::Users),
     ("Api", "Delete", Callers::Users),
     ("Api", "Evict", Callers::Users),
+    ("Api", "RecordEvent", Callers::Users),
     ("Api", "Scale", Callers::Users),
     ("Api", "Top", Callers::Users),
     ("Api", "SetSchedulable", Callers::Users),

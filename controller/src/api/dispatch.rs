@@ -11,12 +11,12 @@ use rpc::v1::{
     IssueCertificateResponse, ListImagesRequest, ListImagesResponse, ListRequest, ListResponse,
     ListRevocationsRequest, ListRevocationsResponse, ListTokensRequest, ListTokensResponse, LogChunk,
     LogsRequest, MembersRequest, MembersResponse, PodRef, PortForwardInput, PortForwardOutput,
-    RemoveMemberRequest, RemoveMemberResponse, RenewCertificateRequest, RestoreResponse, ReviewAccessRequest,
-    ReviewAccessResponse, ReviewRulesRequest, ReviewRulesResponse, ReviewTokenRequest, ReviewTokenResponse,
-    RevokeCertificatesRequest, RevokeCertificatesResponse, RevokeTokenRequest, RevokeTokenResponse,
-    RollbackRequest, RotateCaRequest, RotateCaResponse, ScaleRequest, SetSchedulableRequest, TopRequest,
-    TopResponse, UndoRequest, UndoResponse, VersionRequest, VersionResponse, WatchEvent, WatchRequest,
-    WhoAmIRequest, WhoAmIResponse, WhyResponse, open,
+    RecordEventRequest, RemoveMemberRequest, RemoveMemberResponse, RenewCertificateRequest, RestoreResponse,
+    ReviewAccessRequest, ReviewAccessResponse, ReviewRulesRequest, ReviewRulesResponse, ReviewTokenRequest,
+    ReviewTokenResponse, RevokeCertificatesRequest, RevokeCertificatesResponse, RevokeTokenRequest,
+    RevokeTokenResponse, RollbackRequest, RotateCaRequest, RotateCaResponse, ScaleRequest,
+    SetSchedulableRequest, TopRequest, TopResponse, UndoRequest, UndoResponse, VersionRequest,
+    VersionResponse, WatchEvent, WatchRequest, WhoAmIRequest, WhoAmIResponse, WhyResponse, open,
 };
 use state::SCHEMA_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
@@ -66,6 +66,10 @@ impl Api for Service {
 
     async fn evict(&self, request: Request<EvictRequest>) -> Result<Response<EvictResponse>, Status> {
         self.answer_evict(request).await.map(Response::new)
+    }
+
+    async fn record_event(&self, request: Request<RecordEventRequest>) -> Result<Response<Object>, Status> {
+        self.answer_event(request).await.map(Response::new)
     }
 
     async fn scale(&self, request: Request<ScaleRequest>) -> Result<Response<Object>, Status> {

@@ -12,6 +12,7 @@ mod change;
 mod cluster;
 mod delete;
 mod dispatch;
+mod event;
 mod evict;
 pub(crate) mod guard;
 mod history;
@@ -20,6 +21,8 @@ mod impersonate;
 pub(crate) mod intake;
 mod made;
 mod named;
+#[cfg(test)]
+mod programs_test;
 mod read;
 mod recall;
 mod request;

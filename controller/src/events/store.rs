@@ -12,6 +12,8 @@ use super::millis;
 
 /// Events of one member: a few for each pod of a large cluster's hour.
 pub(super) const EVENTS_MAX: usize = 10_000;
+/// Of those, what programs have written: however much they say, half of the room is the cluster's.
+const TOLD_MAX: usize = EVENTS_MAX / 2;
 /// Events about one object: one that fails in ever new words must not drive out the others.
 pub(super) const OF_OBJECT_MAX: usize = 50;
 /// How long an event is kept after it last happened, in milliseconds (Kubernetes' own hour).
@@ -31,6 +33,8 @@ pub(super) struct Store {
     order: BTreeMap<u64, Place>,
     /// Revisions of the events about each object.
     objects: HashMap<String, BTreeSet<u64>>,
+    /// Revisions of those that programs have written.
+    told: BTreeSet<u64>,
 }
 
 /// Namespace and name.
@@ -50,6 +54,7 @@ impl Store {
             events: BTreeMap::new(),
             order: BTreeMap::new(),
             objects: HashMap::new(),
+            told: BTreeSet::new(),
         }
     }
 
@@ -73,7 +78,7 @@ impl Store {
             .collect()
     }
 
-    /// Takes an event in; what changed by it. One about nothing is dropped.
+    /// Takes an event in; what changed by it. One about nothing is dropped. One with a name is a program's, which does its own counting.
     pub(super) fn add(&mut self, mut event: Event, now_ms: i64) -> Vec<Change> {
         let Some(about) = event
             .involved_object
@@ -82,13 +87,51 @@ impl Store {
         else {
             return Vec::new();
         };
-        cut(&mut event.message, MESSAGE_BYTES_MAX);
-        cut(&mut event.reason, REASON_BYTES_MAX);
-        if event.r#type.is_empty() {
-            "Normal".clone_into(&mut event.r#type);
+        fit(&mut event);
+        let named = event.metadata.take().filter(|meta| !meta.name.is_empty());
+        let is_told = named.is_some();
+        let mut meta = named.unwrap_or_else(|| self.count_in(&mut event, &about));
+        let place = (meta.namespace.clone(), meta.name.clone());
+        if is_told && self.is_the_clusters(&place.0, &place.1) {
+            return Vec::new();
         }
-        event.count = event.count.max(1);
-        let digest = digest(&event, &about);
+        let about = match is_told {
+            // Anybody can name any uid: these neither drive out what the cluster says of an object, nor pass for it.
+            true => format!("told/{}/{}", place.0, identity(&about)),
+            false => identity(&about),
+        };
+        self.revision += 1;
+        meta.resource_version = self.revision.to_string();
+        event.metadata = Some(meta);
+        let object = Arc::new(object::from(event));
+        let kept = Kept {
+            object: object.clone(),
+            revision: self.revision,
+            seen_ms: now_ms,
+            about: about.clone(),
+        };
+        self.unlink(&place);
+        self.order.insert(self.revision, place.clone());
+        self.told.extend(is_told.then_some(self.revision));
+        self.objects
+            .entry(about.clone())
+            .or_default()
+            .insert(self.revision);
+        let old = self.events.insert(place, kept).map(|kept| kept.object);
+        let mut changes = vec![Change::of_put(self.revision, old, object)];
+        changes.extend(self.bound(&about));
+        changes
+    }
+
+    /// Whether there is an event of this name that no program has written.
+    pub(super) fn is_the_clusters(&self, namespace: &str, name: &str) -> bool {
+        let kept = self.events.get(&(namespace.to_owned(), name.to_owned()));
+        kept.is_some_and(|kept| !self.told.contains(&kept.revision))
+    }
+
+    /// Has an event of the cluster's count the earlier times that it happened; what it is called.
+    fn count_in(&self, event: &mut Event, about: &ObjectReference) -> ObjectMeta {
+        let digest = digest(event, about);
         let namespace = match about.namespace.as_str() {
             "" => NAMESPACE.to_owned(),
             namespace => namespace.to_owned(),
@@ -96,9 +139,11 @@ impl Store {
         let mut short = about.name.clone();
         cut(&mut short, NAME_BYTES_MAX);
         let place = (namespace, format!("{short}.{}", hex::encode(&digest[..8])));
-
-        let old = self.events.get(&place).map(|kept| kept.object.clone());
-        if let Some(before) = old.as_deref().and_then(object::of::<Event>) {
+        let kept = self
+            .events
+            .get(&place)
+            .filter(|kept| !self.told.contains(&kept.revision));
+        if let Some(before) = kept.and_then(|kept| object::of::<Event>(&kept.object)) {
             event.count = event.count.saturating_add(before.count);
             if millis(before.first_timestamp.as_ref()) < millis(event.first_timestamp.as_ref()) {
                 event.first_timestamp = before.first_timestamp;
@@ -107,35 +152,15 @@ impl Store {
                 event.last_timestamp = before.last_timestamp;
             }
         }
-        self.revision += 1;
         let mut uid = [0; 16];
         uid.copy_from_slice(&digest[..16]);
-        event.metadata = Some(ObjectMeta {
-            name: place.1.clone(),
-            namespace: place.0.clone(),
+        ObjectMeta {
+            name: place.1,
+            namespace: place.0,
             uid: name::uid(uid),
-            resource_version: self.revision.to_string(),
             creation_timestamp: event.first_timestamp,
             ..ObjectMeta::default()
-        });
-        let object = Arc::new(object::from(event));
-        let kept = Kept {
-            object: object.clone(),
-            revision: self.revision,
-            seen_ms: now_ms,
-            about: identity(&about),
-        };
-        let about = kept.about.clone();
-        self.unlink(&place);
-        self.order.insert(self.revision, place.clone());
-        self.objects
-            .entry(about.clone())
-            .or_default()
-            .insert(self.revision);
-        self.events.insert(place, kept);
-        let mut changes = vec![Change::of_put(self.revision, old, object)];
-        changes.extend(self.bound(&about));
-        changes
+        }
     }
 
     /// Drops what did not happen for too long.
@@ -156,22 +181,22 @@ impl Store {
     }
 
     fn bound(&mut self, about: &str) -> Vec<Change> {
-        let mut changes = Vec::new();
-        let of_object = self.objects.get(about);
-        if let Some(oldest) = of_object
-            .filter(|of| of.len() > OF_OBJECT_MAX)
-            .and_then(BTreeSet::first)
-            && let Some(place) = self.order.get(oldest).cloned()
-        {
-            changes.extend(self.drop_event(&place));
-        }
-        if self.events.len() > EVENTS_MAX
-            && let Some((_, place)) = self.order.first_key_value()
-        {
-            let place = place.clone();
-            changes.extend(self.drop_event(&place));
-        }
-        changes
+        let oldest = |of: &BTreeSet<u64>, most: usize| of.first().copied().filter(|_| of.len() > most);
+        let of_object = self.objects.get(about).and_then(|of| oldest(of, OF_OBJECT_MAX));
+        let of_all = || {
+            self.order
+                .keys()
+                .next()
+                .copied()
+                .filter(|_| self.order.len() > EVENTS_MAX)
+        };
+        // One has come, so one is enough for all three limits.
+        let surplus = of_object.or_else(|| oldest(&self.told, TOLD_MAX)).or_else(of_all);
+        let place = surplus.and_then(|revision| self.order.get(&revision).cloned());
+        place
+            .and_then(|place| self.drop_event(&place))
+            .into_iter()
+            .collect()
     }
 
     fn drop_event(&mut self, place: &Place) -> Option<Change> {
@@ -187,6 +212,7 @@ impl Store {
             return;
         };
         self.order.remove(&kept.revision);
+        self.told.remove(&kept.revision);
         if let Some(of_object) = self.objects.get_mut(&kept.about) {
             of_object.remove(&kept.revision);
             if of_object.is_empty() {
@@ -194,6 +220,16 @@ impl Store {
             }
         }
     }
+}
+
+/// Makes it what is kept of it.
+pub(crate) fn fit(event: &mut Event) {
+    cut(&mut event.message, MESSAGE_BYTES_MAX);
+    cut(&mut event.reason, REASON_BYTES_MAX);
+    if event.r#type.is_empty() {
+        "Normal".clone_into(&mut event.r#type);
+    }
+    event.count = event.count.max(1);
 }
 
 /// What an object is known by here: its uid, or its name where nobody said the uid.
@@ -259,6 +295,36 @@ mod tests {
             "agent",
             now_ms,
         )
+    }
+
+    #[test]
+    fn programs_neither_drive_out_nor_change_what_the_cluster_says() {
+        let told = |name: &str, about: &str| Event {
+            metadata: Some(ObjectMeta {
+                name: name.to_owned(),
+                namespace: "web".to_owned(),
+                ..Default::default()
+            }),
+            ..event(about, "told", 1)
+        };
+        let mut store = Store::new(1);
+        let own = of(&store.add(event("a", "own", 1), 1)[0]);
+        let name = own.metadata.clone().unwrap().name;
+        assert!(store.add(told(&name, "a"), 1).is_empty());
+        for number in 0..2 * EVENTS_MAX {
+            let about = if number < 100 {
+                "a".to_owned()
+            } else {
+                format!("p{number}")
+            };
+            store.add(told(&format!("e{number}"), &about), 1);
+            if number == 99 {
+                assert_eq!(store.list().len(), OF_OBJECT_MAX + 1);
+                assert_eq!(store.about("uid-a"), std::slice::from_ref(&own));
+            }
+        }
+        assert_eq!(store.list().len(), TOLD_MAX + 1);
+        assert_eq!(store.about("uid-a"), [own]);
     }
 
     fn of(change: &Change) -> Event {

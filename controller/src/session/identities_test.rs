@@ -76,6 +76,8 @@ enum May {
     Readers,
     NamespaceAdmins,
     Admins,
+    /// Nobody here: service accounts whose roles let them write events.
+    Recorders,
     Nodes,
     /// Nobody here: only controllers.
     Members,
@@ -99,7 +101,7 @@ impl May {
             May::Readers => rank >= 1,
             May::NamespaceAdmins => rank >= 2,
             May::Admins => rank >= 3,
-            May::Nodes | May::Members => false,
+            May::Recorders | May::Nodes | May::Members => false,
         }
     }
 }
@@ -407,6 +409,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
         ),
         ("Api", "ReviewAccess", review(""), May::Users),
         ("Api", "ReviewAccess", review("friend"), May::Admins),
+        ("Api", "RecordEvent", Vec::new(), May::Recorders),
         ("Api", "ReviewRules", Vec::new(), May::Users),
         ("Api", "ReviewToken", Vec::new(), May::Admins),
         ("Api", "WhoAmI", Vec::new(), May::Users),

@@ -14,7 +14,7 @@ pub mod daemon_set;
 mod deployment;
 pub mod endpoint_slice;
 mod endpoints;
-mod event;
+pub mod event;
 pub mod horizontal_pod_autoscaler;
 pub mod ingress;
 pub mod ingress_class;

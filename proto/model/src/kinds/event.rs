@@ -1,10 +1,40 @@
 //! Event: something that happened.
 
-use proto::v1::Event;
+use proto::Timestamp;
+use proto::v1::{Event, MicroTime};
 
 use crate::rules::{About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
 use crate::validate::Errors;
 use crate::{age, default, name};
+
+/// Where events about objects are that have no namespace.
+const OF_THE_CLUSTER: [&str; 2] = [default::NAMESPACE, "kube-system"];
+
+/// Says in the older fields, which tables and most clients read, what a program has said in the newer ones.
+pub fn say_both_ways(event: &mut Event) {
+    let plain = |time: &MicroTime| Timestamp {
+        seconds: time.seconds,
+        nanos: 0,
+    };
+    event.first_timestamp = event.first_timestamp.or(event.event_time.as_ref().map(plain));
+    event.last_timestamp = event.last_timestamp.or(event.first_timestamp);
+    if let Some(series) = &event.series {
+        event.count = series.count;
+        event.last_timestamp = series
+            .last_observed_time
+            .as_ref()
+            .map(plain)
+            .or(event.last_timestamp);
+    }
+    if event
+        .source
+        .as_ref()
+        .is_none_or(|source| source.component.is_empty())
+    {
+        let source = event.source.get_or_insert_default();
+        source.component.clone_from(&event.reporting_component);
+    }
+}
 
 impl Rules for Event {
     const ABOUT: About = About {
@@ -27,7 +57,29 @@ impl Rules for Event {
         default::text(&mut self.r#type, "Normal");
     }
 
-    fn check(&self, _: &mut Errors) {}
+    /// Kubernetes, pkg/apis/core/validation/events.go: who may write events in one namespace says nothing of objects in others.
+    fn check(&self, errors: &mut Errors) {
+        let Some(about) = self
+            .involved_object
+            .as_ref()
+            .filter(|about| !about.name.is_empty())
+        else {
+            return errors.add("involvedObject.name", "is required");
+        };
+        let own = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
+        match about.namespace.as_str() {
+            "" if OF_THE_CLUSTER.contains(&own) => {}
+            "" => errors.add(
+                "involvedObject.namespace",
+                "is required, but of events in default and kube-system",
+            ),
+            namespace if namespace == own => {}
+            _ => errors.add(
+                "involvedObject.namespace",
+                format!("must be that of the event, {own}"),
+            ),
+        }
+    }
 
     fn check_change(&self, _: &Self, _: &mut Errors) {}
 

@@ -1,0 +1,155 @@
+//! RecordEvent: what a program has to say of an object, as client-go's recorders write it: created once, patched when it happens again.
+
+use model::kinds::event::say_both_ways;
+use model::patch::{self, Patch};
+use model::{Kind, default, name, object, read, validate, write};
+use proto::Message;
+use proto::v1::{Event, Object};
+use rpc::v1::RecordEventRequest;
+use state::rbac;
+use tonic::{Request, Status};
+
+use super::admit::{Asker, Call};
+use super::delete::missing;
+use super::status::{Reason, invalid, refusal, refused, refused_one};
+use super::{Service, access};
+use crate::security::new_uuid;
+use crate::{clock, events};
+
+/// Of an event whose message was cut: room for labels and annotations. All that programs have written take at most 40 MiB so.
+const BYTES_MAX: usize = 8 << 10;
+/// A patch may have a whole message, and libraries "should be prepared to handle values up to 64kB" (Kubernetes, events/v1, `note`).
+const PATCH_BYTES_MAX: usize = 128 << 10;
+
+impl Service {
+    pub(super) async fn answer_event(&self, request: Request<RecordEventRequest>) -> Result<Object, Status> {
+        let asker = Asker::of(request.extensions())?;
+        let request = request.into_inner();
+        let event = object::from(request.event.unwrap_or_default());
+        let verb = if request.patch.is_empty() {
+            "create"
+        } else {
+            "patch"
+        };
+        let who = asker.who.clone();
+        let needs = |state: &_| Ok(access::event(state, &who, verb, object::meta(&event)));
+        // Not noted unless it is refused, as a renewal of a lease: the audit log would have little else.
+        let admitted = self.admit(Call::reads("RecordEvent"), asker, needs).await?;
+        let event = match (rbac::account_of(&who.name), request.patch.as_str()) {
+            (None, _) => Err(refused_one(
+                Reason::Forbidden,
+                "an Event is made by the cluster itself, or by a program with a service account, and can't be applied",
+            )),
+            (Some(_), "") => self.new_event(event),
+            (Some(_), patch) => self.patched_event(&event, patch),
+        };
+        let kept = event.and_then(|event| self.keep_event(event, request.dry_run));
+        admitted.done(kept).await
+    }
+
+    fn new_event(&self, mut event: Object) -> Result<Object, Status> {
+        let meta = object::meta_mut(&mut event);
+        let namespace = object::key_of(Kind::Namespace, "", &meta.namespace);
+        if !self.node.stale().contains(&namespace) {
+            let message = format!("namespace {} does not exist", meta.namespace);
+            return Err(refused(vec![refusal(
+                0,
+                "metadata.namespace",
+                Reason::NotFound,
+                message,
+            )]));
+        }
+        meta.uid = new_uuid();
+        meta.creation_timestamp = Some(clock::timestamp(clock::now_ms()));
+        if meta.name.is_empty() && !meta.generate_name.is_empty() {
+            let random = std::array::from_fn(|at| meta.uid.as_bytes()[at]);
+            meta.name = name::generate(&meta.generate_name, random);
+        }
+        match self.events.get(&meta.namespace, &meta.name) {
+            Some(there) => Err(refused_one(
+                Reason::AlreadyExists,
+                format!("{} exists already", object::display(&there)),
+            )),
+            None => Ok(event),
+        }
+    }
+
+    /// Not found at a member that has not heard of it: recorders create it anew then.
+    fn patched_event(&self, named: &Object, patch: &str) -> Result<Object, Status> {
+        let key = object::key(named);
+        let live = self.events.get(&key.namespace, &key.name);
+        let live = live.ok_or_else(|| missing(Kind::Event, &key))?;
+        if self.events.is_the_clusters(&key.namespace, &key.name) {
+            let message = format!(
+                "{} is the cluster's, and nobody else changes it",
+                object::display(&live)
+            );
+            return Err(refused_one(Reason::Forbidden, message));
+        }
+        let wrong =
+            |cause: &dyn std::fmt::Display| refused_one(Reason::Invalid, format!("the patch: {cause}"));
+        if patch.len() > PATCH_BYTES_MAX {
+            return Err(wrong(&format!("has more than {} KiB", PATCH_BYTES_MAX >> 10)));
+        }
+        let patch = serde_json::from_str(patch).map_err(|cause| wrong(&cause))?;
+        let patched = patch::patched(&live, &patch, Patch::Merge).map_err(|cause| wrong(&cause))?;
+        let read = read::parts("patch", write::value_json(&patched).as_bytes());
+        let read = read.map_err(|cause| wrong(&cause))?.pop();
+        let same = read
+            .map(|read| read.object)
+            .filter(|event| object::key(event) == key);
+        let mut event = same.ok_or_else(|| wrong(&"changes which object it is"))?;
+        let (meta, before) = (object::meta_mut(&mut event), object::meta(&live));
+        if !meta.resource_version.is_empty() && meta.resource_version != before.resource_version {
+            return Err(refused_one(
+                Reason::Conflict,
+                format!("{} has changed", object::display(&live)),
+            ));
+        }
+        meta.uid.clone_from(&before.uid);
+        meta.creation_timestamp = before.creation_timestamp;
+        Ok(event)
+    }
+
+    fn keep_event(&self, mut object: Object, dry_run: bool) -> Result<Object, Status> {
+        default::object(&mut object);
+        let errors = validate::object(&object).into_iter();
+        let mut refusals = Vec::from_iter(errors.map(|error| invalid(0, error)));
+        let meta = object::meta(&object);
+        let unkept = [
+            ("metadata.ownerReferences", !meta.owner_references.is_empty()),
+            ("metadata.finalizers", !meta.finalizers.is_empty()),
+            ("metadata.deletionTimestamp", meta.deletion_timestamp.is_some()),
+        ];
+        for (path, _) in unkept.into_iter().filter(|(_, is_said)| *is_said) {
+            refusals.push(refusal(
+                0,
+                path,
+                Reason::Invalid,
+                "is not supported: an event goes after an hour",
+            ));
+        }
+        let (key, made) = (object::key(&object), meta.creation_timestamp);
+        let mut event: Event = object::into(object).unwrap_or_default();
+        say_both_ways(&mut event);
+        event.last_timestamp = event.last_timestamp.or(made);
+        events::fit(&mut event);
+        if event.encoded_len() > BYTES_MAX {
+            let message = format!(
+                "the event has {} bytes; the limit is {BYTES_MAX}",
+                event.encoded_len()
+            );
+            refusals.push(refusal(0, "", Reason::Invalid, message));
+        }
+        if !refusals.is_empty() {
+            return Err(refused(refusals));
+        }
+        if dry_run {
+            return Ok(object::from(event));
+        }
+        self.events.record(vec![event]);
+        let kept = self.events.get(&key.namespace, &key.name);
+        kept.map(|kept| kept.as_ref().clone())
+            .ok_or_else(|| missing(Kind::Event, &key))
+    }
+}

@@ -1,0 +1,200 @@
+//! What programs write beside their own kinds, by Kubernetes' REST API: events, where their Ingresses are reached, changes of what others made.
+
+use kube::Door;
+use serde_json::{Value, json};
+
+use super::rest_test::{ALL, Who, ask, with_roles};
+use super::service_test::One;
+use crate::security::identity::Identity;
+
+const EVENTS: &str = "/api/v1/namespaces/default/events";
+const NEWER: &str = "/apis/events.k8s.io/v1/namespaces/default/events";
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
+
+async fn as_admin(door: &Door, method: &str, path: &str, body: Value) -> (u16, Value) {
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    ask(door, Who::ClusterAdmin.identity(), method, path, &body).await
+}
+
+/// An account whose role has one rule.
+async fn program(door: &Door, name: &str, group: &str, resource: &str, verbs: &[&str]) -> Identity {
+    let rule = json!({ "apiGroups": [group], "resources": [resource], "verbs": verbs });
+    let role = json!({ "metadata": { "name": name }, "rules": [rule] });
+    let binding = json!({
+        "metadata": { "name": name }, "roleRef": { "kind": "Role", "name": name },
+        "subjects": [{ "kind": "ServiceAccount", "name": name, "namespace": "default" }],
+    });
+    for (kind, object) in [("roles", role), ("rolebindings", binding)] {
+        let (code, said) = as_admin(door, "POST", &format!("{RBAC}/{kind}"), object).await;
+        assert_eq!(code, 201, "{said}");
+    }
+    Identity::User {
+        name: format!("system:serviceaccount:default:{name}"),
+        groups: Vec::new(),
+    }
+}
+
+/// As client-go's recorder writes it.
+fn event() -> Value {
+    json!({
+        "metadata": { "name": "web.17a", "namespace": "default", "creationTimestamp": null },
+        "involvedObject": { "kind": "Widget", "namespace": "default", "name": "web", "uid": "u1" },
+        "reason": "Synced", "message": "all is well", "source": { "component": "operator" }, "type": "Normal", "count": 1,
+        "firstTimestamp": "2026-01-31T10:00:00Z", "lastTimestamp": "2026-01-31T10:00:00Z", "eventTime": null,
+        "reportingComponent": "operator", "reportingInstance": "",
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_records_events_that_it_may_not_read() {
+    let one = One::new().await;
+    let door = with_roles(&one).await;
+    let operator = program(&door, "operator", "", "events", &["create", "patch"]).await;
+    let send = async |method: &str, path: &str, body: &Value| {
+        ask(
+            &door,
+            operator.clone(),
+            method,
+            &format!("{EVENTS}{path}"),
+            &body.to_string(),
+        )
+        .await
+    };
+    let again = json!({ "count": 2, "lastTimestamp": "2026-01-31T10:00:30Z" });
+    assert_eq!(send("POST", "?dryRun=All", &event()).await.0, 201);
+    assert_eq!(
+        send("PATCH", "/web.17a", &again).await.0,
+        404,
+        "upon which it is created"
+    );
+    let (code, made) = send("POST", "", &event()).await;
+    assert_eq!(code, 201, "{made}");
+    assert_eq!(send("POST", "", &event()).await.0, 409);
+    let (code, said) = send("PATCH", "/web.17a", &again).await;
+    assert_eq!(code, 200, "{said}");
+    let about = format!("{EVENTS}?fieldSelector=involvedObject.uid=u1");
+    let (_, list) = as_admin(&door, "GET", &about, Value::Null).await;
+    let [kept] = list["items"].as_array().unwrap().as_slice() else {
+        panic!("{list}")
+    };
+    assert_eq!(
+        (&kept["count"], &kept["message"]),
+        (&json!(2), &json!("all is well"))
+    );
+    assert_eq!(kept["metadata"]["uid"], made["metadata"]["uid"]);
+
+    for (patch, code) in [
+        (json!({ "involvedObject": { "namespace": "kube-system" } }), 422),
+        (json!({ "metadata": { "name": "other" } }), 422),
+        (json!({ "metadata": { "finalizers": ["example.com/a"] } }), 422),
+        (
+            json!({ "metadata": { "annotations": { "a": "b".repeat(10_000) } } }),
+            422,
+        ),
+        (json!({ "metadata": { "resourceVersion": "1" } }), 409),
+        (json!({ "mesage": "x" }), 422),
+        (json!({ "message": "x".repeat(60_000) }), 200),
+    ] {
+        let (got, said) = send("PATCH", "/web.17a", &patch).await;
+        assert_eq!(got, code, "{said}");
+    }
+    let mut unnamed = event();
+    unnamed["metadata"] = json!({ "generateName": "web-" });
+    let (_, made) = send("POST", "", &unnamed).await;
+    assert!(
+        made["metadata"]["name"]
+            .as_str()
+            .is_some_and(|name| name.len() == 9),
+        "{made}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_newer_group_writes_the_same_events() {
+    let one = One::new().await;
+    let door = with_roles(&one).await;
+    let operator = program(&door, "operator", "events.k8s.io", "events", &["create", "patch"]).await;
+    let mut event = json!({
+        "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": { "name": "web.1" },
+        "eventTime": "2026-01-31T10:00:00.123456Z", "reportingController": "example.com/operator", "reportingInstance": "a",
+        "action": "Sync", "reason": "Synced", "note": "all is well", "type": "Normal",
+        "regarding": { "kind": "Widget", "namespace": "default", "name": "web" },
+        // As protobuf has what is not said.
+        "deprecatedSource": { "component": "", "host": "" }, "deprecatedCount": 0,
+    });
+    let (code, made) = ask(&door, operator.clone(), "POST", NEWER, &event.to_string()).await;
+    assert_eq!(code, 201, "{made}");
+    for field in [
+        "apiVersion",
+        "eventTime",
+        "note",
+        "regarding",
+        "action",
+        "reportingController",
+    ] {
+        assert_eq!(made[field], event[field], "{made}");
+    }
+    // kube-rs sends all of it again.
+    event["series"] = json!({ "count": 3, "lastObservedTime": "2026-01-31T10:05:00.000000Z" });
+    let (code, said) = ask(
+        &door,
+        operator,
+        "PATCH",
+        &format!("{NEWER}/web.1"),
+        &event.to_string(),
+    )
+    .await;
+    assert_eq!(code, 200, "{said}");
+    let (_, kept) = as_admin(&door, "GET", &format!("{EVENTS}/web.1"), Value::Null).await;
+    let fields = ["/message", "/count", "/lastTimestamp", "/source/component"];
+    assert_eq!(
+        json!(fields.map(|field| kept.pointer(field))),
+        json!(["all is well", 3, "2026-01-31T10:05:00Z", "example.com/operator"])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_are_written_by_programs_with_the_right_alone_and_the_clusters_by_none() {
+    let one = One::new().await;
+    let door = with_roles(&one).await;
+    let reader = program(&door, "reader", "", "events", &["get", "list"]).await;
+    let operator = program(&door, "operator", "", "events", &["create", "patch"]).await;
+    let (code, made) = ask(&door, operator.clone(), "POST", EVENTS, &event().to_string()).await;
+    assert_eq!(code, 201, "{made}");
+    for who in ALL.map(Who::identity).into_iter().chain([reader]) {
+        let refused = if who == Identity::Anonymous { 401 } else { 403 };
+        for all in [EVENTS, NEWER] {
+            for (method, path) in [("POST", all.to_owned()), ("PATCH", format!("{all}/web.17a"))] {
+                let (code, said) = ask(&door, who.clone(), method, &path, "{}").await;
+                assert_eq!(code, refused, "{method} {path} by {who:?}: {said}");
+            }
+        }
+    }
+    let elsewhere = "/api/v1/namespaces/kube-system/events";
+    assert_eq!(ask(&door, operator.clone(), "POST", elsewhere, "{}").await.0, 403);
+
+    let about = model::object::named(model::Kind::Pod, "default", "web");
+    let own = crate::events::about(&about, "Warning", "BackOff", String::new(), "agent", 1);
+    one.service.events.record(vec![own]);
+    let (_, list) = as_admin(
+        &door,
+        "GET",
+        &format!("{EVENTS}?fieldSelector=reason=BackOff"),
+        Value::Null,
+    )
+    .await;
+    let path = format!(
+        "{EVENTS}/{}",
+        list["items"][0]["metadata"]["name"].as_str().unwrap()
+    );
+    assert_eq!(
+        ask(&door, operator, "PATCH", &path, r#"{"type":"Normal"}"#)
+            .await
+            .0,
+        403
+    );
+}
