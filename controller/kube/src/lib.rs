@@ -18,6 +18,7 @@ mod event;
 mod exec;
 mod failure;
 mod forward;
+mod ingress;
 mod lines;
 mod list;
 mod metrics;

@@ -23,7 +23,7 @@ use crate::failure::{self, Failure};
 use crate::place::Target;
 use crate::review::audiences;
 use crate::shown::Form;
-use crate::{Held, custom, exec, forward, list, shown, write};
+use crate::{Held, custom, exec, forward, ingress, list, shown, write};
 
 /// The answer for a log that is followed begins after this time, also where the container has said nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -66,9 +66,16 @@ impl PartialEq for Part {
 pub(crate) const PARTS: &[Part] = &[
     Part {
         name: "status",
-        of: Kind::has_status,
+        of: |kind| kind.has_status() && kind != Kind::Ingress,
         shows: None,
         verbs: &["get"],
+        does: Does::Status,
+    },
+    Part {
+        name: "status",
+        of: |kind| kind == Kind::Ingress,
+        shows: None,
+        verbs: &["get", "patch", "update"],
         does: Does::Status,
     },
     Part {
@@ -190,6 +197,9 @@ pub(crate) async fn write(
         };
     }
     match (part.does, &method) {
+        (Does::Status, &Method::PUT | &Method::PATCH) if target.kind == Kind::Ingress => {
+            ingress::write_status(call, target, request, hold).await
+        }
         (Does::Status, &Method::PUT | &Method::PATCH) => Err(failure::forbidden(format!(
             "the status of a {} is the cluster's, and nobody else writes it",
             target.kind

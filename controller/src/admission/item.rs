@@ -2,6 +2,7 @@
 
 mod addresses;
 mod debug;
+mod ingress;
 mod part;
 mod resize;
 
@@ -160,7 +161,10 @@ impl<'a> Admission<'a> {
             self.state.get(&key)
         };
         if mode == Mode::Status {
-            return self.status(item, given, object, live);
+            return match (kind, &live) {
+                (Kind::Ingress, Some(live)) => self.ingress_status(item, &object, live),
+                _ => self.status(item, given, object, live),
+            };
         }
         self.empty(item, given, &object);
         if let (AGREE, Some(live)) = (given.mode.as_str(), &live) {

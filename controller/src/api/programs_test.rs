@@ -198,3 +198,68 @@ async fn events_are_written_by_programs_with_the_right_alone_and_the_clusters_by
         403
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_controller_of_another_class_says_where_its_ingresses_are_reached() {
+    const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
+    let one = One::new().await;
+    let door = with_roles(&one).await;
+    let proxy = program(
+        &door,
+        "proxy",
+        "networking.k8s.io",
+        "ingresses/status",
+        &["update"],
+    )
+    .await;
+    let make = async |class: &str| {
+        let backend = json!({ "service": { "name": "web", "port": { "number": 80 } } });
+        let ingress = json!({ "metadata": { "name": class }, "spec": { "ingressClassName": class, "defaultBackend": backend } });
+        let (code, made) = as_admin(&door, "POST", INGRESSES, ingress).await;
+        assert_eq!(code, 201, "{made}");
+        made
+    };
+    let put = async |who: &Identity, mut ingress: Value, at: Value| {
+        ingress["status"] = json!({ "loadBalancer": { "ingress": [at] } });
+        let path = format!(
+            "{INGRESSES}/{}/status",
+            ingress["metadata"]["name"].as_str().unwrap()
+        );
+        ask(&door, who.clone(), "PUT", &path, &ingress.to_string()).await
+    };
+    let (own, other) = (make("nginx").await, make("other").await);
+    let at = json!({ "ip": "192.0.2.7" });
+    assert_eq!(put(&proxy, own, at.clone()).await.0, 403, "the nodes serve it");
+    for who in ALL.into_iter().filter(|who| *who != Who::ClusterAdmin) {
+        let (code, said) = put(&who.identity(), other.clone(), at.clone()).await;
+        assert_eq!(
+            code,
+            if who == Who::Stranger { 401 } else { 403 },
+            "{who:?}: {said}"
+        );
+    }
+    for wrong in [
+        json!({ "ip": "there" }),
+        json!({ "hostname": "192.0.2.7" }),
+        json!({ "hostname": "a b" }),
+    ] {
+        assert_eq!(put(&proxy, other.clone(), wrong).await.0, 422);
+    }
+    let (code, said) = put(&proxy, other.clone(), at.clone()).await;
+    assert_eq!(
+        (code, &said["status"]["loadBalancer"]["ingress"][0]),
+        (200, &at),
+        "{said}"
+    );
+    assert_eq!(said["spec"], other["spec"]);
+    assert_eq!(put(&proxy, other, at).await.0, 409, "it was read before that");
+    let status = json!({ "loadBalancer": { "ingress": [{ "hostname": "lb.example.com" }] } });
+    let (_, said) = as_admin(
+        &door,
+        "PATCH",
+        &format!("{INGRESSES}/other/status"),
+        json!({ "status": status }),
+    )
+    .await;
+    assert_eq!(said["status"]["loadBalancer"], status["loadBalancer"], "{said}");
+}

@@ -87,6 +87,7 @@ async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
         {
             let ways: &[(&str, &str)] = match (verb, part) {
                 ("get" | "list" | "watch", _) => &[], // as parts that are created, in `rest_test`
+                (_, "/status") if kind == Kind::Ingress => &[], // by its class, in `programs_test`
                 ("create", "") => &[("POST", "")],
                 ("create", _) => &[],
                 ("update", _) => &[("PUT", "")],

@@ -1,6 +1,6 @@
 //! Ingresses: who serves them, whether their Services have pods, and whether visitors can trust their certificates.
 
-use model::kinds::ingress::{TLS_SECRET, addresses, backends, certificates, is_of};
+use model::kinds::ingress::{TLS_SECRET, addresses, backends, certificates, is_of, is_served_by_others};
 use model::kinds::service::EXTERNAL_NAME;
 use model::{Kind, object};
 use proto::v1::{Ingress, IngressServiceBackend, Secret, Service, ServicePort};
@@ -19,6 +19,9 @@ impl Look<'_> {
         let (Some(spec), subject) = (&ingress.spec, format!("ingress/{}", meta.name)) else {
             return Vec::new();
         };
+        if is_served_by_others(ingress) {
+            return Vec::new(); // what it takes for that is theirs to say
+        }
         if let Err(why) = self.state.serves(ingress) {
             let message = format!("nobody serves it: {why}");
             let hint = "write ingressClassName: bulkhead, or make a class of that name with controller: bulkhead.io/ingress";

@@ -1,6 +1,6 @@
 //! Ingresses that nobody serves, and hosts for which visitors get a certificate that they do not trust.
 
-use model::kinds::ingress::class;
+use model::kinds::ingress::{class, is_served_by_others};
 use model::object;
 use proto::v1::{Ingress, Object};
 
@@ -24,6 +24,7 @@ pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
     let is_known = state.settings().is_some() && !class(ingress).is_empty();
     if let Err(why) = state.serves(ingress)
         && is_known
+        && !is_served_by_others(ingress)
     {
         let message = format!("nobody serves it: {why}; leave it out, and the nodes do");
         said.push(("spec.ingressClassName".to_owned(), message));

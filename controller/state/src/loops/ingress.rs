@@ -7,7 +7,7 @@ use proto::v1::{
 };
 
 use super::service::{ADDRESSES_MAX, entrance};
-use super::{Look, View, set_status};
+use super::{Look, View, set_status, unchanged};
 use crate::conditions;
 use crate::key::ObjectKey;
 use crate::level::{INGRESSES, of_node};
@@ -28,9 +28,14 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         ip: address.to_owned(),
         ..LoadBalancerIngress::default()
     });
+    let none = IngressStatus::default();
+    let there = ingress.status.as_ref().unwrap_or(&none);
+    let said = there.load_balancer.as_ref().map_or(&[][..], |said| &said.ingress);
     let wanted: Vec<LoadBalancerIngress> = match served {
         Ok(()) => addresses.take(ADDRESSES_MAX).collect(),
-        Err(_) => Vec::new(),
+        Err(_) if conditions::holds(&there.conditions, SERVED) => Vec::new(),
+        // What whoever serves it has written.
+        Err(_) => said.to_vec(),
     };
     let condition = Condition {
         r#type: SERVED.to_owned(),
@@ -39,9 +44,6 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         message: served.err().unwrap_or_default(),
         ..Condition::default()
     };
-    let none = IngressStatus::default();
-    let there = ingress.status.as_ref().unwrap_or(&none);
-    let said = there.load_balancer.as_ref().map_or(&[][..], |said| &said.ingress);
     let is_told = conditions::get(&there.conditions, SERVED)
         .is_some_and(|said| said.status == condition.status && said.message == condition.message);
     if is_told && said == wanted {
@@ -61,7 +63,9 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         }),
         ..Ingress::default()
     };
-    look.alone(set_status(object::from(told), Vec::new()), Vec::new());
+    // Whoever serves it may write meanwhile.
+    let seen = vec![unchanged(key, &meta.resource_version)];
+    look.step(seen, vec![set_status(object::from(told), Vec::new())], Vec::new());
     look
 }
 

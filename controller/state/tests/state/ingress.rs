@@ -4,7 +4,8 @@ use model::Kind;
 use model::kinds::ingress::{NODE_LABEL, NODE_TROUBLE, addresses};
 use model::object::{self, from};
 use proto::state::v1::command::Kind as Body;
-use proto::state::v1::{Command, NodeStatusUpdate, StatusBatch};
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{Command, NodeStatusUpdate, SetStatus, StatusBatch};
 use proto::v1::object::Object as Any;
 use proto::v1::{
     Condition, ContainerPort, Ingress, IngressBackend, IngressClass, IngressClassSpec, IngressServiceBackend,
@@ -150,6 +151,43 @@ fn nobody_serves_an_ingress_of_another_class_until_there_is_one_of_that_name() {
     run(&mut state, 1, vec![put(class("kong", "bulkhead.io/ingress"))]);
     settle(&mut state);
     assert_eq!(reached(&state, "old"), "192.0.2.1,192.0.2.2,192.0.2.3");
+}
+
+#[test]
+fn where_another_controller_says_that_it_serves_an_ingress_stays() {
+    let mut state = whole();
+    run(&mut state, 1, vec![put(ingress("shop", "theirs"))]);
+    let mut told: Ingress = object::into(get(&state, "Ingress", "shop")).unwrap();
+    let balancer = told
+        .status
+        .get_or_insert_default()
+        .load_balancer
+        .get_or_insert_default();
+    balancer.ingress.push(proto::v1::LoadBalancerIngress {
+        hostname: "lb.example.com".to_owned(),
+        ..Default::default()
+    });
+    let status = SetStatus {
+        object: Some(from(told)),
+        ..Default::default()
+    };
+    run(&mut state, 1, vec![Op::SetStatus(Box::new(status))]);
+    settle(&mut state);
+    assert_eq!(reached(&state, "shop"), "lb.example.com");
+    let (admin, shop) = (
+        Who::authenticated("root", &[ADMINS.to_owned()]),
+        get(&state, "Ingress", "shop"),
+    );
+    let warned = advice::on(&state, &admin, &[Some(&shop)]);
+    assert!(
+        warned
+            .iter()
+            .all(|advice| !advice.message.contains("nobody serves")),
+        "{warned:?}"
+    );
+    run(&mut state, 1, vec![put(class("theirs", "bulkhead.io/ingress"))]);
+    settle(&mut state);
+    assert_eq!(reached(&state, "shop"), "192.0.2.1,192.0.2.2,192.0.2.3");
 }
 
 #[test]

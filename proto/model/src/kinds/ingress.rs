@@ -10,11 +10,12 @@ use std::net::IpAddr;
 
 use proto::v1::{
     Condition, HttpIngressPath, Ingress, IngressBackend, IngressServiceBackend, IngressSpec, IngressStatus,
+    LoadBalancerIngress,
 };
 
 use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
 use crate::text::shown;
-use crate::validate::Errors;
+use crate::validate::{Errors, FieldError};
 use crate::{name, schema};
 
 /// A type of path: this one alone.
@@ -124,7 +125,7 @@ impl Rules for Ingress {
         let status = self.status.as_ref();
         let is_told = status.is_some_and(|status| !status.conditions.is_empty());
         match is_told && (!addresses(self).is_empty() || !is_served(self)) {
-            true => Progress::Reached, // whoever serves it otherwise says nothing here
+            true => Progress::Reached, // whoever serves it otherwise may never say so
             false => Progress::Waiting("no node serves it yet".to_owned()),
         }
     }
@@ -140,9 +141,9 @@ impl Rules for Ingress {
             "" => "<none>",
             class => class,
         };
-        let address = match is_served(self) {
-            true => addresses(self),
-            false => NOBODY.to_owned(),
+        let address = match addresses(self) {
+            none if none.is_empty() && !is_served(self) => NOBODY.to_owned(),
+            addresses => addresses,
         };
         vec![
             rules::name(self),
@@ -187,13 +188,52 @@ fn is_served(ingress: &Ingress) -> bool {
     !status.is_some_and(|status| rules::holds(&status.conditions, SERVED, "False"))
 }
 
+/// Whether the nodes do not serve it, and a controller of somebody else's has said that it does.
+pub fn is_served_by_others(ingress: &Ingress) -> bool {
+    !is_served(ingress) && entrances(ingress).next().is_some()
+}
+
 /// `192.0.2.1,192.0.2.2`: where it is reached.
 pub fn addresses(ingress: &Ingress) -> String {
+    let all = entrances(ingress).map(|one| {
+        if one.ip.is_empty() {
+            one.hostname.as_str()
+        } else {
+            &one.ip
+        }
+    });
+    Vec::from_iter(all).join(",")
+}
+
+fn entrances(ingress: &Ingress) -> impl Iterator<Item = &LoadBalancerIngress> {
     let status = ingress.status.as_ref();
     let balancer = status.and_then(|status| status.load_balancer.as_ref());
-    let all = balancer.into_iter().flat_map(|balancer| &balancer.ingress);
-    let all: Vec<&str> = all.map(|one| one.ip.as_str()).collect();
-    all.join(",")
+    balancer.into_iter().flat_map(|balancer| &balancer.ingress)
+}
+
+/// What is wrong with where another controller says that it is reached (Kubernetes, ValidateIngressLoadBalancerStatus).
+pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
+    let mut errors = Vec::new();
+    for (index, one) in entrances(ingress).enumerate() {
+        let mut refuse = |field: &str, message: String| {
+            let path = format!("status.loadBalancer.ingress[{index}].{field}");
+            errors.push(FieldError { path, message });
+        };
+        if !one.ip.is_empty() && one.ip.parse::<IpAddr>().is_err() {
+            refuse("ip", format!("`{}` is no address", shown(&one.ip)));
+        }
+        if one.hostname.parse::<IpAddr>().is_ok() {
+            refuse(
+                "hostname",
+                "is an address, and must be a name: write it as ip".to_owned(),
+            );
+        } else if let (false, Err(message)) =
+            (one.hostname.is_empty(), name::dns1123_subdomain(&one.hostname))
+        {
+            refuse("hostname", message);
+        }
+    }
+    errors
 }
 
 /// As kubectl has it (pkg/printers/internalversion, formatHosts).

@@ -1,0 +1,52 @@
+//! The status of an Ingress that the nodes do not serve: whoever does says there where it is reached.
+
+use model::kinds::ingress::check_addresses;
+use model::object;
+use proto::v1::{Ingress, IngressStatus, Object, ObjectMeta};
+
+use super::{Admission, Admitted};
+use crate::api::status::{Reason, invalid};
+
+impl Admission<'_> {
+    pub(super) fn ingress_status(&mut self, item: usize, given: &Object, live: &Object) -> Option<Admitted> {
+        let (new, old) = (object::of::<Ingress>(given)?, object::of::<Ingress>(live)?);
+        if self.state.serves(old).is_ok() {
+            let message = format!(
+                "the nodes serve {}, so its status is the cluster's",
+                object::display(live)
+            );
+            self.refuse(item, "status", Reason::Forbidden, message);
+            return None;
+        }
+        let errors = check_addresses(new).into_iter();
+        self.refusals.extend(errors.map(|error| invalid(item, error)));
+        let status = IngressStatus {
+            load_balancer: Some(
+                new.status
+                    .clone()
+                    .and_then(|status| status.load_balancer)
+                    .unwrap_or_default(),
+            ),
+            // Kubernetes' has none: these stay the cluster's.
+            conditions: old.status.clone().unwrap_or_default().conditions,
+        };
+        let there = object::meta(live);
+        let only = Ingress {
+            metadata: Some(ObjectMeta {
+                name: there.name.clone(),
+                namespace: there.namespace.clone(),
+                uid: there.uid.clone(),
+                ..ObjectMeta::default()
+            }),
+            status: Some(status),
+            ..Ingress::default()
+        };
+        self.is_seen(item, given, live).then(|| Admitted {
+            item,
+            object: object::from(only),
+            live: Some(live.clone()),
+            said: None,
+            is_status: true,
+        })
+    }
+}
