@@ -57,10 +57,13 @@ pub(crate) async fn replace(
     mode: &str,
 ) -> Result<Response<Body>, Failure> {
     let mut body = body.clone();
-    if target.kind == Kind::Service {
+    let (object, warnings) = if target.kind == Kind::Service {
         amendment::read_back_service(&mut body);
-    }
-    let (object, warnings) = given(call, target, body, None)?;
+        // Only the cluster can tell whether it is right: a new type loses the node ports that came with the old one.
+        (part(target, body)?.object, Vec::new())
+    } else {
+        given(call, target, body, None)?
+    };
     let mut answer = apply(call, target, item(object, mode), "", "replace").await?;
     answer.warnings.extend(warnings);
     written(call, target, answer, StatusCode::OK)

@@ -263,3 +263,30 @@ async fn the_controller_of_another_class_says_where_its_ingresses_are_reached() 
     .await;
     assert_eq!(said["status"]["loadBalancer"], status["loadBalancer"], "{said}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_that_is_put_back_with_another_type_loses_its_node_ports() {
+    const SERVICES: &str = "/api/v1/namespaces/default/services";
+    let one = One::new().await;
+    let door = with_roles(&one).await;
+    let service =
+        json!({ "metadata": { "name": "web" }, "spec": { "type": "NodePort", "ports": [{ "port": 80 }] } });
+    let (code, mut service) = as_admin(&door, "POST", SERVICES, service).await;
+    assert!(
+        code == 201 && service["spec"]["ports"][0]["nodePort"].is_number(),
+        "{service}"
+    );
+    service["spec"]["type"] = "ClusterIP".into();
+    let (code, mut service) = as_admin(&door, "PUT", &format!("{SERVICES}/web"), service).await;
+    assert!(
+        code == 200 && service["spec"]["ports"][0]["nodePort"].is_null(),
+        "{service}"
+    );
+    service["spec"]["ports"][0]["nodePort"] = 30_001.into();
+    let (code, said) = as_admin(&door, "PUT", &format!("{SERVICES}/web"), service).await;
+    assert_eq!(
+        (code, &said["details"]["causes"][0]["field"]),
+        (422, &json!("spec.ports[0].nodePort")),
+        "{said}"
+    );
+}
