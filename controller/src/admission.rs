@@ -274,6 +274,9 @@ fn try_out(
 }
 
 #[cfg(test)]
+#[path = "admission_going_test.rs"]
+mod going_tests;
+#[cfg(test)]
 #[path = "admission_merge_test.rs"]
 mod merge_tests;
 #[cfg(test)]

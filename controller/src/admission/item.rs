@@ -1,7 +1,9 @@
 //! One item of an apply, against the state and its neighbours.
 
 mod addresses;
+mod deadline;
 mod debug;
+mod going;
 mod ingress;
 mod part;
 mod resize;
@@ -490,16 +492,8 @@ impl<'a> Admission<'a> {
             self.refuse(item, "metadata.name", Reason::AlreadyExists, message);
             return;
         }
-        // A program may have much to note of an object of its own before it lets it go.
-        if going && !finalizes(object, live) && !object::kind(live).is_custom() {
-            let message = match object::meta(live).finalizers.as_slice() {
-                [] => format!("{what} is being deleted; apply it again once it is gone"),
-                kept => format!(
-                    "{what} is being deleted and waits for {}; until it is gone, all that can be done is to take one of these out of \
-                     metadata.finalizers",
-                    kept.join(", ")
-                ),
-            };
+        let is_change = mode == Mode::Replace && !self.undoes;
+        if let Some(message) = going.then(|| going::refusal(object, live, is_change)).flatten() {
             self.refuse(item, "metadata.name", Reason::Conflict, message);
             return;
         }
@@ -540,12 +534,6 @@ fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
         definitions.expect(object.clone());
     }
     definitions
-}
-
-/// Whether finalizers are taken out and none put in.
-fn finalizes(object: &Object, live: &Object) -> bool {
-    let (new, old) = (&object::meta(object).finalizers, &object::meta(live).finalizers);
-    new.len() < old.len() && new.iter().all(|finalizer| old.contains(finalizer))
 }
 
 /// What stays when a replacement does not speak of it. (Labels and annotations of the cluster's own the state itself keeps.) An

@@ -265,6 +265,43 @@ async fn the_controller_of_another_class_says_where_its_ingresses_are_reached() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_being_deleted_takes_notes_and_nothing_else() {
+    const MAP: &str = "/api/v1/namespaces/default/configmaps";
+    let one = One::new().await;
+    let door = with_roles(&one).await;
+    let map =
+        json!({ "metadata": { "name": "a", "finalizers": ["example.com/keep"] }, "data": { "a": "b" } });
+    assert_eq!(as_admin(&door, "POST", MAP, map.clone()).await.0, 201);
+    let path = format!("{MAP}/a");
+    assert_eq!(as_admin(&door, "DELETE", &path, Value::Null).await.0, 200);
+    let (code, said) = as_admin(
+        &door,
+        "PATCH",
+        &path,
+        json!({ "metadata": { "annotations": { "step": "2" } } }),
+    )
+    .await;
+    assert_eq!(
+        (code, &said["metadata"]["annotations"]["step"]),
+        (200, &json!("2")),
+        "{said}"
+    );
+    assert!(said["metadata"]["deletionTimestamp"].is_string(), "{said}");
+    let more = json!({ "metadata": { "finalizers": ["example.com/keep", "example.com/more"] } });
+    for (query, patch) in [
+        ("", json!({ "data": { "a": "c" } })),
+        ("", more),
+        ("?fieldManager=test", map),
+    ] {
+        let (code, said) = as_admin(&door, "PATCH", &format!("{path}{query}"), patch).await;
+        assert!(
+            code >= 400 && said.to_string().contains("is being deleted"),
+            "{said}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_is_put_back_with_another_type_loses_its_node_ports() {
     const SERVICES: &str = "/api/v1/namespaces/default/services";
     let one = One::new().await;
