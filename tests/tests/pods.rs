@@ -398,8 +398,15 @@ fn a_pod_ends_at_its_deadline_and_with_its_last_lines() {
     });
     let message = text(&container(&words), "/state/terminated/message");
     assert_eq!(message, "first\nlast");
-    let late = wait_for_pod(&cluster, "late", "its deadline", |pod| {
-        text(pod, "/status/phase") == "Failed"
-    });
-    assert_eq!(text(&late, "/status/reason"), "DeadlineExceeded");
+    // As workflow engines end a pod and keep it.
+    let later = pod("later", "sleep 3600", "Always", "");
+    cluster.apply(&later);
+    cluster.ready("later");
+    cluster.apply(&(later + "  activeDeadlineSeconds: 1\n"));
+    for name in ["late", "later"] {
+        let ended = wait_for_pod(&cluster, name, "its deadline", |pod| {
+            text(pod, "/status/phase") == "Failed"
+        });
+        assert_eq!(text(&ended, "/status/reason"), "DeadlineExceeded");
+    }
 }

@@ -507,8 +507,10 @@ impl<'a> Admission<'a> {
                 Mode::Resize => resize::refusals(self.state, live, object),
                 _ => validate::update(live, object),
             };
-            self.refusals
-                .extend(errors.into_iter().map(|error| invalid(item, error)));
+            let errors = errors
+                .into_iter()
+                .chain(deadline::refusal(self.state, live, object));
+            self.refusals.extend(errors.map(|error| invalid(item, error)));
         }
     }
 

@@ -302,6 +302,50 @@ async fn what_is_being_deleted_takes_notes_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pod_gets_more_tolerations_and_an_earlier_deadline() {
+    const HERE: &str = "/api/v1/namespaces/default";
+    let one = One::new().await;
+    let door = with_roles(&one).await;
+    for name in ["a", "b"] {
+        let pod = json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "main", "image": "hello:1" }] } });
+        let (code, said) = as_admin(&door, "POST", &format!("{HERE}/pods"), pod).await;
+        assert_eq!(code, 201, "{said}");
+    }
+    let patch = async |name: &str, spec: Value| {
+        as_admin(
+            &door,
+            "PATCH",
+            &format!("{HERE}/pods/{name}"),
+            json!({ "spec": spec }),
+        )
+        .await
+    };
+    let of =
+        |keys: &[&str]| Vec::from_iter(keys.iter().map(|key| json!({ "key": key, "operator": "Exists" })));
+    for (spec, code) in [
+        (json!({ "tolerations": of(&["gpu"]) }), 200),
+        (json!({ "tolerations": of(&["slow", "gpu"]) }), 200),
+        (json!({ "tolerations": of(&["slow"]) }), 422),
+        (json!({ "activeDeadlineSeconds": 60 }), 200),
+        (json!({ "activeDeadlineSeconds": 1 }), 200),
+        (json!({ "activeDeadlineSeconds": 2 }), 422),
+        (json!({ "activeDeadlineSeconds": null }), 422),
+    ] {
+        let (got, said) = patch("a", spec.clone()).await;
+        assert_eq!(got, code, "{spec}: {said}");
+    }
+    let quota = json!({ "metadata": { "name": "brief" }, "spec": { "hard": { "pods": "1" }, "scopes": ["Terminating"] } });
+    assert_eq!(
+        as_admin(&door, "POST", &format!("{HERE}/resourcequotas"), quota)
+            .await
+            .0,
+        201
+    );
+    let (code, said) = patch("b", json!({ "activeDeadlineSeconds": 60 })).await;
+    assert!(code == 422 && said.to_string().contains("brief"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_is_put_back_with_another_type_loses_its_node_ports() {
     const SERVICES: &str = "/api/v1/namespaces/default/services";
     let one = One::new().await;

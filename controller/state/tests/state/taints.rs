@@ -80,6 +80,31 @@ fn new_pods_keep_off_a_tainted_node_unless_they_tolerate_it() {
 }
 
 #[test]
+fn a_toleration_counts_from_when_a_pod_gets_it() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    let add = |leader: &mut Leader, more: Toleration| {
+        let pod = leader.state.list(Kind::Pod, None, None).next();
+        let mut pod: Pod = object::into(pod.unwrap()).unwrap();
+        pod.spec.as_mut().unwrap().tolerations.push(more);
+        assert!(leader.run(vec![put(from(pod))]));
+        while leader.turn() {}
+    };
+    leader.taint("n1", Some(taint::own("gpu", taint::NO_EXECUTE)));
+    leader.deploy("web", 1, vec![]);
+    leader.rest();
+    assert_eq!(leader.places("web"), [""]);
+    add(&mut leader, toleration("gpu", taint::NO_EXECUTE, Some(86_400)));
+    assert_eq!(leader.places("web"), ["n1"]);
+    add(&mut leader, toleration("slow", "", None));
+    leader.now += 86_401_000;
+    while leader.turn() {}
+    assert!(
+        !leader.places("web").contains(&"n1".to_owned()),
+        "its patience is over"
+    );
+}
+
+#[test]
 fn a_node_that_would_rather_have_no_pods_comes_last() {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
     leader.taint("n1", Some(taint::own("slow", taint::PREFER_NO_SCHEDULE)));

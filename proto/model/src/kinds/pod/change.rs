@@ -1,4 +1,4 @@
-//! What may change of a pod: its images.
+//! What may change of a pod: its images; more tolerations, an earlier deadline (Kubernetes, pkg/apis/core/validation, ValidatePodUpdate).
 
 use proto::v1::{Container, Pod, PodSpec};
 use serde_json::Value;
@@ -20,6 +20,26 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
             .ephemeral_containers
             .clone_from(&after.ephemeral_containers);
     }
+    if !before
+        .tolerations
+        .iter()
+        .all(|old| after.tolerations.contains(old))
+    {
+        errors.add(
+            "spec.tolerations",
+            "a pod can get more, and keeps those that it has as they are",
+        );
+    }
+    allowed.tolerations.clone_from(&after.tolerations);
+    if let Some(old) = before.active_deadline_seconds
+        && after.active_deadline_seconds.is_none_or(|new| new > old)
+    {
+        errors.add(
+            "spec.activeDeadlineSeconds",
+            format!("of a pod can only become less than it is, {old}"),
+        );
+    }
+    allowed.active_deadline_seconds = after.active_deadline_seconds;
     // Binding is a call of its own: a manifest that does not name the node keeps it.
     if after.node_name.is_empty() {
         allowed.node_name.clear();

@@ -1,0 +1,28 @@
+//! A pod that gets a deadline. Quotas that go by that would count it elsewhere from then on, and are asked only when a pod is made.
+
+use model::kinds::resource_quota::{NOT_TERMINATING, TERMINATING, scopes};
+use model::validate::FieldError;
+use model::{Kind, object};
+use proto::v1::{Object, Pod, ResourceQuota};
+use state::State;
+
+/// Why it can't.
+pub(super) fn refusal(state: &State, live: &Object, wanted: &Object) -> Option<FieldError> {
+    let deadline = |pod| object::of::<Pod>(pod)?.spec.as_ref()?.active_deadline_seconds;
+    if deadline(live).is_some() || deadline(wanted).is_none() {
+        return None;
+    }
+    let goes_by_it = |quota: &Object| {
+        let spec = object::of::<ResourceQuota>(quota).and_then(|quota| quota.spec.as_ref());
+        let mut all = spec.into_iter().flat_map(scopes);
+        all.any(|scope| [TERMINATING, NOT_TERMINATING].contains(&scope.scope_name.as_str()))
+    };
+    let mut quotas = state.list(Kind::ResourceQuota, Some(&object::meta(live).namespace), None);
+    quotas.find(goes_by_it).map(|quota| FieldError {
+        path: "spec.activeDeadlineSeconds".to_owned(),
+        message: format!(
+            "cannot be set afterwards, as {} counts pods by it: delete the pod and create it again",
+            object::display(&quota)
+        ),
+    })
+}
