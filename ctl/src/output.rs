@@ -106,12 +106,16 @@ impl Table {
     }
 }
 
-/// An empty cell shows as `-`, a line break as a space, so that one object stays one line.
+/// An empty cell shows as `-`, a line break as a space, so that one object stays one line. Programs and containers write into cells, and
+/// nothing of theirs is an order to the terminal.
 fn clean(cell: &str) -> String {
     if cell.is_empty() {
-        "-".to_owned()
-    } else {
-        cell.replace(['\n', '\r', '\t'], " ")
+        return "-".to_owned();
+    }
+    let line = cell.replace(['\n', '\r', '\t'], " ");
+    match line.contains(char::is_control) {
+        true => model::text::printable(&line),
+        false => line,
     }
 }
 
@@ -130,6 +134,12 @@ fn align(row: &[String], widths: &[usize]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_cell_gives_orders_to_the_terminal() {
+        assert_eq!(clean("a\u{1b}[2J\u{9b}\nb"), "a\\u{1b}[2J\\u{9b} b");
+        assert_eq!(clean("gr\u{fc}n \"a\""), "gr\u{fc}n \"a\"");
+    }
 
     #[test]
     fn columns_line_up_and_empty_cells_show() {
