@@ -22,7 +22,7 @@ use state::{OPERATIONS_MAX, State, level};
 
 use crate::api::status::{Reason, by_state, refusal};
 use item::{Admission, Admitted};
-pub(crate) use results::{made_uid, results};
+pub(crate) use results::{made_suffix, made_uid, results};
 
 /// Reasons of the state itself that are looked for: each costs a trial of the whole transaction.
 const TRIALS_MAX: usize = 16;

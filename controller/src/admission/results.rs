@@ -18,7 +18,7 @@ pub(crate) fn made_uid(request: &str, item: usize) -> String {
 }
 
 /// The end of a name that this item leaves to the cluster, in this round of looking for a free one.
-pub(super) fn made_suffix(request: &str, item: usize, round: u32) -> [u8; name::SUFFIX_LEN] {
+pub(crate) fn made_suffix(request: &str, item: usize, round: u32) -> [u8; name::SUFFIX_LEN] {
     let mut bytes = [0; name::SUFFIX_LEN];
     let length = bytes.len();
     bytes.copy_from_slice(&digest("name", request, item, round)[..length]);

@@ -13,6 +13,7 @@ use super::admit::{Asker, Call};
 use super::delete::missing;
 use super::status::{Reason, invalid, refusal, refused, refused_one};
 use super::{Service, access};
+use crate::admission::made_suffix;
 use crate::security::new_uuid;
 use crate::{clock, events};
 
@@ -62,8 +63,7 @@ impl Service {
         meta.uid = new_uuid();
         meta.creation_timestamp = Some(clock::timestamp(clock::now_ms()));
         if meta.name.is_empty() && !meta.generate_name.is_empty() {
-            let random = std::array::from_fn(|at| meta.uid.as_bytes()[at]);
-            meta.name = name::generate(&meta.generate_name, random);
+            meta.name = name::generate(&meta.generate_name, made_suffix(&meta.uid, 0, 0));
         }
         match self.events.get(&meta.namespace, &meta.name) {
             Some(there) => Err(refused_one(
