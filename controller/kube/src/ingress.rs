@@ -45,11 +45,11 @@ pub(crate) async fn write_status(
 
 /// As in Kubernetes, of the rest of the object nothing counts but which one it is, and in which form.
 async fn put(call: &Call, target: &Target, whole: Value, mode: &str) -> Result<Response<Body>, Failure> {
-    let balancer = whole["status"]["loadBalancer"].clone();
+    let said = whole["status"].clone();
     let whole = fit(target, whole)?;
     let meta = &whole["metadata"];
     let status = json!({
-        "apiVersion": whole["apiVersion"], "kind": whole["kind"], "status": { "loadBalancer": balancer },
+        "apiVersion": whole["apiVersion"], "kind": whole["kind"], "status": said,
         "metadata": {
             "name": target.name, "namespace": target.namespace, "uid": meta["uid"], "resourceVersion": meta["resourceVersion"],
         },

@@ -76,7 +76,7 @@ fn widget(name: &str, spec: Value) -> Value {
     json!({ "apiVersion": "example.com/v1", "kind": "Widget", "metadata": { "name": name }, "spec": spec })
 }
 
-async fn by_admin(door: &Door, method: &str, path: &str, body: Value) -> (u16, Value) {
+pub(super) async fn by_admin(door: &Door, method: &str, path: &str, body: Value) -> (u16, Value) {
     let body = if body.is_null() {
         String::new()
     } else {

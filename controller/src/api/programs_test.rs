@@ -3,6 +3,7 @@
 use kube::Door;
 use serde_json::{Value, json};
 
+use super::custom_test::by_admin;
 use super::rest_test::{ALL, Who, ask, with_roles};
 use super::service_test::One;
 use crate::security::identity::Identity;
@@ -10,15 +11,6 @@ use crate::security::identity::Identity;
 const EVENTS: &str = "/api/v1/namespaces/default/events";
 const NEWER: &str = "/apis/events.k8s.io/v1/namespaces/default/events";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
-
-async fn as_admin(door: &Door, method: &str, path: &str, body: Value) -> (u16, Value) {
-    let body = if body.is_null() {
-        String::new()
-    } else {
-        body.to_string()
-    };
-    ask(door, Who::ClusterAdmin.identity(), method, path, &body).await
-}
 
 /// An account whose role has one rule.
 async fn program(door: &Door, name: &str, group: &str, resource: &str, verbs: &[&str]) -> Identity {
@@ -29,7 +21,7 @@ async fn program(door: &Door, name: &str, group: &str, resource: &str, verbs: &[
         "subjects": [{ "kind": "ServiceAccount", "name": name, "namespace": "default" }],
     });
     for (kind, object) in [("roles", role), ("rolebindings", binding)] {
-        let (code, said) = as_admin(door, "POST", &format!("{RBAC}/{kind}"), object).await;
+        let (code, said) = by_admin(door, "POST", &format!("{RBAC}/{kind}"), object).await;
         assert_eq!(code, 201, "{said}");
     }
     Identity::User {
@@ -77,7 +69,7 @@ async fn a_program_records_events_that_it_may_not_read() {
     let (code, said) = send("PATCH", "/web.17a", &again).await;
     assert_eq!(code, 200, "{said}");
     let about = format!("{EVENTS}?fieldSelector=involvedObject.uid=u1");
-    let (_, list) = as_admin(&door, "GET", &about, Value::Null).await;
+    let (_, list) = by_admin(&door, "GET", &about, Value::Null).await;
     let [kept] = list["items"].as_array().unwrap().as_slice() else {
         panic!("{list}")
     };
@@ -149,7 +141,7 @@ async fn the_newer_group_writes_the_same_events() {
     )
     .await;
     assert_eq!(code, 200, "{said}");
-    let (_, kept) = as_admin(&door, "GET", &format!("{EVENTS}/web.1"), Value::Null).await;
+    let (_, kept) = by_admin(&door, "GET", &format!("{EVENTS}/web.1"), Value::Null).await;
     let fields = ["/message", "/count", "/lastTimestamp", "/source/component"];
     assert_eq!(
         json!(fields.map(|field| kept.pointer(field))),
@@ -180,7 +172,7 @@ async fn events_are_written_by_programs_with_the_right_alone_and_the_clusters_by
     let about = model::object::named(model::Kind::Pod, "default", "web");
     let own = crate::events::about(&about, "Warning", "BackOff", String::new(), "agent", 1);
     one.service.events.record(vec![own]);
-    let (_, list) = as_admin(
+    let (_, list) = by_admin(
         &door,
         "GET",
         &format!("{EVENTS}?fieldSelector=reason=BackOff"),
@@ -215,7 +207,7 @@ async fn the_controller_of_another_class_says_where_its_ingresses_are_reached() 
     let make = async |class: &str| {
         let backend = json!({ "service": { "name": "web", "port": { "number": 80 } } });
         let ingress = json!({ "metadata": { "name": class }, "spec": { "ingressClassName": class, "defaultBackend": backend } });
-        let (code, made) = as_admin(&door, "POST", INGRESSES, ingress).await;
+        let (code, made) = by_admin(&door, "POST", INGRESSES, ingress).await;
         assert_eq!(code, 201, "{made}");
         made
     };
@@ -253,8 +245,11 @@ async fn the_controller_of_another_class_says_where_its_ingresses_are_reached() 
     );
     assert_eq!(said["spec"], other["spec"]);
     assert_eq!(put(&proxy, other, at).await.0, 409, "it was read before that");
+    let misspelt = json!({ "status": { "loadBalancr": {} } });
+    let (code, said) = by_admin(&door, "PATCH", &format!("{INGRESSES}/other/status"), misspelt).await;
+    assert_eq!(code, 400, "{said}");
     let status = json!({ "loadBalancer": { "ingress": [{ "hostname": "lb.example.com" }] } });
-    let (_, said) = as_admin(
+    let (_, said) = by_admin(
         &door,
         "PATCH",
         &format!("{INGRESSES}/other/status"),
@@ -271,10 +266,10 @@ async fn what_is_being_deleted_takes_notes_and_nothing_else() {
     let door = with_roles(&one).await;
     let map =
         json!({ "metadata": { "name": "a", "finalizers": ["example.com/keep"] }, "data": { "a": "b" } });
-    assert_eq!(as_admin(&door, "POST", MAP, map.clone()).await.0, 201);
+    assert_eq!(by_admin(&door, "POST", MAP, map.clone()).await.0, 201);
     let path = format!("{MAP}/a");
-    assert_eq!(as_admin(&door, "DELETE", &path, Value::Null).await.0, 200);
-    let (code, said) = as_admin(
+    assert_eq!(by_admin(&door, "DELETE", &path, Value::Null).await.0, 200);
+    let (code, said) = by_admin(
         &door,
         "PATCH",
         &path,
@@ -293,7 +288,7 @@ async fn what_is_being_deleted_takes_notes_and_nothing_else() {
         ("", more),
         ("?fieldManager=test", map),
     ] {
-        let (code, said) = as_admin(&door, "PATCH", &format!("{path}{query}"), patch).await;
+        let (code, said) = by_admin(&door, "PATCH", &format!("{path}{query}"), patch).await;
         assert!(
             code >= 400 && said.to_string().contains("is being deleted"),
             "{said}"
@@ -308,11 +303,11 @@ async fn a_pod_gets_more_tolerations_and_an_earlier_deadline() {
     let door = with_roles(&one).await;
     for name in ["a", "b"] {
         let pod = json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "main", "image": "hello:1" }] } });
-        let (code, said) = as_admin(&door, "POST", &format!("{HERE}/pods"), pod).await;
+        let (code, said) = by_admin(&door, "POST", &format!("{HERE}/pods"), pod).await;
         assert_eq!(code, 201, "{said}");
     }
     let patch = async |name: &str, spec: Value| {
-        as_admin(
+        by_admin(
             &door,
             "PATCH",
             &format!("{HERE}/pods/{name}"),
@@ -334,9 +329,23 @@ async fn a_pod_gets_more_tolerations_and_an_earlier_deadline() {
         let (got, said) = patch("a", spec.clone()).await;
         assert_eq!(got, code, "{spec}: {said}");
     }
+    // Who may only resize a pod neither ends it nor lets it onto other nodes.
+    for spec in [
+        json!({ "activeDeadlineSeconds": 1 }),
+        json!({ "tolerations": of(&["gpu"]) }),
+    ] {
+        let (code, said) = by_admin(
+            &door,
+            "PATCH",
+            &format!("{HERE}/pods/b/resize"),
+            json!({ "spec": spec }),
+        )
+        .await;
+        assert_eq!(code, 422, "{spec}: {said}");
+    }
     let quota = json!({ "metadata": { "name": "brief" }, "spec": { "hard": { "pods": "1" }, "scopes": ["Terminating"] } });
     assert_eq!(
-        as_admin(&door, "POST", &format!("{HERE}/resourcequotas"), quota)
+        by_admin(&door, "POST", &format!("{HERE}/resourcequotas"), quota)
             .await
             .0,
         201
@@ -352,19 +361,19 @@ async fn a_service_that_is_put_back_with_another_type_loses_its_node_ports() {
     let door = with_roles(&one).await;
     let service =
         json!({ "metadata": { "name": "web" }, "spec": { "type": "NodePort", "ports": [{ "port": 80 }] } });
-    let (code, mut service) = as_admin(&door, "POST", SERVICES, service).await;
+    let (code, mut service) = by_admin(&door, "POST", SERVICES, service).await;
     assert!(
         code == 201 && service["spec"]["ports"][0]["nodePort"].is_number(),
         "{service}"
     );
     service["spec"]["type"] = "ClusterIP".into();
-    let (code, mut service) = as_admin(&door, "PUT", &format!("{SERVICES}/web"), service).await;
+    let (code, mut service) = by_admin(&door, "PUT", &format!("{SERVICES}/web"), service).await;
     assert!(
         code == 200 && service["spec"]["ports"][0]["nodePort"].is_null(),
         "{service}"
     );
     service["spec"]["ports"][0]["nodePort"] = 30_001.into();
-    let (code, said) = as_admin(&door, "PUT", &format!("{SERVICES}/web"), service).await;
+    let (code, said) = by_admin(&door, "PUT", &format!("{SERVICES}/web"), service).await;
     assert_eq!(
         (code, &said["details"]["causes"][0]["field"]),
         (422, &json!("spec.ports[0].nodePort")),

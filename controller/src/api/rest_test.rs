@@ -148,6 +148,7 @@ pub(super) const PLACES: &[(&str, &str, &str, Who)] = &[
         Who::View,
     ),
     ("GET", "/apis/metrics.k8s.io/v1beta1/nodes", "", Who::ClusterAdmin),
+    ("GET", "/api/v1/watch/pods?watch=false", "", Who::View),
     ("POST", "/api/v1/namespaces/default/configmaps", MAP, Who::Edit),
     (
         "PUT",

@@ -11,9 +11,15 @@ pub(super) fn beside(there: &Pod, wanted: &Pod) -> Option<&'static str> {
             .flat_map(|spec| spec.init_containers.iter().chain(&spec.containers));
         all.map(|container| container.image.clone()).collect()
     };
+    let [before, after] = [there, wanted].map(|pod| pod.spec.clone().unwrap_or_default());
     let [old, new] = [there, wanted].map(|pod| pod.metadata.clone().unwrap_or_default());
     let others = [
         ("spec", images(there) != images(wanted)),
+        ("spec.tolerations", before.tolerations != after.tolerations),
+        (
+            "spec.activeDeadlineSeconds",
+            before.active_deadline_seconds != after.active_deadline_seconds,
+        ),
         ("metadata.labels", old.labels != new.labels),
         ("metadata.annotations", old.annotations != new.annotations),
         ("metadata.finalizers", old.finalizers != new.finalizers),

@@ -95,7 +95,6 @@ fn a_toleration_counts_from_when_a_pod_gets_it() {
     assert_eq!(leader.places("web"), [""]);
     add(&mut leader, toleration("gpu", taint::NO_EXECUTE, Some(86_400)));
     assert_eq!(leader.places("web"), ["n1"]);
-    add(&mut leader, toleration("slow", "", None));
     leader.now += 86_401_000;
     while leader.turn() {}
     assert!(
