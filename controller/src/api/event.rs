@@ -34,9 +34,14 @@ impl Service {
         };
         let who = asker.who.clone();
         let needs = |state: &_| Ok(access::event(state, &who, verb, object::meta(&event)));
-        // Not noted unless it is refused, as a renewal of a lease: the audit log would have little else.
-        let admitted = self.admit(Call::reads("RecordEvent"), asker, needs).await?;
-        let event = match (rbac::account_of(&who.name), request.patch.as_str()) {
+        let account = rbac::account_of(&who.name);
+        let call = match account {
+            // Not noted unless the right is missing, as a renewal of a lease: the audit log would have little else.
+            Some(_) => Call::reads("RecordEvent"),
+            None => Call::writes("RecordEvent"),
+        };
+        let admitted = self.admit(call, asker, needs).await?;
+        let event = match (account, request.patch.as_str()) {
             (None, _) => Err(refused_one(
                 Reason::Forbidden,
                 "an Event is made by the cluster itself, or by a program with a service account, and can't be applied",
