@@ -23,6 +23,7 @@ use super::image::{Fetched, ImageFailure};
 use super::leave::Leave;
 use super::monitor::{Client, MonitorError};
 use super::plan::{self, Next, Observed, Sandbox, Step, Wanted};
+use super::prepare::Prepared;
 use super::probe::Results;
 use super::record::Record;
 use super::refusal::Refusal;
@@ -134,6 +135,8 @@ pub(super) struct Actor {
     pub(super) attached: bool,
     /// Something of it may stand in the node's network.
     pub(super) traces: bool,
+    /// For the very next step alone: after a wait the pod may be another.
+    pub(super) ahead: Option<Prepared>,
     pub(super) volumes: bool,
     pub(super) files: bool,
     pub(super) trouble: Option<Trouble>,
@@ -185,6 +188,7 @@ impl Actor {
             monitor: Monitor::Absent,
             attached: false,
             traces: false,
+            ahead: None,
             volumes: false,
             files: false,
             trouble: None,
@@ -237,7 +241,8 @@ impl Actor {
             observed.may_start &= enters.is_none();
             let wait = match plan::plan(&wanted, &observed, now_ms) {
                 Next::Do(step) => {
-                    if let Err(trouble) = self.execute(&step).await {
+                    let then = plan::start_behind(&step, &wanted, observed, now_ms);
+                    if let Err(trouble) = self.execute(&step, then).await {
                         self.failed(Some(&step), trouble);
                     }
                     steps += 1;
@@ -256,7 +261,7 @@ impl Actor {
                     return;
                 }
             };
-            steps = 0;
+            (steps, self.ahead) = (0, None);
             // Of a new pod there is nothing to be kept yet, and its monitor answers sooner than a disk.
             let is_new = self.saved.is_empty() && observed.sandbox == Sandbox::Starting;
             if !is_new && let Err(trouble) = self.save().await {

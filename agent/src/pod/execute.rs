@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::{OptionFuture, join};
 use proto::Message;
 use proto::v1::Pod;
 use proto::v1::volume::Source;
@@ -79,18 +80,19 @@ pub(super) async fn protect(node: Arc<Node>, uid: String, pod: Option<Arc<Pod>>)
 }
 
 impl Actor {
-    /// Does one step; afterwards what is observed shows its effect.
-    pub(super) async fn execute(&mut self, step: &Step) -> Result<(), Trouble> {
+    /// Does one step; afterwards what is observed shows its effect. `then` is a container whose start is expected to follow.
+    pub(super) async fn execute(&mut self, step: &Step, then: Option<usize>) -> Result<(), Trouble> {
+        let ahead = self.ahead.take();
         match step {
             Step::Allot => self.allot().await,
             Step::StartSandbox => self.start_sandbox().await,
             Step::PrepareVolumes => self.prepare_volumes().await,
-            Step::AttachNetwork => self.attach().await,
+            Step::AttachNetwork => self.attach(then).await,
             Step::FetchImage(index) => {
                 self.fetch(*index);
                 Ok(())
             }
-            Step::Start(index) => self.start(*index).await,
+            Step::Start(index) => self.start(*index, ahead).await,
             Step::Stop {
                 container,
                 grace,
@@ -303,7 +305,8 @@ impl Actor {
         Ok(())
     }
 
-    async fn attach(&mut self) -> Result<(), Trouble> {
+    /// The kernel takes longer over a network than we do over a container, so that one is prepared meanwhile.
+    async fn attach(&mut self, then: Option<usize>) -> Result<(), Trouble> {
         let failed = "Failed to create pod sandbox: failed to set up its network";
         let pod = self.pod()?;
         let Some(network) = self.node.network().await else {
@@ -337,12 +340,15 @@ impl Actor {
             identity: Identity::of(&pod),
         };
         self.traces = true;
-        let attached = network.attach(&pod_net).await;
+        let prepare = OptionFuture::from(then.map(|index| self.prepare(index)));
+        // In this order: its worker has begun before netlink takes this thread.
+        let (prepared, attached) = join(prepare, network.attach(&pod_net)).await;
         attached.map_err(|error| trouble(SANDBOX, failed)(&error))?;
         self.attached = true;
         if !std::mem::replace(&mut self.record.addressed, true) {
             self.enter.begin(Instant::now());
         }
+        self.ahead = prepared.transpose()?.flatten();
         Ok(())
     }
 

@@ -31,6 +31,7 @@ mod links;
 pub mod monitor;
 mod names;
 mod plan;
+mod prepare;
 mod probe;
 mod record;
 mod refusal;
@@ -64,6 +65,8 @@ mod image_test;
 mod mounts_test;
 #[cfg(test)]
 mod names_test;
+#[cfg(test)]
+mod prepare_test;
 #[cfg(test)]
 mod real_test;
 #[cfg(test)]

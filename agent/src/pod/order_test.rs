@@ -70,6 +70,27 @@ fn the_next_program_waits_for_the_hook_after_the_start_of_the_one_before() {
 }
 
 #[test]
+fn only_what_starts_next_is_prepared_beside_the_network() {
+    let mut observed = pod(1, 1);
+    settle(&RUN, &mut observed, 0);
+    observed.sandbox = Sandbox::Up;
+    let behind = |change: fn(&mut Observed)| {
+        let mut observed = observed.clone();
+        change(&mut observed);
+        start_behind(&Step::AttachNetwork, &RUN, observed, 0)
+    };
+    assert_eq!(behind(|_| {}), Some(0));
+    assert_eq!(behind(|pod| pod.containers[0].image = Image::Pulling), None);
+    assert_eq!(behind(|pod| pod.may_start = false), None);
+    // As a new agent finds it.
+    assert_eq!(
+        behind(|pod| pod.containers[0].state = State::Running { stop: None }),
+        None
+    );
+    assert_eq!(start_behind(&Step::PrepareVolumes, &RUN, observed, 0), None);
+}
+
+#[test]
 fn sidecars_start_in_order_and_end_last_in_reverse() {
     let mut observed = with_sidecars(2);
     assert_eq!(plan(&RUN, &observed, 0), Next::Do(Step::AttachNetwork));

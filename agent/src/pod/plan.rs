@@ -299,6 +299,23 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
     bring_up(wanted, observed, now, wait)
 }
 
+/// The container that starts as soon as this step has attached the network, unless something changes meanwhile.
+pub(super) fn start_behind(
+    step: &Step,
+    wanted: &Wanted,
+    mut observed: Observed,
+    now: Millis,
+) -> Option<usize> {
+    if *step != Step::AttachNetwork {
+        return None;
+    }
+    observed.network = true;
+    match plan(wanted, &observed, now) {
+        Next::Do(Step::Start(index)) => Some(index),
+        _ => None,
+    }
+}
+
 /// How a pod ended: all containers for good. None while something may still run.
 pub(super) fn outcome(restart: Restart, observed: &Observed) -> Option<bool> {
     let of = |role| {

@@ -11,7 +11,7 @@ use runtime::seccomp::DEFAULT_EDITION;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::actor::{Actor, Monitor, Trouble, now};
-use super::container::{self, Build, BuildError, Built};
+use super::container;
 use super::credentials;
 use super::execute::{blocking, trouble};
 use super::fence;
@@ -20,7 +20,7 @@ use super::image::{self, Fetched, Look};
 use super::isolation;
 use super::last_words;
 use super::monitor::MonitorError;
-use super::names;
+use super::prepare::{Prepared, Unmade};
 use super::record::{self, End, Run};
 use crate::image::Image;
 
@@ -94,35 +94,24 @@ impl Actor {
         }
     }
 
-    pub(super) async fn start(&mut self, index: usize) -> Result<(), Trouble> {
+    /// `ahead` is what the step before has prepared.
+    pub(super) async fn start(&mut self, index: usize, ahead: Option<Prepared>) -> Result<(), Trouble> {
         let container = self.one(index)?;
-        let number = self.record.container(&container.name).next;
+        let prepared = match ahead.filter(|ahead| ahead.index == index) {
+            Some(ahead) => Some(ahead),
+            None => self.prepare(index).await?,
+        };
+        let Some(Prepared {
+            number, image, built, ..
+        }) = prepared
+        else {
+            return Ok(()); // its image was taken away since: the plan asks for it again
+        };
         let id = record::run_id(&container.name, number);
-        let Some(image) = self.image_of(&container) else {
-            return Ok(()); // it was taken away since: the plan asks for it again
-        };
-        let lowers = match self.lowers(&container, &image).await? {
-            Ok(lowers) => lowers,
-            Err(message) => {
-                self.unmade(&container, "CreateContainerError", message);
-                return Ok(());
-            }
-        };
-        let target = &container.target_container_name;
-        if !target.is_empty() && self.target(&container).is_none() {
-            let message = format!("container {target}, whose processes it is to see, does not run");
-            self.unmade(&container, "CreateContainerConfigError", message);
-            return Ok(());
-        }
-        let pod = self.pod()?;
-        if let Err(trouble) = self.mount_shares(&pod).await {
-            self.unmade(&container, "CreateContainerError", trouble.message);
-            return Ok(());
-        }
-        let mut built = match self.build(&container, &image, lowers, number).await? {
+        let mut built = match built {
             Ok(built) => built,
-            Err(error) => {
-                self.unmade(&container, error.reason(), runtime::monitor::chain(&error));
+            Err(Unmade { reason, message }) => {
+                self.unmade(&container, reason, message);
                 return Ok(());
             }
         };
@@ -178,83 +167,6 @@ impl Actor {
         {
             *known = state;
         }
-    }
-
-    fn image_of(&self, container: &Container) -> Option<Arc<Image>> {
-        match &self.live.get(&container.name)?.image {
-            Fetched::Here(image) => Some(Arc::clone(image)),
-            _ => None,
-        }
-    }
-
-    /// The image's layers, or copies with the pod's own ids where the kernel cannot map them.
-    async fn lowers(
-        &self,
-        container: &Container,
-        image: &Arc<Image>,
-    ) -> Result<Result<Vec<PathBuf>, String>, Trouble> {
-        if let Some(ids) = self.slot.and_then(|slot| slot.ids)
-            && let Some(reason) = image::beyond(image, ids.count)
-        {
-            return Ok(Err(reason));
-        }
-        let refused = self.live.get(&container.name).is_some_and(|live| live.shifted);
-        let shifted = refused || !self.node.idmapped_mounts;
-        let Some(ids) = self.slot.and_then(|slot| slot.ids).filter(|_| shifted) else {
-            return Ok(Ok(image.layers.clone()));
-        };
-        let (node, layers) = (Arc::clone(&self.node), image.layers.clone());
-        blocking(move || {
-            let shift = |layer: &PathBuf| node.images.shifted(layer, ids.start, ids.count);
-            let copies: Result<Vec<PathBuf>, _> = layers.iter().map(shift).collect();
-            copies.map_err(|error| runtime::monitor::chain(&error))
-        })
-        .await
-    }
-
-    async fn build(
-        &self,
-        container: &Container,
-        image: &Arc<Image>,
-        lowers: Vec<PathBuf>,
-        number: u32,
-    ) -> Result<Result<Built, BuildError>, Trouble> {
-        let pod = self.pod()?;
-        let (node, uid) = (Arc::clone(&self.node), self.uid.clone());
-        let (container, image) = (container.clone(), Arc::clone(image));
-        let (configs, paths) = (Arc::clone(&self.configs), self.paths.clone());
-        let slot = self.slot.unwrap_or_default();
-        let services = self.node.told.borrow().clone();
-        let domain = names::domain(node.cluster.borrow().as_ref());
-        let target = self.target(&container);
-        blocking(move || {
-            Build {
-                settings: &node.settings,
-                node_name: &node.name,
-                domain: &domain,
-                uid: &uid,
-                pod: &pod,
-                container: &container,
-                configs: &configs,
-                services: &services,
-                image: &image,
-                lowers,
-                slot,
-                number,
-                paths: &paths,
-                target,
-            }
-            .build()
-        })
-        .await
-    }
-
-    /// The first process of the container whose processes another one is to see; none where that does not run.
-    fn target(&self, container: &Container) -> Option<i32> {
-        let name = Some(container.target_container_name.as_str()).filter(|name| !name.is_empty())?;
-        let run = self.record.containers.get(name)?.current.as_ref()?;
-        let run = self.run_state(&record::run_id(name, run.number))?;
-        (run.exit.is_none() && run.pid > 0).then_some(run.pid)
     }
 
     fn started(

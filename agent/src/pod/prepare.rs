@@ -1,0 +1,159 @@
+//! All that a container's start needs before its monitor is asked: layers, directories, the specification. Nothing of it needs the pod's
+//! network, and what was prepared and never started is prepared anew.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use proto::v1::Container;
+
+use super::actor::{Actor, Trouble};
+use super::container::{Build, BuildError, Built};
+use super::execute::blocking;
+use super::image::{self, Fetched};
+use super::{names, record};
+use crate::image::Image;
+
+/// The next run of a container.
+pub(super) struct Prepared {
+    /// The container's place in the plan.
+    pub(super) index: usize,
+    pub(super) number: u32,
+    pub(super) image: Arc<Image>,
+    pub(super) built: Result<Built, Unmade>,
+}
+
+/// Without its variables, which may hold Secrets.
+impl fmt::Debug for Prepared {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "run {} of container {}", self.number, self.index)
+    }
+}
+
+/// Why a container can't be made, as its status tells it.
+pub(super) struct Unmade {
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+impl Actor {
+    /// None where its image is not here.
+    pub(super) async fn prepare(&self, index: usize) -> Result<Option<Prepared>, Trouble> {
+        let container = self.one(index)?;
+        let known = self.record.containers.get(&container.name);
+        let number = known.map_or(0, |known| known.next);
+        let Some(image) = self.image_of(&container) else {
+            return Ok(None);
+        };
+        let built = self.make(&container, &image, number).await?;
+        Ok(Some(Prepared {
+            index,
+            number,
+            image,
+            built,
+        }))
+    }
+
+    async fn make(
+        &self,
+        container: &Container,
+        image: &Arc<Image>,
+        number: u32,
+    ) -> Result<Result<Built, Unmade>, Trouble> {
+        let unmade = |reason, message| Ok(Err(Unmade { reason, message }));
+        let lowers = match self.lowers(container, image).await? {
+            Ok(lowers) => lowers,
+            Err(message) => return unmade("CreateContainerError", message),
+        };
+        let target = &container.target_container_name;
+        if !target.is_empty() && self.target(container).is_none() {
+            let message = format!("container {target}, whose processes it is to see, does not run");
+            return unmade("CreateContainerConfigError", message);
+        }
+        let pod = self.pod()?;
+        if let Err(trouble) = self.mount_shares(&pod).await {
+            return unmade("CreateContainerError", trouble.message);
+        }
+        match self.build(container, image, lowers, number).await? {
+            Ok(built) => Ok(Ok(built)),
+            Err(error) => unmade(error.reason(), runtime::monitor::chain(&error)),
+        }
+    }
+
+    fn image_of(&self, container: &Container) -> Option<Arc<Image>> {
+        match &self.live.get(&container.name)?.image {
+            Fetched::Here(image) => Some(Arc::clone(image)),
+            _ => None,
+        }
+    }
+
+    /// The image's layers, or copies with the pod's own ids where the kernel cannot map them.
+    async fn lowers(
+        &self,
+        container: &Container,
+        image: &Arc<Image>,
+    ) -> Result<Result<Vec<PathBuf>, String>, Trouble> {
+        if let Some(ids) = self.slot.and_then(|slot| slot.ids)
+            && let Some(reason) = image::beyond(image, ids.count)
+        {
+            return Ok(Err(reason));
+        }
+        let refused = self.live.get(&container.name).is_some_and(|live| live.shifted);
+        let shifted = refused || !self.node.idmapped_mounts;
+        let Some(ids) = self.slot.and_then(|slot| slot.ids).filter(|_| shifted) else {
+            return Ok(Ok(image.layers.clone()));
+        };
+        let (node, layers) = (Arc::clone(&self.node), image.layers.clone());
+        blocking(move || {
+            let shift = |layer: &PathBuf| node.images.shifted(layer, ids.start, ids.count);
+            let copies: Result<Vec<PathBuf>, _> = layers.iter().map(shift).collect();
+            copies.map_err(|error| runtime::monitor::chain(&error))
+        })
+        .await
+    }
+
+    async fn build(
+        &self,
+        container: &Container,
+        image: &Arc<Image>,
+        lowers: Vec<PathBuf>,
+        number: u32,
+    ) -> Result<Result<Built, BuildError>, Trouble> {
+        let pod = self.pod()?;
+        let (node, uid) = (Arc::clone(&self.node), self.uid.clone());
+        let (container, image) = (container.clone(), Arc::clone(image));
+        let (configs, paths) = (Arc::clone(&self.configs), self.paths.clone());
+        let slot = self.slot.unwrap_or_default();
+        let services = self.node.told.borrow().clone();
+        let domain = names::domain(node.cluster.borrow().as_ref());
+        let target = self.target(&container);
+        blocking(move || {
+            Build {
+                settings: &node.settings,
+                node_name: &node.name,
+                domain: &domain,
+                uid: &uid,
+                pod: &pod,
+                container: &container,
+                configs: &configs,
+                services: &services,
+                image: &image,
+                lowers,
+                slot,
+                number,
+                paths: &paths,
+                target,
+            }
+            .build()
+        })
+        .await
+    }
+
+    /// The first process of the container whose processes another one is to see; none where that does not run.
+    fn target(&self, container: &Container) -> Option<i32> {
+        let name = Some(container.target_container_name.as_str()).filter(|name| !name.is_empty())?;
+        let run = self.record.containers.get(name)?.current.as_ref()?;
+        let run = self.run_state(&record::run_id(name, run.number))?;
+        (run.exit.is_none() && run.pid > 0).then_some(run.pid)
+    }
+}
