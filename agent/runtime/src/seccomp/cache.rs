@@ -15,7 +15,7 @@ use super::{SeccompError, compile};
 /// Most profiles kept: a node has a handful (the default one with a few sets of capabilities); the oldest goes.
 pub(super) const FILES_MAX: usize = 64;
 /// Changes with the file's form and with what `compile` makes of a profile.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 const SUFFIX: &str = "bpf";
 const HASH_BYTES: usize = 32;
 

@@ -10,6 +10,11 @@ use sys::seccomp::Instruction;
 
 use super::code::{AND, ARCH, IF_ABOVE, IF_AT_LEAST, IF_EQUAL, JUMP, LOAD, NUMBER, RETURN};
 
+/// So many ranges are asked for one after the other, and more are halved first. The kernel makes two instructions of a comparison that
+/// jumps either way, as all at the tips of a tree do (net/core/filter.c, `bpf_convert_filter`), and a single call between two ranges of
+/// one answer takes one comparison in a row, but mostly two in a tree.
+const IN_A_ROW_MAX: usize = 20;
+
 /// What becomes of a call.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fate {
@@ -173,13 +178,19 @@ impl Writer {
     }
 
     fn tree(&mut self, ranges: &[(u32, Place)]) -> Place {
+        let is_few = ranges.len() <= IN_A_ROW_MAX;
         match *ranges {
             [(_, only)] => only,
-            [(_, around), (one, own), (next, again)] if around == again && one + 1 == next => {
-                self.compare(IF_EQUAL, one, [own, around])
+            [.., (_, around), (one, own), (next, again)] if is_few && around == again && one + 1 == next => {
+                let others = self.tree(&ranges[..ranges.len() - 2]);
+                self.compare(IF_EQUAL, one, [own, others])
             }
             _ => {
-                let (lower, upper) = ranges.split_at(ranges.len() / 2);
+                let (lower, upper) = ranges.split_at(if is_few {
+                    ranges.len() - 1
+                } else {
+                    ranges.len() / 2
+                });
                 let ways = [self.tree(upper), self.tree(lower)];
                 self.compare(IF_AT_LEAST, upper[0].0, ways)
             }

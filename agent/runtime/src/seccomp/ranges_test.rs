@@ -36,7 +36,7 @@ fn assert_same(
 }
 
 #[test]
-fn the_default_profile_has_the_same_answers_in_a_third_of_the_instructions() {
+fn the_default_profile_has_the_same_answers_in_a_quarter_of_the_instructions() {
     const X32: u32 = 1 << 30;
     let numbers: Vec<u32> = (0..600)
         .chain(X32 - 2..X32 + 600)
@@ -65,7 +65,7 @@ fn the_default_profile_has_the_same_answers_in_a_third_of_the_instructions() {
             compile::by_calls(&profile).unwrap(),
             compile::compile(&profile).unwrap(),
         );
-        assert!(short.len() * 3 < long.len(), "{} of {}", short.len(), long.len());
+        assert!(short.len() * 4 < long.len(), "{} of {}", short.len(), long.len());
         assert_same(
             &long,
             &short,
@@ -111,5 +111,16 @@ proptest! {
         let short = Writer::default().all(&long, &fates(&long).unwrap()).unwrap();
         let values: Vec<u32> = (0..14).chain([u32::MAX - 1, u32::MAX]).collect();
         assert_same(&long, &short, &values, &values, &[0, 5, 13]);
+    }
+
+    /// With more ranges than are asked for in a row.
+    #[test]
+    fn a_long_list_of_calls_keeps_its_answers(answers in prop::collection::vec(0..3_u32, 1..300)) {
+        let one = |code, jf, k| Instruction { code, jt: 0, jf, k };
+        let calls = (0..).zip(&answers);
+        let calls = calls.flat_map(|(number, answer)| [one(IF_EQUAL, 1, number), one(RETURN, 0, *answer)]);
+        let long: Vec<_> = [one(LOAD, 0, NUMBER)].into_iter().chain(calls).chain([one(RETURN, 0, 0)]).collect();
+        let numbers: Vec<u32> = (0..302).chain([u32::MAX]).collect();
+        assert_same(&long, &shortened(long.clone()), &[X86_64], &numbers, &[0]);
     }
 }
