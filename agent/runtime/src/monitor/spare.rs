@@ -4,6 +4,7 @@
 //! then it has nothing but descriptors, and ends with whoever started it: there is never anything of a spare to be cleared away.
 
 use std::ffi::{OsStr, OsString};
+use std::hint::black_box;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
@@ -23,6 +24,9 @@ use crate::{capability, defaults, seccomp};
 pub const VERB: &str = "spare";
 /// Longest name of a directory: a UUID has 36 bytes, and any `WarmSpec` leaves room for so many in the command line.
 pub const NAME_BYTES_MAX: usize = 36;
+/// Stack and heap that a start takes beyond a rehearsal's, with some room.
+const STACK_BYTES: usize = 96 << 10;
+const HEAP_BYTES: usize = 48 << 10;
 
 /// The whole life of a spare: returns when nobody wants it, or when its pod was ended and removed.
 pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), MonitorError> {
@@ -33,6 +37,7 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
     let title = Title::find().map_err(step("find the command line"))?;
     let warm = Warm::create(spec)?;
     rehearse().map_err(step("prepare the default seccomp filter"))?;
+    touch_memory();
     let mut name = Vec::new();
     io::stdin()
         .take(NAME_BYTES_MAX as u64)
@@ -54,6 +59,13 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
         return Ok(());
     }
     process.serve(&directory, read_spec(&directory)?, Some(warm))
+}
+
+/// Takes the page faults of a start's stack and heap beforehand. The monitor gives the pages back when it is idle.
+#[inline(never)]
+fn touch_memory() {
+    black_box(&mut [1u8; STACK_BYTES]);
+    black_box(vec![1u8; HEAP_BYTES]);
 }
 
 /// Reads a configuration and prepares its filter, as a start does: the pages of code and heap that this takes are there afterwards, and
