@@ -53,7 +53,9 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
         let is_size = |name: &&str| path.contains(".resources.") && path.ends_with(&format!(".{name}"));
         let message = match resize::RESOURCES.iter().any(is_size) {
             true => "cannot change in a pod but by a resize: `ctl set resources pod/NAME`",
-            false => "cannot change in a pod, only images can: delete the pod and create it again",
+            false => {
+                "cannot change in a pod, only images, tolerations and the deadline can: delete the pod and create it again"
+            }
         };
         errors.add(path, message);
     }
