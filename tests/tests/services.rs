@@ -145,6 +145,7 @@ spec:
       image: hello:1
       command: [nc, -ll, -p, "7000", -e, sh, -c, cat; echo end]
       ports: [{name: talk, containerPort: 7000}]
+      readinessProbe: {tcpSocket: {port: talk}, periodSeconds: 1}
 ---
 apiVersion: v1
 kind: Service
