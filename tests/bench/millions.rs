@@ -105,14 +105,13 @@ async fn measure(directory: &Path, controller: &Controller, pods: u64) -> anyhow
         };
         api.apply(request).await?;
     }
-    // A pod is two steps of the revision: it is made, and bound. Those of Deployments may stand in for the last few.
+    // A pod is one step of the revision where it is made with its node, else two: only the quiet tells the end, and `check` that all is done.
     let (mut seen, mut took, mut longest) = (first, Duration::ZERO, Duration::ZERO);
-    while seen < first + 2 * pods || began.elapsed() < took + QUIET {
+    while seen < first + pods || began.elapsed() < took + QUIET {
         ensure!(
             Instant::now() < leases_end,
-            "the nodes are lost after {} of {} steps",
-            seen - first,
-            2 * pods
+            "the nodes are lost after {} steps for {pods} pods",
+            seen - first
         );
         tokio::time::sleep(POLL).await;
         let asked = Instant::now();
