@@ -27,8 +27,8 @@ use sys::path::{self, Resolve};
 use sys::process::{self, CStrings, CloneArgs};
 use sys::{cred, fd, socket};
 
-/// Starts of each kind.
-const ROUNDS: usize = 40;
+/// Starts of each kind. With 40 the ratio differs by a tenth from run to run.
+const ROUNDS: usize = 160;
 /// Of the bare clone3's median, at most.
 const BUDGET: f64 = 3.0;
 const IDS: IdRange = IdRange {
