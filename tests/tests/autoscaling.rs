@@ -1,0 +1,56 @@
+//! What pods use goes from their groups to `ctl top`, and to an autoscaler that acts on it.
+
+use std::time::Duration;
+
+use tests::{Cluster, can_run, wait_for};
+
+/// A pod's cpu counts after 30 s; nodes measure, and the leader looks, every 15 s.
+const SCALED_MAX: Duration = Duration::from_secs(150);
+
+/// Takes all that it may, twice what it requests.
+const BUSY: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: busy}
+spec:
+  selector: {matchLabels: {app: busy}}
+  template:
+    metadata: {labels: {app: busy}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers:
+        - name: main
+          image: hello:1
+          command: [sh, -c, 'while :; do :; done']
+          resources: {requests: {cpu: 25m}, limits: {cpu: 50m}}
+";
+
+#[test]
+fn a_busy_deployment_grows_to_its_most_and_top_shows_why() {
+    if !can_run(
+        "a_busy_deployment_grows_to_its_most_and_top_shows_why",
+        &["ip", "nft"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(BUSY);
+    cluster.ok(&["autoscale", "deployment", "busy", "--max", "3", "--cpu", "10%"]);
+
+    let row = wait_for("the pod's figures", SCALED_MAX, || {
+        let top = cluster.ctl(&["top", "pods", "--no-headers"]);
+        (top.code == 0).then_some(top.stdout)
+    });
+    let words: Vec<&str> = row.split_whitespace().collect();
+    let millis = words[1].strip_suffix('m').and_then(|number| number.parse().ok());
+    // Less than its limit where others want the processors too.
+    assert!(
+        words[0].starts_with("busy-") && matches!(millis, Some(1..=75_u32)),
+        "{row}"
+    );
+
+    cluster.all_ready("app=busy", 3, SCALED_MAX);
+    assert_eq!(cluster.get("deployment/busy")["spec"]["replicas"], 3);
+    let status = &cluster.get("hpa/busy")["status"];
+    assert_eq!(status["desiredReplicas"], 3, "{status}");
+}
