@@ -71,7 +71,7 @@ impl std::fmt::Display for Figures {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             out,
-            "median {:.0} ms, {:.0} to {:.0}",
+            "median {:.1} ms, {:.0} to {:.0}",
             self.median, self.least, self.most
         )
     }
@@ -90,7 +90,9 @@ fn apply(cluster: &Cluster, round: usize) -> Duration {
     let mut ctl = Command::new(tests::machine::binaries().join("ctl"));
     ctl.args(["apply", "--wait", "-f"])
         .arg(path)
-        .env("BULKHEAD_CONFIG", cluster.directory().join("config.yaml"));
+        .env("BULKHEAD_CONFIG", cluster.directory().join("config.yaml"))
+        // Cargo's: the loader would look for each library in all of those directories first.
+        .env_remove("LD_LIBRARY_PATH");
     let started = Instant::now();
     let output = ctl.output().expect("ctl");
     let time = started.elapsed();
@@ -153,6 +155,7 @@ impl Podman {
             .args(["--cgroup-manager", "cgroupfs", "--storage-driver", "overlay"])
             .args(["--events-backend", "none", "--runtime", self.runtime])
             .args(words)
+            .env_remove("LD_LIBRARY_PATH")
             .output()
             .expect("podman");
         if output.status.success() {
