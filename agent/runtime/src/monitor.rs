@@ -21,6 +21,7 @@ mod container;
 mod exec;
 mod fence;
 pub mod frame;
+mod hold;
 mod hook;
 pub mod log;
 mod oom;
@@ -45,6 +46,7 @@ use sys::fd::SignalFd;
 pub use cleanup::{CleanupError, cleanup};
 pub use container::{NEEDS_COPY, SECCOMP_CACHE};
 pub use fence::FENCED;
+pub use hold::NOT_RELEASED;
 pub use request::EXECS_AND_PROBES_MAX;
 pub use server::{CONTAINERS_MAX, MonitorError};
 

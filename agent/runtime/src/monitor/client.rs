@@ -50,11 +50,16 @@ impl Client {
         })
     }
 
-    /// Sends a request and waits for the answer.
-    pub fn ask(&mut self, request: &Request) -> Result<Reply, ClientError> {
+    /// Sends a request whose answer comes with that of the next: `Request::Hold`.
+    pub fn tell(&mut self, request: &Request) -> Result<(), ClientError> {
         let mut bytes = Vec::new();
         frame::encode_json(request, &mut bytes)?;
-        self.stream.write_all(&bytes)?;
+        Ok(self.stream.write_all(&bytes)?)
+    }
+
+    /// Sends a request and waits for the answer.
+    pub fn ask(&mut self, request: &Request) -> Result<Reply, ClientError> {
+        self.tell(request)?;
         Ok(frame::decode_json(&read_frame(&mut self.stream)?)?)
     }
 
@@ -133,6 +138,12 @@ impl Client {
             Reply::Streaming => Ok(Session { stream: self.stream }),
             reply => Err(refused(reply)),
         }
+    }
+}
+
+impl From<Client> for UnixStream {
+    fn from(client: Client) -> Self {
+        client.stream
     }
 }
 

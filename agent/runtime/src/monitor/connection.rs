@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::frame::{self, Decoder, FrameError};
 use super::protocol::{Ended, Reply};
@@ -95,6 +95,23 @@ impl Connection {
         self.decoder.next()
     }
 
+    /// The same, waiting for so long.
+    pub(super) fn frame_within(&mut self, time: Duration) -> io::Result<Vec<u8>> {
+        let end = Instant::now() + time;
+        loop {
+            if let Some(frame) = self.frame().map_err(io::Error::other)? {
+                return Ok(frame);
+            }
+            let left = end.saturating_duration_since(Instant::now());
+            if left.is_zero() || !sys::fd::wait_readable(self.fd(), Some(left))? {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            if !self.read(&mut [0; 64])? {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+
     pub(super) fn reply(&mut self, reply: &Reply) -> Result<(), FrameError> {
         frame::encode_json(reply, &mut self.out)
     }
@@ -131,7 +148,7 @@ impl Connection {
     }
 
     /// Sends the rest, waiting for a slow reader for so long.
-    pub(super) fn flush_within(&mut self, time: std::time::Duration) -> io::Result<()> {
+    pub(super) fn flush_within(&mut self, time: Duration) -> io::Result<()> {
         self.stream.set_nonblocking(false)?;
         self.stream.set_write_timeout(Some(time))?;
         self.stream.write_all(&self.out[self.sent..])

@@ -13,6 +13,7 @@ use oci_spec::runtime::{LinuxSeccomp, Process};
 use serde::{Deserialize, Serialize};
 use sys::process::Ended;
 
+use super::hold::NOT_RELEASED;
 use super::log::{LogError, LogWriter, Output};
 use super::oom::{self, Together};
 use super::protocol::{ContainerState, Exit, Hook, OomKill};
@@ -20,7 +21,7 @@ use super::streams::{Ends, pipes, receive_master};
 use super::tail::{self, Tail};
 use super::watch::{Input, Member, Read, Source, Watch};
 use crate::cgroup::{Cgroup, CgroupError, Next};
-use crate::container::{self, Options, Running, StartError, Stdio};
+use crate::container::{self, Hooks, Options, Running, StartError, Stdio};
 use crate::exec::{self, ExecTarget};
 use crate::sandbox::Sandbox;
 use crate::spec::{CgroupSpec, ContainerSpec, OOM_GROUP};
@@ -74,6 +75,7 @@ impl OwnError {
             OwnError::Start(StartError::Program { .. } | StartError::Died { .. }) => "StartError",
             OwnError::Start(StartError::Step { .. }) => "RunContainerError",
             OwnError::Start(StartError::IdmapLayer { source, .. }) if !moment::passes(source) => NEEDS_COPY,
+            OwnError::Start(StartError::Hook(_)) => NOT_RELEASED,
             _ => "CreateContainerError",
         }
     }
@@ -133,11 +135,12 @@ enum Phase {
 }
 
 impl Owned {
-    /// Starts it.
+    /// Starts it; with `released`, once that has returned.
     pub(super) fn start(
         spec: ContainerSpec,
         sandbox: &Sandbox,
         watch: &mut Watch,
+        released: Option<&mut Hooks<'_>>,
     ) -> Result<Owned, OwnError> {
         let log = spec.log.clone().map(LogWriter::open).transpose()?;
         let linux = spec.config.linux().as_ref();
@@ -151,7 +154,7 @@ impl Owned {
                 .unwrap_or_default(),
         };
         let cgroup = Cgroup::create_of(sandbox.cgroup().layout(), &cgroup, Some(Next::Container))?;
-        match Self::run(spec, sandbox, watch, cgroup.clone(), log) {
+        match Self::run(spec, sandbox, watch, cgroup.clone(), log, released) {
             Ok(owned) => Ok(owned),
             Err(error) => {
                 if let Err(also) = cgroup.remove(REMOVE_WAIT) {
@@ -168,6 +171,7 @@ impl Owned {
         watch: &mut Watch,
         cgroup: Cgroup,
         log: Option<LogWriter>,
+        released: Option<&mut Hooks<'_>>,
     ) -> Result<Owned, OwnError> {
         let annotations = spec.config.annotations().as_ref();
         let ends_together = annotations.is_some_and(|all| all.contains_key(OOM_GROUP));
@@ -189,6 +193,7 @@ impl Owned {
         let terminal = process.is_some_and(|process| process.terminal().unwrap_or(false));
         let user = process.map_or((0, 0), |process| (process.user().uid(), process.user().gid()));
         let host_user = host_ids(sandbox, user);
+        let start = |stdio| container::run(&spec, Some(sandbox), &cgroup, stdio, &options(), released);
         let (running, ends) = if terminal {
             let (ours, theirs) = sys::socket::seqpacket_pair().map_err(streams("make a socket pair"))?;
             let stdio = Stdio::Terminal {
@@ -196,7 +201,7 @@ impl Owned {
                 size: None,
                 bare_newlines: false,
             };
-            let running = container::start(&spec, Some(sandbox), &cgroup, stdio, &options())?;
+            let running = start(stdio)?;
             match receive_master(&ours)
                 .and_then(|master| Ok((sys::fd::dup_above(master.as_fd(), 3)?, master)))
             {
@@ -215,10 +220,7 @@ impl Owned {
             }
         } else {
             let (stdio, ends) = pipes(host_user, spec.stdin).map_err(streams("make pipes"))?;
-            (
-                container::start(&spec, Some(sandbox), &cgroup, stdio, &options())?,
-                ends,
-            )
+            (start(stdio)?, ends)
         };
         let key = watch.key();
         let mut owned = Owned {

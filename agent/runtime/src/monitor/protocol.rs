@@ -13,9 +13,11 @@ use crate::spec::ContainerSpec;
 /// Largest frame either side accepts; a larger one ends the connection.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Version of this protocol; a monitor outlives upgrades of its agent.
-pub const VERSION: u32 = HOOKS;
+pub const VERSION: u32 = HOLDS;
 /// From this version on monitors know `Request::Hook`; others end a connection that asks for it.
 pub const HOOKS: u32 = 2;
+/// The same of `Request::Hold`.
+pub const HOLDS: u32 = 3;
 
 /// What an agent asks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -33,6 +35,14 @@ pub enum Request {
         /// What to start.
         spec: Box<ContainerSpec>,
     },
+    /// `Start`, but the program runs only once `Release` follows on this connection; the answer is one for both. With anything else, the
+    /// end of the connection too, nothing is left of the container but a used writable layer, and the reason is [`super::NOT_RELEASED`].
+    Hold {
+        /// What to start.
+        spec: Box<ContainerSpec>,
+    },
+    /// Lets the container run that this connection holds. It has no answer of its own, and does nothing after a `Hold` that failed.
+    Release,
     /// Send a signal to a container's first process; no error when it has ended.
     Signal {
         /// The container's id.
@@ -109,7 +119,7 @@ pub struct TerminalSize {
 pub enum Reply {
     /// Done.
     Done,
-    /// To `State`, `Start` and `Hook`.
+    /// To `State`, `Start`, `Hold` and `Hook`.
     State(PodState),
     /// To `Exec` and `Attach`: stream frames follow.
     Streaming,

@@ -7,12 +7,13 @@ use super::connection::Mode;
 use super::container::{self, Owned};
 use super::exec::Exec;
 use super::frame::{self, CHUNK_BYTES_MAX, FrameError, Stream};
+use super::hold;
 use super::log::Output;
 use super::protocol::{Ended, Reply, Request, TerminalSize, stream};
 use super::server::{CONNECTIONS_MAX, CONTAINERS_MAX, Server};
 use super::streams;
 use super::watch::{Input, Member, Source};
-use crate::container::{Size, Stdio};
+use crate::container::{Hooks, Size, Stdio};
 use crate::spec::ContainerSpec;
 
 /// Longest time that a `State` waits: an agent asks again, and one that has gone is not kept for ever.
@@ -173,7 +174,11 @@ impl Server {
                 }
                 _ => Some(Reply::State(self.state())),
             },
-            Request::Start { spec } => Some(self.start(*spec)),
+            Request::Start { spec } => Some(self.start(*spec, None)),
+            Request::Hold { spec } => {
+                Some(self.refuse_hold().unwrap_or_else(|| self.start(*spec, Some(key))))
+            }
+            Request::Release => None,
             Request::Signal { id, signal } => Some(match self.container(&id) {
                 Err(reply) => reply,
                 Ok(container) => match container.signal(signal) {
@@ -250,7 +255,8 @@ impl Server {
             .ok_or_else(|| no_such(id))
     }
 
-    fn start(&mut self, spec: ContainerSpec) -> Reply {
+    /// `holder` is the connection that has to release the container.
+    fn start(&mut self, spec: ContainerSpec, holder: Option<u64>) -> Reply {
         if self.containers.iter().any(|one| one.id == spec.id) {
             return Reply::State(self.state());
         }
@@ -272,7 +278,9 @@ impl Server {
         if let Some(refusal) = self.refuse_start() {
             return refusal;
         }
-        match Owned::start(spec, &self.sandbox, &mut self.watch) {
+        let mut released = |_| hold::released(holder.and_then(|key| self.connections.get_mut(&key)));
+        let released = holder.is_some().then_some(&mut released as &mut Hooks<'_>);
+        match Owned::start(spec, &self.sandbox, &mut self.watch, released) {
             Ok(owned) => {
                 self.containers.push(owned);
                 self.changed();
