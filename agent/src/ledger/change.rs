@@ -54,8 +54,8 @@ impl Change {
 }
 
 impl Ledger {
-    /// Takes over a change of what is desired. New pods alone reach the disk with the next change, `allot` at the latest: until then nothing of
-    /// them is on the machine, and after a crash a controller tells them again.
+    /// Takes over a change of what is desired. New pods alone reach the disk with the next change, `allot` at the latest: until then they have
+    /// no more than directories, and after a crash a controller tells them again.
     pub fn commit(&self, change: &Change) -> Result<(), LedgerError> {
         let mut transaction = self.database.begin_write()?;
         let mut can_wait = change.is_of_pods_alone();

@@ -290,6 +290,12 @@ impl Network {
         self.guard.keep(&self.config, told, reached).await;
     }
 
+    /// No pod is attached until it is dropped.
+    #[cfg(test)]
+    pub(crate) async fn hold(&self) -> impl Sized {
+        self.state.lock().await
+    }
+
     /// Gives a pod its `eth0`, routes, bandwidth limits and host ports. Repeated for a pod that has them, it changes
     /// nothing but limits that are others now; after a failure nothing of it is left but what the end of its namespace removes.
     pub async fn attach(&self, pod: &PodNet) -> Result<(), NetworkError> {

@@ -18,6 +18,7 @@ use super::backoff::Backoff;
 use super::enter::Enter;
 use super::fence::Keeper;
 use super::files::Paths;
+use super::groundwork::Groundwork;
 use super::hook::{Asked, When};
 use super::image::{Fetched, ImageFailure};
 use super::leave::Leave;
@@ -137,6 +138,8 @@ pub(super) struct Actor {
     pub(super) traces: bool,
     /// For the very next step alone: after a wait the pod may be another.
     pub(super) ahead: Option<Prepared>,
+    /// From the allotment until the sandbox starts.
+    pub(super) groundwork: Option<Groundwork>,
     pub(super) volumes: bool,
     pub(super) files: bool,
     pub(super) trouble: Option<Trouble>,
@@ -189,6 +192,7 @@ impl Actor {
             attached: false,
             traces: false,
             ahead: None,
+            groundwork: None,
             volumes: false,
             files: false,
             trouble: None,
@@ -241,8 +245,9 @@ impl Actor {
             observed.may_start &= enters.is_none();
             let wait = match plan::plan(&wanted, &observed, now_ms) {
                 Next::Do(step) => {
-                    let then = plan::start_behind(&step, &wanted, observed, now_ms);
+                    let then = plan::beside(&step, &wanted, observed, now_ms);
                     if let Err(trouble) = self.execute(&step, then).await {
+                        self.forgo().await;
                         self.failed(Some(&step), trouble);
                     }
                     steps += 1;
@@ -261,7 +266,10 @@ impl Actor {
                     return;
                 }
             };
-            (steps, self.ahead) = (0, None);
+            steps = 0;
+            self.forgo().await;
+            // Its report leaves first: the ledger's worker would take the processor from the session.
+            tokio::task::yield_now().await;
             // Of a new pod there is nothing to be kept yet, and its monitor answers sooner than a disk.
             let is_new = self.saved.is_empty() && observed.sandbox == Sandbox::Starting;
             if !is_new && let Err(trouble) = self.save().await {

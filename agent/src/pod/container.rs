@@ -92,8 +92,6 @@ pub(super) struct Build<'a> {
 /// A run ready to be started.
 pub(super) struct Built {
     pub(super) spec: ContainerSpec,
-    /// What is remembered of it, here and on disk.
-    pub(super) kept: ContainerSpec,
     /// To be kept until it has started.
     pub(super) held: Vec<OwnedFd>,
     pub(super) stop_signal: i32,
@@ -101,6 +99,15 @@ pub(super) struct Built {
     pub(super) skipped: Vec<String>,
     /// Services that it has no variables for.
     pub(super) unlinked: usize,
+}
+
+impl Built {
+    /// Puts down what is remembered of it, which has to be there before it runs.
+    pub(super) fn keep(&self, paths: &Paths) -> Result<ContainerSpec, BuildError> {
+        let (kept, path) = (without_words(&self.spec), paths.spec(&self.spec.id));
+        fs::write(&path, serde_json::to_vec(&kept)?).map_err(files::failed("write", &path))?;
+        Ok(kept)
+    }
 }
 
 /// Whom files of a pod belong to.
@@ -226,12 +233,8 @@ impl Build<'_> {
             stop_signal: fence::is_asked(self.pod).then_some(stop_signal),
             default_seccomp,
         };
-        let kept = without_words(&spec);
-        let path = self.paths.spec(&id);
-        fs::write(&path, serde_json::to_vec(&kept)?).map_err(files::failed("write", &path))?;
         Ok(Built {
             spec,
-            kept,
             held,
             stop_signal,
             skipped: environment.skipped,

@@ -127,11 +127,10 @@ fn a_plain_container_has_the_defaults_and_a_group_of_its_run() {
     }
     let log = built.spec.log.clone().unwrap().path;
     assert!(log.ends_with("default_web_u1/web/3.log"), "{}", log.display());
-    let kept = fs::read(Paths::new(&ground.settings, "u1").spec("web-3")).unwrap();
-    assert_eq!(
-        serde_json::from_slice::<ContainerSpec>(&kept).unwrap(),
-        built.kept
-    );
+    let paths = Paths::new(&ground.settings, "u1");
+    let kept = built.keep(&paths).unwrap();
+    let written = fs::read(paths.spec("web-3")).unwrap();
+    assert_eq!(serde_json::from_slice::<ContainerSpec>(&written).unwrap(), kept);
 }
 
 #[test]
@@ -149,7 +148,9 @@ fn what_a_program_is_told_is_written_down_nowhere() {
     let built = ground.build(&container, PodSpec::default()).unwrap();
     let process = built.spec.config.process().clone().unwrap();
     assert_eq!(process.args().clone().unwrap(), ["sh", "sesame"]);
-    let kept = fs::read_to_string(Paths::new(&ground.settings, "u1").spec("web-3")).unwrap();
+    let paths = Paths::new(&ground.settings, "u1");
+    built.keep(&paths).unwrap();
+    let kept = fs::read_to_string(paths.spec("web-3")).unwrap();
     assert!(
         !kept.contains("sesame") && kept.contains("defaultSeccomp"),
         "{kept}"

@@ -42,6 +42,13 @@ impl Enter {
         (self.since, self.known_at) = (Some(now), None);
     }
 
+    /// Whether a pod would wait.
+    pub(super) fn is_let_in(&self, pod: &Identity) -> bool {
+        let told = self.told.borrow();
+        let mut selections = told.policies.selections.values();
+        selections.any(|selection| lets_in(selection, pod))
+    }
+
     /// Resolves when there is news since the last look.
     pub(super) async fn news(&mut self) {
         let heard = tokio::select! {
@@ -147,6 +154,7 @@ mod tests {
         let now = Instant::now();
         let waits = |enter: &mut Enter| enter.remains("n1", &pod("shop"), ADDRESS, now).is_some();
         assert!(!waits(&mut enter), "it has been there for long");
+        assert!(enter.is_let_in(&pod("shop")) && !enter.is_let_in(&pod("other")));
         enter.begin(now);
         assert!(waits(&mut enter));
         say.send_replace(told(7, true, vec![ADDRESS.to_bits()]));

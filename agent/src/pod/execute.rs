@@ -1,14 +1,13 @@
 //! Carrying out the plan's steps for the pod as a whole. Each may be repeated, and none trusts an earlier one.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{OptionFuture, join};
-use proto::Message;
 use proto::v1::Pod;
 use proto::v1::volume::Source;
 use runtime::cgroup::Cgroup;
@@ -17,8 +16,9 @@ use runtime::monitor::SPEC;
 use super::actor::{Actor, Monitor, Trouble};
 use super::files;
 use super::monitor::{self, Client, MonitorError};
-use super::names::{self, ClusterNames, PodName};
+use super::names::{self, PodName};
 use super::plan::Step;
+use super::prepare::Ask;
 use super::volume::Volumes;
 use super::{container, resources, scratch, selinux, spec};
 use crate::ledger::{Ledger, LedgerError};
@@ -80,11 +80,13 @@ pub(super) async fn protect(node: Arc<Node>, uid: String, pod: Option<Arc<Pod>>)
 }
 
 impl Actor {
-    /// Does one step; afterwards what is observed shows its effect. `then` is a container whose start is expected to follow.
+    /// Does one step; afterwards what is observed shows its effect. `then` is what `plan::beside` says.
     pub(super) async fn execute(&mut self, step: &Step, then: Option<usize>) -> Result<(), Trouble> {
-        let ahead = self.ahead.take();
+        if !self.is_prepared(step) {
+            self.forgo().await;
+        }
         match step {
-            Step::Allot => self.allot().await,
+            Step::Allot => self.allot(then).await,
             Step::StartSandbox => self.start_sandbox().await,
             Step::PrepareVolumes => self.prepare_volumes().await,
             Step::AttachNetwork => self.attach(then).await,
@@ -92,7 +94,7 @@ impl Actor {
                 self.fetch(*index);
                 Ok(())
             }
-            Step::Start(index) => self.start(*index, ahead).await,
+            Step::Start(index) => self.start(*index).await,
             Step::Stop {
                 container,
                 grace,
@@ -122,7 +124,7 @@ impl Actor {
         })
     }
 
-    async fn allot(&mut self) -> Result<(), Trouble> {
+    async fn allot(&mut self, then: Option<usize>) -> Result<(), Trouble> {
         let pod = self.pod()?;
         let pod_spec = pod.spec.clone().unwrap_or_default();
         let want = spec::want(&pod_spec, selinux::is_enabled());
@@ -132,9 +134,20 @@ impl Actor {
             Some(network) => network.resting(settled).await,
             None => BTreeSet::new(),
         };
-        let slot = blocking(move || node.ledger.allot_but(&uid, want, resting, node.spares.ids())).await?;
-        let slot = slot.map_err(|error| trouble(SANDBOX, "Failed to create pod sandbox")(&error))?;
-        self.slot = Some(slot);
+        let allot = blocking(move || node.ledger.allot_but(&uid, want, resting, node.spares.ids()));
+        let meanwhile = async {
+            if let Some(index) = then {
+                self.fetch(index);
+            }
+            // What fails is done again, and told, by the start of the sandbox.
+            match self.monitor {
+                Monitor::Absent => self.lay_ground(&pod).ok(),
+                _ => None,
+            }
+        };
+        let (slot, groundwork) = join(allot, meanwhile).await;
+        let slot = slot?.map_err(|error| trouble(SANDBOX, "Failed to create pod sandbox")(&error))?;
+        (self.slot, self.groundwork) = (Some(slot), groundwork);
         Ok(())
     }
 
@@ -143,8 +156,8 @@ impl Actor {
         let slot = self.slot.unwrap_or_default();
         let failed = "Failed to create pod sandbox";
         let cgroup = self.node.settings.pod_cgroup(&self.uid);
-        let facts = self.node.cluster.borrow().clone();
-        let name = PodName::new(&pod, &names::domain(facts.as_ref()), String::new);
+        let domain = names::domain(self.node.cluster.borrow().as_ref());
+        let name = PodName::new(&pod, &domain, String::new);
         if let Some(refusal) = name.refusal() {
             return Err(Trouble {
                 reason: SANDBOX,
@@ -153,17 +166,9 @@ impl Actor {
         }
         let sandbox = spec::sandbox(&self.uid, &pod, name.hostname(), &slot, cgroup);
         let sandbox = sandbox.map_err(|error| trouble(SANDBOX, failed)(&error))?;
-        self.files = true;
-        let paths = self.paths.clone();
+        let laid = self.lay_ground(&pod);
+        laid.map_err(|error| trouble(SANDBOX, failed)(&error))?;
         let cache = files::seccomp_cache(&self.node.settings);
-        let made = || -> Result<(), files::FileError> {
-            files::make_dir(&cache, 0o700)?;
-            files::make_dir(&paths.monitor, 0o700)?;
-            let names = facts.as_ref().and_then(ClusterNames::of);
-            files::settle_resolver(&paths, &pod, names.as_ref())?;
-            fs::write(paths.pod(), pod.encode_to_vec()).map_err(files::failed("write", &paths.pod()))
-        };
-        made().map_err(|error| trouble(SANDBOX, failed)(&error))?;
         let program = &self.node.settings.runtime;
         let spare = self.node.spares.take(program, &sandbox);
         let starting = monitor::start(program, &self.paths.monitor, &cache, &sandbox, spare)
@@ -305,7 +310,7 @@ impl Actor {
         Ok(())
     }
 
-    /// The kernel takes longer over a network than we do over a container, so that one is prepared meanwhile.
+    /// A network takes half as long as a container, so that one is built meanwhile.
     async fn attach(&mut self, then: Option<usize>) -> Result<(), Trouble> {
         let failed = "Failed to create pod sandbox: failed to set up its network";
         let pod = self.pod()?;
@@ -340,16 +345,19 @@ impl Actor {
             identity: Identity::of(&pod),
         };
         self.traces = true;
-        let prepare = OptionFuture::from(then.map(|index| self.prepare(index)));
+        // Who is going to wait for other nodes is prepared after that.
+        let then = then.filter(|_| self.record.addressed || !self.enter.is_let_in(&pod_net.identity));
+        let ask = if self.can_hold() { Ask::Ahead } else { Ask::Later };
+        let prepare = OptionFuture::from(then.map(|index| self.prepare(index, ask)));
         // In this order: its worker has begun before netlink takes this thread.
         let (prepared, attached) = join(prepare, network.attach(&pod_net)).await;
+        let prepared = prepared.transpose().map(|ahead| self.ahead = ahead.flatten());
         attached.map_err(|error| trouble(SANDBOX, failed)(&error))?;
         self.attached = true;
         if !std::mem::replace(&mut self.record.addressed, true) {
             self.enter.begin(Instant::now());
         }
-        self.ahead = prepared.transpose()?.flatten();
-        Ok(())
+        prepared
     }
 
     async fn detach(&mut self) -> Result<(), Trouble> {
@@ -425,6 +433,7 @@ impl Actor {
     }
 
     pub(super) async fn remove_files(&mut self) -> Result<(), Trouble> {
+        self.groundwork = None;
         let paths = self.paths.clone();
         let removed = blocking(move || files::remove_all(&paths)).await?;
         removed.map_err(|error| trouble(KILL, "failed to remove the pod's files")(&error))?;

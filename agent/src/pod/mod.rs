@@ -22,6 +22,8 @@ mod evict;
 mod execute;
 mod fence;
 mod files;
+mod groundwork;
+mod hold;
 mod hook;
 mod image;
 mod isolation;

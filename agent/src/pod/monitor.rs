@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
 
 use super::spare::Spare;
 
@@ -119,6 +120,12 @@ impl Client {
         Ok(Client { stream })
     }
 
+    /// Goes on with a connection that a worker has made.
+    pub(super) fn of(stream: std::os::unix::net::UnixStream) -> io::Result<Self> {
+        stream.set_nonblocking(true)?;
+        UnixStream::from_std(stream).map(|stream| Client { stream })
+    }
+
     /// A new connection after one that ended; none when nobody listens any more. What else is in the way (too many open files,
     /// a monitor with many callers) says nothing of the pod, which must not be ended for it.
     pub(super) async fn connect_again(directory: &Path) -> Option<Self> {
@@ -136,16 +143,23 @@ impl Client {
             let mut bytes = Vec::new();
             frame::encode_json(request, &mut bytes)?;
             self.stream.write_all(&bytes).await?;
-            let mut header = [0; HEADER_BYTES];
-            self.stream.read_exact(&mut header).await?;
-            let mut payload = vec![0; frame::decode_header(header)?];
-            self.stream.read_exact(&mut payload).await?;
-            Ok(frame::decode_json(&payload)?)
+            self.read().await
         };
-        match tokio::time::timeout(wait, exchange).await {
-            Ok(answer) => answer,
-            Err(_) => Err(MonitorError::Silent),
-        }
+        timeout(wait, exchange).await.unwrap_or(Err(MonitorError::Silent))
+    }
+
+    async fn read(&mut self) -> Result<Reply, MonitorError> {
+        let mut header = [0; HEADER_BYTES];
+        self.stream.read_exact(&mut header).await?;
+        let mut payload = vec![0; frame::decode_header(header)?];
+        self.stream.read_exact(&mut payload).await?;
+        Ok(frame::decode_json(&payload)?)
+    }
+
+    /// The answer to what was sent before.
+    pub(super) async fn answer(&mut self) -> Result<Reply, MonitorError> {
+        let answer = timeout(ANSWER_WAIT, self.read()).await;
+        answer.unwrap_or(Err(MonitorError::Silent))
     }
 
     /// Sends a request and waits for the answer.
@@ -156,6 +170,13 @@ impl Client {
     async fn done(&mut self, request: &Request) -> Result<(), MonitorError> {
         match self.ask(request).await? {
             Reply::Done => Ok(()),
+            reply => Err(refused(reply)),
+        }
+    }
+
+    pub(super) async fn state_after(&mut self, request: &Request) -> Result<PodState, MonitorError> {
+        match self.ask(request).await? {
+            Reply::State(state) => Ok(state),
             reply => Err(refused(reply)),
         }
     }
@@ -175,10 +196,7 @@ impl Client {
 
     /// Starts a container.
     pub async fn start(&mut self, spec: ContainerSpec) -> Result<PodState, MonitorError> {
-        match self.ask(&Request::Start { spec: Box::new(spec) }).await? {
-            Reply::State(state) => Ok(state),
-            reply => Err(refused(reply)),
-        }
+        self.state_after(&Request::Start { spec: Box::new(spec) }).await
     }
 
     /// Signals a container's first process.
@@ -206,10 +224,7 @@ impl Client {
             args: command.to_vec(),
             timeout_ms,
         };
-        match self.ask(&request).await? {
-            Reply::State(state) => Ok(state),
-            reply => Err(refused(reply)),
-        }
+        self.state_after(&request).await
     }
 
     /// Removes an ended container.
@@ -394,7 +409,7 @@ impl Starting {
             let words = last_words(&self.directory.join(LOG));
             Err(MonitorError::NotStarted { words })
         };
-        match tokio::time::timeout(time, wait).await {
+        match timeout(time, wait).await {
             // The child is dropped and not killed; tokio reaps it when it ends.
             Ok(result) => result,
             Err(_) => {

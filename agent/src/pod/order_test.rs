@@ -77,7 +77,7 @@ fn only_what_starts_next_is_prepared_beside_the_network() {
     let behind = |change: fn(&mut Observed)| {
         let mut observed = observed.clone();
         change(&mut observed);
-        start_behind(&Step::AttachNetwork, &RUN, observed, 0)
+        beside(&Step::AttachNetwork, &RUN, observed, 0)
     };
     assert_eq!(behind(|_| {}), Some(0));
     assert_eq!(behind(|pod| pod.containers[0].image = Image::Pulling), None);
@@ -87,7 +87,21 @@ fn only_what_starts_next_is_prepared_beside_the_network() {
         behind(|pod| pod.containers[0].state = State::Running { stop: None }),
         None
     );
-    assert_eq!(start_behind(&Step::PrepareVolumes, &RUN, observed, 0), None);
+    assert_eq!(beside(&Step::PrepareVolumes, &RUN, observed, 0), None);
+}
+
+#[test]
+fn an_image_is_looked_for_beside_the_allotment_once_and_not_before_its_time() {
+    let first_with = |image| {
+        let mut observed = pod(0, 1);
+        observed.containers[0].image = image;
+        assert_eq!(plan(&RUN, &observed, 0), Next::Do(Step::Allot));
+        beside(&Step::Allot, &RUN, observed, 0)
+    };
+    assert_eq!(first_with(Image::Wanted), Some(0));
+    for image in [Image::Here, Image::Pulling, Image::Failed { retry_at: 1 }] {
+        assert_eq!(first_with(image), None, "{image:?}");
+    }
 }
 
 #[test]

@@ -299,19 +299,17 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
     bring_up(wanted, observed, now, wait)
 }
 
-/// The container that starts as soon as this step has attached the network, unless something changes meanwhile.
-pub(super) fn start_behind(
-    step: &Step,
-    wanted: &Wanted,
-    mut observed: Observed,
-    now: Millis,
-) -> Option<usize> {
-    if *step != Step::AttachNetwork {
-        return None;
+/// The container that can be seen to while this step waits, since that would follow unless something changes meanwhile: its image is
+/// looked for beside `Allot`, it is built beside `AttachNetwork`.
+pub(super) fn beside(step: &Step, wanted: &Wanted, mut observed: Observed, now: Millis) -> Option<usize> {
+    match step {
+        Step::Allot => (observed.slot, observed.sandbox) = (true, Sandbox::Starting),
+        Step::AttachNetwork => observed.network = true,
+        _ => return None,
     }
-    observed.network = true;
-    match plan(wanted, &observed, now) {
-        Next::Do(Step::Start(index)) => Some(index),
+    match (step, plan(wanted, &observed, now)) {
+        (Step::Allot, Next::Do(Step::FetchImage(index))) => Some(index),
+        (Step::AttachNetwork, Next::Do(Step::Start(index))) => Some(index),
         _ => None,
     }
 }

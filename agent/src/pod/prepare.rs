@@ -1,26 +1,48 @@
-//! All that a container's start needs before its monitor is asked: layers, directories, the specification. Nothing of it needs the pod's
+//! All that a container's start needs of the agent: layers, directories, the specification. Nothing of it needs the pod's
 //! network, and what was prepared and never started is prepared anew.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use proto::v1::Container;
+use proto::v1::{Container, Pod};
+use runtime::spec::ContainerSpec;
 
 use super::actor::{Actor, Trouble};
 use super::container::{Build, BuildError, Built};
 use super::execute::blocking;
+use super::hold::Hold;
 use super::image::{self, Fetched};
+use super::plan::Step;
 use super::{names, record};
 use crate::image::Image;
 
 /// The next run of a container.
 pub(super) struct Prepared {
     /// The container's place in the plan.
-    pub(super) index: usize,
+    index: usize,
+    pod: Arc<Pod>,
     pub(super) number: u32,
     pub(super) image: Arc<Image>,
-    pub(super) built: Result<Built, Unmade>,
+    pub(super) made: Result<Made, Unmade>,
+}
+
+/// A run that can be started.
+pub(super) struct Made {
+    pub(super) built: Built,
+    /// What is remembered of it, here and on disk.
+    pub(super) kept: ContainerSpec,
+    /// Its monitor has it already.
+    pub(super) hold: Option<Hold>,
+}
+
+/// When a container's monitor is asked for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ask {
+    /// As soon as it is prepared, to hold it.
+    Ahead,
+    /// By its start.
+    Later,
 }
 
 /// Without its variables, which may hold Secrets.
@@ -37,20 +59,27 @@ pub(super) struct Unmade {
 }
 
 impl Actor {
+    /// Whether this step starts what was prepared, and the pod has not been resized since.
+    pub(super) fn is_prepared(&self, step: &Step) -> bool {
+        let both = self.ahead.as_ref().zip(self.pod.as_ref());
+        both.is_some_and(|(ahead, pod)| *step == Step::Start(ahead.index) && Arc::ptr_eq(&ahead.pod, pod))
+    }
+
     /// None where its image is not here.
-    pub(super) async fn prepare(&self, index: usize) -> Result<Option<Prepared>, Trouble> {
+    pub(super) async fn prepare(&self, index: usize, ask: Ask) -> Result<Option<Prepared>, Trouble> {
         let container = self.one(index)?;
         let known = self.record.containers.get(&container.name);
         let number = known.map_or(0, |known| known.next);
         let Some(image) = self.image_of(&container) else {
             return Ok(None);
         };
-        let built = self.make(&container, &image, number).await?;
+        let made = self.make(&container, &image, number, ask).await?;
         Ok(Some(Prepared {
             index,
+            pod: self.pod()?,
             number,
             image,
-            built,
+            made,
         }))
     }
 
@@ -59,7 +88,8 @@ impl Actor {
         container: &Container,
         image: &Arc<Image>,
         number: u32,
-    ) -> Result<Result<Built, Unmade>, Trouble> {
+        ask: Ask,
+    ) -> Result<Result<Made, Unmade>, Trouble> {
         let unmade = |reason, message| Ok(Err(Unmade { reason, message }));
         let lowers = match self.lowers(container, image).await? {
             Ok(lowers) => lowers,
@@ -74,8 +104,8 @@ impl Actor {
         if let Err(trouble) = self.mount_shares(&pod).await {
             return unmade("CreateContainerError", trouble.message);
         }
-        match self.build(container, image, lowers, number).await? {
-            Ok(built) => Ok(Ok(built)),
+        match self.build(container, image, lowers, number, ask).await? {
+            Ok(made) => Ok(Ok(made)),
             Err(error) => unmade(error.reason(), runtime::monitor::chain(&error)),
         }
     }
@@ -118,7 +148,8 @@ impl Actor {
         image: &Arc<Image>,
         lowers: Vec<PathBuf>,
         number: u32,
-    ) -> Result<Result<Built, BuildError>, Trouble> {
+        ask: Ask,
+    ) -> Result<Result<Made, BuildError>, Trouble> {
         let pod = self.pod()?;
         let (node, uid) = (Arc::clone(&self.node), self.uid.clone());
         let (container, image) = (container.clone(), Arc::clone(image));
@@ -128,7 +159,7 @@ impl Actor {
         let domain = names::domain(node.cluster.borrow().as_ref());
         let target = self.target(&container);
         blocking(move || {
-            Build {
+            let build = Build {
                 settings: &node.settings,
                 node_name: &node.name,
                 domain: &domain,
@@ -143,8 +174,14 @@ impl Actor {
                 number,
                 paths: &paths,
                 target,
-            }
-            .build()
+            };
+            let built = build.build()?;
+            let hold = (ask == Ask::Ahead).then(|| Hold::ask(&paths.monitor, &built.spec));
+            Ok(Made {
+                kept: built.keep(&paths)?,
+                built,
+                hold: hold.flatten(),
+            })
         })
         .await
     }

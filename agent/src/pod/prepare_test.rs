@@ -1,17 +1,99 @@
-//! A container that is prepared while its pod's network is attached, with the real runtime.
+//! What is done for a pod while it waits for the disk or its network, with the real runtime.
 
+use std::fs;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use proto::v1::{ConfigMapEnvSource, ContainerPort, EnvFromSource, Pod, env_from_source};
+use runtime::cgroup::Cgroup;
+use runtime::monitor::SPEC;
 
 use super::files::Paths;
-use super::real_test::{Ground, delete, in_own_network, is_ready, output, pod, settings_map, until};
-use super::record;
+use super::monitor::Client;
+use super::real_test::{
+    Ground, PATIENCE, delete, in_own_network, is_ready, output, pod, settings_map, until,
+};
+use super::{container, record};
 use crate::configs::Configs;
+
+fn uid(pod: &Pod) -> &str {
+    &pod.metadata.as_ref().unwrap().uid
+}
+
+/// What the first run of its container has written.
+fn log(ground: &Ground, pod: &Pod) -> String {
+    let directory = container::log_dir(&ground.node.settings, pod, uid(pod), "main");
+    fs::read_to_string(directory.join("0.log")).unwrap()
+}
+
+/// Whether that run has a group.
+fn is_built(ground: &Ground, pod: &Pod) -> bool {
+    let path = ground.node.settings.pod_cgroup(uid(pod));
+    let group = Cgroup::open(&ground.node.layout, &path.join(record::run_id("main", 0)));
+    group.unwrap().exists()
+}
+
+async fn comes(what: &str, holds: impl Fn() -> bool) {
+    let end = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < end, "{what}");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+#[test]
+fn files_are_made_while_the_ledger_waits_and_a_monitor_only_afterwards() {
+    in_own_network("files_are_made", |program| async move {
+        let ground = Ground::new(program).await;
+        let (wanted, writing) = (pod("exec sleep 3600"), ground.node.ledger.hold());
+        let paths = Paths::new(&ground.node.settings, uid(&wanted));
+        let (sender, handle) = ground.start(&wanted);
+        comes("its directories", || paths.data.exists()).await;
+        assert!(!paths.monitor.join(SPEC).exists());
+        drop(writing);
+        until(&handle, "ready", is_ready).await;
+        let resolver = output(&handle, &["cat", "/etc/resolv.conf"]).await;
+        assert!(resolver.contains("default.svc.cluster.local"), "{resolver}");
+        delete(&sender, handle).await;
+        ground.end();
+    });
+}
+
+#[test]
+fn a_container_is_built_while_its_network_waits_and_runs_with_it_however_long_that_takes() {
+    in_own_network("a_container_is_built", |program| async move {
+        let ground = Ground::new(program).await;
+        let network = ground.node.network().await.unwrap();
+        for outlasts_the_monitors_patience in [false, true] {
+            let wanted = pod("cat /proc/net/route; echo end; exec sleep 3600");
+            let attaching = network.hold().await;
+            let (sender, handle) = ground.start(&wanted);
+            comes("its group", || is_built(&ground, &wanted)).await;
+            if outlasts_the_monitors_patience {
+                let directory = ground.node.settings.monitor_dir(uid(&wanted));
+                let mut client = Client::connect(&directory).await.unwrap();
+                assert_eq!(client.state(None, Duration::ZERO).await.unwrap().containers, []);
+                assert!(!is_built(&ground, &wanted));
+            }
+            drop(attaching);
+            let status = until(&handle, "ready", |status| {
+                assert!(!format!("{status:?}").contains("Error"), "{status:?}");
+                is_ready(status)
+            })
+            .await;
+            assert_eq!(status.container_statuses[0].restart_count, 0);
+            comes("its output", || log(&ground, &wanted).contains("F end")).await;
+            let routes = log(&ground, &wanted);
+            assert_eq!(routes.matches("eth0\t00000000").count(), 1, "{routes}");
+            delete(&sender, handle).await;
+        }
+        ground.end();
+    });
+}
 
 /// Has a port of the node, and the colour of the settings as a variable.
 fn with_port() -> Pod {
-    let mut pod = pod("exec sleep 3600");
+    let mut pod = pod("echo ran; exec sleep 3600");
     let spec = pod.spec.as_mut().unwrap();
     spec.containers[0].ports = vec![ContainerPort {
         container_port: 80,
@@ -37,7 +119,7 @@ fn what_was_prepared_for_a_network_that_failed_does_not_start_and_is_prepared_an
         until(&first, "ready", is_ready).await;
 
         let second = with_port();
-        let paths = Paths::new(&ground.node.settings, &second.metadata.as_ref().unwrap().uid);
+        let paths = Paths::new(&ground.node.settings, uid(&second));
         let (sender, handle) = ground.start(&second);
         let status = until(&handle, "the port is taken", |status| {
             format!("{status:?}").contains("of the node is taken")
@@ -45,6 +127,8 @@ fn what_was_prepared_for_a_network_that_failed_does_not_start_and_is_prepared_an
         .await;
         assert!(!is_ready(&status), "{status:?}");
         assert!(paths.spec(&record::run_id("main", 0)).exists(), "it was prepared");
+        assert!(!is_built(&ground, &second));
+        assert_eq!(log(&ground, &second), "");
 
         let configs = Configs::new([("default/settings".to_owned(), settings_map("red"))].into());
         sender.send_modify(|desired| desired.configs = Arc::new(configs));

@@ -16,11 +16,12 @@ use super::credentials;
 use super::execute::{blocking, trouble};
 use super::fence;
 use super::files;
+use super::hold;
 use super::image::{self, Fetched, Look};
 use super::isolation;
 use super::last_words;
 use super::monitor::MonitorError;
-use super::prepare::{Prepared, Unmade};
+use super::prepare::{Ask, Made, Prepared, Unmade};
 use super::record::{self, End, Run};
 use crate::image::Image;
 
@@ -94,22 +95,25 @@ impl Actor {
         }
     }
 
-    /// `ahead` is what the step before has prepared.
-    pub(super) async fn start(&mut self, index: usize, ahead: Option<Prepared>) -> Result<(), Trouble> {
+    pub(super) async fn start(&mut self, index: usize) -> Result<(), Trouble> {
         let container = self.one(index)?;
-        let prepared = match ahead.filter(|ahead| ahead.index == index) {
+        let prepared = match self.ahead.take() {
             Some(ahead) => Some(ahead),
-            None => self.prepare(index).await?,
+            None => self.prepare(index, Ask::Later).await?,
         };
         let Some(Prepared {
-            number, image, built, ..
+            number, image, made, ..
         }) = prepared
         else {
             return Ok(()); // its image was taken away since: the plan asks for it again
         };
         let id = record::run_id(&container.name, number);
-        let mut built = match built {
-            Ok(built) => built,
+        let Made {
+            mut built,
+            kept,
+            hold,
+        } = match made {
+            Ok(made) => made,
             Err(Unmade { reason, message }) => {
                 self.unmade(&container, reason, message);
                 return Ok(());
@@ -131,13 +135,14 @@ impl Actor {
             built.spec.spell_out_seccomp();
         }
         let begun = now();
-        let spec = Arc::new(built.kept);
-        let answer = match self.client().await {
-            Ok(mut client) => client.start(built.spec).await,
-            Err(error) => Err(error),
+        let spec = Arc::new(kept);
+        let answer = match hold {
+            Some(hold) => hold.release().await,
+            None => async { self.client().await?.start(built.spec).await }.await,
         };
         drop(built.held);
         match answer {
+            _ if hold::has_lapsed(&answer) => Ok(()), // the plan asks again
             Ok(state) => {
                 let started_ms = state
                     .containers

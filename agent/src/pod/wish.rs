@@ -31,7 +31,6 @@ impl Actor {
         let main = main.chain(ephemeral).map(|one| (false, one.clone()));
         self.containers = init.chain(main).collect();
         self.pod = Some(pod);
-        self.ahead = None;
     }
 
     /// Takes over what is wanted; what failed before may go well now.
