@@ -146,6 +146,7 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
     let answer = patch_by_rest(&cluster, "box", &less);
     assert_eq!(answer["metadata"]["generation"], 3, "{answer}");
     let held = looked_at(&cluster, "box", "more than its new limit of 48Mi");
+    assert_eq!(waits(&held).expect("a condition")["type"], "PodResizeInProgress");
     let has = &held["status"]["containerStatuses"][0]["resources"]["limits"];
     assert_eq!(*has, json!({"cpu": "300m", "memory": "128Mi"}));
     // The next agent goes on where this one was.

@@ -44,6 +44,12 @@ fn said(container: &ContainerHandle) -> Vec<String> {
     words.map(str::to_owned).collect()
 }
 
+/// The words of the first event with this reason.
+fn told(ground: &Ground, reason: &str) -> String {
+    let mut events = ground.node.events.take(usize::MAX).into_iter();
+    events.find(|event| event.reason == reason).expect(reason).message
+}
+
 async fn notes(handle: &super::Handle, wanted: &str) {
     let began = Instant::now();
     while output(handle, &["cat", "/notes/all"]).await != wanted {
@@ -116,6 +122,29 @@ fn a_hook_that_fails_after_the_start_ends_the_container_with_its_reason() {
         assert_eq!(last.message, "its postStart hook failed: exit code 4: no lock");
         assert_ne!(last.exit_code, 0, "it never did its work");
         delete(&sender, handle).await;
+        assert!(told(&ground, "FailedPostStartHook").ends_with("exit code 4: no lock"));
+        ground.end();
+    });
+}
+
+#[test]
+fn a_hook_that_fails_before_the_stop_is_an_event_and_the_signal_comes() {
+    in_own_network("a_hook_that_fails_before", |program| async move {
+        let ground = Ground::new(program).await;
+        let wanted = noting(
+            "trap 'echo signal; exit 0' TERM; echo up > /notes/all; while :; do sleep 0.05; done",
+            Lifecycle {
+                pre_stop: sh("echo no drain >&2; exit 5"),
+                ..Lifecycle::default()
+            },
+        );
+        let (sender, handle) = ground.start(&wanted);
+        until(&handle, "ready", is_ready).await;
+        notes(&handle, "up").await;
+        let container = handle.container("").unwrap();
+        delete(&sender, handle).await;
+        assert_eq!(said(&container), ["signal"]);
+        assert!(told(&ground, "FailedPreStopHook").ends_with("exit code 5: no drain"));
         ground.end();
     });
 }

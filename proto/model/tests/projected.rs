@@ -62,6 +62,22 @@ fn a_path_is_had_once_in_all_of_a_projected_volume() {
 }
 
 #[test]
+fn sources_and_rules_that_we_do_not_have_are_refused_by_name() {
+    for name in ["clusterTrustBundle", "podCertificate"] {
+        let found = volume(&format!("projected: {{sources: [{{{name}: {{path: p}}}}]}}"));
+        assert!(
+            found.contains(&format!("projected.sources[0].{name}")),
+            "{found:?}"
+        );
+    }
+    let sidecar = ", initContainers: [{name: s, image: i, restartPolicy: Always, restartPolicyRules: [{action: Restart}]}]";
+    assert_eq!(
+        paths(&pod("", sidecar)),
+        ["spec.initContainers[0].restartPolicyRules"]
+    );
+}
+
+#[test]
 fn tolerations_that_kubernetes_refuses_are_refused() {
     for (text, wrong) in [
         ("{operator: Exists}", None),
