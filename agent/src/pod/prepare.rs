@@ -176,7 +176,10 @@ impl Actor {
                 target,
             };
             let built = build.build()?;
-            let hold = (ask == Ask::Ahead).then(|| Hold::ask(&paths.monitor, &built.spec));
+            // A monitor opens our descriptors by their numbers. Where a hold is given up it may do so after they were closed, and find
+            // another pod's files under them.
+            let is_ahead = ask == Ask::Ahead && built.held.is_empty();
+            let hold = is_ahead.then(|| Hold::ask(&paths.monitor, &built.spec));
             Ok(Made {
                 kept: built.keep(&paths)?,
                 built,

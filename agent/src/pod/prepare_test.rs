@@ -4,7 +4,9 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use proto::v1::{ConfigMapEnvSource, ContainerPort, EnvFromSource, Pod, env_from_source};
+use proto::v1::{
+    ConfigMapEnvSource, ContainerPort, EnvFromSource, Pod, Volume, VolumeMount, env_from_source, volume,
+};
 use runtime::cgroup::Cgroup;
 use runtime::monitor::SPEC;
 
@@ -87,6 +89,38 @@ fn a_container_is_built_while_its_network_waits_and_runs_with_it_however_long_th
             assert_eq!(routes.matches("eth0\t00000000").count(), 1, "{routes}");
             delete(&sender, handle).await;
         }
+        ground.end();
+    });
+}
+
+#[test]
+fn a_container_that_is_made_of_our_descriptors_is_not_held() {
+    in_own_network("made_of_our_descriptors", |program| async move {
+        let ground = Ground::new(program).await;
+        let mut wanted = pod("exec sleep 3600");
+        let spec = wanted.spec.as_mut().unwrap();
+        spec.volumes = vec![Volume {
+            name: "data".into(),
+            source: Some(volume::Source::EmptyDir(Default::default())),
+        }];
+        spec.containers[0].volume_mounts = vec![VolumeMount {
+            name: "data".into(),
+            mount_path: "/data".into(),
+            sub_path: "part".into(),
+            ..VolumeMount::default()
+        }];
+        let (settings, network) = (&ground.node.settings, ground.node.network().await.unwrap());
+        let (paths, attaching) = (Paths::new(settings, uid(&wanted)), network.hold().await);
+        let (sender, handle) = ground.start(&wanted);
+        comes("prepared", || paths.spec(&record::run_id("main", 0)).exists()).await;
+        // Its answer comes behind whatever it was asked before, and a start opens the log first.
+        let mut client = Client::connect(&paths.monitor).await.unwrap();
+        client.state(None, Duration::ZERO).await.unwrap();
+        let logs = container::log_dir(settings, &wanted, uid(&wanted), "main");
+        assert!(!logs.join("0.log").exists());
+        drop(attaching);
+        until(&handle, "ready", is_ready).await;
+        delete(&sender, handle).await;
         ground.end();
     });
 }
