@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::join;
 use proto::v1::Pod;
 use proto::v1::volume::Source;
 use runtime::cgroup::Cgroup;
@@ -18,7 +18,6 @@ use super::files;
 use super::monitor::{self, Client, MonitorError};
 use super::names::{self, PodName};
 use super::plan::Step;
-use super::prepare::Ask;
 use super::volume::Volumes;
 use super::{container, resources, scratch, selinux, spec};
 use crate::ledger::{Ledger, LedgerError};
@@ -310,7 +309,7 @@ impl Actor {
         Ok(())
     }
 
-    /// A network takes half as long as a container, so that one is built meanwhile.
+    /// A network takes half as long as a container, so the monitor is set to build that one first.
     async fn attach(&mut self, then: Option<usize>) -> Result<(), Trouble> {
         let failed = "Failed to create pod sandbox: failed to set up its network";
         let pod = self.pod()?;
@@ -347,17 +346,16 @@ impl Actor {
         self.traces = true;
         // Who is going to wait for other nodes is prepared after that.
         let then = then.filter(|_| self.record.addressed || !self.enter.is_let_in(&pod_net.identity));
-        let ask = if self.can_hold() { Ask::Ahead } else { Ask::Later };
-        let prepare = OptionFuture::from(then.map(|index| self.prepare(index, ask)));
-        // In this order: its worker has begun before netlink takes this thread.
-        let (prepared, attached) = join(prepare, network.attach(&pod_net)).await;
-        let prepared = prepared.transpose().map(|ahead| self.ahead = ahead.flatten());
+        if let Some(index) = then {
+            self.hold(index).await?;
+        }
+        let attached = network.attach(&pod_net).await;
         attached.map_err(|error| trouble(SANDBOX, failed)(&error))?;
         self.attached = true;
         if !std::mem::replace(&mut self.record.addressed, true) {
             self.enter.begin(Instant::now());
         }
-        prepared
+        Ok(())
     }
 
     async fn detach(&mut self) -> Result<(), Trouble> {

@@ -120,12 +120,6 @@ impl Client {
         Ok(Client { stream })
     }
 
-    /// Goes on with a connection that a worker has made.
-    pub(super) fn of(stream: std::os::unix::net::UnixStream) -> io::Result<Self> {
-        stream.set_nonblocking(true)?;
-        UnixStream::from_std(stream).map(|stream| Client { stream })
-    }
-
     /// A new connection after one that ended; none when nobody listens any more. What else is in the way (too many open files,
     /// a monitor with many callers) says nothing of the pod, which must not be ended for it.
     pub(super) async fn connect_again(directory: &Path) -> Option<Self> {
@@ -140,12 +134,16 @@ impl Client {
 
     async fn ask_within(&mut self, request: &Request, wait: Duration) -> Result<Reply, MonitorError> {
         let exchange = async {
-            let mut bytes = Vec::new();
-            frame::encode_json(request, &mut bytes)?;
-            self.stream.write_all(&bytes).await?;
+            self.write(request).await?;
             self.read().await
         };
         timeout(wait, exchange).await.unwrap_or(Err(MonitorError::Silent))
+    }
+
+    async fn write(&mut self, request: &Request) -> Result<(), MonitorError> {
+        let mut bytes = Vec::new();
+        frame::encode_json(request, &mut bytes)?;
+        Ok(self.stream.write_all(&bytes).await?)
     }
 
     async fn read(&mut self) -> Result<Reply, MonitorError> {
@@ -156,8 +154,15 @@ impl Client {
         Ok(frame::decode_json(&payload)?)
     }
 
-    /// The answer to what was sent before.
-    pub(super) async fn answer(&mut self) -> Result<Reply, MonitorError> {
+    /// Sends a request whose answer comes with that of the next: `Request::Hold`.
+    pub(super) async fn tell(&mut self, request: &Request) -> Result<(), MonitorError> {
+        let written = timeout(ANSWER_WAIT, self.write(request)).await;
+        written.unwrap_or(Err(MonitorError::Silent))
+    }
+
+    /// Says that no next request comes, and waits for the answer to what was told.
+    pub(super) async fn leave(mut self) -> Result<Reply, MonitorError> {
+        self.stream.shutdown().await?;
         let answer = timeout(ANSWER_WAIT, self.read()).await;
         answer.unwrap_or(Err(MonitorError::Silent))
     }

@@ -36,15 +36,6 @@ pub(super) struct Made {
     pub(super) hold: Option<Hold>,
 }
 
-/// When a container's monitor is asked for it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ask {
-    /// As soon as it is prepared, to hold it.
-    Ahead,
-    /// By its start.
-    Later,
-}
-
 /// Without its variables, which may hold Secrets.
 impl fmt::Debug for Prepared {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -66,14 +57,14 @@ impl Actor {
     }
 
     /// None where its image is not here.
-    pub(super) async fn prepare(&self, index: usize, ask: Ask) -> Result<Option<Prepared>, Trouble> {
+    pub(super) async fn prepare(&self, index: usize) -> Result<Option<Prepared>, Trouble> {
         let container = self.one(index)?;
         let known = self.record.containers.get(&container.name);
         let number = known.map_or(0, |known| known.next);
         let Some(image) = self.image_of(&container) else {
             return Ok(None);
         };
-        let made = self.make(&container, &image, number, ask).await?;
+        let made = self.make(&container, &image, number).await?;
         Ok(Some(Prepared {
             index,
             pod: self.pod()?,
@@ -88,7 +79,6 @@ impl Actor {
         container: &Container,
         image: &Arc<Image>,
         number: u32,
-        ask: Ask,
     ) -> Result<Result<Made, Unmade>, Trouble> {
         let unmade = |reason, message| Ok(Err(Unmade { reason, message }));
         let lowers = match self.lowers(container, image).await? {
@@ -104,7 +94,7 @@ impl Actor {
         if let Err(trouble) = self.mount_shares(&pod).await {
             return unmade("CreateContainerError", trouble.message);
         }
-        match self.build(container, image, lowers, number, ask).await? {
+        match self.build(container, image, lowers, number).await? {
             Ok(made) => Ok(Ok(made)),
             Err(error) => unmade(error.reason(), runtime::monitor::chain(&error)),
         }
@@ -148,7 +138,6 @@ impl Actor {
         image: &Arc<Image>,
         lowers: Vec<PathBuf>,
         number: u32,
-        ask: Ask,
     ) -> Result<Result<Made, BuildError>, Trouble> {
         let pod = self.pod()?;
         let (node, uid) = (Arc::clone(&self.node), self.uid.clone());
@@ -176,14 +165,10 @@ impl Actor {
                 target,
             };
             let built = build.build()?;
-            // A monitor opens our descriptors by their numbers. Where a hold is given up it may do so after they were closed, and find
-            // another pod's files under them.
-            let is_ahead = ask == Ask::Ahead && built.held.is_empty();
-            let hold = is_ahead.then(|| Hold::ask(&paths.monitor, &built.spec));
             Ok(Made {
                 kept: built.keep(&paths)?,
                 built,
-                hold: hold.flatten(),
+                hold: None,
             })
         })
         .await

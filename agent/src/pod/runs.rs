@@ -21,7 +21,7 @@ use super::image::{self, Fetched, Look};
 use super::isolation;
 use super::last_words;
 use super::monitor::MonitorError;
-use super::prepare::{Ask, Made, Prepared, Unmade};
+use super::prepare::{Made, Prepared, Unmade};
 use super::record::{self, End, Run};
 use crate::image::Image;
 
@@ -99,7 +99,7 @@ impl Actor {
         let container = self.one(index)?;
         let prepared = match self.ahead.take() {
             Some(ahead) => Some(ahead),
-            None => self.prepare(index, Ask::Later).await?,
+            None => self.prepare(index).await?,
         };
         let Some(Prepared {
             number, image, made, ..

@@ -141,12 +141,6 @@ impl Client {
     }
 }
 
-impl From<Client> for UnixStream {
-    fn from(client: Client) -> Self {
-        client.stream
-    }
-}
-
 fn refused(reply: Reply) -> ClientError {
     match reply {
         Reply::Failed { reason, message } => ClientError::Failed { reason, message },
