@@ -449,6 +449,43 @@ fn starts_again_with_a_filter(cluster: &Cluster, pod: &str, first: i32) {
     assert_eq!(kernel::status(containers(cluster)[pod][0])["Seccomp"], "2");
 }
 
+/// After an upgrade a pod may still wait for its first container, in a monitor that ends the connection of who asks it to hold one.
+#[test]
+fn a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_today() {
+    let Some(released) =
+        released("a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_today")
+    else {
+        return;
+    };
+    let programs = tempfile::tempdir().expect("a directory");
+    // No links: an agent takes the runtime that lies beside its own file.
+    let copy =
+        |from: &Path, name: &str| std::fs::copy(from.join(name), programs.path().join(name)).expect("a copy");
+    for name in ["bulkhead-controller", "bulkhead-agent", "ctl"] {
+        copy(&machine::binaries(), name);
+    }
+    copy(&released, "bulkhead-runtime");
+    let cluster = Cluster::up_of(programs.path(), 1, 1, &[]);
+    cluster.import_hello();
+    cluster.ok(&[
+        "run",
+        "--name",
+        "first",
+        "--command",
+        "hello:1",
+        "--",
+        "sleep",
+        "3600",
+    ]);
+    let pod = cluster.ready("first");
+    assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
+    let events = cluster.ok(&["events"]);
+    assert!(!events.contains("Warning"), "{events}");
+    let monitor = &kernel::status(cluster.first_processes(&pod)[0])["PPid"];
+    let program = std::fs::read(format!("/proc/{monitor}/exe")).expect("its program");
+    assert!(program == std::fs::read(released.join("bulkhead-runtime")).expect("the runtime"));
+}
+
 /// What a backup has to bring back.
 fn kept(cluster: &Cluster) -> [Value; 4] {
     let [mut words, mut login, mut web] =

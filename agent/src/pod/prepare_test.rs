@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto::v1::{
-    ConfigMapEnvSource, ContainerPort, EnvFromSource, Pod, Volume, VolumeMount, env_from_source, volume,
+    ConfigMapEnvSource, ContainerPort, EnvFromSource, EnvVar, Pod, Quantity, ResourceRequirements, Volume,
+    VolumeMount, env_from_source, volume,
 };
 use runtime::cgroup::Cgroup;
 use runtime::monitor::SPEC;
@@ -120,6 +121,68 @@ fn a_container_that_is_made_of_our_descriptors_is_not_held() {
         assert!(!logs.join("0.log").exists());
         drop(attaching);
         until(&handle, "ready", is_ready).await;
+        delete(&sender, handle).await;
+        ground.end();
+    });
+}
+
+#[test]
+fn a_pod_that_is_resized_while_its_container_is_held_runs_once_and_with_the_new_size() {
+    in_own_network("resized_while", |program| async move {
+        let ground = Ground::new(program).await;
+        let network = ground.node.network().await.unwrap();
+        let small = pod("echo ran; exec sleep 3600");
+        let sized = |memory: &str| {
+            let mut pod = small.clone();
+            let amounts = || [("memory".to_owned(), Quantity { text: memory.into() })].into();
+            pod.spec.as_mut().unwrap().containers[0].resources = Some(ResourceRequirements {
+                requests: amounts(),
+                limits: amounts(),
+            });
+            pod
+        };
+        let attaching = network.hold().await;
+        let (sender, handle) = ground.start(&sized("32Mi"));
+        comes("its group", || is_built(&ground, &small)).await;
+        sender.send_modify(|desired| desired.pod = Some(Arc::new(sized("48Mi"))));
+        drop(attaching);
+        let status = until(&handle, "ready, and larger", |status| {
+            let has = status
+                .container_statuses
+                .first()
+                .and_then(|main| main.resources.as_ref());
+            is_ready(status) && has.is_some_and(|has| has.limits["memory"].text == "48Mi")
+        })
+        .await;
+        assert_eq!(status.container_statuses[0].restart_count, 0);
+        let script = "cat /sys/fs/cgroup/memory.max || cat /sys/fs/cgroup/memory/memory.limit_in_bytes";
+        let limit = output(&handle, &["sh", "-c", &format!("({script}) 2>/dev/null")]).await;
+        assert_eq!(limit, (48 << 20).to_string());
+        comes("its output", || !log(&ground, &small).is_empty()).await;
+        assert_eq!(log(&ground, &small).lines().count(), 1);
+        delete(&sender, handle).await;
+        ground.end();
+    });
+}
+
+#[test]
+fn a_container_that_is_longer_than_a_socket_takes_at_once_is_held_too() {
+    in_own_network("longer_than_a_socket", |program| async move {
+        let ground = Ground::new(program).await;
+        let network = ground.node.network().await.unwrap();
+        let mut wanted = pod("exec sleep 3600");
+        let variable = |number| EnvVar {
+            name: format!("V{number}"),
+            value: "x".repeat(100_000),
+            ..EnvVar::default()
+        };
+        wanted.spec.as_mut().unwrap().containers[0].env = (0..8).map(variable).collect();
+        let attaching = network.hold().await;
+        let (sender, handle) = ground.start(&wanted);
+        comes("its group", || is_built(&ground, &wanted)).await;
+        drop(attaching);
+        until(&handle, "ready", is_ready).await;
+        assert_eq!(output(&handle, &["sh", "-c", "echo ${#V7}"]).await, "100000");
         delete(&sender, handle).await;
         ground.end();
     });
