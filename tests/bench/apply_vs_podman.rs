@@ -188,7 +188,18 @@ impl Podman {
         self.ok(&words);
         let time = started.elapsed();
         self.ok(&["rm", "-f", "-t", "0", &name]);
+        self.settle();
         time
+    }
+
+    /// A container's conmon starts `podman container cleanup` at its end, and `podman rm` waits for neither: they would take a
+    /// processor from the next start.
+    fn settle(&self) {
+        let ours = self.directory.path().display().to_string();
+        let is_ours = |pid| kernel::command_line(pid).iter().any(|word| word.contains(&ours));
+        wait_for("podman's last process", Duration::from_secs(30), || {
+            (!kernel::processes().into_iter().any(is_ours)).then_some(())
+        });
     }
 }
 
