@@ -189,3 +189,5 @@ mod rest_writes_test;
 mod rights_test;
 #[cfg(test)]
 pub(crate) mod service_test;
+#[cfg(test)]
+pub(crate) mod wire_test;

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, BufMut};
 use futures_util::stream::BoxStream;
-use http::uri::PathAndQuery;
 use model::{Kind, object};
 use proto::state::v1::{ClusterSettings, DeleteOp, RaiseLevel, command};
 use proto::v1::{ConfigMap, Object, ObjectMeta};
@@ -20,8 +18,6 @@ use state::SCHEMA_LEVEL;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
-use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Server};
 use tonic::{Code, Request, Response};
 
@@ -212,7 +208,7 @@ impl One {
     }
 
     /// Over TLS, with a certificate of this subject or none.
-    async fn channel(&self, subject: Option<Subject>) -> Channel {
+    pub(super) async fn channel(&self, subject: Option<Subject>) -> Channel {
         let issued = subject.map(|subject| self.authority.issue(&subject, unix_now()).unwrap());
         let identity = issued
             .as_ref()
@@ -552,83 +548,4 @@ async fn who_has_a_new_certificate_is_not_held_to_the_connection_of_its_old_one(
     live.replace(&one.authority.issue(&node, unix_now()).unwrap())
         .unwrap();
     until(Code::PermissionDenied).await;
-}
-
-/// Messages as bytes, as a client of a newer schema may send them.
-#[derive(Clone, Copy)]
-pub(crate) struct Raw;
-
-impl Codec for Raw {
-    type Encode = Vec<u8>;
-    type Decode = Vec<u8>;
-    type Encoder = Raw;
-    type Decoder = Raw;
-
-    fn encoder(&mut self) -> Raw {
-        Raw
-    }
-
-    fn decoder(&mut self) -> Raw {
-        Raw
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&item);
-        Ok(())
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        let mut bytes = vec![0; buffer.remaining()];
-        buffer.copy_to_slice(&mut bytes);
-        Ok(Some(bytes))
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_field_of_a_newer_schema_is_refused_in_one_message_and_in_many() {
-    let one = One::new().await;
-    let admin = Subject::Admin {
-        name: "admin".to_owned(),
-    };
-    let mut client = Grpc::new(one.channel(Some(admin)).await);
-    let path = PathAndQuery::from_static;
-    let newer = vec![0x9a, 0x06, 1, b'x']; // field 99
-    client.ready().await.unwrap();
-    let refused = client
-        .unary(
-            Request::new(newer.clone()),
-            path("/bulkhead.rpc.v1.Api/Members"),
-            Raw,
-        )
-        .await
-        .unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("#99"), "{}", refused.message());
-    client.ready().await.unwrap();
-    let understood = client
-        .unary(
-            Request::new(Vec::new()),
-            path("/bulkhead.rpc.v1.Api/Members"),
-            Raw,
-        )
-        .await;
-    assert!(understood.is_ok(), "{understood:?}");
-    client.ready().await.unwrap();
-    let many = tokio_stream::iter([newer]);
-    let refused = client
-        .streaming(Request::new(many), path("/bulkhead.rpc.v1.Api/Exec"), Raw)
-        .await
-        .unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("#99"), "{}", refused.message());
 }

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::cluster_test::{Controller, cluster, key, meta};
-use crate::api::service_test::Raw;
+use crate::api::wire_test::Raw;
 use crate::security::account_token::Claims;
 use crate::security::ca::{ADMIN_LIFE, Authority, Subject};
 use crate::security::unix_now;

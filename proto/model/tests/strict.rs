@@ -1,5 +1,8 @@
 //! What is refused, where and with which words: one test a claim.
 
+#[path = "strict/bounds.rs"]
+mod bounds;
+
 use model::read::manifests;
 
 /// Every line of the refusals.
@@ -205,75 +208,6 @@ fn a_tab_is_refused_with_its_place() {
 }
 
 #[test]
-fn a_file_of_100_mib_is_refused_by_its_size() {
-    let refused = refused_bytes(&vec![b' '; 100 << 20]);
-    assert_eq!(
-        refused,
-        ["f.yaml:1:1: the file has 104857600 bytes; a manifest may have 8 MiB: split it"]
-    );
-}
-
-#[test]
-fn ten_thousand_levels_are_refused_in_any_style() {
-    let flow = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
-    assert!(
-        refused(&flow)[0].contains("nested deeper than 64 levels"),
-        "{:?}",
-        refused(&flow)
-    );
-    let json = format!("{}1{}", "{\"a\":".repeat(10_000), "}".repeat(10_000));
-    assert!(
-        refused(&json)[0].contains("nested deeper than 64 levels"),
-        "{:?}",
-        refused(&json)
-    );
-    let block = "- ".repeat(10_000);
-    assert!(
-        refused(&block)[0].contains("nested deeper than 64 levels"),
-        "{:?}",
-        refused(&block)
-    );
-    let mut lines = String::new();
-    for level in 0..2_000 {
-        lines.push_str(&format!("{}a:\n", " ".repeat(level)));
-    }
-    assert!(
-        refused(&lines)[0].contains("nested deeper than 64 levels"),
-        "{:?}",
-        refused(&lines)
-    );
-    let mut aliases = "a: &a0 [x]\n".to_owned();
-    for level in 1..10_000 {
-        aliases.push_str(&format!("a{level}: &a{level} [*a{}]\n", level - 1));
-    }
-    assert!(
-        refused(&aliases)[0].contains("nested deeper than 64 levels"),
-        "{:?}",
-        refused(&aliases)
-    );
-}
-
-#[test]
-fn an_alias_bomb_ends_at_the_count() {
-    // The list of a list of ... of items, ten at each level: 10^9 items of a few bytes.
-    let mut text = "apiVersion: v1\nkind: List\nx0: &a0 {kind: List, apiVersion: v1, items: []}\n".to_owned();
-    for level in 1..10 {
-        let items = vec![format!("*a{}", level - 1); 10].join(", ");
-        text.push_str(&format!(
-            "x{level}: &a{level} {{kind: List, apiVersion: v1, items: [{items}]}}\n"
-        ));
-    }
-    text.push_str("items: [*a9]\n");
-    let refused = refused(&text);
-    assert!(
-        refused
-            .iter()
-            .any(|line| line.contains("more than 1000000 values")),
-        "{refused:?}"
-    );
-}
-
-#[test]
 fn an_alias_is_read_as_what_it_repeats() {
     let read = accepted(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, labels: &l {app: web}, annotations: *l}\ndata: *l\n",
@@ -375,17 +309,6 @@ fn every_error_of_every_document_is_told_at_once() {
         refused[3],
         "f.yaml:22:22: spec.containers[0].imagePullPolicy: must be Always, IfNotPresent or Never, is `Allways`; did you mean `Always`?"
     );
-}
-
-#[test]
-fn more_than_a_hundred_refusals_are_counted() {
-    let mut lines = String::new();
-    for number in 0..150 {
-        lines.push_str(&format!("unknown{number}: 1\n"));
-    }
-    let refused = refused(&pod(&lines));
-    assert_eq!(refused.len(), 101);
-    assert_eq!(refused[100], "and 50 more");
 }
 
 #[test]
@@ -614,23 +537,6 @@ fn resources_of_nobody_are_unknown() {
     for (line, start) in refused.iter().zip(starts) {
         assert!(line.starts_with(start), "{line}");
     }
-}
-
-#[test]
-fn a_file_of_broken_documents_is_told_in_time() {
-    // Each of a million would be looked for in all of the text.
-    let refused = refused(&"---\n]\n".repeat(100_000));
-    assert_eq!(refused.len(), 101);
-    assert_eq!(refused[0], "f.yaml:2:1: not valid YAML: misplaced bracket");
-    let values = "{}".repeat(600_000);
-    assert!(
-        refused_bytes(values.as_bytes())
-            .last()
-            .is_some_and(|line| line.ends_with("more")),
-    );
-    let kind = "x".repeat(1 << 20);
-    let long = refused_bytes(format!("apiVersion: v1\nkind: {kind}\n").as_bytes());
-    assert!(long[0].len() < 200);
 }
 
 #[test]
