@@ -98,7 +98,9 @@ fn a_container_is_built_while_its_network_waits_and_runs_with_it_however_long_th
 fn a_container_that_is_made_of_our_descriptors_is_not_held() {
     in_own_network("made_of_our_descriptors", |program| async move {
         let ground = Ground::new(program).await;
-        let mut wanted = pod("exec sleep 3600");
+        let (first_sender, first) = ground.start(&with_port());
+        until(&first, "ready", is_ready).await;
+        let mut wanted = with_port();
         let spec = wanted.spec.as_mut().unwrap();
         spec.volumes = vec![Volume {
             name: "data".into(),
@@ -110,16 +112,18 @@ fn a_container_that_is_made_of_our_descriptors_is_not_held() {
             sub_path: "part".into(),
             ..VolumeMount::default()
         }];
-        let (settings, network) = (&ground.node.settings, ground.node.network().await.unwrap());
-        let (paths, attaching) = (Paths::new(settings, uid(&wanted)), network.hold().await);
         let (sender, handle) = ground.start(&wanted);
-        comes("prepared", || paths.spec(&record::run_id("main", 0)).exists()).await;
-        // Its answer comes behind whatever it was asked before, and a start opens the log first.
-        let mut client = Client::connect(&paths.monitor).await.unwrap();
-        client.state(None, Duration::ZERO).await.unwrap();
+        // A hold is asked for before the network and answered before its failure is told; a monitor opens the log first.
+        until(&handle, "the port is taken", |status| {
+            format!("{status:?}").contains("of the node is taken")
+        })
+        .await;
+        let settings = &ground.node.settings;
+        let paths = Paths::new(settings, uid(&wanted));
+        assert!(paths.spec(&record::run_id("main", 0)).exists(), "it was prepared");
         let logs = container::log_dir(settings, &wanted, uid(&wanted), "main");
-        assert!(!logs.join("0.log").exists());
-        drop(attaching);
+        assert!(!logs.join("0.log").exists(), "it was held");
+        delete(&first_sender, first).await;
         until(&handle, "ready", is_ready).await;
         delete(&sender, handle).await;
         ground.end();
