@@ -23,7 +23,6 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     ("kube", &["model", "proto", "rpc"]),
     ("base2histogram", &[]),
-    ("regex", &[]),
     ("matchers", &[]),
     ("ctl", &["model", "proto", "rpc", "seal", "state"]),
     (

@@ -1,6 +1,6 @@
 //! Regular expressions.
 
-use regex_lite::{Regex, RegexBuilder};
+use regex::{Regex, RegexBuilder};
 
 use super::Listed;
 use crate::cel::Value::{Bool, Int, Text};
