@@ -9,19 +9,11 @@ mod wire;
 
 pub use wire::{DecodeError, Message};
 
-/// The newest schema level that this version can apply and read: commands, snapshots, members and agents say theirs. It rises
-/// with what an older version would not understand; 2: Secrets; 3: batches, merging applies, history, restores, service
-/// accounts, roles and bindings; 4: the cluster's own level, pods with tokens; 5: finalizers; 6: changes of the CA, aggregated
-/// roles, leases of a length that the cluster was begun with; 7: undos that bring back what was said, Kubernetes' own namespaces,
-/// host ports by address, joins that are tried again; 8: nodes that are told of all kinds in one form, and say what
-/// they have reached; 9: claims and volumes, hooks, sidecars, probes by gRPC, CronJobs, DaemonSets, taints; 10: policies of the
-/// network, Ingress, budgets, affinity; 11: tokens for pods that name an account, classes of Ingresses by the names that manifests
-/// of others have, quotas and bounds of namespaces, preemption, containers for a look, Leases, kinds that people define, endpoints
-/// that they write, volumes held to their size, encryption between nodes; 12: extended resources, nodes under pressure that take
-/// no pods, pods that are resized in place, rules in CEL; 13: huge pages, containers that are told their room on the disk; 14: nodes
-/// that say which images they have, huge pages in the bounds of namespaces; 15: pods that are made with their node. Which field came
-/// with which level stands behind the field (`since` in `schema/options.proto`).
-pub const SCHEMA_LEVEL: u32 = 15;
+/// The newest schema level that this version can apply and read. Commands, snapshots, members and agents each declare theirs.
+///
+/// The level rises with every change that an older version would not understand. A field's level is its `since` option
+/// (`schema/options.proto`); `state::level` names the levels at which the behaviour of a command changes.
+pub const SCHEMA_LEVEL: u32 = 16;
 /// What members and agents know that do not say more, and what a cluster is at before its members agree on more. Versions
 /// below it do not work together with this one.
 pub const SCHEMA_LEVEL_MIN: u32 = 3;
