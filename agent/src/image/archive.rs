@@ -122,9 +122,13 @@ impl<'a, R: Read> Entry<'a, R> {
                 };
             };
             let header = Header::from_byte_slice(&block).clone();
-            let sum = |bytes: &[u8]| bytes.iter().map(|byte| u32::from(*byte)).sum::<u32>();
-            // The checksum's own eight bytes count as spaces.
-            if header.cksum()? != sum(&block) - sum(&header.as_old().cksum) + 8 * u32::from(b' ') {
+            // Old Sun archivers summed signed bytes. The checksum's own eight bytes count as spaces.
+            let sum = |value: fn(u8) -> i64| {
+                let add = |bytes: &[u8]| bytes.iter().copied().map(value).sum::<i64>();
+                add(&block) - add(&header.as_old().cksum) + 8 * i64::from(b' ')
+            };
+            let sums = [sum(i64::from), sum(|byte| byte.cast_signed().into())];
+            if !sums.contains(&header.cksum()?.into()) {
                 return Err(damaged("the checksum of a header is wrong"));
             }
             match header.entry_type() {
@@ -142,7 +146,10 @@ impl<'a, R: Read> Entry<'a, R> {
         let mut entry = Self {
             path: header.path_bytes().into_owned(),
             link: header.link_name_bytes().map(|link| link.into_owned()),
-            size: header.entry_size()?,
+            size: match header.as_old().size.iter().all(|byte| matches!(byte, 0 | b' ')) {
+                true => 0,
+                false => header.entry_size()?,
+            },
             position: blocks.position,
             blocks,
             header,
@@ -180,11 +187,97 @@ impl<'a, R: Read> Entry<'a, R> {
         if let Some(link) = link {
             self.link = Some(terminated(link));
         }
-        self.stored = self.size;
-        if self.kind() == EntryType::GNUSparse {
-            self.sparse()?;
+        // As in Go's archive/tar (reader.go), which unpacks images for containerd: before POSIX, a trailing slash marked a directory;
+        // and types without content have none, even if their header has a size.
+        if self.header.as_old().linkflag == [0] && self.path.ends_with(b"/") {
+            self.header.set_entry_type(EntryType::Directory);
         }
+        if matches!(self.header.as_old().linkflag, [b'1'..=b'6']) {
+            self.size = 0;
+        }
+        self.stored = self.size;
         self.left = self.stored;
+        match self.kind() {
+            EntryType::GNUSparse => self.sparse(),
+            EntryType::Regular => self.pax_sparse(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the table of a sparse file in the pax formats 0.0, 0.1 and 1.0 (GNU tar's manual, "Storing Sparse Files").
+    fn pax_sparse(&mut self) -> io::Result<()> {
+        let (mut size, mut is_in_content) = (None, false);
+        let mut table: Vec<u64> = Vec::new();
+        for record in records(&self.records) {
+            let (key, value) = record?;
+            match key.strip_prefix(b"GNU.sparse.") {
+                Some(b"major") => is_in_content = value != b"0",
+                Some(b"name") => self.path = value.to_vec(),
+                Some(b"size" | b"realsize") => size = Some(number(value)?),
+                Some(b"offset" | b"numbytes" | b"map") if !value.is_empty() => {
+                    for item in value.split(|byte| *byte == b',') {
+                        table.push(number(item)?);
+                    }
+                }
+                _ => {}
+            }
+        }
+        let Some(size) = size else {
+            return match is_in_content || !table.is_empty() {
+                true => Err(damaged("a sparse file has no size")),
+                false => Ok(()),
+            };
+        };
+        if is_in_content {
+            table = self.sparse_table_in_content()?;
+        }
+        let (pairs, []) = table.as_chunks() else {
+            return Err(damaged("the table of a sparse file is incomplete"));
+        };
+        self.set_pieces(
+            size,
+            pairs.iter().map(|[offset, length]| (*offset, *length)).collect(),
+        )
+    }
+
+    /// Format 1.0: whole blocks of decimal lines, first the number of pieces and then the offset and length of each.
+    fn sparse_table_in_content(&mut self) -> io::Result<Vec<u64>> {
+        let (mut count, mut head): (Option<u64>, u64) = (None, 0);
+        let (mut table, mut line): (Vec<u64>, Vec<u8>) = (Vec::new(), Vec::new());
+        loop {
+            let left = self.left.checked_sub(BLOCK_BYTES as u64);
+            self.left = left.ok_or_else(|| damaged("the table of a sparse file is incomplete"))?;
+            for byte in self.blocks.extension(BLOCK_BYTES as u64, &mut head)? {
+                if byte != b'\n' {
+                    line.push(byte);
+                    continue;
+                }
+                let value = number(&std::mem::take(&mut line))?;
+                match count {
+                    None => count = Some(value),
+                    Some(_) => table.push(value),
+                }
+                if count.and_then(|count| count.checked_mul(2)) == Some(table.len() as u64) {
+                    return Ok(table);
+                }
+            }
+        }
+    }
+
+    /// Validates the offsets and lengths of a sparse file's content, which follows in the archive.
+    fn set_pieces(&mut self, size: u64, pieces: VecDeque<(u64, u64)>) -> io::Result<()> {
+        let (mut end, mut stored) = (0u64, 0u64);
+        for (offset, length) in &pieces {
+            let next = offset.checked_add(*length).filter(|_| *offset >= end);
+            end = next.ok_or_else(|| damaged("the parts of a sparse file overlap"))?;
+            stored += length;
+        }
+        if end > size || stored != self.left {
+            return Err(damaged("the parts of a sparse file do not match its header"));
+        }
+        self.size = size;
+        self.position = self.blocks.position;
+        self.pieces = Some(pieces);
         Ok(())
     }
 
@@ -194,20 +287,12 @@ impl<'a, R: Read> Entry<'a, R> {
             .header
             .as_gnu()
             .ok_or_else(|| damaged("a sparse file without a GNU header"))?;
-        self.size = gnu.real_size()?;
+        let size = gnu.real_size()?;
         let mut pieces = VecDeque::new();
-        let (mut end, mut stored) = (0u64, 0u64);
-        let mut take = |piece: &tar::GnuSparseHeader| {
-            if piece.is_empty() {
-                return Ok(());
+        let mut take = |piece: &tar::GnuSparseHeader| -> io::Result<()> {
+            if !piece.is_empty() {
+                pieces.push_back((piece.offset()?, piece.length()?));
             }
-            let (offset, length) = (piece.offset()?, piece.length()?);
-            if offset < end {
-                return Err(damaged("the parts of a sparse file overlap"));
-            }
-            end = offset.saturating_add(length);
-            stored = stored.saturating_add(length);
-            pieces.push_back((offset, length));
             Ok(())
         };
         gnu.sparse.iter().try_for_each(&mut take)?;
@@ -219,12 +304,7 @@ impl<'a, R: Read> Entry<'a, R> {
             table.sparse.iter().try_for_each(&mut take)?;
             more = table.is_extended();
         }
-        if end > self.size || stored != self.stored {
-            return Err(damaged("the parts of a sparse file are not what its header says"));
-        }
-        self.position = self.blocks.position;
-        self.pieces = Some(pieces);
-        Ok(())
+        self.set_pieces(size, pieces)
     }
 
     pub(super) fn kind(&self) -> EntryType {
@@ -319,135 +399,5 @@ fn records(mut bytes: &[u8]) -> impl Iterator<Item = io::Result<(&[u8], &[u8])>>
 }
 
 #[cfg(test)]
-mod tests {
-    use tar::Builder;
-
-    use super::*;
-
-    fn entry(builder: &mut Builder<Vec<u8>>, kind: EntryType, content: &[u8]) {
-        let mut header = Header::new_gnu();
-        header.set_entry_type(kind);
-        header.set_path("name").unwrap();
-        header.set_size(content.len() as u64);
-        header.set_cksum();
-        builder.append(&header, content).unwrap();
-    }
-
-    fn walked(archive: &[u8]) -> io::Result<u64> {
-        let mut sizes = 0;
-        walk(
-            archive,
-            |error| error,
-            |entry| {
-                sizes += entry.size;
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
-        Ok(sizes)
-    }
-
-    #[test]
-    fn a_name_larger_than_any_is_not_held() {
-        for kind in [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader] {
-            let mut builder = Builder::new(Vec::new());
-            entry(&mut builder, EntryType::Regular, &vec![7; 5 << 20]);
-            entry(&mut builder, kind, &vec![b'x'; 1 + HEAD_BYTES_MAX as usize]);
-            entry(&mut builder, EntryType::Regular, b"content");
-            let refused = walked(&builder.into_inner().unwrap()).unwrap_err();
-            assert!(TooLarge::of(&refused).is_some(), "{refused}");
-        }
-    }
-
-    #[test]
-    fn content_has_no_such_bound() {
-        let mut builder = Builder::new(Vec::new());
-        for _ in 0..3 {
-            entry(&mut builder, EntryType::Regular, &vec![7; 3 << 20]);
-            entry(&mut builder, EntryType::GNULongName, &[b'x'; 100 << 10]);
-            entry(&mut builder, EntryType::Symlink, &[7; 3 << 20]);
-        }
-        assert_eq!(walked(&builder.into_inner().unwrap()).unwrap(), 6 * (3 << 20));
-    }
-
-    #[test]
-    fn a_record_ends_where_its_length_says() {
-        let mut builder = Builder::new(Vec::new());
-        let name = "long/".repeat(50) + "name";
-        let records: [(&str, &[u8]); 4] = [
-            ("SCHILY.xattr.user.a", b"one\n\n13 path=wrong\n"),
-            ("path", name.as_bytes()),
-            ("size", b"3"),
-            ("uid", b"70000"),
-        ];
-        builder.append_pax_extensions(records).unwrap();
-        let mut header = Header::new_ustar();
-        header.set_path("short").unwrap();
-        header.set_size(0);
-        header.set_cksum();
-        builder.append(&header, &b"abc"[..]).unwrap();
-        let mut seen = Vec::new();
-        walk(
-            &builder.into_inner().unwrap()[..],
-            |error| error,
-            |entry| {
-                let mut content = String::new();
-                entry.read_to_string(&mut content)?;
-                let value = entry.records().next().unwrap()?.1.to_vec();
-                seen.push((entry.path().to_owned(), entry.header().uid()?, content, value));
-                Ok(ControlFlow::Continue(()))
-            },
-        )
-        .unwrap();
-        assert_eq!(
-            seen,
-            [((&name).into(), 70_000, "abc".to_owned(), records[0].1.to_vec())]
-        );
-    }
-
-    #[test]
-    fn a_record_that_is_cut_is_damage() {
-        for bytes in [
-            &b"5 a=b\n"[..],
-            b"7 a=b\n",
-            b"x a=b\n",
-            b"6 ab\n",
-            b"0 a=b\n",
-            b"6 a=bc",
-        ] {
-            assert!(records(bytes).next().unwrap().is_err(), "{bytes:?}");
-        }
-        let all: Vec<_> = records(b"6 a=b\n6 c=d\n").map(Result::unwrap).collect();
-        assert_eq!(all, [(&b"a"[..], &b"b"[..]), (b"c", b"d")]);
-    }
-
-    #[test]
-    fn the_holes_of_a_sparse_file_are_zeros() {
-        let mut header = Header::new_gnu();
-        header.set_entry_type(EntryType::GNUSparse);
-        header.set_path("sparse").unwrap();
-        header.set_size(6);
-        let gnu = header.as_gnu_mut().unwrap();
-        gnu.realsize.copy_from_slice(b"00000000024\0"); // 20
-        for (at, (offset, length)) in [
-            (b"00000000002\0", b"00000000003\0"),
-            (b"00000000012\0", b"00000000003\0"),
-        ]
-        .into_iter()
-        .enumerate()
-        {
-            gnu.sparse[at].offset.copy_from_slice(offset);
-            gnu.sparse[at].numbytes.copy_from_slice(length);
-        }
-        header.set_cksum();
-        let mut archive = header.as_bytes().to_vec();
-        archive.extend_from_slice(b"abcdef");
-        archive.resize(3 * BLOCK_BYTES, 0);
-        let mut content = Vec::new();
-        let read = |entry: &mut Entry<_>| {
-            entry.read_to_end(&mut content)?;
-            Ok(ControlFlow::Continue(()))
-        };
-        walk(&archive[..], |error: io::Error| error, read).unwrap();
-        assert_eq!(content, b"\0\0abc\0\0\0\0\0def\0\0\0\0\0\0\0");
-    }
-}
+#[path = "archive_test.rs"]
+mod tests;

@@ -4,6 +4,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
+use std::sync::LazyLock;
 
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, XattrFlags, fgetxattr, fsetxattr, mknodat, openat, statat,
@@ -21,9 +22,17 @@ pub(super) const DIRECTORY: OFlags = OFlags::RDONLY
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
 
-/// Unpacked layers, topmost first. Nobody changes them any more.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Below(pub(super) Vec<PathBuf>);
+/// Returns the directories of complete layers, topmost first; `None` if one of them failed.
+type Wait = Box<dyn FnOnce() -> Option<Vec<PathBuf>> + Send>;
+
+/// The lower layers of a layer or an image.
+pub(super) struct Below(LazyLock<Option<Vec<PathBuf>>, Wait>);
+
+impl Default for Below {
+    fn default() -> Self {
+        Self::new(Vec::new())
+    }
+}
 
 /// A file or directory of a layer.
 pub(super) struct Found {
@@ -33,9 +42,19 @@ pub(super) struct Found {
 }
 
 impl Below {
+    /// Takes complete layers, topmost first.
+    pub(super) fn new(layers: Vec<PathBuf>) -> Self {
+        Self::deferred(|| Some(layers))
+    }
+
+    /// Takes layers that are still being unpacked. The first lookup calls `wait`; most layers need none.
+    pub(super) fn deferred(wait: impl FnOnce() -> Option<Vec<PathBuf>> + Send + 'static) -> Self {
+        Self(LazyLock::new(Box::new(wait)))
+    }
+
     /// What shows at a path of plain names; links on the way are not followed.
     pub(super) fn find(&self, path: &Path) -> Result<Option<Found>, Errno> {
-        'layers: for layer in &self.0 {
+        'layers: for layer in self.0.as_ref().ok_or(Errno::CANCELED)? {
             let mut at = openat(CWD, layer, DIRECTORY, Mode::empty())?;
             let mut parts = path.components().peekable();
             let mut hides = is_opaque(&at)?;

@@ -18,10 +18,16 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// A `config.json`, and the value of a Secret of type `kubernetes.io/dockerconfigjson`.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 pub(super) struct DockerConfig {
     #[serde(default)]
     pub(super) auths: BTreeMap<String, DockerAuth>,
+    /// Credential helpers by registry.
+    #[serde(rename = "credHelpers")]
+    pub(super) helpers: Option<BTreeMap<String, String>>,
+    /// The credential helper for all other registries.
+    #[serde(rename = "credsStore")]
+    pub(super) default_helper: Option<String>,
 }
 
 /// What is known for one place.
@@ -34,10 +40,10 @@ pub(super) struct DockerAuth {
     #[serde(default)]
     password: String,
     /// A bearer token.
-    #[serde(default)]
+    #[serde(default, alias = "token")]
     registrytoken: String,
     /// What logins by a browser leave (docker/cli, `cli/config/types/authconfig.go`): an OAuth2 refresh token.
-    #[serde(default)]
+    #[serde(default, alias = "identity_token")]
     identitytoken: String,
 }
 

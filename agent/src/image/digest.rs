@@ -3,8 +3,9 @@
 use std::fmt;
 use std::io::{self, Read};
 
+// On CPUs without SHA extensions, ring's assembly is faster than the sha2 crate; hashing is much of a pull's CPU time.
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 /// A SHA-256 digest as registries write it, `sha256:` and 64 hexadecimal digits; so it is safe as a file name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -19,7 +20,7 @@ impl Digest {
 
     /// Of bytes at hand.
     pub fn of(bytes: &[u8]) -> Self {
-        Self(hex::encode(Sha256::digest(bytes)))
+        Self(hex::encode(ring::digest::digest(&SHA256, bytes)))
     }
 }
 
@@ -55,7 +56,7 @@ impl fmt::Display for Digest {
 /// Digests what is read through it.
 pub(super) struct Digesting<R> {
     inner: R,
-    hash: Sha256,
+    hash: Context,
     /// Bytes read so far.
     pub(super) count: u64,
 }
@@ -64,7 +65,7 @@ impl<R: Read> Digesting<R> {
     pub(super) fn new(inner: R) -> Self {
         Self {
             inner,
-            hash: Sha256::new(),
+            hash: Context::new(&SHA256),
             count: 0,
         }
     }
@@ -72,7 +73,7 @@ impl<R: Read> Digesting<R> {
     /// Reads what is left and returns the digest of all of it.
     pub(super) fn finish(mut self) -> io::Result<Digest> {
         io::copy(&mut self, &mut io::sink())?;
-        Ok(Digest(hex::encode(self.hash.finalize())))
+        Ok(Digest(hex::encode(self.hash.finish())))
     }
 }
 

@@ -31,7 +31,6 @@ impl Attributes {
 
 pub(super) fn attributes<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<Attributes, UnpackError> {
     let header = entry.header();
-    let number = |value: io::Result<u64>| value.map_err(UnpackError::archive);
     let id = |id: u64| match u32::try_from(id) {
         Ok(id) if id <= ID_MAX => Ok(id),
         _ => Err(UnpackError::Refused {
@@ -39,13 +38,21 @@ pub(super) fn attributes<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<
             reason: format!("its owner {id} is beyond {ID_MAX}, the last id of a file"),
         }),
     };
-    let (uid, gid) = (id(number(header.uid())?)?, id(number(header.gid())?)?);
-    let mode = header.mode().map_err(UnpackError::archive)?;
-    let seconds = i64::try_from(number(header.mtime())?).unwrap_or(i64::MAX);
+    // Some builders leave numeric fields blank, which Go's archive/tar reads as zero (strconv.go, `parseOctal`).
+    let fields = header.as_old();
+    let number =
+        |field: &[u8], value: io::Result<u64>| match field.iter().all(|byte| matches!(byte, 0 | b' ')) {
+            true => Ok(0),
+            false => value.map_err(UnpackError::archive),
+        };
+    let uid = id(number(&fields.uid, header.uid())?)?;
+    let gid = id(number(&fields.gid, header.gid())?)?;
+    let mode = (number(&fields.mode, header.mode().map(u64::from))? & 0o7777) as u32;
+    let seconds = i64::try_from(number(&fields.mtime, header.mtime())?).unwrap_or(i64::MAX);
     Ok(Attributes {
         uid: Uid::from_raw(uid),
         gid: Gid::from_raw(gid),
-        mode: Mode::from_raw_mode(mode & 0o7777),
+        mode: Mode::from_raw_mode(mode),
         time: Timespec {
             tv_sec: seconds,
             tv_nsec: 0,
@@ -67,7 +74,7 @@ pub(super) fn shown(path: &Path) -> PathBuf {
     PathBuf::from(shown)
 }
 
-/// The entry's path below the root; leading slashes and `.` mean nothing, `..` is refused even where it would stay inside.
+/// Returns the entry's path relative to the root, cleaned lexically as containerd does. A path that leaves the root is refused.
 pub(super) fn inside(path: &Path, shown: &Path) -> Result<PathBuf, UnpackError> {
     let refused = |reason: &str| UnpackError::Refused {
         path: shown.to_owned(),
@@ -81,7 +88,10 @@ pub(super) fn inside(path: &Path, shown: &Path) -> Result<PathBuf, UnpackError> 
         match part {
             Component::RootDir | Component::CurDir => {}
             Component::Normal(name) => clean.push(name),
-            Component::ParentDir | Component::Prefix(_) => return Err(refused("its name has `..` in it")),
+            Component::ParentDir if clean.pop() => {}
+            Component::ParentDir | Component::Prefix(_) => {
+                return Err(refused("its name leaves the root by `..`"));
+            }
         }
     }
     Ok(clean)

@@ -1,7 +1,6 @@
 //! HTTP/1.1 as registries are spoken to: over TLS or, where a URL says so, without; through the proxies of the environment;
 //! redirects are followed, and credentials stay with whom they are for.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -26,8 +25,8 @@ use tower::ServiceExt;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most redirects of one request.
 const REDIRECTS_MAX: u32 = 10;
-/// Most servers with which a connection is kept: a registry, its token service, where it stores blobs.
-const IDLE_MAX: usize = 4;
+/// Connections kept for reuse: one for each concurrent layer, to the registry and to its blob storage.
+const POOL_MAX: usize = 8;
 
 /// Why a server did not answer as one that speaks HTTP.
 #[derive(Debug, thiserror::Error)]
@@ -127,8 +126,8 @@ pub(super) struct Http {
     tls: TlsConnector,
     proxies: Matcher,
     tcp: HttpConnector,
-    /// Connections for the next request, by whom they are with.
-    idle: Mutex<BTreeMap<String, Connection>>,
+    /// Connections by origin, oldest first. Some may still be receiving a response.
+    pool: Mutex<Vec<(String, Connection)>>,
     /// How long an answer may take that is read whole, or the next part of a longer one.
     pub patience: Duration,
 }
@@ -151,7 +150,7 @@ impl Http {
             tls: TlsConnector::from(Arc::new(tls)),
             proxies: Matcher::from_env(),
             tcp,
-            idle: Mutex::default(),
+            pool: Mutex::default(),
             patience,
         }
     }
@@ -191,14 +190,10 @@ impl Http {
     }
 
     async fn once(&self, call: &Call) -> Result<Response<Incoming>, HttpError> {
-        let name = format!(
-            "{}://{}",
-            call.url.scheme_str().unwrap_or_default(),
-            host(&call.url)
-        );
-        let kept = self.lock().remove(&name);
-        if let Some(mut connection) = kept
-            && connection.sender.ready().await.is_ok()
+        let name = origin(&call.url);
+        // A connection becomes ready only after its task has seen the end of the previous response.
+        tokio::task::yield_now().await;
+        if let Some(mut connection) = self.take_ready(&name)
             // It may have been closed at this very moment: then another one is made.
             && let Ok(response) = connection.exchange(call).await
         {
@@ -215,16 +210,21 @@ impl Http {
         Ok(response)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    fn take_ready(&self, origin: &str) -> Option<Connection> {
+        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        pool.retain(|(_, connection)| !connection.sender.is_closed());
+        let position = pool
+            .iter()
+            .position(|(name, connection)| name == origin && connection.sender.is_ready())?;
+        Some(pool.remove(position).1)
     }
 
-    fn keep(&self, name: String, connection: Connection) {
-        let mut idle = self.lock();
-        if idle.len() >= IDLE_MAX {
-            idle.clear();
+    fn keep(&self, origin: String, connection: Connection) {
+        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        if pool.len() >= POOL_MAX {
+            pool.remove(0);
         }
-        idle.insert(name, connection);
+        pool.push((origin, connection));
     }
 
     async fn connect(&self, url: &Uri) -> Result<Connection, HttpError> {
@@ -382,6 +382,11 @@ async fn tunnel(stream: Box<dyn Io>, proxy: &Intercept, url: &Uri) -> Result<Box
     }
     let stream = hyper::upgrade::on(response).await.map_err(broken)?;
     Ok(Box::new(TokioIo::new(stream)))
+}
+
+/// `SCHEME://HOST[:PORT]`.
+pub(super) fn origin(url: &Uri) -> String {
+    format!("{}://{}", url.scheme_str().unwrap_or_default(), host(url))
 }
 
 /// Host and port as they are written, without a user.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::below::Below;
 use super::bounded::Capped;
 use super::layer::{Compression, decompress, kind_of};
 use super::layers::{Expected, Stack, all_places, check_layers};
@@ -256,6 +257,7 @@ impl Store {
             id_max: layer.id_max,
             created_ms: now_ms(),
         };
+        self.sync_layers()?;
         Ok(self.add(&reference, record, &config)?)
     }
 
@@ -280,10 +282,11 @@ impl Store {
                 Some(layer) => layer,
                 None => {
                     let reader = part.open().map_err(|source| ImportError::Archive { source })?;
+                    let below = stack.names.iter().rev().map(|name| self.layer(name));
                     let expected = Expected {
                         blob,
                         diff_ids: upto,
-                        below: &stack.names,
+                        below: &Below::new(below.collect()),
                     };
                     self.add_layer(reader, part.size, Some(expected))?
                 }
@@ -291,6 +294,8 @@ impl Store {
             stack.push(layer);
         }
         let record = self.record(digest, Digest::of(config), stack)?;
+        // An imported image cannot be fetched again, so it must be durable before the import is acknowledged.
+        self.sync_layers()?;
         Ok(self.add(reference, record, config)?)
     }
 }

@@ -6,6 +6,7 @@ use std::os::fd::BorrowedFd;
 use super::below::Below;
 use super::bounded::{Capped, Padded};
 use super::digest::{Digest, Digesting};
+use super::read_ahead;
 use super::unpack::{self, UnpackError, Unpacked};
 
 /// What a layer was.
@@ -25,7 +26,7 @@ pub(super) struct Layer {
 pub(super) fn read(
     root: BorrowedFd,
     below: &Below,
-    compressed: impl Read,
+    compressed: impl Read + Send,
     compressed_bytes: u64,
     checked: bool,
 ) -> Result<Layer, UnpackError> {
@@ -42,29 +43,41 @@ pub(super) fn read(
 fn read_at_most(
     root: BorrowedFd,
     below: &Below,
-    compressed: impl Read,
+    compressed: impl Read + Send,
     compressed_bytes: u64,
     most: u64,
     checked: bool,
 ) -> Result<Layer, UnpackError> {
-    let mut blob = Digesting::new(compressed);
-    let (diff_id, unpacked) = {
-        let reader =
-            decompress(BufReader::with_capacity(64 << 10, &mut blob)).map_err(UnpackError::archive)?;
-        // Of all of it: what follows the archive's end is digested too, and a few bytes can be an endless padding.
-        let mut content = Digesting::new(Capped::new(reader, most));
+    let (producer, consumer) = read_ahead::channel();
+    let inflate = move || -> io::Result<Digest> {
+        let mut blob = Digesting::new(compressed);
+        match producer.forward(decompress(BufReader::with_capacity(64 << 10, &mut blob))) {
+            true => blob.finish(),
+            false => Err(io::ErrorKind::BrokenPipe.into()), // the consumer reports the cause
+        }
+    };
+    // One thread decompresses and the other writes, so that a single large layer uses two CPUs.
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("image-inflate".to_owned());
+        let thread = thread
+            .spawn_scoped(scope, inflate)
+            .map_err(UnpackError::archive)?;
+        // The limit covers the padding after the archive's end, which is part of the digest and could be endless.
+        let mut content = Digesting::new(Capped::new(consumer, most));
         let unpacked = if checked {
             unpack::unpack(root, below, Padded::new(&mut content), compressed_bytes)?
         } else {
             unpack::unpack(root, below, &mut content, compressed_bytes)?
         };
-        // Padding after the archive's end belongs to the digest.
-        (content.finish().map_err(UnpackError::archive)?, unpacked)
-    };
-    Ok(Layer {
-        blob: blob.finish().map_err(UnpackError::archive)?,
-        diff_id,
-        unpacked,
+        let diff_id = content.finish().map_err(UnpackError::archive)?;
+        let blob = thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        Ok(Layer {
+            blob: blob.map_err(UnpackError::archive)?,
+            diff_id,
+            unpacked,
+        })
     })
 }
 

@@ -13,6 +13,7 @@ use std::path::Path;
 
 use super::below::{Below, is_opaque};
 use super::layer::{self, Layer};
+use super::recovery::mark_unsynced;
 use super::{Digest, ImageError, LAYERS_MAX, Record, Store, now_ms, sync_directory};
 
 /// A layer in its place.
@@ -32,8 +33,7 @@ pub(super) struct Expected<'a> {
     pub blob: Option<&'a Digest>,
     /// Its diff id, behind those of all below it.
     pub diff_ids: &'a [Digest],
-    /// The names of their directories.
-    pub below: &'a [Digest],
+    pub below: &'a Below,
 }
 
 /// An image's layers as they come together, lowest first.
@@ -101,11 +101,11 @@ impl Store {
         Ok(Unpacked { name, bytes, id_max })
     }
 
-    /// Unpacks a layer under `tmp`, checks it, and puts it in its place at once. One of which nothing is expected is the
-    /// lowest of its image.
+    /// Unpacks a layer under `tmp`, verifies it and publishes it atomically. It is durable only after [`Store::sync_layers`].
+    /// Without `expected`, it is the lowest layer of its image.
     pub(super) fn add_layer(
         &self,
-        compressed: impl Read,
+        compressed: impl Read + Send,
         compressed_bytes: u64,
         expected: Option<Expected>,
     ) -> Result<Unpacked, ImageError> {
@@ -124,7 +124,7 @@ impl Store {
     fn fill_layer(
         &self,
         directory: &Path,
-        compressed: impl Read,
+        compressed: impl Read + Send,
         compressed_bytes: u64,
         expected: Option<Expected>,
     ) -> Result<Unpacked, ImageError> {
@@ -135,11 +135,11 @@ impl Store {
         let root = File::open(directory).map_err(ImageError::io("open", directory))?;
         rustix::fs::fchmod(&root, rustix::fs::Mode::from_raw_mode(0o755))
             .map_err(|error| ImageError::io("set the mode of", directory)(error.into()))?;
-        let names = expected.map_or(&[][..], |expected| expected.below);
-        let below = Below(names.iter().rev().map(|name| self.layer(name)).collect());
+        let is_marked = mark_unsynced(&root).map_err(ImageError::io("mark", directory))?;
+        let no_layers = Below::default();
         let read = layer::read(
             root.as_fd(),
-            &below,
+            expected.map_or(&no_layers, |expected| expected.below),
             compressed,
             compressed_bytes,
             expected.is_some(),
@@ -153,8 +153,9 @@ impl Store {
         if unpacked.devices_left_out > 0 {
             tracing::info!(layer = %read.diff_id, devices = unpacked.devices_left_out, "device nodes of the layer were left out");
         }
-        // One sync for all of the layer's files; then it may be seen.
-        rustix::fs::syncfs(&root).map_err(|error| ImageError::io("sync", directory)(error.into()))?;
+        if !is_marked {
+            rustix::fs::syncfs(&root).map_err(|error| ImageError::io("sync", directory)(error.into()))?;
+        }
         let path = self.layer(&name);
         match fs::rename(directory, &path) {
             // Another pull was quicker: the same content.
@@ -168,7 +169,10 @@ impl Store {
             }
             other => other.map_err(ImageError::io("put in place", &path))?,
         }
-        sync_directory(&path)?;
+        match is_marked {
+            true => self.unsynced.insert(name.clone()),
+            false => sync_directory(&path)?,
+        }
         Ok(Unpacked {
             name,
             bytes: unpacked.bytes,

@@ -184,7 +184,7 @@ fn check(layers: Vec<Changes>) {
         let path = temp.path().join((number + 1).to_string());
         fs::create_dir(&path).unwrap();
         let root = File::open(&path).unwrap();
-        let below = Below(unpacked.clone());
+        let below = Below::new(unpacked.clone());
         let read = layer::read(root.as_fd(), &below, &bytes[..], bytes.len() as u64, true);
         read.unwrap_or_else(|error| panic!("{error:?}: {told:#?}"));
         unpacked.insert(0, path);
@@ -254,7 +254,7 @@ fn a_directory_without_an_entry_is_the_one_below() {
     let root = File::open(&upper).unwrap();
     let read = layer::read(
         root.as_fd(),
-        &Below(vec![lower]),
+        &Below::new(vec![lower]),
         &bytes[..],
         bytes.len() as u64,
         true,
@@ -297,7 +297,7 @@ fn an_entry_goes_where_a_link_of_its_layer_leads_below() {
     let root = File::open(&upper).unwrap();
     layer::read(
         root.as_fd(),
-        &Below(vec![lower]),
+        &Below::new(vec![lower]),
         &bytes[..],
         bytes.len() as u64,
         true,
@@ -326,7 +326,7 @@ fn a_device_in_the_place_of_a_file_shows_neither() {
     builder.append_data(&mut header, "x", &[][..]).unwrap();
     let bytes = builder.into_inner().unwrap();
     let root = File::open(&upper).unwrap();
-    let below = Below(vec![lower.clone()]);
+    let below = Below::new(vec![lower.clone()]);
     let read = layer::read(root.as_fd(), &below, &bytes[..], bytes.len() as u64, true).unwrap();
     assert!(read.unpacked.leans);
     assert_eq!(merged(&[upper, lower], &empty), Tree::new());

@@ -93,11 +93,24 @@ impl Manifest {
                 refused("it is an index and the manifest of one image at once")
             }
             (Some(manifests), ..) => Ok(Self::Index(manifests)),
-            (None, Some(config), Some(layers), _) => Ok(Self::Image(Image { config, layers })),
+            (None, Some(config), Some(mut layers), _) => {
+                // Without any standard media type, every entry is taken to be a layer.
+                if layers.iter().any(|layer| is_layer_type(&layer.media_type)) {
+                    layers.retain(|layer| is_layer_type(&layer.media_type));
+                }
+                Ok(Self::Image(Image { config, layers }))
+            }
             (None, .., Some(_)) => refused("it has the first schema, which is no longer read: push it anew"),
             _ => refused("it is no manifest of an image: `config` and `layers`, or `manifests`, are missing"),
         }
     }
+}
+
+/// Whether an entry of `layers` is part of the root file system. containerd skips the rest, such as attestations (core/unpack).
+fn is_layer_type(media_type: &str) -> bool {
+    media_type.is_empty()
+        || media_type.starts_with("application/vnd.oci.image.layer.")
+        || media_type.starts_with("application/vnd.docker.image.rootfs.")
 }
 
 /// Whether a media type is that of an index; none of those that are neither.
@@ -219,6 +232,18 @@ mod tests {
         let index = [entry("application/x"), entry(INDEX), entry("")];
         let index = index.map(|entry| serde_json::from_value(entry).unwrap());
         assert_eq!(candidates(index.into()).len(), 2);
+    }
+
+    #[test]
+    fn an_attestation_among_the_layers_is_skipped() {
+        let entry = |media_type: &str| json!({"mediaType": media_type, "digest": digest(1)});
+        let layers = [
+            "application/vnd.oci.image.layer.v1.tar",
+            "application/vnd.in-toto+json",
+        ];
+        let document = json!({"config": entry(""), "layers": layers.map(entry)}).to_string();
+        let manifest = Manifest::parse(document.as_bytes(), IMAGE, String::new).unwrap();
+        assert!(matches!(manifest, Manifest::Image(image) if image.layers.len() == 1));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! layers/HEX            one layer unpacked, there only when complete; `layers` says how it is named
 //! shifted/START-COUNT/HEX   copies with shifted owners, where the kernel cannot idmap
 //! partial/HEX           the beginning of a layer as it is sent, to go on with when a download broke
+//! quarantine/BOOT_ID/   layers that a crash may have damaged; see `recovery`
 //! tmp/                  what is being made; emptied when the store is opened
 //! ```
 //! Layers are shared by all containers; the runtime maps their ids 0..65535 at mount time.
@@ -13,6 +14,8 @@
 mod archive;
 mod below;
 mod bounded;
+mod config;
+mod credential_helper;
 mod credentials;
 mod digest;
 mod directories;
@@ -24,14 +27,25 @@ mod layer;
 mod layers;
 mod login;
 mod manifest;
+mod mirrors;
+#[cfg(test)]
+mod mock_registry;
 mod parts;
+mod pipeline;
+#[cfg(test)]
+mod pipeline_test;
 mod pull;
+mod read_ahead;
+mod recovery;
 mod reference;
 mod registries;
+#[cfg(test)]
+mod registries_test;
 mod registry;
 mod shift;
 mod unpack;
 mod user;
+mod verifier;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -42,6 +56,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use proto::v1::ContainerImage;
 use serde::{Deserialize, Serialize};
 
+pub use config::ImageConfig;
 pub use credentials::Credentials;
 pub use digest::Digest;
 pub use import::{ImportError, RootDefaults, Spool};
@@ -70,14 +85,6 @@ pub enum ImageError {
         path: PathBuf,
         /// Cause.
         source: io::Error,
-    },
-    /// A file of the store is not what the store wrote.
-    #[error("{} is damaged; remove it, and images are pulled again", .path.display())]
-    Damaged {
-        /// Which file.
-        path: PathBuf,
-        /// Cause.
-        source: serde_json::Error,
     },
     /// A layer was refused or could not be written.
     #[error("failed to unpack layer {digest}")]
@@ -114,28 +121,6 @@ impl ImageError {
     }
 }
 
-/// What an image says of the containers made from it (OCI image specification 1.1, config.md).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct ImageConfig {
-    /// The program, before any arguments.
-    pub entrypoint: Option<Vec<String>>,
-    /// Default arguments, or the program when there is no entry point.
-    pub cmd: Option<Vec<String>>,
-    /// NAME=VALUE.
-    pub env: Option<Vec<String>>,
-    /// Working directory.
-    pub working_dir: Option<String>,
-    /// USER[:GROUP], names or numbers.
-    pub user: Option<String>,
-    /// Directories for what it writes; the values mean nothing.
-    pub volumes: Option<BTreeMap<String, serde_json::Value>>,
-    /// Signal that asks it to end, as SIGQUIT or 3.
-    pub stop_signal: Option<String>,
-    /// Labels.
-    pub labels: Option<BTreeMap<String, String>>,
-}
-
 /// An image that is on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
@@ -145,7 +130,7 @@ pub struct Image {
     pub digest: String,
     /// What it says of its containers.
     pub config: ImageConfig,
-    /// Its layers' directories, topmost first.
+    /// The directories of its layers, topmost first, each only once.
     pub layers: Vec<PathBuf>,
     /// Bytes of its layers' files.
     pub size_bytes: u64,
@@ -181,12 +166,13 @@ pub struct Store {
     turns: tokio::sync::Mutex<BTreeMap<String, pull::Turn>>,
     /// Registries that want to be left alone for a time.
     later: Mutex<BTreeMap<String, pull::Later>>,
+    unsynced: recovery::Unsynced,
     /// Names in `tmp`.
     next: std::sync::atomic::AtomicU64,
 }
 
 impl Store {
-    /// Opens the store, or makes it. What an interrupted pull left is removed.
+    /// Opens or creates the store, and cleans up after interrupted pulls and crashes.
     pub fn open(dir: &Path) -> Result<Self, ImageError> {
         let tmp = dir.join("tmp");
         if tmp.exists() {
@@ -197,23 +183,16 @@ impl Store {
             fs::create_dir_all(&path).map_err(ImageError::io("create", &path))?;
         }
         label::label(dir)?;
-        let path = dir.join("images.json");
-        let index: BTreeMap<String, Record> = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|source| ImageError::Damaged {
-                path: path.clone(),
-                source,
-            })?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-            Err(error) => return Err(ImageError::io("read", &path)(error)),
-        };
         let store = Self {
             dir: dir.to_owned(),
-            index: Mutex::new(index),
+            index: Mutex::default(),
             held: Mutex::default(),
             turns: tokio::sync::Mutex::default(),
             later: Mutex::default(),
+            unsynced: recovery::Unsynced::default(),
             next: 0.into(),
         };
+        store.recover()?;
         store.collect_layers()?;
         store.collect_partial()?;
         Ok(store)
@@ -303,16 +282,15 @@ impl Store {
         let path = self.blob(&record.config);
         let bytes = fs::read(&path).map_err(ImageError::io("read", &path))?;
         let document: Document = document(&bytes, || path.display().to_string())?;
+        // Builders repeat layers, above all the empty one, but overlayfs refuses a repeated lower directory (ELOOP). The topmost
+        // occurrence shadows every entry of the lower ones, so leaving those out does not change the merged tree.
+        let mut seen: BTreeSet<&Digest> = BTreeSet::new();
+        let layers = record.layers.iter().rev().filter(|layer| seen.insert(layer));
         Ok(Image {
             reference,
             digest: record.digest.clone(),
-            config: document.config.unwrap_or_default(),
-            layers: record
-                .layers
-                .iter()
-                .rev()
-                .map(|layer| self.layer(layer))
-                .collect(),
+            config: document.config,
+            layers: layers.map(|layer| self.layer(layer)).collect(),
             size_bytes: record.size_bytes,
             id_max: record.id_max,
             created_ms: record.created_ms,
@@ -337,7 +315,7 @@ impl Store {
 
     /// Gives a name to an image that is here whole and has one of these digests, and to that the first of them, which the
     /// name has in its registry.
-    fn reuse(&self, reference: &str, digests: &[&Digest]) -> Result<Option<Image>, ImageError> {
+    fn reuse(&self, reference: &str, digests: &[Digest]) -> Result<Option<Image>, ImageError> {
         let [digest, ..] = digests else {
             return Ok(None);
         };
@@ -367,10 +345,8 @@ impl Store {
 
     fn write_index(&self, index: &BTreeMap<String, Record>) -> Result<(), ImageError> {
         let path = self.dir.join("images.json");
-        let bytes = serde_json::to_vec_pretty(index).map_err(|source| ImageError::Damaged {
-            path: path.clone(),
-            source,
-        })?;
+        let bytes = serde_json::to_vec_pretty(index)
+            .map_err(|error| ImageError::io("encode", &path)(error.into()))?;
         self.write(&path, &bytes)
     }
 
@@ -475,7 +451,9 @@ impl Drop for Hold<'_> {
 /// The parts of an image configuration that are read; the rest is kept as it is.
 #[derive(Debug, Deserialize)]
 struct Document {
-    config: Option<ImageConfig>,
+    #[serde(default, alias = "Config", deserialize_with = "config::deserialize")]
+    config: ImageConfig,
+    #[serde(alias = "RootFS")]
     rootfs: RootFs,
 }
 

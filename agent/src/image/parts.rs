@@ -34,7 +34,7 @@ pub(super) struct Part {
 
 impl Part {
     /// Reads it from its beginning, whatever else reads the archive.
-    pub(super) fn open(&self) -> io::Result<impl Read> {
+    pub(super) fn open(&self) -> io::Result<impl Read + Send> {
         Ok(At {
             file: self.archive.try_clone()?,
             offset: self.offset,

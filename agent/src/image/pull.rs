@@ -3,34 +3,32 @@
 //! What comes is checked against the digests and sizes that the manifest announces, and unpacked from a file: nothing is kept
 //! in memory that a registry sets the size of. What is here already is not fetched again.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Seek};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use http::StatusCode;
+use runtime::monitor::chain;
 use tokio::sync::OwnedMutexGuard;
 
 use super::credentials::Credentials;
-use super::http::{Http, is_loopback, speaks_no_tls};
+use super::http::{Http, HttpError, speaks_no_tls};
 use super::import::not_for_this_machine;
-use super::layers::{Expected, Stack, Unpacked, all_places, check_layers};
+use super::layers::{all_places, check_layers};
 use super::login::Login;
 use super::manifest::{self, DEPTH_MAX, Descriptor, Manifest, Platform, TRIED_MAX, candidates};
+use super::mirrors::{Endpoint, Transport};
 use super::reference::Reference;
 use super::registries::Registries;
 use super::registry::{Registry, RegistryError};
 use super::{DOCUMENT_BYTES_MAX, Digest, Document, Image, ImageError, Store, document, lock, now_ms};
 
-/// Most bytes of one compressed layer.
-const LAYER_BYTES_MAX: u64 = 32 << 30;
 /// How long an answer may take that is read whole: manifests, tokens and errors; and the next part of a blob.
 const PATIENCE: Duration = Duration::from_secs(90);
 /// Longest that a registry is left alone because it said so: the longest window in which one counts pulls.
 const LATER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
-/// How long the beginning of a blob is kept for the next pull to go on with.
-const PARTIAL_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Why an image was not pulled. Nothing of it is left but whole layers that others may use, and the beginning of one.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +41,7 @@ pub enum PullError {
         /// Why not.
         reason: String,
     },
-    /// The credentials file, or a registry's CA, is unusable.
+    /// A file of the node's registry settings is invalid.
     #[error("{}: {reason}", .path.display())]
     Credentials {
         /// Which file.
@@ -82,6 +80,33 @@ pub enum PullError {
         /// Cause.
         source: Box<RegistryError>,
     },
+    /// The registry expects plain HTTP, which the node's settings do not allow for it.
+    #[error(
+        "{registry} does not use TLS; to pull over plain HTTP, add the endpoint http://{registry} under mirrors.\"{registry}\" in \
+         registries/registries.yaml of the node"
+    )]
+    NoTls {
+        /// Host.
+        registry: String,
+        /// The failed handshake.
+        source: Box<RegistryError>,
+    },
+    /// The registry refused a pull for which the credential helper had failed.
+    #[error("{refusal}; the node's credentials were unavailable")]
+    HelperFailed {
+        /// The error of the registry.
+        refusal: String,
+        /// The error of the helper.
+        source: Box<PullError>,
+    },
+    /// Every mirror failed, and then the registry.
+    #[error("{failures}; fallback to the registry")]
+    Mirrors {
+        /// The error of each mirror.
+        failures: String,
+        /// The error of the registry.
+        source: Box<PullError>,
+    },
     /// What came is not usable.
     #[error(transparent)]
     Image(#[from] ImageError),
@@ -93,6 +118,22 @@ impl PullError {
         match self {
             Self::Name { .. } => "InvalidImageName",
             _ => "ErrImagePull",
+        }
+    }
+
+    /// Whether other credentials may succeed. Some registries answer 404 to hide private images.
+    fn is_refusal(&self) -> bool {
+        matches!(self, Self::Unauthorized { .. } | Self::NotFound { .. })
+    }
+
+    /// Attributes a refusal to the credential helper, if that failed.
+    fn or_helper_failure(self, helper_failure: Option<Self>) -> Self {
+        match helper_failure {
+            Some(cause) if self.is_refusal() => Self::HelperFailed {
+                refusal: chain(&self),
+                source: Box::new(cause),
+            },
+            _ => self,
         }
     }
 }
@@ -108,15 +149,17 @@ pub(super) struct Later {
 pub(super) type Turn = Arc<tokio::sync::Mutex<Vec<Login>>>;
 
 /// One pull under way.
-struct Pull<'a> {
-    store: &'a Arc<Store>,
-    registry: Registry,
+pub(super) struct Pull<'a> {
+    pub store: &'a Arc<Store>,
+    pub registry: Registry,
+    /// The registry or mirror, as errors name it.
+    server: &'a str,
     reference: &'a Reference,
 }
 
 impl Store {
-    /// Pulls an image, by the pod's credentials, and where they are refused, or there are none, by the node's own. Several callers of
-    /// one reference wait for the first; each layer is fetched once.
+    /// Pulls an image from its mirrors, or else from its registry. Concurrent callers with the same reference wait for the first, and
+    /// each layer is downloaded once.
     pub async fn pull(
         self: &Arc<Self>,
         reference: &str,
@@ -129,77 +172,137 @@ impl Store {
         })?;
         let name = parsed.to_string();
         let mut logins = credentials.logins(&parsed);
-        let own = registries.auth(&parsed.registry)?;
-        // As in Kubernetes, who has credentials does not ask without any.
-        if logins.is_empty() || (own != Login::Anonymous && !logins.contains(&own)) {
-            logins.push(own);
+        let (mirrors, origin) = registries.endpoints(&parsed)?;
+        let own = registries.login(&parsed.registry).await?;
+        // As in Kubernetes, a pod with credentials does not fall back to an anonymous pull.
+        if logins.is_empty() || (own.login != Login::Anonymous && !logins.contains(&own.login)) {
+            logins.push(own.login);
         }
         let began = now_ms();
         let mut turn = self.turn(&name).await;
-        // Whoever held the turn before has just pulled it, and was let in as we would be. One that is damaged is pulled anew.
+        // The previous holder of the lock has just pulled the image with the same credentials.
         if *turn == logins
             && let Ok(Some(image)) = self.resolve(&name)
             && image.created_ms >= began
         {
             return Ok(image);
         }
-        let mut last = None;
-        for login in &logins {
-            match self.pull_as(&parsed, registries, login).await {
+        let mut failures: Vec<String> = Vec::new();
+        for mirror in &mirrors {
+            match self.pull_from_mirror(&parsed, registries, mirror).await {
                 Ok(image) => {
                     *turn = logins;
                     return Ok(image);
                 }
-                // Some registries do not tell strangers what they have.
-                Err(refused @ (PullError::Unauthorized { .. } | PullError::NotFound { .. })) => {
-                    last = Some(refused);
+                Err(error) => {
+                    let error = chain(&error);
+                    tracing::warn!(
+                        image = name,
+                        mirror = mirror.host,
+                        error,
+                        "a registry mirror failed"
+                    );
+                    failures.push(format!("mirror {}: {error}", mirror.host));
                 }
-                Err(error) => return Err(error),
             }
         }
-        // There is one login at least.
-        Err(last.unwrap_or_else(|| PullError::NotFound {
-            registry: parsed.registry.clone(),
-            reference: name,
-        }))
+        let pulled = self.pull_with_any(&parsed, registries, &origin, &logins).await;
+        match pulled.map_err(|error| error.or_helper_failure(own.helper_failure)) {
+            Ok(image) => {
+                *turn = logins;
+                Ok(image)
+            }
+            Err(error) if failures.is_empty() => Err(error),
+            Err(error) => Err(PullError::Mirrors {
+                failures: failures.join("; "),
+                source: Box::new(error),
+            }),
+        }
     }
 
-    /// Pulls an image as one who logs in so.
+    /// A mirror receives only the node's credentials for its own host, never those for the registry.
+    async fn pull_from_mirror(
+        self: &Arc<Self>,
+        reference: &Reference,
+        registries: &Registries,
+        mirror: &Endpoint,
+    ) -> Result<Image, PullError> {
+        let own = registries.login(&mirror.host).await?;
+        let pulled = self.pull_as(reference, registries, mirror, &own.login).await;
+        pulled.map_err(|error| error.or_helper_failure(own.helper_failure))
+    }
+
+    /// Tries the credentials in order until the registry accepts one.
+    async fn pull_with_any(
+        self: &Arc<Self>,
+        reference: &Reference,
+        registries: &Registries,
+        endpoint: &Endpoint,
+        logins: &[Login],
+    ) -> Result<Image, PullError> {
+        let (last, earlier) = logins.split_last().unwrap_or((&Login::Anonymous, &[]));
+        for login in earlier {
+            match self.pull_as(reference, registries, endpoint, login).await {
+                Err(error) if error.is_refusal() => {}
+                result => return result,
+            }
+        }
+        self.pull_as(reference, registries, endpoint, last).await
+    }
+
     async fn pull_as(
         self: &Arc<Self>,
-        parsed: &Reference,
+        reference: &Reference,
         registries: &Registries,
+        endpoint: &Endpoint,
         login: &Login,
     ) -> Result<Image, PullError> {
-        self.is_time(parsed, login).map_err(|error| told(parsed, error))?;
-        let attempt = |scheme: &str| -> Result<Pull, PullError> {
-            let http = Http::new(registries.tls(&parsed.registry)?, PATIENCE);
-            let (host, repository) = (parsed.host(), &parsed.repository);
-            Ok(Pull {
-                store: self,
-                registry: Registry::new(http, scheme, host, repository, login.clone()),
-                reference: parsed,
-            })
+        // The name that users know: `docker.io`, not the host of its API.
+        let server = match endpoint.mirror_of {
+            Some(_) => &endpoint.host,
+            None => &reference.registry,
         };
-        let pulled = match attempt("https")?.run().await {
-            // Plain HTTP is for this machine alone, and only where TLS is not spoken.
-            Err(PullError::Registry { source, .. }) if is_plain(parsed, &source) => {
-                attempt("http")?.run().await
+        self.check_rate_limit(server, login)
+            .map_err(|error| failure(server, reference, error))?;
+        // Reading the machine's CAs takes several milliseconds.
+        let (settings, host) = (registries.clone(), server.clone());
+        let tls = blocking(self, move || Ok(settings.tls(&host))).await??;
+        let attempt = |scheme: &str| Pull {
+            store: self,
+            registry: Registry::new(Http::new(tls.clone(), PATIENCE), scheme, endpoint, login.clone()),
+            server,
+            reference,
+        };
+        let scheme = match endpoint.transport {
+            Transport::Http => "http",
+            Transport::Https | Transport::HttpsOrHttp => "https",
+        };
+        let pulled = match attempt(scheme).run().await {
+            Err(PullError::Registry { source, .. }) if lacks_tls(endpoint, &source) => {
+                match endpoint.transport {
+                    Transport::HttpsOrHttp => attempt("http").run().await,
+                    Transport::Https | Transport::Http => Err(PullError::NoTls {
+                        registry: server.clone(),
+                        source,
+                    }),
+                }
             }
             other => other,
         };
+        // Also after a failure, which may leave complete layers for the next attempt.
+        self.sync_layers_in_background();
         if let Err(PullError::Registry { source, .. }) = &pulled
             && let RegistryError::Later { wait, .. } = **source
         {
             let until = Instant::now() + wait.min(LATER_MAX);
             let login = login.clone();
-            lock(&self.later).insert(parsed.registry.clone(), Later { until, login });
+            lock(&self.later).insert(server.clone(), Later { until, login });
         }
         pulled
     }
 
-    /// Waits until nobody else does what has this name.
-    async fn turn(&self, name: &str) -> OwnedMutexGuard<Vec<Login>> {
+    /// Locks a reference or a blob.
+    pub(super) async fn turn(&self, name: &str) -> OwnedMutexGuard<Vec<Login>> {
         let turn = {
             let mut turns = self.turns.lock().await;
             turns.retain(|_, turn| Arc::strong_count(turn) > 1);
@@ -208,62 +311,34 @@ impl Store {
         turn.lock_owned().await
     }
 
-    /// Refuses to ask a registry before the time that it said.
-    fn is_time(&self, reference: &Reference, login: &Login) -> Result<(), RegistryError> {
+    /// Fails until the `Retry-After` time of a server's last 429 response has passed.
+    fn check_rate_limit(&self, server: &str, login: &Login) -> Result<(), RegistryError> {
         let now = Instant::now();
         let mut later = lock(&self.later);
         later.retain(|_, later| later.until > now);
-        match later
-            .get(&reference.registry)
-            .filter(|later| later.login == *login)
-        {
+        match later.get(server).filter(|later| later.login == *login) {
             Some(later) => Err(RegistryError::Later {
-                host: reference.host().to_owned(),
+                host: server.to_owned(),
                 wait: later.until - now,
             }),
             None => Ok(()),
         }
     }
-
-    /// Where a blob is gathered.
-    fn partial(&self, blob: &Digest) -> PathBuf {
-        self.dir.join("partial").join(blob.hex())
-    }
-
-    /// Removes beginnings of blobs that nobody has gone on with for long.
-    pub fn collect_partial(&self) -> Result<(), ImageError> {
-        let directory = self.dir.join("partial");
-        for entry in fs::read_dir(&directory).map_err(ImageError::io("list", &directory))? {
-            let path = entry.map_err(ImageError::io("list", &directory))?.path();
-            let changed = fs::metadata(&path).and_then(|meta| meta.modified());
-            let age = changed.map(|changed| SystemTime::now().duration_since(changed).unwrap_or_default());
-            if age.is_ok_and(|age| age > PARTIAL_AGE_MAX) {
-                remove(&path)?;
-            }
-        }
-        Ok(())
-    }
 }
 
-fn remove(path: &Path) -> Result<(), ImageError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("remove", path)(error)),
-        _ => Ok(()),
-    }
-}
-
-/// Whether a registry is this machine's own and speaks no TLS.
-fn is_plain(reference: &Reference, error: &RegistryError) -> bool {
-    let host = match reference.registry.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => &reference.registry,
+/// Whether an endpoint answered the TLS handshake as a plain HTTP server does.
+fn lacks_tls(endpoint: &Endpoint, error: &RegistryError) -> bool {
+    let RegistryError::Http(error @ HttpError::Tls { host, source }) = error else {
+        return false;
     };
-    is_loopback(host) && matches!(error, RegistryError::Http(error) if speaks_no_tls(error))
+    // Away from the loopback, a closed connection is more likely a firewall than a server without TLS.
+    let is_certain =
+        endpoint.transport == Transport::HttpsOrHttp || source.kind() == io::ErrorKind::InvalidData;
+    speaks_no_tls(error) && is_certain && *host == endpoint.host
 }
 
-/// What a registry's refusal means for whoever wants an image.
-fn told(reference: &Reference, error: RegistryError) -> PullError {
-    let registry = reference.registry.clone();
+fn failure(server: &str, reference: &Reference, error: RegistryError) -> PullError {
+    let registry = server.to_owned();
     let (reference, status) = (reference.to_string(), error.status());
     let source = Box::new(error);
     match status {
@@ -281,13 +356,13 @@ fn told(reference: &Reference, error: RegistryError) -> PullError {
     }
 }
 
-/// Work that would hold up other tasks.
-async fn blocking<T: Send + 'static>(
+/// Runs work that would block the agent's other tasks.
+pub(super) async fn blocking<T: Send + 'static>(
     store: &Store,
     work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, ImageError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| ImageError::io("unpack a layer in", &store.dir)(io::Error::other(error)))?
+    done.map_err(|error| ImageError::io("update", &store.dir)(io::Error::other(error)))?
 }
 
 impl Pull<'_> {
@@ -298,9 +373,9 @@ impl Pull<'_> {
             .registry
             .digest(wanted)
             .await
-            .map_err(|error| self.told(error))?;
+            .map_err(|error| self.failure(error))?;
         if let Some(digest) = &told
-            && let Some(image) = self.store.reuse(&name, &[digest])?
+            && let Some(image) = self.reuse(vec![digest.clone()]).await?
         {
             return Ok(image);
         }
@@ -320,23 +395,27 @@ impl Pull<'_> {
             Manifest::Index(entries) => self.choose(entries).await?,
         };
         // Earlier versions noted the digest of the machine's own manifest, and other tags may lead to the same.
-        if let Some(image) = self.store.reuse(&name, &[&digest, &own])? {
+        if let Some(image) = self.reuse(vec![digest.clone(), own]).await? {
             return Ok(image);
         }
         let parsed: Document = document(&config, || format!("configuration of {name}"))?;
         let diff_ids = parsed.rootfs.diff_ids;
         check_layers(&name, diff_ids.len(), manifest.layers.len())?;
         let _hold = self.store.hold(&all_places(&diff_ids));
-        let mut stack = Stack::default();
-        for (number, layer) in manifest.layers.iter().enumerate() {
-            let upto = diff_ids.get(..=number).unwrap_or_default().to_vec();
-            let layer = self.layer(layer, upto, &stack.names).await?;
-            stack.push(layer);
-        }
-        let record = self
-            .store
-            .record(digest.to_string(), Digest::of(&config), stack)?;
-        Ok(self.store.add(&name, record, &config)?)
+        let stack = self.layers(&manifest.layers, diff_ids).await?;
+        let store = Arc::clone(self.store);
+        let add = move || {
+            // The pull's own hold ends early if the pull is cancelled.
+            let _hold = store.hold(&stack.names);
+            let record = store.record(digest.to_string(), Digest::of(&config), stack)?;
+            store.add(&name, record, &config)
+        };
+        Ok(blocking(self.store, add).await?)
+    }
+
+    async fn reuse(&self, digests: Vec<Digest>) -> Result<Option<Image>, ImageError> {
+        let (store, name) = (Arc::clone(self.store), self.reference.to_string());
+        blocking(self.store, move || store.reuse(&name, &digests)).await
     }
 
     /// The image of an index, and of those that it leads to, that this machine is to run, with its manifest's digest and its
@@ -378,7 +457,7 @@ impl Pull<'_> {
             .registry
             .manifest(wanted)
             .await
-            .map_err(|error| self.told(error))?;
+            .map_err(|error| self.failure(error))?;
         let found = match wanted.split_once(':') {
             Some(("sha512", _)) => format!(
                 "sha512:{}",
@@ -413,7 +492,7 @@ impl Pull<'_> {
             .map_err(ImageError::io("open", &self.store.dir))?;
         let mut file = tokio::fs::File::from_std(file);
         let fetched = self.registry.blob(descriptor, size, &mut file).await;
-        fetched.map_err(|error| self.told(error))?;
+        fetched.map_err(|error| self.failure(error))?;
         let mut bytes = Vec::new();
         let mut file = &spool.file;
         file.rewind()
@@ -431,61 +510,13 @@ impl Pull<'_> {
         Ok(bytes)
     }
 
-    /// The last of some layers, from here or from the registry.
-    async fn layer(
-        &self,
-        descriptor: &Descriptor,
-        diff_ids: Vec<Digest>,
-        below: &[Digest],
-    ) -> Result<Unpacked, PullError> {
-        // The pull of another image may be at it.
-        let turn = self.store.turn(&descriptor.digest.to_string()).await;
-        let (store, wanted) = (Arc::clone(self.store), diff_ids.clone());
-        if let Some(layer) = blocking(self.store, move || store.find_layer(&wanted)).await? {
-            return Ok(layer);
-        }
-        let size = announced(descriptor, LAYER_BYTES_MAX)?;
-        let path = self.store.partial(&descriptor.digest);
-        let mut options = File::options();
-        let file = options
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path);
-        let mut file = tokio::fs::File::from_std(file.map_err(ImageError::io("create", &path))?);
-        if let Err(error) = self.registry.blob(descriptor, size, &mut file).await {
-            // A full disk needs the room, and what is of the wrong size does not get better.
-            if matches!(error, RegistryError::Write { .. } | RegistryError::Size { .. }) {
-                remove(&path)?;
-            }
-            return Err(self.told(error));
-        }
-        let mut file = file.into_std().await;
-        let (store, blob, below) = (Arc::clone(self.store), descriptor.digest.clone(), below.to_vec());
-        let unpack = move || {
-            // Held to the end, though the pull may be given up before.
-            let _turn = turn;
-            file.rewind().map_err(ImageError::io("read", &path))?;
-            let expected = Expected {
-                blob: Some(&blob),
-                diff_ids: &diff_ids,
-                below: &below,
-            };
-            let layer = store.add_layer(file, size, Some(expected));
-            remove(&path)?;
-            layer
-        };
-        Ok(blocking(self.store, unpack).await?)
-    }
-
-    fn told(&self, error: RegistryError) -> PullError {
-        told(self.reference, error)
+    pub(super) fn failure(&self, error: RegistryError) -> PullError {
+        failure(self.server, self.reference, error)
     }
 }
 
 /// The size that a descriptor announces, when it is one that is taken.
-fn announced(descriptor: &Descriptor, limit: u64) -> Result<u64, ImageError> {
+pub(super) fn announced(descriptor: &Descriptor, limit: u64) -> Result<u64, ImageError> {
     let size = u64::try_from(descriptor.size).ok().filter(|size| *size <= limit);
     size.ok_or_else(|| ImageError::Invalid {
         what: format!("blob {}", descriptor.digest),

@@ -1,242 +1,11 @@
-//! Pulls from registries in this process that do what real ones do, at their worst too.
+//! Pulls from mock registries that behave as real ones do, including their failures.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
-use http::{HeaderMap, Method, Request, Response};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::{Frame, Incoming};
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 
-use super::super::http::HttpError;
+use super::super::mock_registry::{Content, Node, Reply, Server, tar_of};
 use super::*;
-
-/// What a registry answers.
-struct Reply {
-    status: u16,
-    headers: Vec<(&'static str, String)>,
-    body: Vec<u8>,
-    /// The connection breaks after so many bytes of the body; or that goes on without end.
-    breaks_at: Option<usize>,
-    endless: bool,
-}
-
-impl Reply {
-    fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
-        Self {
-            status,
-            headers: Vec::new(),
-            body: body.into(),
-            breaks_at: None,
-            endless: false,
-        }
-    }
-
-    fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
-        self.headers.push((name, value.into()));
-        self
-    }
-}
-
-/// A request as the tests look at it.
-struct Asked {
-    /// `GET /v2/x/blobs/sha256:...`
-    line: String,
-    headers: HeaderMap,
-    body: String,
-}
-
-impl Asked {
-    fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
-    }
-}
-
-type Answers = Box<dyn Fn(&Asked) -> Reply + Send + Sync>;
-
-/// A server on loopback, without TLS. It ends with the test's runtime.
-struct Server {
-    host: String,
-    asked: Arc<Mutex<Vec<String>>>,
-}
-
-impl Server {
-    async fn start(answers: Answers) -> Self {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let host = listener.local_addr().unwrap().to_string();
-        let asked: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (answers, log) = (Arc::new(answers), Arc::clone(&asked));
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let (answers, log) = (Arc::clone(&answers), Arc::clone(&log));
-                let service = service_fn(move |request| {
-                    let (answers, log) = (Arc::clone(&answers), Arc::clone(&log));
-                    async move { Ok::<_, io::Error>(answer(request, &answers, &log).await) }
-                });
-                let connection = hyper::server::conn::http1::Builder::new();
-                // A client that breaks off, or speaks TLS, is what some tests are about.
-                tokio::spawn(connection.serve_connection(TokioIo::new(stream), service));
-            }
-        });
-        Self { host, asked }
-    }
-
-    fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut self.asked.lock().unwrap())
-    }
-}
-
-type Body = StreamBody<stream::BoxStream<'static, io::Result<Frame<Bytes>>>>;
-
-async fn answer(request: Request<Incoming>, answers: &Answers, log: &Mutex<Vec<String>>) -> Response<Body> {
-    let (parts, body) = request.into_parts();
-    let body = body.collect().await.unwrap().to_bytes();
-    let asked = Asked {
-        line: format!("{} {}", parts.method, parts.uri),
-        headers: parts.headers,
-        body: String::from_utf8(body.to_vec()).unwrap(),
-    };
-    let range = asked.header("range");
-    log.lock()
-        .unwrap()
-        .push(format!("{} {range}", asked.line).trim().to_owned());
-    let reply = answers(&asked);
-    let mut response = Response::builder().status(reply.status);
-    for (name, value) in &reply.headers {
-        response = response.header(*name, value);
-    }
-    let parts: Vec<io::Result<Frame<Bytes>>> = match reply.breaks_at {
-        Some(at) => vec![
-            Ok(Frame::data(reply.body[..at].to_vec().into())),
-            Err(io::ErrorKind::BrokenPipe.into()),
-        ],
-        None if parts.method == Method::HEAD || reply.body.is_empty() => Vec::new(),
-        None => vec![Ok(Frame::data(reply.body.into()))],
-    };
-    let body = match reply.endless {
-        true => stream::repeat_with(|| Ok(Frame::data(Bytes::from_static(&[b' '; 64 << 10])))).boxed(),
-        // What came before a break is sent, once there is nothing more at hand.
-        false => stream::iter(parts)
-            .then(|part| async {
-                tokio::task::yield_now().await;
-                part
-            })
-            .boxed(),
-    };
-    response.body(StreamBody::new(body)).unwrap()
-}
-
-fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
-    let mut builder = tar::Builder::new(Vec::new());
-    for (path, content) in files {
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(1);
-        header.set_size(content.len() as u64);
-        builder.append_data(&mut header, path, *content).unwrap();
-    }
-    builder.into_inner().unwrap()
-}
-
-/// What a registry holds: by `manifests/TAG`, `manifests/DIGEST` and `blobs/DIGEST`.
-#[derive(Clone, Default)]
-struct Content(BTreeMap<String, Vec<u8>>);
-
-impl Content {
-    fn add(&mut self, kind: &str, bytes: Vec<u8>) -> Value {
-        let digest = Digest::of(&bytes).to_string();
-        let descriptor = json!({"digest": digest, "size": bytes.len()});
-        self.0.insert(format!("{kind}/{digest}"), bytes);
-        descriptor
-    }
-
-    /// An image of these layers, and what leads to it.
-    fn image(&mut self, layers: &[Vec<u8>]) -> Value {
-        let diff_ids: Vec<Digest> = layers.iter().map(|layer| Digest::of(layer)).collect();
-        let config =
-            json!({"architecture": "amd64", "os": "linux", "config": {}, "rootfs": {"diff_ids": diff_ids}});
-        let config = self.add("blobs", config.to_string().into_bytes());
-        let layers: Vec<Value> = layers
-            .iter()
-            .map(|layer| self.add("blobs", layer.clone()))
-            .collect();
-        let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
-        self.add("manifests", manifest.to_string().into_bytes())
-    }
-
-    fn index(&mut self, entries: &[Value]) -> Value {
-        let index = json!({"schemaVersion": 2, "manifests": entries});
-        self.add("manifests", index.to_string().into_bytes())
-    }
-
-    /// Has a tag lead to a manifest; its digest.
-    fn tag(&mut self, tag: &str, descriptor: &Value) -> String {
-        let digest = descriptor["digest"].as_str().unwrap().to_owned();
-        let manifest = self.0[&format!("manifests/{digest}")].clone();
-        self.0.insert(format!("manifests/{tag}"), manifest);
-        digest
-    }
-
-    /// As a registry should answer.
-    fn reply(&self, asked: &Asked) -> Reply {
-        let path = asked.line.split("/v2/x/").nth(1).unwrap_or_default();
-        match self.0.get(path) {
-            Some(bytes) => {
-                let digest = Digest::of(bytes).to_string();
-                Reply::new(200, bytes.clone()).with("docker-content-digest", digest)
-            }
-            None => Reply::new(404, r#"{"errors":[{"code":"MANIFEST_UNKNOWN"}]}"#),
-        }
-    }
-}
-
-struct Node {
-    dir: tempfile::TempDir,
-    store: Arc<Store>,
-    registries: Registries,
-}
-
-impl Node {
-    fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Arc::new(Store::open(&dir.path().join("images")).unwrap());
-        let registries = Registries {
-            dir: dir.path().to_owned(),
-        };
-        Self {
-            dir,
-            store,
-            registries,
-        }
-    }
-
-    fn logins(&self, logins: Value) {
-        fs::write(
-            self.dir.path().join("config.json"),
-            json!({"auths": logins}).to_string(),
-        )
-        .unwrap();
-    }
-
-    async fn pull(&self, server: &Server) -> Result<Image, PullError> {
-        self.pull_by(server, &Credentials::default()).await
-    }
-
-    async fn pull_by(&self, server: &Server, credentials: &Credentials) -> Result<Image, PullError> {
-        let reference = format!("{}/x", server.host);
-        self.store.pull(&reference, &self.registries, credentials).await
-    }
-
-    async fn refusal(&self, server: &Server) -> String {
-        runtime::monitor::chain(&self.pull(server).await.unwrap_err())
-    }
-}
 
 #[tokio::test]
 async fn only_what_is_missing_is_fetched() {
@@ -252,13 +21,13 @@ async fn only_what_is_missing_is_fetched() {
     let image = node.pull(&server).await.unwrap();
     assert_eq!(image.digest, first_digest, "that of the index, which the tag has");
     assert_eq!(
-        server.asked().len(),
+        server.received().len(),
         6,
         "HEAD, index, manifest, configuration, two layers"
     );
 
     assert_eq!(node.pull(&server).await.unwrap().layers, image.layers);
-    assert_eq!(server.asked(), ["HEAD /v2/x/manifests/latest"]);
+    assert_eq!(server.received(), ["HEAD /v2/x/manifests/latest"]);
 
     let top = tar_of(&[("a", b"2")]);
     let (second, moved) = {
@@ -268,7 +37,7 @@ async fn only_what_is_missing_is_fetched() {
     };
     let image = node.pull(&server).await.unwrap();
     assert_eq!((&image.digest, image.layers.len()), (&second, 2));
-    let asked = server.asked();
+    let asked = server.received();
     assert_eq!(asked.len(), 4, "{asked:?}");
     assert_eq!(asked[1], format!("GET /v2/x/manifests/{second}"));
     assert_eq!(asked[3], format!("GET /v2/x/blobs/{moved}"));
@@ -285,6 +54,7 @@ async fn an_image_of_the_last_release_is_found_again() {
     let server = Server::start(Box::new(move |asked| content.reply(asked))).await;
     let node = Node::new();
     let pulled = node.pull(&server).await.unwrap();
+    node.store.sync_layers().unwrap();
     // As it was written: the manifest's own digest, and each layer under its diff id.
     let path = node.dir.path().join("images");
     let diff_ids = layers.map(|layer| Digest::of(&layer));
@@ -300,12 +70,12 @@ async fn an_image_of_the_last_release_is_found_again() {
     let store = Arc::new(Store::open(&path).unwrap());
     let found = store.resolve(&format!("{}/x", server.host)).unwrap().unwrap();
     assert!(found.layers.iter().all(|layer| layer.is_dir()));
-    server.asked();
+    server.received();
     let node = Node { store, ..node };
     let again = node.pull(&server).await.unwrap();
     assert_eq!((&again.layers, again.digest), (&found.layers, digest));
     let blobs = server
-        .asked()
+        .received()
         .iter()
         .filter(|asked| asked.contains("/blobs/"))
         .count();
@@ -383,7 +153,7 @@ async fn a_download_that_broke_goes_on_where_it_was() {
         let image = node.pull(&server).await.unwrap();
         assert_eq!(fs::read(image.layers[0].join("file")).unwrap(), vec![7; 300_000]);
         let asked: Vec<String> = server
-            .asked()
+            .received()
             .into_iter()
             .filter(|asked| asked.starts_with(&blob))
             .collect();
@@ -438,7 +208,7 @@ async fn credentials_reach_their_registry_and_its_token_service_alone() {
     let node = Node::new();
     node.logins(json!({&server.host: {"auth": "MDA6", "identitytoken": "secret+"}}));
     node.pull(&server).await.unwrap();
-    assert_eq!(tokens.asked().len(), 1, "one token for all of the pull");
+    assert_eq!(tokens.received().len(), 1, "one token for all of the pull");
 
     let node = Node::new();
     node.logins(json!({&server.host: {"identitytoken": "old"}}));
@@ -516,10 +286,10 @@ async fn a_registry_is_asked_again_when_it_said() {
     let node = Node::new();
     let refused = node.refusal(&server).await;
     assert!(refused.contains("again in 3600 s"), "{refused}");
-    assert_eq!(server.asked().len(), 2);
+    assert_eq!(server.received().len(), 2);
     let refused = node.refusal(&server).await;
     assert!(refused.contains("asked too often"), "{refused}");
-    assert_eq!(server.asked(), Vec::<String>::new());
+    assert_eq!(server.received(), Vec::<String>::new());
     // With a login it may let in whom it did not before.
     node.logins(json!({&server.host: {"username": "me", "password": "word"}}));
     node.pull(&server).await.unwrap();
@@ -577,7 +347,8 @@ async fn an_answer_that_does_not_go_on_is_given_up() {
     });
     let node = Node::new();
     let http = Http::new(node.registries.tls(&host).unwrap(), Duration::from_millis(100));
-    let mut registry = Registry::new(http, "http", &host, "x", Login::Anonymous);
+    let endpoint = Endpoint::origin(&Reference::parse(&format!("{host}/x")).unwrap());
+    let mut registry = Registry::new(http, "http", &endpoint, Login::Anonymous);
     registry.pause = Duration::ZERO;
     let refused = registry.manifest("latest").await.unwrap_err();
     assert!(

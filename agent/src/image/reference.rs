@@ -34,10 +34,10 @@ impl Reference {
         self.digest.as_deref().unwrap_or(tag)
     }
 
-    /// Who answers for the registry.
+    /// The host that serves the registry's API.
     pub(super) fn host(&self) -> &str {
         match &*self.registry {
-            "docker.io" => "index.docker.io",
+            "docker.io" => "registry-1.docker.io",
             registry => registry,
         }
     }

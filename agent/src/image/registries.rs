@@ -1,115 +1,217 @@
-//! What a node knows of registries: credentials, certificates, and how to speak with them.
+//! A node's settings for registries: endpoints, credentials and certificates. The files are read for each pull.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::PullError;
+use super::credential_helper;
 use super::credentials::DockerConfig;
 use super::login::Login;
+use super::mirrors::{Endpoint, RegistrySettings, is_same_registry};
+use super::reference::Reference;
+use super::verifier::RegistryVerifier;
 
-/// Where credentials and certificates of registries are: `config.json` as docker writes it, `HOST/ca.crt` beside it.
+const SETTINGS: &str = "registries.yaml";
+const DOCKER_CONFIG: &str = "config.json";
+/// Size limit of each file; a bundle of all public CAs has about 220 KiB.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+/// The name under which `docker login` stores the credentials of Docker Hub.
+const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
+
+/// The directory with `registries.yaml`, Docker's `config.json` and `HOST/ca.crt`.
 #[derive(Clone, Debug)]
 pub struct Registries {
-    /// The directory, `registries` below the agent's configuration.
+    /// `registries` in the agent's configuration directory.
     pub dir: PathBuf,
 }
 
+/// The node's own credentials for a host.
+pub(super) struct NodeLogin {
+    pub login: Login,
+    /// A broken helper must not block public images, so this is reported only if the registry refuses the pull.
+    pub helper_failure: Option<PullError>,
+}
+
 impl Registries {
-    /// Credentials for a host; anonymous when there are none.
-    pub(super) fn auth(&self, registry: &str) -> Result<Login, PullError> {
-        let path = self.dir.join("config.json");
-        let refused = |reason: String| PullError::Credentials {
-            path: path.clone(),
-            reason,
-        };
-        let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Login::Anonymous),
-            Err(error) => return Err(refused(error.to_string())),
-        };
-        let config: DockerConfig =
-            serde_json::from_slice(&bytes).map_err(|error| refused(error.to_string()))?;
-        let host = |key: &str| {
-            let key = key.trim_start_matches("https://").trim_start_matches("http://");
-            let key = key.split('/').next().unwrap_or(key).to_owned();
-            if key == "index.docker.io" {
-                "docker.io".to_owned()
-            } else {
-                key
-            }
-        };
-        let Some((_, entry)) = config.auths.iter().find(|(key, _)| host(key) == registry) else {
-            return Ok(Login::Anonymous);
-        };
-        entry
-            .login()
-            .map_err(|reason| refused(format!("auth of {registry}: {reason}")))
+    /// Returns the mirrors of an image in order, and its registry.
+    pub(super) fn endpoints(&self, image: &Reference) -> Result<(Vec<Endpoint>, Endpoint), PullError> {
+        self.settings()?
+            .endpoints(image)
+            .map_err(invalid(&self.dir.join(SETTINGS)))
     }
 
-    /// Whom a registry is to be trusted by: the machine's CAs, and those in its own `ca.crt`.
-    pub(super) fn tls(&self, registry: &str) -> Result<ClientConfig, PullError> {
-        let path = self.dir.join(registry).join("ca.crt");
-        let mut roots = own_roots(&path).map_err(|reason| PullError::Credentials { path, reason })?;
+    /// Looks for credentials in `registries.yaml`, then in `credHelpers`, `auths` and `credsStore` of `config.json`.
+    pub(super) async fn login(&self, host: &str) -> Result<NodeLogin, PullError> {
+        let in_entry = |reason: String| format!("auth of {host}: {reason}");
+        let settings = self.settings()?;
+        if let Some(auth) = settings.host(host).and_then(|host| host.auth.as_ref()) {
+            let login = auth
+                .login()
+                .map_err(in_entry)
+                .map_err(invalid(&self.dir.join(SETTINGS)))?;
+            return Ok(NodeLogin {
+                login,
+                helper_failure: None,
+            });
+        }
+        let path = self.dir.join(DOCKER_CONFIG);
+        let config: DockerConfig = match read_optional(&path)? {
+            Some(text) => serde_json::from_str(&text).map_err(|error| invalid(&path)(error.to_string()))?,
+            None => DockerConfig::default(),
+        };
+        let is_for_host = |key: &str| {
+            let key = key.trim_start_matches("https://").trim_start_matches("http://");
+            is_same_registry(key.split('/').next().unwrap_or(key), host)
+        };
+        let stored = match config.auths.iter().find(|(key, _)| is_for_host(key)) {
+            Some((_, auth)) => auth.login().map_err(in_entry).map_err(invalid(&path))?,
+            None => Login::Anonymous,
+        };
+        let own_helper = config.helpers.iter().flatten().find(|(key, _)| is_for_host(key));
+        let default_helper = config
+            .default_helper
+            .as_ref()
+            .filter(|_| stored == Login::Anonymous);
+        let helper = own_helper.map(|(_, name)| name).or(default_helper);
+        let server = if is_same_registry(host, "docker.io") {
+            DOCKER_HUB_SERVER
+        } else {
+            host
+        };
+        let result = match helper.filter(|name| !name.is_empty()) {
+            Some(name) => credential_helper::query(&self.dir, name, server).await,
+            None => Ok(Login::Anonymous),
+        };
+        let (login, helper_failure) = match result {
+            Ok(Login::Anonymous) => (stored, None),
+            Ok(login) => (login, None),
+            Err(reason) => {
+                tracing::warn!(host, reason, "a credential helper failed; pulling without it");
+                (stored, Some(invalid(&path)(reason)))
+            }
+        };
+        Ok(NodeLogin {
+            login,
+            helper_failure,
+        })
+    }
+
+    /// Builds the TLS configuration for a host. It trusts the machine's CAs, `HOST/ca.crt` and the host's `ca_file`.
+    pub(super) fn tls(&self, host: &str) -> Result<ClientConfig, PullError> {
+        let settings_path = self.dir.join(SETTINGS);
+        let settings = self.settings()?;
+        let tls = settings
+            .host(host)
+            .and_then(|host| host.tls.clone())
+            .unwrap_or_default();
         let machine = rustls_native_certs::load_native_certs();
         for error in machine.errors {
             tracing::warn!(%error, "failed to read a CA of this machine");
         }
-        roots.add_parsable_certificates(machine.certs);
+        let mut trusted = machine.certs;
+        let own = self.dir.join(host).join("ca.crt");
+        let ca_file = tls.ca_file.map(|path| self.dir.join(path));
+        for path in own.exists().then_some(own).into_iter().chain(ca_file) {
+            trusted.extend(certificates(&path)?);
+        }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let config = config.map_err(|error| PullError::Credentials {
-            path: self.dir.clone(),
-            reason: error.to_string(),
-        })?;
-        Ok(config.with_root_certificates(roots).with_no_client_auth())
+        let trusted = (!tls.insecure_skip_verify).then_some(trusted);
+        let verifier = RegistryVerifier::new(trusted, provider.signature_verification_algorithms);
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| invalid(&self.dir)(error.to_string()))?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        match (tls.cert_file, tls.key_file) {
+            (None, None) => Ok(builder.with_no_client_auth()),
+            (Some(certificate), Some(key)) => {
+                let (chain, path) = (certificates(&self.dir.join(certificate))?, self.dir.join(key));
+                let key = PrivateKeyDer::from_pem_slice(read_required(&path)?.as_bytes())
+                    .map_err(|error| invalid(&path)(format!("not a private key in PEM: {error}")))?;
+                let config = builder.with_client_auth_cert(chain, key);
+                config.map_err(|error| invalid(&path)(error.to_string()))
+            }
+            _ => Err(invalid(&settings_path)(format!(
+                "tls of {host}: set both cert_file and key_file"
+            ))),
+        }
+    }
+
+    fn settings(&self) -> Result<RegistrySettings, PullError> {
+        let path = self.dir.join(SETTINGS);
+        match read_optional(&path)? {
+            Some(text) => RegistrySettings::parse(&text).map_err(invalid(&path)),
+            None => Ok(RegistrySettings::default()),
+        }
     }
 }
 
-/// The certificates of a `ca.crt`, if there is one.
-fn own_roots(path: &Path) -> Result<RootCertStore, String> {
-    let mut roots = RootCertStore::empty();
-    let bytes = match std::fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(roots),
-        Err(error) => return Err(error.to_string()),
-    };
-    for certificate in CertificateDer::pem_slice_iter(&bytes) {
-        let certificate = certificate.map_err(|error| format!("not a certificate in PEM: {error}"))?;
-        roots
-            .add(certificate)
-            .map_err(|error| format!("not a certificate: {error}"))?;
+fn invalid(path: &Path) -> impl FnOnce(String) -> PullError {
+    let path = path.to_owned();
+    move |reason| PullError::Credentials { path, reason }
+}
+
+fn read_optional(path: &Path) -> Result<Option<String>, PullError> {
+    let mut bytes: Vec<u8> = Vec::new();
+    match std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
+        Ok(size) if size as u64 > FILE_BYTES_MAX => {
+            Err(invalid(path)(format!("larger than {FILE_BYTES_MAX} bytes")))
+        }
+        Ok(_) => Ok(Some(
+            String::from_utf8_lossy(&bytes)
+                .trim_start_matches('\u{feff}')
+                .to_owned(),
+        )),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(invalid(path)(error.to_string())),
     }
-    match roots.is_empty() {
-        true => Err("there is no certificate in it (PEM begins with -----BEGIN CERTIFICATE-----)".to_owned()),
-        false => Ok(roots),
+}
+
+fn read_required(path: &Path) -> Result<String, PullError> {
+    read_optional(path)?.ok_or_else(|| invalid(path)("no such file".to_owned()))
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PullError> {
+    let text = read_required(path)?;
+    let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(text.as_bytes())
+        .collect::<Result<_, _>>()
+        .map_err(|error| invalid(path)(format!("not a certificate in PEM: {error}")))?;
+    for certificate in &certificates {
+        let parsed = RootCertStore::empty().add(certificate.clone());
+        parsed.map_err(|error| invalid(path)(format!("not a certificate: {error}")))?;
     }
+    if certificates.is_empty() {
+        let reason = "it contains no certificate (PEM begins with -----BEGIN CERTIFICATE-----)";
+        return Err(invalid(path)(reason.to_owned()));
+    }
+    Ok(certificates)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn an_entry_without_credentials_is_anonymous() {
+    #[tokio::test]
+    async fn an_entry_without_credentials_is_anonymous() {
         let temp = tempfile::tempdir().unwrap();
         let registries = Registries {
             dir: temp.path().to_owned(),
         };
         let config = r#"{"auths": {"https://index.docker.io/v1/": {}, "a.example": {"auth": "bWU6d29yZA=="},
             "b.example": {"registrytoken": "t"}, "c.example": {"auth": "MDA6", "identitytoken": "r"}},
-            "credsStore": "pass"}"#;
+            "credsStore": "not-installed"}"#;
         std::fs::write(temp.path().join("config.json"), config).unwrap();
-        let auth = |registry: &str| registries.auth(registry).unwrap();
+        let auth = async |registry: &str| registries.login(registry).await.unwrap().login;
         let (name, password) = ("me".to_owned(), "word".to_owned());
-        assert_eq!(auth("docker.io"), Login::Anonymous);
-        assert_eq!(auth("a.example"), Login::Basic { name, password });
-        assert_eq!(auth("b.example"), Login::Bearer("t".to_owned()));
-        assert_eq!(auth("c.example"), Login::Refresh("r".to_owned()));
+        assert_eq!(auth("docker.io").await, Login::Anonymous);
+        assert_eq!(auth("a.example").await, Login::Basic { name, password });
+        assert_eq!(auth("b.example").await, Login::Bearer("t".to_owned()));
+        assert_eq!(auth("c.example").await, Login::Refresh("r".to_owned()));
     }
 
     #[test]

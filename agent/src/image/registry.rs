@@ -2,8 +2,9 @@
 //!
 //! Whatever it sends has an end here: answers by size and time, blobs by the size that their manifest announces.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, RANGE, RETRY_AFTER};
@@ -14,10 +15,11 @@ use serde_json::Value;
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
-use super::http::{Answer, Call, Http, HttpError, host, same_origin};
+use super::http::{Answer, Call, Http, HttpError, host, origin, same_origin};
 use super::login::{Login, basic, bearer, challenges, token_call, token_of};
 use super::manifest::Descriptor;
-use super::{DOCUMENT_BYTES_MAX, Digest};
+use super::mirrors::Endpoint;
+use super::{DOCUMENT_BYTES_MAX, Digest, lock};
 
 /// Manifests that are read, and indexes of them.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
@@ -32,6 +34,8 @@ const ERROR_SHOWN_MAX: usize = 400;
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 /// Most connections in a row that bring less than that of a blob.
 const ATTEMPTS_MAX: u32 = 5;
+/// Retries of one request after a 401 response.
+const CHALLENGES_MAX: usize = 4;
 /// A registry that says "later" is waited for so often and so long; then the pull fails, and none asks before it is time.
 const WAITS_MAX: u32 = 3;
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -55,7 +59,7 @@ pub enum RegistryError {
         message: String,
     },
     /// It wants credentials that there are none of.
-    #[error("{host} wants to know who asks")]
+    #[error("{host} requires credentials")]
     Stranger {
         /// Who.
         host: String,
@@ -135,25 +139,33 @@ pub(super) struct Registry {
     base: String,
     repository: String,
     login: Login,
-    /// What it was satisfied with last.
-    authorization: Mutex<Option<HeaderValue>>,
+    /// `?ns=REGISTRY` for a mirror, which may serve several registries (distribution specification, "Registry Proxying").
+    query: String,
+    /// The latest `Authorization` header, by origin.
+    authorizations: Mutex<BTreeMap<String, HeaderValue>>,
     /// Between attempts to go on with a blob: this long, then twice, and so on.
     pub pause: Duration,
 }
 
 impl Registry {
-    pub(super) fn new(http: Http, scheme: &str, host: &str, repository: &str, login: Login) -> Self {
-        // Others answer without having asked who it is.
-        let known = match &login {
+    pub(super) fn new(http: Http, scheme: &str, endpoint: &Endpoint, login: Login) -> Self {
+        let origin = format!("{scheme}://{}", endpoint.host);
+        // Some registries accept a bearer token without ever sending a challenge.
+        let token = match &login {
             Login::Bearer(token) => bearer(token).ok(),
             _ => None,
         };
+        let query = endpoint
+            .mirror_of
+            .as_ref()
+            .map(|registry| format!("?ns={registry}"));
         Self {
             http,
-            base: format!("{scheme}://{host}/v2/{repository}"),
-            repository: repository.to_owned(),
+            base: format!("{origin}{}/{}", endpoint.path, endpoint.repository),
+            repository: endpoint.repository.clone(),
             login,
-            authorization: Mutex::new(known),
+            query: query.unwrap_or_default(),
+            authorizations: Mutex::new(token.map(|token| (origin, token)).into_iter().collect()),
             pause: Duration::from_secs(1),
         }
     }
@@ -320,29 +332,37 @@ impl Registry {
         header: HeaderName,
         value: &str,
     ) -> Result<Answer, RegistryError> {
-        let url = format!("{}/{path}", self.base);
+        let url = format!("{}/{path}{}", self.base, self.query);
         let url: Uri = url.parse().map_err(|_| HttpError::Url { url })?;
         let mut call = Call::new(method, url.clone());
         insert(&mut call.headers, header, value);
-        let known = self
-            .authorization
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
-        if let Some(known) = known {
-            call.headers.insert(AUTHORIZATION, known);
-        }
-        let mut answer = self.patiently(call.clone()).await?;
-        // Only the registry itself may send us to a token service: it is told our password.
-        if answer.response.status() == StatusCode::UNAUTHORIZED && same_origin(&answer.url, &url) {
-            let authorization = self.authorize(answer.response.headers()).await?;
-            call.headers.insert(AUTHORIZATION, authorization.clone());
-            // Its connection takes no other request before it was read, or nobody wants it any more.
-            drop(answer);
-            answer = self.patiently(call).await?;
-            if answer.response.status() != StatusCode::UNAUTHORIZED {
-                *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(authorization);
+        let mut answer = self.send_authorized(call.clone()).await?;
+        // The registry and the target of its redirect may each send a challenge.
+        let mut refreshed: Vec<String> = Vec::new();
+        let mut exchanges: usize = 0;
+        while answer.response.status() == StatusCode::UNAUTHORIZED && exchanges < CHALLENGES_MAX {
+            let server = origin(&answer.url);
+            if refreshed.contains(&server) {
+                break;
             }
+            let was_redirected = !same_origin(&answer.url, &call.url);
+            call.url = answer.url.clone();
+            // A redirect drops the header, so an earlier token for its target has not been tried yet.
+            if !(was_redirected && self.authorizations().contains_key(&server)) {
+                // The credentials belong to the registry. The target of a redirect gets an anonymous token (CVE-2020-15157).
+                let login = if same_origin(&answer.url, &url) {
+                    &self.login
+                } else {
+                    &Login::Anonymous
+                };
+                let authorization = self.authorize(&answer, login).await?;
+                self.authorizations().insert(server.clone(), authorization);
+                refreshed.push(server);
+            }
+            // Frees the connection.
+            drop(answer);
+            answer = self.send_authorized(call.clone()).await?;
+            exchanges += 1;
         }
         match answer.response.status().is_success() {
             true => Ok(answer),
@@ -350,19 +370,33 @@ impl Registry {
         }
     }
 
-    async fn authorize(&self, headers: &HeaderMap) -> Result<HeaderValue, RegistryError> {
+    fn authorizations(&self) -> MutexGuard<'_, BTreeMap<String, HeaderValue>> {
+        lock(&self.authorizations)
+    }
+
+    async fn send_authorized(&self, mut call: Call) -> Result<Answer, RegistryError> {
+        let authorization = self.authorizations().get(&origin(&call.url)).cloned();
+        call.headers
+            .extend(authorization.map(|value| (AUTHORIZATION, value)));
+        self.patiently(call).await
+    }
+
+    /// Answers the challenge of a 401 response.
+    async fn authorize(&self, refusal: &Answer, login: &Login) -> Result<HeaderValue, RegistryError> {
         let token = |reason| RegistryError::Token { reason };
-        let challenges = challenges(headers);
+        let challenges = challenges(refusal.response.headers());
         let Some(challenge) = challenges.iter().find(|one| one.scheme == "bearer") else {
-            return match &self.login {
+            return match login {
                 Login::Basic { name, password } => basic(name, password).map_err(token),
-                _ => Err(RegistryError::Stranger { host: self.host() }),
+                _ => Err(RegistryError::Stranger {
+                    host: host(&refusal.url),
+                }),
             };
         };
-        if let Login::Bearer(known) = &self.login {
+        if let Login::Bearer(known) = login {
             return bearer(known).map_err(token);
         }
-        let call = token_call(challenge, &self.repository, &self.login).map_err(token)?;
+        let call = token_call(challenge, &self.repository, login).map_err(token)?;
         let answer = self.patiently(call).await?;
         let (host, status) = (host(&answer.url), answer.response.status());
         if !status.is_success() {

@@ -41,6 +41,10 @@ impl Store {
             ))));
         }
         shift(&temporary, start, count, 0)?;
+        // A pod keeps its range of ids across a power cut, and would reuse a copy that lost content.
+        fs::File::open(&temporary)
+            .and_then(|copy| Ok(rustix::fs::syncfs(copy)?))
+            .map_err(ImageError::io("sync", &temporary))?;
         fs::rename(&temporary, &target).map_err(ImageError::io("put in place", &target))?;
         Ok(target)
     }

@@ -14,8 +14,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, ResolveFlags, XattrFlags, chownat, fchmod, fchown, fsetxattr, futimens,
-    linkat, mknodat, openat, openat2, statat, symlinkat, unlinkat, utimensat,
+    AtFlags, FileType, Mode, OFlags, ResolveFlags, XattrFlags, chmodat, chownat, fchmod, fchown, fsetxattr,
+    futimens, linkat, mknodat, openat, openat2, statat, symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 use tar::EntryType;
@@ -113,6 +113,7 @@ pub(super) fn unpack(
         below,
         done: Unpacked::default(),
         directories,
+        buffer: vec![0; COPY_BYTES],
     };
     let limit = bytes_max(compressed_bytes);
     let mut bytes = 0u64;
@@ -145,6 +146,7 @@ struct Target<'a> {
     below: &'a Below,
     done: Unpacked,
     directories: Directories<'a>,
+    buffer: Vec<u8>,
 }
 
 impl Target<'_> {
@@ -159,13 +161,8 @@ impl Target<'_> {
             source: source.into(),
         };
         let Some(name) = path.file_name().map(OsStr::to_owned) else {
-            // The root itself.
-            if kind == EntryType::Directory {
-                let root = open_directory(self.root, Path::new(".")).map_err(failed)?;
-                set(root.as_fd(), attributes).map_err(failed)?;
-                self.directories
-                    .remember(root.as_fd(), PathBuf::from("."), attributes.time)?;
-            }
+            // containerd ignores the root's entry (pkg/archive/tar.go, `applyNaive`). An archive of a temporary directory has mode
+            // 0700 there, which would lock out non-root users.
             return Ok(());
         };
         let parent = self
@@ -206,6 +203,8 @@ impl Target<'_> {
             EntryType::Fifo => {
                 mknodat(&parent, &name, FileType::Fifo, attributes.mode, 0).map_err(failed)?;
                 own(parent.as_fd(), &name, attributes).map_err(failed)?;
+                // mknod(2) applies the umask. The name cannot be a link: only this thread writes to the layer.
+                chmodat(&parent, &name, attributes.mode, AtFlags::empty()).map_err(failed)?;
             }
             EntryType::Char | EntryType::Block => {
                 self.done.devices_left_out += 1;
@@ -270,11 +269,10 @@ impl Target<'_> {
         };
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut file = File::from(openat(parent, name, flags, Mode::from_raw_mode(0o600)).map_err(failed)?);
-        let mut buffer = vec![0; COPY_BYTES];
         let (mut hole, mut size) = (false, 0);
         loop {
-            let count = entry.read(&mut buffer).map_err(UnpackError::archive)?;
-            let Some(chunk) = buffer.get(..count).filter(|chunk| !chunk.is_empty()) else {
+            let count = entry.read(&mut self.buffer).map_err(UnpackError::archive)?;
+            let Some(chunk) = self.buffer.get(..count).filter(|chunk| !chunk.is_empty()) else {
                 break;
             };
             // Zeros are left out, or a small archive would fill the disk with them.
@@ -300,9 +298,8 @@ impl Target<'_> {
         futimens(&file, &times(attributes.time)).map_err(failed)
     }
 
-    /// Extended attributes of a layer: capabilities and the user's own. `trusted.overlay.*` would reach overlayfs: refused
-    /// by leaving nothing of the layer. Others are the builder's system's, or would reach the host's security modules: left
-    /// out.
+    /// Sets capabilities and `user.*` attributes. The rest is ignored: `trusted.overlay.*` would control overlayfs and `security.*` the
+    /// host's security modules. containerd ignores `trusted.*` and unsupported attributes too (pkg/archive, `setxattr`).
     fn xattrs(
         &self,
         entry: &mut Entry<impl Read>,
@@ -311,33 +308,16 @@ impl Target<'_> {
     ) -> Result<(), UnpackError> {
         for record in entry.records() {
             let (key, value) = record.map_err(UnpackError::archive)?;
-            let refused = |reason: String| UnpackError::Refused {
-                path: shown.to_owned(),
-                reason,
-            };
-            if key.starts_with(b"GNU.sparse.") {
-                // The reader knows nothing of them: the file would begin with the table of its holes.
-                let reason = "sparse pax entries are not supported: pack without --sparse";
-                return Err(refused(reason.to_owned()));
-            }
-            let Some(name) = key.strip_prefix(b"SCHILY.xattr.") else {
+            let Some(name) = key.strip_prefix(b"SCHILY.xattr.").filter(|name| is_taken(name)) else {
                 continue;
             };
-            if name.starts_with(b"trusted.") {
-                let name = name.escape_ascii();
-                return Err(refused(format!(
-                    "the attribute {name} is not allowed in an image"
-                )));
-            }
-            if !is_taken(name) {
-                continue;
-            }
-            fsetxattr(file, OsStr::from_bytes(name), value, XattrFlags::empty()).map_err(|source| {
-                UnpackError::Write {
-                    path: shown.to_owned(),
-                    source: source.into(),
+            match fsetxattr(file, OsStr::from_bytes(name), value, XattrFlags::empty()) {
+                Ok(()) | Err(Errno::OPNOTSUPP) => {}
+                Err(source) => {
+                    let (path, source) = (shown.to_owned(), source.into());
+                    return Err(UnpackError::Write { path, source });
                 }
-            })?;
+            }
         }
         Ok(())
     }

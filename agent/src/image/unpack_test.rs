@@ -104,7 +104,7 @@ fn files_keep_owner_mode_time_and_content() {
 
 #[test]
 fn names_that_climb_are_refused() {
-    for name in ["../outside", "a/../../outside", "/../outside", "a/.."] {
+    for name in ["../outside", "a/../../outside", "/../outside"] {
         let refused = Layer::new().unpack(&archive(&[(name, Regular, "bad")]));
         assert!(
             matches!(refused, Err(UnpackError::Refused { .. })),
@@ -220,14 +220,8 @@ fn extended(key: &str, value: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn overlay_attributes_in_an_archive_are_refused() {
-    let refused = Layer::new().unpack(&extended("SCHILY.xattr.trusted.overlay.redirect", b"/etc"));
-    assert!(matches!(refused, Err(UnpackError::Refused { .. })), "{refused:?}");
-}
-
-#[test]
 fn attributes_of_the_builders_system_are_left_out() {
-    for name in ["com.apple.provenance", "security.ima"] {
+    for name in ["com.apple.provenance", "security.ima", "trusted.overlay.redirect"] {
         let layer = Layer::new();
         layer
             .unpack(&extended(&format!("SCHILY.xattr.{name}"), b"1"))
@@ -239,12 +233,77 @@ fn attributes_of_the_builders_system_are_left_out() {
 }
 
 #[test]
-fn sparse_files_in_pax_records_are_refused() {
-    let refused = Layer::new().unpack(&extended("GNU.sparse.major", b"1"));
-    assert!(
-        matches!(&refused, Err(UnpackError::Refused { reason, .. }) if reason.contains("--sparse")),
-        "{refused:?}"
-    );
+fn sparse_files_of_gnu_tar_are_unpacked_in_every_format() {
+    use std::os::unix::fs::FileExt;
+    let source = tempfile::tempdir().unwrap();
+    let file = File::create(source.path().join("lastlog")).unwrap();
+    for piece in 1..60 {
+        file.write_all_at(b"content", piece << 15).unwrap();
+    }
+    file.set_len(2 << 20).unwrap();
+    fs::write(source.path().join("next"), "after").unwrap();
+    for format in [
+        "--format=gnu",
+        "--sparse-version=0.0",
+        "--sparse-version=0.1",
+        "--sparse-version=1.0",
+    ] {
+        let mut tar = std::process::Command::new("tar");
+        tar.args(["--format=posix", format, "--sparse", "-c", "lastlog", "next"]);
+        let packed = tar.current_dir(source.path()).output().unwrap();
+        assert!(
+            packed.status.success() && packed.stdout.len() < 1 << 20,
+            "{format}"
+        );
+        let layer = Layer::new();
+        layer.unpack(&packed.stdout).unwrap();
+        for name in ["lastlog", "next"] {
+            let original = fs::read(source.path().join(name)).unwrap();
+            assert!(
+                fs::read(layer.root(name)).unwrap() == original,
+                "{format}: {name}"
+            );
+        }
+    }
+    let result = Layer::new().unpack(&extended("GNU.sparse.major", b"1"));
+    assert!(matches!(result, Err(UnpackError::Archive { .. })), "{result:?}");
+}
+
+#[test]
+fn the_entry_of_the_root_is_ignored() {
+    for name in ["./", ".", "/", "a/.."] {
+        let layer = Layer::new();
+        layer.unpack(&archive(&[(name, Directory, "")])).unwrap();
+        assert_ne!(fs::metadata(layer.root("")).unwrap().uid(), 7, "{name}");
+    }
+}
+
+#[test]
+fn headers_that_go_accepts_are_accepted() {
+    let mut bytes = Vec::new();
+    // A pre-POSIX directory, a directory and a link with a size but no content, and blank owner and time fields throughout.
+    for (name, flag, size) in [
+        ("old/", 0, 0),
+        ("sized/", b'5', 4096),
+        ("old/../file", b'0', 0),
+        ("link", b'1', 9),
+        ("pipe", b'6', 0),
+    ] {
+        let mut header = Header::new_old();
+        header.set_mode(0o777);
+        header.set_size(size);
+        let raw = header.as_old_mut();
+        raw.name[..name.len()].copy_from_slice(name.as_bytes());
+        raw.linkname[..4].copy_from_slice(b"file");
+        (raw.linkflag, raw.mtime) = ([flag], [0; 12]);
+        header.set_cksum();
+        bytes.extend(header.as_bytes());
+    }
+    let layer = Layer::new();
+    layer.unpack(&bytes).unwrap();
+    assert!(layer.root("old").is_dir() && layer.root("sized").is_dir());
+    assert_eq!(fs::metadata(layer.root("link")).unwrap().nlink(), 2);
+    assert_eq!(fs::metadata(layer.root("pipe")).unwrap().mode() & 0o777, 0o777);
 }
 
 #[test]
@@ -312,11 +371,10 @@ fn a_bomb_is_refused_by_its_growth() {
 
 #[test]
 fn bytes_of_entries_that_are_no_files_count_too() {
-    // What follows is read over, however much it is.
+    // The content of a whiteout is skipped, but must still be read.
     let mut header = Header::new_gnu();
-    header.set_entry_type(Symlink);
-    header.set_path("link").unwrap();
-    header.set_link_name("x").unwrap();
+    header.set_entry_type(Regular);
+    header.set_path(".wh.file").unwrap();
     header.set_size(65 << 30);
     header.set_cksum();
     let refused = Layer::new().unpack(header.as_bytes());

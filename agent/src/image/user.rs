@@ -106,7 +106,7 @@ impl Image {
     fn file(&self, path: &'static str) -> Result<String, UserError> {
         let failed = |source| UserError::Read { file: path, source };
         let read = || -> io::Result<String> {
-            let layers = Below(self.layers.clone());
+            let layers = Below::new(self.layers.clone());
             let Some(found) =
                 follow(&layers, Path::new(path))?.filter(|found| found.kind == FileType::RegularFile)
             else {

@@ -19,6 +19,8 @@ mod digest;
 mod directories;
 #[path = "../../../agent/src/image/entry.rs"]
 mod entry;
+#[path = "../../../agent/src/image/read_ahead.rs"]
+mod read_ahead;
 #[path = "../../../agent/src/image/layer.rs"]
 mod store;
 #[path = "../../../agent/src/image/unpack.rs"]
