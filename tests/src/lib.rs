@@ -13,6 +13,7 @@ pub mod leaks;
 pub mod machine;
 pub mod memory_cap;
 pub mod power;
+pub mod registry;
 pub mod rest;
 pub mod tools;
 

@@ -1,12 +1,13 @@
 //! Images from a real registry server and from archives that other tools made.
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::text;
-use tests::{Cluster, SmallDisk, can_run, wait_for};
+use tests::registry::{self, Layout, Registry, succeed as run};
+use tests::{Cluster, ImageRoot, PowerCut, SmallDisk, can_run, wait_for};
 
 const TOOLS: &[&str] = &[
     "ip",
@@ -18,111 +19,20 @@ const TOOLS: &[&str] = &[
     "perl",
 ];
 
-#[track_caller]
-fn run(command: &mut Command) -> String {
-    let output = command.output().expect("a program of the machine");
-    assert!(
-        output.status.success(),
-        "{command:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8_lossy(&output.stdout).trim().to_owned()
-}
-
-/// An OCI layout of the examples' image, made by umoci.
-fn layout(cluster: &Cluster) -> PathBuf {
-    let directory = cluster.directory();
-    let (tree, layout) = (directory.join("tree"), directory.join("layout"));
+/// The examples' image, built by umoci.
+fn layout(cluster: &Cluster) -> Layout {
+    let (tree, layout) = (cluster.directory().join("tree"), Layout::new(cluster, "layout"));
     run(Command::new(tests::machine::root().join("deploy/hello-image")).arg(&tree));
-    let image = format!("{}:1", layout.display());
-    run(Command::new("umoci").args(["init", "--layout"]).arg(&layout));
-    run(Command::new("umoci").args(["new", "--image", &image]));
-    run(Command::new("umoci")
-        .args(["insert", "--image", &image])
-        .arg(&tree)
-        .arg("/"));
-    run(Command::new("umoci").args([
-        "config",
-        "--image",
-        &image,
-        "--config.cmd",
-        "sleep",
-        "--config.cmd",
-        "3600",
-    ]));
+    run(layout.umoci(&["insert"]).arg(&tree).arg("/"));
+    run(layout
+        .umoci(&["config"])
+        .args(["--config.cmd=sleep", "--config.cmd=3600"]));
     layout
 }
 
 fn skopeo() -> Command {
     let mut command = Command::new("skopeo");
     command.args(["--insecure-policy", "copy", "--quiet"]);
-    command
-}
-
-/// A registry server inside a node's network, ended on drop.
-struct Registry {
-    child: Child,
-    netns: PathBuf,
-}
-
-impl Registry {
-    /// On the node's loopback; `http` and `auth` are further lines of its configuration.
-    fn start(cluster: &Cluster, port: u16, http: &str, auth: &str) -> Self {
-        let directory = cluster.directory().join(format!("registry-{port}"));
-        std::fs::create_dir(&directory).expect("a directory");
-        let config = directory.join("config.yml");
-        let storage = directory.join("storage");
-        let lines = format!(
-            "version: 0.1\nlog: {{level: error}}\nstorage:\n  filesystem: {{rootdirectory: {}}}\nhttp:\n  addr: 127.0.0.1:{port}\n{http}{auth}",
-            storage.display()
-        );
-        std::fs::write(&config, lines).expect("a configuration");
-        let netns = PathBuf::from(format!("/run/bulkhead/{}/netns/node-1", cluster.name));
-        let child = enter(&netns, "docker-registry")
-            .arg("serve")
-            .arg(&config)
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("docker-registry");
-        let registry = Self { child, netns };
-        wait_for("the registry", Duration::from_secs(20), || {
-            // Whatever it answers, it listens.
-            let address = format!("http://127.0.0.1:{port}/");
-            let answer = enter(&registry.netns, "curl")
-                .args(["-s", "-o", "/dev/null", &address])
-                .status();
-            let code = answer.expect("curl").code();
-            (code == Some(0) || code == Some(52)).then_some(())
-        });
-        registry
-    }
-
-    fn push(&self, layout: &Path, more: &[&str], target: &str) {
-        let mut command = enter(&self.netns, "skopeo");
-        command.args(["--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false"]);
-        run(command
-            .args(more)
-            .arg(format!("oci:{}:1", layout.display()))
-            .arg(format!("docker://{target}")));
-    }
-}
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        // Our own child, which is not waited for anywhere else: its id is still its own.
-        if let Err(error) = self.child.kill().and_then(|()| self.child.wait().map(drop)) {
-            eprintln!("docker-registry: {error}");
-        }
-    }
-}
-
-/// A program inside a network namespace.
-fn enter(netns: &Path, program: &str) -> Command {
-    let mut command = Command::new("nsenter");
-    command
-        .arg(format!("--net={}", netns.display()))
-        .arg("--")
-        .arg(program);
     command
 }
 
@@ -152,12 +62,12 @@ fn a_plain_registry_on_loopback_serves_by_tag_and_digest() {
     }
     let cluster = Cluster::up_with(1, 1, &[]);
     let layout = layout(&cluster);
-    let registry = Registry::start(&cluster, 5000, "", "");
-    registry.push(&layout, &[], "127.0.0.1:5000/team/hello:1");
+    let registry = Registry::on_node(&cluster, 5000, "", "");
+    registry.push(&layout, &[], "team/hello:1");
     cluster.apply(&pod("tag", "127.0.0.1:5000/team/hello:1"));
     let ready = cluster.ready("tag");
     let id = text(&ready, "/status/containerStatuses/0/imageID");
-    let mut inspect = enter(&registry.netns, "skopeo");
+    let mut inspect = registry.skopeo();
     inspect.args(["inspect", "--tls-verify=false", "--format", "{{.Digest}}"]);
     let digest = run(inspect.arg("docker://127.0.0.1:5000/team/hello:1"));
     assert_eq!(id, format!("127.0.0.1:5000/team/hello@{digest}"));
@@ -181,6 +91,8 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
     openssl.args([
         "req",
         "-x509",
+        "-config",
+        "/dev/null",
         "-newkey",
         "ec",
         "-pkeyopt",
@@ -190,8 +102,8 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
         "2",
     ]);
     openssl.args(["-subj", "/CN=registry", "-addext", "subjectAltName=IP:127.0.0.1"]);
-    // Trusted for itself: a certificate of an authority is refused as a server's own.
-    openssl.args(["-addext", "basicConstraints=critical,CA:FALSE"]);
+    // The default of `openssl req -x509`.
+    openssl.args(["-addext", "basicConstraints=critical,CA:TRUE"]);
     run(openssl.arg("-keyout").arg(&key).arg("-out").arg(&certificate));
     // bcrypt is the only form that the server takes, and crypt(3) has it.
     let hash = run(Command::new("perl").args([
@@ -209,20 +121,16 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
         "auth:\n  htpasswd: {{realm: cave, path: {}}}\n",
         passwords.display()
     );
-    let registry = Registry::start(&cluster, 5443, &tls, &auth);
-    registry.push(
-        &layout,
-        &["--dest-creds", "ali:open sesame"],
-        "127.0.0.1:5443/hello:1",
-    );
+    let registry = Registry::on_node(&cluster, 5443, &tls, &auth);
+    registry.push(&layout, &["--dest-creds", "ali:open sesame"], "hello:1");
     let image = "127.0.0.1:5443/hello:1";
 
     cluster.apply(&pod("stranger", image));
     let message = refusal(&cluster, "stranger");
     assert!(message.contains("certificate"), "without its CA: {message}");
 
-    let trusted = format!("/var/lib/bulkhead/{}/node-1/config/registries", cluster.name);
-    let host = Path::new(&trusted).join("127.0.0.1:5443");
+    let trusted = registry::settings_directory(&cluster, "node-1");
+    let host = trusted.join("127.0.0.1:5443");
     std::fs::create_dir_all(&host).expect("a directory");
     std::fs::copy(&certificate, host.join("ca.crt")).expect("a copy");
     cluster.apply(&pod("nobody", image));
@@ -270,7 +178,7 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
     assert!(events.contains("lost: there is no such Secret"), "{events}");
 
     let config = r#"{"auths": {"127.0.0.1:5443": {"username": "ali", "password": "open sesame"}}}"#;
-    std::fs::write(Path::new(&trusted).join("config.json"), config).expect("a file");
+    std::fs::write(trusted.join("config.json"), config).expect("a file");
     cluster.ready("other");
     drop(registry);
 }
@@ -285,7 +193,7 @@ fn archives_of_other_tools_are_imported() {
     for (name, transport) in [("oci", "oci-archive"), ("docker", "docker-archive")] {
         let archive = cluster.directory().join(format!("{name}.tar"));
         let target = format!("{transport}:{}:{name}.example/hello:1", archive.display());
-        run(skopeo().arg(format!("oci:{}:1", layout.display())).arg(target));
+        run(skopeo().arg(format!("oci:{}:1", layout.0.display())).arg(target));
         let reference = format!("{name}.example/hello:1");
         cluster.ok(&["image", "import", &archive.display().to_string(), &reference]);
         assert!(cluster.ok(&["image", "ls"]).contains(&reference));
@@ -328,7 +236,7 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
     std::fs::write(big.join("noise"), noise).expect("a file");
     // Not of zeros, which would take no room.
     std::fs::write(big.join("ones"), vec![1; 64 << 20]).expect("a file");
-    let image = format!("{}:1", layout.display());
+    let image = format!("{}:1", layout.0.display());
     run(Command::new("umoci")
         .args(["insert", "--image", &image])
         .arg(&big)
@@ -359,4 +267,145 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
     );
     cluster.ok(&["delete", "pods", "before", "after"]);
     cluster.kill("node-1");
+}
+
+/// The script of [`official_image`], and its output.
+const START: &str = "echo $(id -u) $PWD $JAVA_HOME $(stat -c %a / /tmp) $(ls /var/lib/lists) $(ls webapps) $(cat $JAVA_HOME/bin/java version)";
+const STARTED: &str = "1000 /usr/local/server /opt/java 755 1777 lock ROOT java 1\n";
+
+/// An image with the layer structure of `tomcat:latest` and of other official images: a root file system packed from a private
+/// directory, whiteouts, hard links, layers without their parent directories, and the same layers several times.
+fn official_image(cluster: &Cluster) -> Layout {
+    let layout = Layout::new(cluster, "official");
+    let shell =
+        |directory: &Path, script: &str| run(Command::new("sh").args(["-ec", script]).current_dir(directory));
+    let base = ImageRoot::new(cluster, "base");
+    shell(
+        base.path(),
+        "chmod 700 .; mkdir -p var/lib/lists; touch var/lib/lists/lock var/lib/lists/stale",
+    );
+    layout.add_layer(base.path(), &["."]);
+    let step = |script: &str, arguments: &[&str]| {
+        let directory = tempfile::tempdir_in(cluster.directory()).expect("a directory");
+        shell(directory.path(), &format!("umask 022; {script}"));
+        layout.add_layer(
+            directory.path(),
+            &[&["--mtime=@1", "--sort=name"], arguments].concat(),
+        );
+    };
+    let version = |number: u32| {
+        let script = format!("mkdir -p usr/local/server; echo {number} > usr/local/server/version");
+        step(&script, &["usr"]);
+    };
+    step(
+        "mkdir -p var/lib/lists tmp; touch var/lib/lists/.wh.stale tmp/log",
+        &["var", "tmp/log"],
+    );
+    step(
+        "mkdir -p opt/java/bin; cd opt/java; echo java > launcher; ln launcher bin/java",
+        &["opt"],
+    );
+    layout.add_empty_layer();
+    version(1);
+    step("mkdir -p usr/local/server/webapps/examples", &["usr"]);
+    layout.add_empty_layer();
+    version(2);
+    step(
+        "mkdir -p usr/local/server/webapps/ROOT; touch usr/local/server/webapps/.wh..wh..opq",
+        &["usr"],
+    );
+    version(1);
+    layout.add_empty_layer();
+    let mut config = layout.umoci(&["config"]);
+    config.args([
+        "--config.user=1000",
+        "--config.workingdir=/usr/local/server",
+        "--config.env=JAVA_HOME=/opt/java",
+    ]);
+    config.args(["--config.entrypoint=", "--config.cmd=sh", "--config.cmd=-c"]);
+    run(config.arg(format!("--config.cmd={START}; exec sleep 3600")));
+    layout
+}
+
+#[track_caller]
+fn first_log(cluster: &Cluster, pod: &str) -> String {
+    cluster.ready(pod);
+    wait_for("the pod's first line", Duration::from_secs(60), || {
+        Some(cluster.ctl(&["logs", pod]).stdout).filter(|log| log.ends_with('\n'))
+    })
+}
+
+#[test]
+fn images_shaped_like_official_ones_run_from_a_mirror_and_from_an_archive() {
+    if !can_run(
+        "images_shaped_like_official_ones_run_from_a_mirror_and_from_an_archive",
+        TOOLS,
+    ) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let (layout, registry) = (official_image(&cluster), Registry::beside_nodes(&cluster));
+    registry.push(&layout, &["--format=v2s2"], "library/tomcat:latest");
+
+    cluster.apply(&pod("plain", &format!("{}/library/tomcat", registry.host)));
+    let message = refusal(&cluster, "plain");
+    assert!(message.contains("does not use TLS"), "{message}");
+    cluster.ok(&["delete", "pod/plain"]);
+
+    registry.configure_as_endpoint(&cluster, "node-1", "docker.io");
+    cluster.apply(&pod("pulled", "tomcat:latest"));
+    assert_eq!(first_log(&cluster, "pulled"), STARTED);
+    cluster.ok(&["delete", "pod/pulled"]);
+    registry::empty_store(&cluster, "node-1");
+
+    let archive = cluster.directory().join("saved.tar");
+    let target = format!("docker-archive:{}:saved.example/tomcat:1", archive.display());
+    run(skopeo().arg(format!("oci:{}:1", layout.0.display())).arg(target));
+    cluster.ok(&["image", "import", &archive.display().to_string()]);
+    cluster.apply(&pod("imported", "saved.example/tomcat:1"));
+    assert_eq!(first_log(&cluster, "imported"), STARTED);
+}
+
+#[test]
+fn an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull() {
+    if !tests::power::can_cut(
+        "an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull",
+        TOOLS,
+    ) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    tests::power::give_disks(&cluster, &["node-1"]);
+    let (layout, registry) = (layout(&cluster), Registry::beside_nodes(&cluster));
+    // Many small files, so that the sync takes longer than the cut.
+    let files = cluster.directory().join("files");
+    std::fs::create_dir(&files).expect("a directory");
+    let script = "mkdir data; cd data; head -c 16M /dev/urandom | split -b 8K -a 3; md5sum * > ../sums";
+    run(Command::new("sh").args(["-ec", script]).current_dir(&files));
+    layout.add_layer(&files, &["data", "sums"]);
+    registry.push(&layout, &[], "files:1");
+    registry.configure_as_endpoint(&cluster, "node-1", &registry.host);
+
+    let [_, data, _] = tests::leaks::directories(&cluster.name);
+    let index = Path::new(&data).join("node-1/data/images.json");
+    cluster.apply(&pod("files", &format!("{}/files:1", registry.host)));
+    let cut = PowerCut::after(&cluster, &["node-1"], || {
+        let end = std::time::Instant::now() + Duration::from_secs(60);
+        while !index.exists() {
+            assert!(std::time::Instant::now() < end, "the pull did not finish");
+            std::thread::yield_now();
+        }
+        // Commits the journal, as the pull is about to, but not the content of the files.
+        let directory = std::fs::File::open(index.parent().expect("the store"));
+        directory
+            .and_then(|directory| directory.sync_all())
+            .expect("a sync");
+    });
+    cut.end();
+    let check = "cd /data && md5sum -c /sums | grep -c OK";
+    let intact = wait_for("the pod to run again", Duration::from_secs(60), || {
+        Some(cluster.ctl(&["exec", "files", "--", "sh", "-c", check]))
+            .filter(|output| !output.stdout.is_empty())
+    });
+    assert_eq!(intact.stdout.trim(), "2048");
 }
