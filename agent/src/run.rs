@@ -30,7 +30,7 @@ use crate::network::{Network, dns};
 use crate::node::{ClusterFacts, Node};
 use crate::node_status::{NodeStatuses, system_info};
 use crate::objects::Objects;
-use crate::pod::{Allotments, spare};
+use crate::pod::{Allotments, recover, spare};
 use crate::pods::{Found, Pods};
 use crate::session::{Reach, Session};
 use crate::settings::Settings;
@@ -158,6 +158,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let layout = runtime::cgroup::Layout::detect()?;
     // The ledger is the lock of the data directory: whoever has it open is the only agent here.
     let ledger = Ledger::open(&settings.ledger_file(), Path::new(ledger::CLAIMS))?;
+    let recovered = recover::rebuild_ledger(&ledger, &settings)?;
     ledger.enter_cluster(&identity.cluster_id)?;
     let images = Arc::new(Store::open(&settings.images_dir())?);
     let idmapped_mounts = idmap::probe(&settings.images_dir());
@@ -225,6 +226,9 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         network,
         settings: settings.clone(),
     });
+    recover::report(&node.ledger, &node.events, recovered);
+    node.volumes.find_inherited(&node.ledger);
+    let cluster_state = recover::wait_for_cluster_state(node.cluster.clone(), node.told.clone(), recovered);
     let pods = Pods::adopt(node.clone(), found)?;
     let counts = pods.counts();
     tracing::info!(
@@ -271,7 +275,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = session.ended() => return Err(RunError::Session),
         // None of these returns.
         () = health.turn() => {}
-        () = wiring.run(open) => {}
+        () = async { cluster_state.await; wiring.run(open).await } => {}
         () = subsystems::run(node.clone(), objects.services(), reached_sender) => {}
         () = account::answer(link.clone(), asked) => {}
         () = renew::run(link.clone()) => {}

@@ -346,7 +346,7 @@ impl Session {
                 // Others wait for its keys.
                 Ok(()) = travel.changed() => looks.reset_immediately(),
                 Ok(()) = pressure.changed() => looks.reset_immediately(),
-                _ = tells.tick() => self.pods.report_all(),
+                _ = tells.tick() => self.pods.report_active(),
                 usage = self.meter.next(), if hears_usage => usage_due = Some(usage),
                 _ = looks.tick() => {
                     let status = self.look().await;

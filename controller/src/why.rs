@@ -115,6 +115,7 @@ impl Look<'_> {
             Some(Any::DaemonSet(set)) => self.daemon_set(set),
             Some(Any::Node(node)) => {
                 let causes = self.node(node).into_iter();
+                let causes = causes.chain(self.oversized_volumes(node));
                 let causes = causes.chain(self.left_volumes(node));
                 causes.chain(self.kept_on(node)).collect()
             }

@@ -438,3 +438,8 @@ fn short(uid: &str) -> String {
     use sha2::{Digest, Sha256};
     hex::encode(Sha256::digest(uid.as_bytes()).get(..4).unwrap_or_default())
 }
+
+/// Name of the node's end of a pod's veth pair.
+pub(crate) fn pod_interface(uid: &str) -> String {
+    pod::host_name(uid)
+}

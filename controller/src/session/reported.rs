@@ -73,6 +73,9 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -
     if cluster < QUOTAS {
         status.volumes.iter_mut().for_each(|volume| volume.held = false);
     }
+    if cluster < state::level::VOLUME_REATTACHMENT {
+        status.volumes.iter_mut().for_each(|volume| volume.claim.clear());
+    }
     status.addresses.retain(|known| known.r#type != INTERNAL_IP);
     let own = NodeAddress {
         r#type: INTERNAL_IP.to_owned(),

@@ -2,6 +2,7 @@
 //! whoever applies it is told.
 
 mod ingress;
+mod pod_spec;
 mod policy;
 mod replicas;
 mod service;
@@ -197,6 +198,7 @@ impl Look<'_> {
         }
         let mut said = storage::said(self.state, object);
         said.extend(replicas::said(self.state, object));
+        said.extend(pod_spec::warnings(self.state, object));
         said.extend(policy::said(self.state, object));
         said.extend(ingress::said(self.state, object));
         said.extend(service::said(self.state, object));

@@ -42,6 +42,8 @@ pub(crate) const OLD_NODE_LABELS: u32 = 7;
 pub(crate) const PORTS_BY_ADDRESS: u32 = 7;
 /// The level of claims, and of what a node's status says of volumes.
 pub const VOLUMES: u32 = 9;
+/// From this level on, nodes report the claims of volumes from before a restore, and those claims are reattached.
+pub const VOLUME_REATTACHMENT: u32 = 16;
 /// The level of evictions that ask budgets.
 pub const BUDGETS: u32 = 10;
 /// From this level on pods end for more important ones.

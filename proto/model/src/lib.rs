@@ -8,6 +8,7 @@
 pub mod age;
 pub mod at_most_once;
 pub mod audience;
+pub mod capabilities;
 pub mod cases;
 mod cel;
 pub mod custom;

@@ -348,7 +348,7 @@ impl Trial {
             r#type: "Ready".to_owned(),
             status: "Unknown".to_owned(),
             reason: SILENT.to_owned(),
-            message: "the node has not joined since the cluster was restored".to_owned(),
+            message: crate::storage::reattach::NOT_JOINED.to_owned(),
             last_transition_time: Some(self.time),
             ..Default::default()
         }

@@ -326,6 +326,10 @@ impl Board {
         }
         news.is_kin_changed |= is_kin;
         let labels = metas.map(|meta| meta.map(|meta| &meta.labels));
+        if key.kind == Kind::Node && storage::reattach::affects_claims(before, after) {
+            self.places.claims_changed();
+            news.is_storage_new = true;
+        }
         if key.kind == Kind::Namespace && labels[0] != labels[1] {
             self.places.regrouped();
         }
