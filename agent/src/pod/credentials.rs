@@ -47,7 +47,10 @@ fn names<'a>(pod: &'a Pod, namespace: &str, configs: &'a Configs) -> Vec<&'a str
         return configs.puller(&account).iter().map(String::as_str).collect();
     }
     let secrets = spec.image_pull_secrets.iter();
-    secrets.map(|secret| &*secret.name).collect()
+    secrets
+        .map(|secret| &*secret.name)
+        .filter(|name| !name.is_empty())
+        .collect()
 }
 
 #[cfg(test)]

@@ -35,8 +35,6 @@ pub(super) enum SecurityError {
     Capability { name: String },
     #[error("this node has no AppArmor")]
     NoAppArmor,
-    #[error("seLinuxOptions: this node has no SELinux")]
-    NoSeLinux,
     #[error(
         "this node's SELinux policy does not know `{label}`; deploy/selinux has a policy for distributions without one \
          for containers"

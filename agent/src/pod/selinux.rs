@@ -29,18 +29,14 @@ pub(super) fn is_enabled() -> bool {
     Path::new(ENFORCE).exists()
 }
 
-/// A container's labels, which this node's policy knows; none where SELinux is off, unless the manifest asks for one.
+/// Returns a container's labels after validating them against this node's policy. Returns `None` if SELinux is off.
 pub(super) fn labels(
     spec: &PodSpec,
     container: &Container,
     categories: Option<(u16, u16)>,
 ) -> Result<Option<Labels>, SecurityError> {
     if !is_enabled() {
-        // Many charts write `seLinuxOptions: {}`, which asks for nothing.
-        return match asked(spec, Some(container)).filter(|asked| **asked != SeLinuxOptions::default()) {
-            Some(_) => Err(SecurityError::NoSeLinux),
-            None => Ok(None),
-        };
+        return Ok(None);
     }
     let labels = of(spec, Some(container), categories);
     for label in [&labels.process, &labels.files] {
@@ -52,6 +48,15 @@ pub(super) fn labels(
         });
     }
     Ok(Some(labels))
+}
+
+/// Returns the label that a container requests on a node without SELinux. The container runs without it, as in Kubernetes, and
+/// its pod reports `Isolated=False`.
+pub(super) fn unenforced(spec: &PodSpec, container: &Container) -> Option<String> {
+    // Many charts write `seLinuxOptions: {}`, which requests nothing.
+    let is_requested =
+        asked(spec, Some(container)).is_some_and(|options| *options != SeLinuxOptions::default());
+    (is_requested && !is_enabled()).then(|| of(spec, Some(container), None).process)
 }
 
 /// The label of the files that the pod's containers share: volumes, /etc/hosts. None where SELinux is off.
@@ -244,15 +249,20 @@ mod tests {
     }
 
     #[test]
-    fn a_label_that_the_node_cannot_give_is_refused() {
-        let refused = labels(&PodSpec::default(), &container_at("no level"), None).unwrap_err();
-        let expected = match is_enabled() {
-            true => {
-                "this node's SELinux policy does not know `system_u:system_r:container_t:no level`; \
-                     deploy/selinux has a policy for distributions without one for containers"
-            }
-            false => "seLinuxOptions: this node has no SELinux",
-        };
-        assert_eq!(refused.to_string(), expected);
+    fn an_unknown_label_is_refused_with_selinux_and_reported_as_unenforced_without() {
+        let (spec, container) = (PodSpec::default(), container_at("no level"));
+        let label = "system_u:system_r:container_t:no level";
+        let given = labels(&spec, &container, None);
+        if is_enabled() {
+            assert!(
+                given
+                    .unwrap_err()
+                    .to_string()
+                    .contains(&format!("does not know `{label}`"))
+            );
+        } else {
+            assert_eq!(given.unwrap(), None);
+            assert_eq!(unenforced(&spec, &container).as_deref(), Some(label));
+        }
     }
 }

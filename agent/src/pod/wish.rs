@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::v1::Pod;
+use proto::v1::{Pod, VolumeMount};
 
 use super::actor::{Actor, find};
 use super::image::Fetched;
@@ -40,7 +40,7 @@ impl Actor {
         let before = self.pod.clone();
         // What the ledger can't tell any more is as it was last seen, until a controller has told it again.
         let told = desired.pod.filter(|pod| pod.spec.is_some() || before.is_none());
-        if let Some(pod) = told.map(account::with_volume) {
+        if let Some(pod) = told.map(with_absolute_mounts).map(account::with_volume) {
             self.set_pod(Arc::clone(&pod));
             let spec = pod.spec.clone().unwrap_or_default();
             for (_, container) in self.containers().iter() {
@@ -128,6 +128,38 @@ impl Actor {
             grace: own,
         }
     }
+}
+
+/// Resolves relative mount paths against the container's root, as the kubelet does (pkg/kubelet/kubelet_pods.go, makeMounts).
+fn with_absolute_mounts(mut pod: Arc<Pod>) -> Arc<Pod> {
+    let is_relative = |mount: &VolumeMount| !mount.mount_path.starts_with('/');
+    let lists = pod.spec.iter().flat_map(|spec| {
+        [
+            &spec.init_containers,
+            &spec.containers,
+            &spec.ephemeral_containers,
+        ]
+    });
+    if lists
+        .flatten()
+        .flat_map(|container| &container.volume_mounts)
+        .any(is_relative)
+    {
+        let spec = Arc::make_mut(&mut pod).spec.get_or_insert_default();
+        let lists = [
+            &mut spec.init_containers,
+            &mut spec.containers,
+            &mut spec.ephemeral_containers,
+        ];
+        let mounts = lists
+            .into_iter()
+            .flatten()
+            .flat_map(|container| &mut container.volume_mounts);
+        for mount in mounts.filter(|mount| is_relative(mount)) {
+            mount.mount_path.insert(0, '/');
+        }
+    }
+    pod
 }
 
 /// When something began that has lasted so long by a clock that nobody sets, by the one of the wall as it is now.

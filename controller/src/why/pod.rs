@@ -378,12 +378,61 @@ fn waiting_hint(waiting: &ContainerStateWaiting, subject: &str, container: &str)
                 "correct its lifecycle.postStart; `ctl logs {pod} -c {container}` shows what the program said"
             )
         }
-        "CreateContainerConfigError" => "apply the config map that it names, or correct the name".to_owned(),
+        "CreateContainerConfigError" => config_hint(&waiting.message).to_owned(),
         _ => String::new(),
+    }
+}
+
+/// Chooses the hint for a `CreateContainerConfigError` by the agent's message. Messages that already include the next step get none.
+fn config_hint(message: &str) -> &'static str {
+    let is_missing = |kind: &str| message.starts_with(kind) && message.ends_with("\" not found");
+    if is_missing("configmap \"") {
+        "create the ConfigMap in the pod's namespace, or correct its name"
+    } else if is_missing("secret \"") {
+        "create the Secret in the pod's namespace, or correct its name"
+    } else if message.starts_with("couldn't find key") || message.contains("references non-existent key") {
+        "add the key to that object, correct the key's name, or set optional: true"
+    } else if message.contains("runAsNonRoot") {
+        "set securityContext.runAsUser to a user other than 0, or remove runAsNonRoot"
+    } else if message.starts_with("no command specified") {
+        "set command in the container"
+    } else if message.contains("seccomp profile") {
+        "install a valid profile at that path on the node, or use the type RuntimeDefault"
+    } else if message.contains("no AppArmor") {
+        "remove appArmorProfile, or schedule the pod on a node with AppArmor"
+    } else if message.starts_with("hostPath type check failed") {
+        "create the path on the node, or correct hostPath.type"
+    } else {
+        ""
     }
 }
 
 /// What is said of a pod that ends for a more important one.
 fn preempted(conditions: &[Condition]) -> Option<&Condition> {
     condition(conditions, "DisruptionTarget").filter(|it| it.reason == "PreemptionByScheduler")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::config_hint;
+
+    #[test]
+    fn the_hint_for_a_container_config_error_matches_its_cause() {
+        for (message, expected) in [
+            ("configmap \"settings\" not found", "ConfigMap"),
+            ("secret \"login\" not found", "Secret"),
+            ("couldn't find key user in Secret default/login", "add the key"),
+            (
+                "container has runAsNonRoot and image will run as root",
+                "runAsUser",
+            ),
+            (
+                "failed to read the seccomp profile /a: not found",
+                "RuntimeDefault",
+            ),
+        ] {
+            assert!(config_hint(message).contains(expected), "{message}");
+        }
+        assert_eq!(config_hint("the image's user is not to be found"), "");
+    }
 }

@@ -29,6 +29,8 @@ pub const ACCOUNT_KIND: &str = "ServiceAccount";
 pub const USER_KINDS: [&str; 2] = ["User", "Group"];
 /// Permissions of the files of a config map or a secret.
 pub const FILE_MODE: i32 = 0o644;
+/// The number of user and group ids in a pod's user namespace.
+pub(crate) const USER_NAMESPACE_IDS: u32 = 65_536;
 /// Seconds that a token in a volume is good.
 pub const TOKEN_SECONDS: i32 = 3600;
 /// Resources that can be requested and limited; a request that was not written is the limit.
@@ -78,15 +80,12 @@ fn number(field: &mut i32, default: i32) {
 /// Fills in a pod's spec.
 pub fn pod_spec(spec: &mut PodSpec) {
     text(&mut spec.restart_policy, "Always");
-    spec.termination_grace_period_seconds.get_or_insert(GRACE_SECONDS);
-    let privileged = spec
-        .init_containers
-        .iter()
-        .chain(&spec.containers)
-        .any(is_privileged);
-    // A user namespace of its own cannot own what belongs to the host.
-    let shares_host = spec.host_network || spec.host_pid || spec.host_ipc || privileged;
-    spec.host_users.get_or_insert(shares_host);
+    let grace = spec.termination_grace_period_seconds.get_or_insert(GRACE_SECONDS);
+    if *grace < 0 {
+        *grace = 1; // Kubernetes, pkg/api/pod/warnings.go: a negative value is treated as 1
+    }
+    let host_users = shares_host(spec) || user_namespace_obstacle(spec).is_some();
+    spec.host_users.get_or_insert(host_users);
     let security = spec.security_context.get_or_insert_default();
     security
         .seccomp_profile
@@ -124,6 +123,32 @@ pub fn pod_spec(spec: &mut PodSpec) {
     for each in all.chain(&mut spec.ephemeral_containers) {
         container(each, spec.host_network);
     }
+}
+
+/// Whether a pod requests access to the host, which a user namespace cannot own.
+pub fn shares_host(spec: &PodSpec) -> bool {
+    let mut containers = spec.init_containers.iter().chain(&spec.containers);
+    spec.host_network || spec.host_pid || spec.host_ipc || containers.any(is_privileged)
+}
+
+/// Explains why a pod that is valid in Kubernetes cannot run in a user namespace. Such a pod defaults to `hostUsers: true`.
+pub fn user_namespace_obstacle(spec: &PodSpec) -> Option<&'static str> {
+    let mut sources = spec.volumes.iter().filter_map(|volume| volume.source.as_ref());
+    if sources.any(|source| matches!(source, volume::Source::Nfs(_))) {
+        return Some("the kernel cannot map user ids on an nfs volume");
+    }
+    let of_pod = spec.security_context.iter().flat_map(|context| {
+        let ids = [context.run_as_user, context.run_as_group, context.fs_group];
+        ids.into_iter()
+            .flatten()
+            .chain(context.supplemental_groups.iter().copied())
+    });
+    let containers = spec.init_containers.iter().chain(&spec.containers);
+    let contexts = containers.filter_map(|container| container.security_context.as_ref());
+    let of_containers = contexts.flat_map(|context| [context.run_as_user, context.run_as_group]);
+    let mut ids = of_pod.chain(of_containers.flatten());
+    ids.any(|id| id >= USER_NAMESPACE_IDS)
+        .then_some("it uses a user or group id above 65535, the highest id of a user namespace")
 }
 
 fn projection(one: &mut VolumeProjection) {
@@ -202,7 +227,6 @@ fn container(container: &mut Container, host_network: bool) {
     }
     let privileged = is_privileged(container);
     let security = container.security_context.get_or_insert_default();
-    // Kubernetes' own rule: privileged or SYS_ADMIN without escalation is a contradiction that it refuses.
     if let Some(sets) = &mut security.capabilities {
         // Container runtimes take them in any case, and manifests say `drop: [all]`.
         let names = sets.add.iter_mut().chain(&mut sets.drop);

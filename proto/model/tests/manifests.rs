@@ -83,9 +83,9 @@ fn advice_loses_nothing_that_was_asked_for() {
         ),
         (
             "",
-            ", volumes: [{name: v, nfs: {server: a, path: /a}}]",
+            ", hostUsers: false, volumes: [{name: v, nfs: {server: a, path: /a}}]",
             "volumes[0].nfs",
-            "needs hostUsers: true in the pod",
+            "cannot be used with hostUsers: false",
         ),
         (
             "",

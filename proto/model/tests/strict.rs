@@ -113,19 +113,9 @@ fn a_default_of_kubernetes_is_taken_where_it_is_what_happens_anyway() {
         "stdin: false\nstdinOnce: false\ntty: false\nterminationMessagePolicy: File",
     ));
     accepted("apiVersion: v1\nkind: Namespace\nmetadata: {name: a}\nspec: {finalizers: [kubernetes]}\n");
-    for (spec, message) in [
-        (
-            "schedulerName: mine",
-            "schedulerName: not supported yet: remove it",
-        ),
-        (
-            "serviceAccountName: api, serviceAccount: web",
-            "serviceAccount: not supported yet: write serviceAccountName",
-        ),
-    ] {
-        let refused = refused(&with(spec));
-        assert!(refused.len() == 1 && refused[0].ends_with(message), "{refused:?}");
-    }
+    let refused = refused(&with("schedulerName: mine"));
+    let message = "schedulerName: not supported yet: remove it";
+    assert!(refused.len() == 1 && refused[0].ends_with(message), "{refused:?}");
 }
 
 #[test]

@@ -3,6 +3,8 @@
 #[path = "validation/containers.rs"]
 mod containers;
 mod refusals;
+#[path = "validation/valid_in_kubernetes.rs"]
+mod valid_in_kubernetes;
 
 use containers::CONTAINER;
 use refusals::{check, pod};
@@ -63,14 +65,9 @@ const SPEC: &[(&str, &str, &str)] = &[
         "must be at least 1, is 0",
     ),
     (
-        "imagePullSecrets: [{name: a}, {}]",
-        "imagePullSecrets[1].name",
-        "is required",
-    ),
-    (
-        "terminationGracePeriodSeconds: -1",
-        "terminationGracePeriodSeconds",
-        "must be at least 0, is -1",
+        "hostUsers: false, securityContext: {runAsUser: 70000}",
+        "securityContext.runAsUser",
+        "70000 is outside of the pod's user namespace",
     ),
     (
         "nodeSelector: {disk: \"a b\"}",
@@ -271,14 +268,14 @@ fn mounts_are_checked_against_each_other() {
     let with = |mounts: &str| pod(&format!(", volumeMounts: [{mounts}]"), ", volumes: [{name: v}]");
     for (mounts, path, message) in [
         (
-            "{name: v, mountPath: /a}, {name: v, mountPath: /a/}",
+            "{name: v, mountPath: /a}, {name: v, mountPath: /a}",
             "[1].mountPath",
-            "`/a/` is mounted twice",
+            "`/a` is mounted twice",
         ),
         (
-            "{name: v, mountPath: a}",
+            "{name: v, mountPath: /a/../b}",
             "[0].mountPath",
-            "must be an absolute path",
+            "must not have `..`",
         ),
         ("{name: v, mountPath: /}", "[0].mountPath", "must not be the root"),
         (

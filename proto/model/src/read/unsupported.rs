@@ -78,12 +78,17 @@ impl Place<'_> {
     }
 }
 
-/// The name that a field has now: `serviceAccount` is the old one of `serviceAccountName`. Kubernetes writes both.
+/// Returns the field that an entry sets. `serviceAccount` is a deprecated alias that applies only if `serviceAccountName` is empty
+/// (Kubernetes, pkg/apis/core/v1/conversion.go). The entry that does not apply gets the alias' name, which is no field.
 pub(super) fn present_name<'n>(entry: &'n Entry, entries: &[Entry], message: &str) -> &'n str {
-    let is_old = entry.key == "serviceAccount" && message == "PodSpec";
-    match is_old && !entries.iter().any(|entry| entry.key == "serviceAccountName") {
-        true => "serviceAccountName",
-        false => &entry.key,
+    let has = |key: &str| entries.iter().any(|entry| entry.key == key);
+    let is_empty = |key| text(entries, key).is_none_or(str::is_empty);
+    let alias_applies =
+        || !has("serviceAccountName") || is_empty("serviceAccountName") && !is_empty("serviceAccount");
+    match (message, entry.key.as_str()) {
+        ("PodSpec", "serviceAccount") if alias_applies() => "serviceAccountName",
+        ("PodSpec", "serviceAccountName") if alias_applies() => "serviceAccount",
+        (_, key) => key,
     }
 }
 
@@ -211,10 +216,8 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
         Value::Map(_) if is_misspelled(&entry.value, key) => true,
         // All nodes are.
         Value::Map(fields) if key == "os" => fields.len() == 1 && text(fields, "name") == Some("linux"),
-        // The old name of serviceAccountName; Kubernetes writes both.
-        Value::Scalar { text: name, .. } if key == "serviceAccount" => {
-            name.is_empty() || text(place.entries, "serviceAccountName") == Some(name.as_str())
-        }
+        // `present_name` has chosen the other entry of this pair.
+        Value::Scalar { .. } if matches!(key, "serviceAccount" | "serviceAccountName") => true,
         Value::Scalar { text: policy, .. } if key == "restartPolicy" => policy == place.restart_policy,
         _ => !is_list(place.message, key) && is_default(&entry.value),
     }

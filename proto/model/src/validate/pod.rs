@@ -62,14 +62,6 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     }
     let constraints = &spec.topology_spread_constraints;
     placement::spread(errors, &format!("{path}.topologySpreadConstraints"), constraints);
-    if let Some(seconds) = spec.termination_grace_period_seconds {
-        errors.range(
-            format!("{path}.terminationGracePeriodSeconds"),
-            seconds,
-            0,
-            i32::MAX,
-        );
-    }
     if let Some(seconds) = spec.active_deadline_seconds {
         errors.range(format!("{path}.activeDeadlineSeconds"), seconds, 1, i32::MAX);
     }
@@ -164,9 +156,12 @@ pub(crate) fn pull_secrets(errors: &mut Errors, path: &str, secrets: &[LocalObje
         return;
     }
     for (index, secret) in secrets.iter().enumerate() {
-        let path = format!("{list}[{index}].name");
-        if errors.required(path.clone(), &secret.name) {
-            errors.check(path, name::dns1123_subdomain(&secret.name));
+        // Helm charts often render an empty name. Kubernetes accepts it (pkg/apis/core/validation, validateImagePullSecrets).
+        if !secret.name.is_empty() {
+            errors.check(
+                format!("{list}[{index}].name"),
+                name::dns1123_subdomain(&secret.name),
+            );
         }
     }
 }

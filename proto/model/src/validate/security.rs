@@ -5,10 +5,8 @@ use std::collections::BTreeSet;
 use proto::v1::{PodSecurityContext, PodSpec, SecurityContext};
 
 use super::{Errors, limits};
+use crate::default::USER_NAMESPACE_IDS;
 use crate::text::shown;
-
-/// Ids of a pod with a user namespace of its own: 0 to 65535 inside.
-const ID_RANGE: u32 = 65_536;
 
 /// Capabilities of Linux 6.
 const CAPABILITIES: [&str; 42] = [
@@ -196,10 +194,10 @@ fn id(errors: &mut Errors, path: String, id: Option<u32>, spec: &PodSpec) {
     let Some(id) = id else { return };
     if id > i32::MAX as u32 {
         errors.add(path, format!("must be from 0 to {}, is {id}", i32::MAX));
-    } else if id >= ID_RANGE && spec.host_users == Some(false) {
+    } else if id >= USER_NAMESPACE_IDS && spec.host_users == Some(false) {
         let message = format!(
             "{id} is outside of the pod's user namespace (0 to {}); choose a smaller one or set hostUsers: true",
-            ID_RANGE - 1
+            USER_NAMESPACE_IDS - 1
         );
         errors.add(path, message);
     }
@@ -224,19 +222,8 @@ fn profile(errors: &mut Errors, path: &str, kind: &str, localhost: &str) {
 }
 
 pub(super) fn container(errors: &mut Errors, path: &str, context: &SecurityContext, spec: &PodSpec) {
-    let pod = spec.security_context.as_ref();
     id(errors, format!("{path}.runAsUser"), context.run_as_user, spec);
     id(errors, format!("{path}.runAsGroup"), context.run_as_group, spec);
-    let user = context.run_as_user.or(pod.and_then(|pod| pod.run_as_user));
-    let not_root = context
-        .run_as_non_root
-        .or(pod.and_then(|pod| pod.run_as_non_root));
-    if user == Some(0) && not_root == Some(true) {
-        errors.add(
-            format!("{path}.runAsUser"),
-            "must not be 0 with runAsNonRoot: true",
-        );
-    }
     let mut admin = false;
     if let Some(sets) = &context.capabilities {
         for (field, names) in [("add", &sets.add), ("drop", &sets.drop)] {
@@ -250,7 +237,8 @@ pub(super) fn container(errors: &mut Errors, path: &str, context: &SecurityConte
                         format!("`{}` is not a capability of Linux{hint}", shown(name)),
                     );
                 }
-                admin |= field == "add" && short == "SYS_ADMIN";
+                // Kubernetes rejects only this spelling (pkg/apis/core/validation, ValidateSecurityContext).
+                admin |= field == "add" && name == "CAP_SYS_ADMIN";
             }
         }
     }
@@ -259,7 +247,7 @@ pub(super) fn container(errors: &mut Errors, path: &str, context: &SecurityConte
         let with = if privileged {
             "privileged: true"
         } else {
-            "the capability SYS_ADMIN"
+            "the capability CAP_SYS_ADMIN"
         };
         errors.add(
             format!("{path}.allowPrivilegeEscalation"),

@@ -44,7 +44,7 @@ pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
                 if pod.host_users == Some(false) {
                     errors.add(
                         path,
-                        "needs hostUsers: true in the pod: the kernel maps no ids of NFS",
+                        "cannot be used with hostUsers: false, because the kernel cannot map user ids on NFS; remove hostUsers",
                     );
                 }
             }
@@ -52,18 +52,18 @@ pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
                 let path = format!("{path}.configMap");
                 object(errors, format!("{path}.name"), &map.name);
                 default_mode(errors, &path, map.default_mode);
-                files(errors, &path, &map.items, &mut BTreeSet::new());
+                files(errors, &path, &map.items, &mut None);
             }
             Some(Source::Secret(secret)) => {
                 let path = format!("{path}.secret");
                 object(errors, format!("{path}.secretName"), &secret.secret_name);
                 default_mode(errors, &path, secret.default_mode);
-                files(errors, &path, &secret.items, &mut BTreeSet::new());
+                files(errors, &path, &secret.items, &mut None);
             }
             Some(Source::DownwardApi(it)) => {
                 let path = format!("{path}.downwardAPI");
                 default_mode(errors, &path, it.default_mode);
-                fields(errors, &path, &it.items, pod, &mut BTreeSet::new());
+                fields(errors, &path, &it.items, pod, &mut None);
             }
             Some(Source::Projected(it)) => projected(errors, &format!("{path}.projected"), it, pod),
             Some(Source::PersistentVolumeClaim(claim)) => {
@@ -174,7 +174,7 @@ fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, po
     ) {
         return;
     }
-    let mut paths = BTreeSet::new();
+    let mut paths = Some(BTreeSet::new());
     for (index, one) in volume.sources.iter().enumerate() {
         let path = format!("{list}[{index}]");
         match &one.source {
@@ -202,10 +202,8 @@ fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, po
                     errors.range(path, seconds, TOKEN_SECONDS_MIN, i32::MAX);
                 }
             }
-            None => errors.add(
-                path,
-                "one of secret, configMap, downwardAPI and serviceAccountToken is required",
-            ),
+            // Kubernetes accepts an empty source, which adds no files (pkg/apis/core/validation, validateProjectionSources).
+            None => {}
         }
     }
 }
@@ -216,7 +214,7 @@ fn fields<'a>(
     path: &str,
     items: &'a [DownwardApiVolumeFile],
     pod: &PodSpec,
-    paths: &mut BTreeSet<&'a str>,
+    paths: &mut UsedPaths<'a>,
 ) {
     downward::sources(errors, path, items, pod);
     for (index, item) in items.iter().enumerate() {
@@ -228,8 +226,12 @@ fn fields<'a>(
     }
 }
 
-/// Where a file is in its volume. `paths`: those that are taken.
-fn place<'a>(errors: &mut Errors, path: &str, text: &'a str, paths: &mut BTreeSet<&'a str>) {
+/// The file paths that a volume already uses. Kubernetes rejects duplicates only in projected volumes. Other volumes pass `None`,
+/// and their last item wins.
+type UsedPaths<'a> = Option<BTreeSet<&'a str>>;
+
+/// Validates the path of a file in its volume.
+fn place<'a>(errors: &mut Errors, path: &str, text: &'a str, paths: &mut UsedPaths<'a>) {
     let path = format!("{path}.path");
     if !errors.required(path.clone(), text) {
         return;
@@ -238,7 +240,7 @@ fn place<'a>(errors: &mut Errors, path: &str, text: &'a str, paths: &mut BTreeSe
         errors.add(path.clone(), "must be a relative path without `..`");
     }
     errors.check(path.clone(), limits::path(text, limits::INNER_PATH_BYTES_MAX));
-    if !paths.insert(text) {
+    if paths.as_mut().is_some_and(|paths| !paths.insert(text)) {
         errors.add(path, format!("`{text}` is written twice"));
     }
 }
@@ -250,7 +252,7 @@ fn default_mode(errors: &mut Errors, path: &str, default_mode: Option<i32>) {
 }
 
 /// Keys as files.
-fn files<'a>(errors: &mut Errors, path: &str, items: &'a [KeyToPath], paths: &mut BTreeSet<&'a str>) {
+fn files<'a>(errors: &mut Errors, path: &str, items: &'a [KeyToPath], paths: &mut UsedPaths<'a>) {
     for (index, item) in items.iter().enumerate() {
         let path = format!("{path}.items[{index}]");
         if errors.required(format!("{path}.key"), &item.key) {
@@ -296,19 +298,16 @@ pub(super) fn mounts(errors: &mut Errors, path: &str, container: &Container, pod
             );
         }
         if errors.required(format!("{path}.mountPath"), &mount.mount_path) {
-            if !mount.mount_path.starts_with('/') || steps_up(&mount.mount_path) {
-                errors.add(
-                    format!("{path}.mountPath"),
-                    "must be an absolute path without `..`",
-                );
-            } else if mount.mount_path.contains(':') {
-                errors.add(format!("{path}.mountPath"), "must not have `:`");
+            // Kubernetes accepts relative paths and colons, and compares the paths as written (pkg/apis/core/validation,
+            // ValidateVolumeMounts).
+            if steps_up(&mount.mount_path) {
+                errors.add(format!("{path}.mountPath"), "must not have `..`");
             } else if mount.mount_path.trim_end_matches('/').is_empty() {
                 errors.add(format!("{path}.mountPath"), "must not be the root");
             } else {
                 errors.check(format!("{path}.mountPath"), limits::place(&mount.mount_path));
             }
-            if !paths.insert(mount.mount_path.trim_end_matches('/')) {
+            if !paths.insert(&mount.mount_path) {
                 errors.add(
                     format!("{path}.mountPath"),
                     format!("`{}` is mounted twice", mount.mount_path),

@@ -200,19 +200,9 @@ pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
         "must not be false with privileged: true",
     ),
     (
-        "securityContext: {capabilities: {add: [SYS_ADMIN]}, allowPrivilegeEscalation: false}",
+        "securityContext: {capabilities: {add: [CAP_SYS_ADMIN]}, allowPrivilegeEscalation: false}",
         "securityContext.allowPrivilegeEscalation",
-        "must not be false with the capability SYS_ADMIN",
-    ),
-    (
-        "securityContext: {runAsUser: 0, runAsNonRoot: true}",
-        "securityContext.runAsUser",
-        "must not be 0 with runAsNonRoot: true",
-    ),
-    (
-        "securityContext: {runAsUser: 70000}",
-        "securityContext.runAsUser",
-        "70000 is outside of the pod's user namespace",
+        "must not be false with the capability CAP_SYS_ADMIN",
     ),
     (
         "securityContext: {procMount: Masked}",
