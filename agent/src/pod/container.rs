@@ -20,6 +20,7 @@ use super::links::Links;
 use super::names::PodName;
 use super::record;
 use super::resources::{self, ResourceError};
+use super::rlimits;
 use super::security::{self, Filter, Ids, SecurityError};
 use super::selinux::{self, Labels};
 use super::spec;
@@ -292,6 +293,10 @@ impl Build<'_> {
         let held = security::capabilities(self.container)?;
         let context = self.container.security_context.as_ref();
         let escalation = context.and_then(|context| context.allow_privilege_escalation);
+        let mut limits = vec![defaults::open_files(own_open_files())];
+        if spec::has_users(pod_spec) {
+            limits.extend(rlimits::for_capabilities(&held));
+        }
         let mut user = User::default();
         user.set_uid(ids.uid).set_gid(ids.gid);
         if !ids.groups.is_empty() {
@@ -306,7 +311,7 @@ impl Build<'_> {
             .set_terminal(Some(self.container.tty))
             .set_capabilities(Some(capability::sets(held)))
             .set_no_new_privileges(Some(escalation != Some(true)))
-            .set_rlimits(Some(vec![defaults::open_files(own_open_files())]))
+            .set_rlimits(Some(limits))
             .set_oom_score_adj(Some(resources::oom_score_adj(
                 pod_spec,
                 self.container,

@@ -8,6 +8,7 @@ use runtime::cgroup::Cgroup;
 use runtime::inspect::{self, InspectError, Row};
 
 use super::actor::{Actor, WAIT_MS_MAX};
+use super::rlimits;
 use super::view::{Limited, RunningContainer, Verdict, View};
 use crate::network::{Bandwidth, NetworkError};
 use crate::node::Node;
@@ -89,11 +90,21 @@ pub(super) async fn inspect(node: &Node, view: &Arc<View>) -> Result<InspectResp
                     });
                 }
             };
+            let mut rows: Vec<IsolationRow> = rows.into_iter().map(row).chain(of_network.clone()).collect();
+            if sandbox.as_ref().is_some_and(|sandbox| sandbox.users.is_some()) {
+                rlimits::mark_ineffective(&mut rows, container.pid);
+            }
+            let selinux = rows.iter_mut().find(|row| row.layer == "selinux");
+            if let Some((row, label)) = selinux.zip(container.unenforced_label) {
+                row.expected = label;
+                "none (this node has no SELinux)".clone_into(&mut row.observed);
+                row.isolated = false;
+            }
             containers.push(ContainerIsolation {
                 container: container.name,
                 pid: container.pid,
                 read_at: Some(now()),
-                rows: rows.into_iter().map(row).chain(of_network.clone()).collect(),
+                rows,
             });
         }
         Ok(containers)
