@@ -12,8 +12,10 @@
 //! Nothing is held open here: mounts live in the pods, and that of an image until no pod has it.
 
 mod image;
+mod inherited;
 mod label;
 pub(crate) mod quota;
+mod request;
 mod size;
 mod subvolume;
 
@@ -38,6 +40,7 @@ use crate::settings::Settings;
 
 use self::label::Label;
 use self::quota::Disk;
+pub(crate) use self::request::Request;
 use self::size::Size;
 
 /// The file that says that the disk is there. It is no uid.
@@ -104,6 +107,8 @@ pub struct Volumes {
     unsynced: Mutex<BTreeSet<String>>,
     /// How large they are, by uid.
     sizes: Mutex<BTreeMap<String, Size>>,
+    /// NAMESPACE/NAME of the claims of inherited volumes, by uid.
+    inherited: Mutex<BTreeMap<String, String>>,
     disk: Disk,
     /// Why those are still there that are to be removed, by uid.
     kept: Mutex<BTreeMap<String, String>>,
@@ -130,6 +135,7 @@ impl Volumes {
             new: Mutex::default(),
             unsynced: Mutex::default(),
             sizes: Mutex::default(),
+            inherited: Mutex::default(),
             disk: Disk::default(),
             kept: Mutex::default(),
             turn: Mutex::default(),
@@ -159,6 +165,7 @@ impl Volumes {
                 removed: false,
                 used: size.bytes,
                 held: size.is_held,
+                claim: String::new(),
             }
         });
         let removed = self.removed().clone().into_iter().map(|uid| NodeVolume {
@@ -166,7 +173,9 @@ impl Volumes {
             removed: true,
             ..NodeVolume::default()
         });
-        removed.chain(there).take(TOLD_MAX).collect()
+        let mut volumes: Vec<NodeVolume> = removed.chain(there).take(TOLD_MAX).collect();
+        self.add_inherited_claims(&mut volumes);
+        volumes
     }
 
     /// Returns once there is something new to tell.
@@ -241,6 +250,9 @@ impl Volumes {
             new.insert(uid.clone());
         }
         drop(new);
+        if locked(&self.inherited).remove(uid).is_some() {
+            self.news.notify_one();
+        }
         Ok(ledger.note_volume(uid, VolumeNote::Made)?)
     }
 
@@ -252,6 +264,7 @@ impl Volumes {
         let mut label = Label {
             claim: claim.to_owned(),
             held_bytes: None,
+            requested_bytes: request::requested_bytes(volume),
         };
         let data = new.join(DATA);
         if volume.image {

@@ -286,3 +286,20 @@ fn the_cluster_hears_of_a_new_volume_only_once_a_power_cut_would_leave_it() {
     publish(node, false).unwrap();
     assert_eq!(node.volumes.told()[0].uid, UID);
 }
+
+#[test]
+fn a_volume_is_offered_for_reattachment_only_until_the_new_cluster_has_used_it() {
+    let light = Light::new();
+    let node = &light.node;
+    let offered = || {
+        node.volumes.find_inherited(&node.ledger);
+        node.volumes.told().remove(0).claim
+    };
+    node.ledger.enter_cluster("original").unwrap();
+    publish(node, false).unwrap();
+    assert_eq!(offered(), "");
+    node.ledger.enter_cluster("restored").unwrap();
+    assert_eq!(offered(), "shop/db");
+    publish(node, true).unwrap();
+    assert_eq!(offered(), "");
+}

@@ -1,6 +1,6 @@
 //! What is remembered of volumes: their directories alone could be those of another disk.
 
-use redb::{ReadableDatabase, ReadableTable};
+use redb::{ReadableDatabase, ReadableTable, WriteTransaction};
 
 use super::{Ledger, LedgerError, VOLUMES};
 
@@ -11,6 +11,8 @@ pub enum VolumeNote {
     Made,
     /// It was to be removed while its disk was away, and is once that is back.
     ToRemove,
+    /// It was created before the node joined its present cluster, and no pod of this cluster has used it.
+    Inherited,
 }
 
 impl VolumeNote {
@@ -18,6 +20,7 @@ impl VolumeNote {
         match self {
             Self::Made => b"",
             Self::ToRemove => b"to remove",
+            Self::Inherited => b"inherited",
         }
     }
 }
@@ -37,9 +40,11 @@ impl Ledger {
     pub fn volume(&self, uid: &str) -> Result<Option<VolumeNote>, LedgerError> {
         let bytes = self.read(VOLUMES, uid)?;
         // What is damaged says at least that there was one.
-        Ok(bytes.map(|bytes| match bytes == VolumeNote::ToRemove.bytes() {
-            true => VolumeNote::ToRemove,
-            false => VolumeNote::Made,
+        Ok(bytes.map(|bytes| {
+            let mut notes = [VolumeNote::ToRemove, VolumeNote::Inherited].into_iter();
+            notes
+                .find(|note| note.bytes() == bytes)
+                .unwrap_or(VolumeNote::Made)
         }))
     }
 
@@ -65,4 +70,20 @@ impl Ledger {
         }
         Ok(uids)
     }
+}
+
+/// Marks all volumes as inherited, except those that are to be removed.
+pub(super) fn mark_inherited(transaction: &WriteTransaction) -> Result<(), LedgerError> {
+    let mut volumes = transaction.open_table(VOLUMES)?;
+    let mut uids = Vec::new();
+    for entry in volumes.iter()? {
+        let (uid, note) = entry?;
+        if note.value() == VolumeNote::Made.bytes() {
+            uids.push(uid.value().to_owned());
+        }
+    }
+    for uid in uids {
+        volumes.insert(&*uid, VolumeNote::Inherited.bytes())?;
+    }
+    Ok(())
 }

@@ -18,6 +18,9 @@ pub(super) struct Label {
     /// The size that an image or a subvolume was given last. The kernel tells that of a project itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) held_bytes: Option<u64>,
+    /// The size that the claim requested when a pod last used the volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) requested_bytes: Option<u64>,
 }
 
 impl Label {

@@ -175,7 +175,12 @@ fn is_ours(project: u32) -> bool {
 /// Has a volume hold `bytes` at most from now on, whatever it holds. Whether the kernel keeps it to that: not where it had files before it
 /// had a project.
 pub(super) fn hold(data: &Path, uid: &str, bytes: u64) -> io::Result<bool> {
-    hold_to(data, uid, bytes, FILES_MIN.max(bytes / BYTES_A_FILE))
+    hold_to(data, uid, bytes, files_for(bytes))
+}
+
+/// The number of inodes that a volume of this size may use.
+pub(crate) fn files_for(bytes: u64) -> u64 {
+    FILES_MIN.max(bytes / BYTES_A_FILE)
 }
 
 /// The same of any directory, with any number of files.

@@ -1,5 +1,5 @@
-//! How much the volumes of this node hold. Where the kernel does not keep them to what was asked for, people are told, and nobody is
-//! ended for it.
+//! Measures the volumes of this node and enforces their size where the kernel can. A volume that exceeds its request is reported.
+//! Its writers are evicted only under disk pressure (`crate::pressure`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use proto::v1::BoundVolume;
 
 use super::label::Label;
-use super::{DATA, VolumeError, Volumes, failed, image, is_uid, locked, names, quota, subvolume};
+use super::{DATA, VolumeError, Volumes, failed, image, is_uid, locked, names, quota, request, subvolume};
 use crate::node::Node;
 use crate::pod::bytes_in;
 
@@ -34,7 +34,11 @@ pub(super) async fn measure(node: Arc<Node>) {
     loop {
         let began = Instant::now();
         let looked = node.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || looked.volumes.measure()).await {
+        let work = tokio::task::spawn_blocking(move || {
+            looked.volumes.find_inherited(&looked.ledger); // the volumes' disk may have been mounted since
+            looked.volumes.measure();
+        });
+        if let Err(error) = work.await {
             tracing::error!(%error, "measuring volumes failed");
         }
         tokio::time::sleep(MEASURE.max(began.elapsed() * SHARE)).await;
@@ -62,6 +66,15 @@ impl Volumes {
         let mut known = locked(&self.sizes);
         if *known != sizes {
             *known = sizes;
+            self.news.notify_one();
+        }
+    }
+
+    /// Updates the reported size of a volume ahead of the periodic measurement.
+    pub(crate) fn record_size(&self, uid: &str, bytes: u64) {
+        let mut sizes = locked(&self.sizes);
+        let size = sizes.entry(uid.to_owned()).or_default();
+        if std::mem::replace(&mut size.bytes, coarse(bytes)) != size.bytes {
             self.news.notify_one();
         }
     }
@@ -100,8 +113,7 @@ impl Volumes {
     /// Has the kernel keep a volume that is published to its size, where it can. One that can't be given its size stays as it is, and
     /// its pods go on.
     pub(crate) fn hold(&self, volume: &BoundVolume) -> Result<(), VolumeError> {
-        // Older controllers do not say how large it is.
-        let bytes = u64::try_from(volume.size).ok().filter(|bytes| *bytes > 0);
+        let bytes = request::requested_bytes(volume);
         let Some(bytes) = bytes.filter(|_| volume.path.is_empty()) else {
             return Ok(());
         };
@@ -113,7 +125,13 @@ impl Volumes {
             size.is_held = is_held;
             self.news.notify_one();
         }
-        Ok(())
+        drop(sizes);
+        let path = self.directory.join(&volume.uid);
+        let mut label = Label::of(&path);
+        match label.requested_bytes.replace(bytes) == Some(bytes) {
+            true => Ok(()),
+            false => label.write(&path),
+        }
     }
 
     /// Whether the kernel keeps it to that.

@@ -5,6 +5,7 @@
 //! without a claim ([`is_to_be_removed`]): it is in no list that could be incomplete.
 
 mod offer;
+pub(crate) mod reattach;
 
 use std::collections::BTreeSet;
 

@@ -127,8 +127,9 @@ impl Trial {
         let volume = match (offer.there.iter().find(has_it), offer.class) {
             (Some(_), _) if offer.is_bound => return Ok(()),
             (Some(volume), _) => (*volume).clone(),
-            (None, Some(class)) if !node.is_empty() => {
-                new_volume(&claim, class, node, self.state.revision, self.time)
+            (None, Some(class)) if !node.is_empty() && offer.orphan.is_none_or(|data| data.node == node) => {
+                let existing = offer.orphan.map(|data| data.uid);
+                new_volume(&claim, class, node, existing, self.state.revision, self.time)
             }
             (None, _) => {
                 let nodes = offer.nodes(&self.state).unwrap_or_default();
@@ -388,16 +389,19 @@ fn size(claim: &PersistentVolumeClaim) -> BTreeMap<String, Quantity> {
     requests.unwrap_or_default()
 }
 
-/// On a node's disk. Its uid is of the claim and the revision: no later one finds old files.
+/// Builds the PersistentVolume for a directory on a node's disk. `existing` is the uid of a directory to reattach. Otherwise the
+/// uid derives from the claim and the revision, so that the volume starts empty.
 fn new_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     node: &str,
+    existing: Option<&str>,
     revision: u64,
     time: proto::Timestamp,
 ) -> PersistentVolume {
     let claim_uid = claim.metadata.as_ref().map_or("", |meta| &meta.uid);
-    let uid = identity::uid(&["volume", claim_uid, &revision.to_string()]);
+    let fresh = || identity::uid(&["volume", claim_uid, &revision.to_string()]);
+    let uid = existing.map_or_else(fresh, str::to_owned);
     let is_there = NodeSelectorRequirement {
         key: HOSTNAME.to_owned(),
         operator: "In".to_owned(),
@@ -438,6 +442,7 @@ fn new_volume(
         }),
         status: Some(PersistentVolumeStatus {
             image: storage_class::makes_images(class),
+            made: existing.is_some(),
             ..PersistentVolumeStatus::default()
         }),
         ..PersistentVolume::default()

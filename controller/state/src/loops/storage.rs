@@ -57,9 +57,10 @@ fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeC
     if offer.is_bound || !offer.is_immediate {
         return;
     }
-    let node = match offer.there.is_empty() {
-        false => String::new(), // wherever that is
-        true => match roomiest(view) {
+    let node = match offer.orphan {
+        Some(orphan) => orphan.node.to_owned(),
+        None if !offer.there.is_empty() => String::new(), // wherever that is
+        None => match roomiest(view) {
             Some(node) => node,
             None => return look.again(Some(view.now.saturating_add(AGAIN_MS))),
         },

@@ -9,6 +9,7 @@ use model::{Kind, quantity};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
 
 use super::is_bound;
+use super::reattach::Orphan;
 use crate::key::ObjectKey;
 use crate::record::millis;
 use crate::store::State;
@@ -24,6 +25,8 @@ pub(crate) struct Offer<'a> {
     pub(crate) is_bound: bool,
     /// Makes one where none of those can be had.
     pub(crate) class: Option<&'a StorageClass>,
+    /// Existing data of the claim. The class creates the PersistentVolume for this data instead of provisioning an empty one.
+    pub(crate) orphan: Option<Orphan<'a>>,
     /// It is to have one before it has pods.
     pub(crate) is_immediate: bool,
 }
@@ -31,6 +34,9 @@ pub(crate) struct Offer<'a> {
 impl Offer<'_> {
     /// Where pods can have it; none: anywhere.
     pub(crate) fn nodes(&self, state: &State) -> Option<BTreeSet<String>> {
+        if let Some(orphan) = self.orphan {
+            return Some([orphan.node.to_owned()].into());
+        }
         if self.class.is_some() {
             return None;
         }
@@ -49,6 +55,7 @@ impl State {
             there: vec![volume],
             is_bound,
             class: None,
+            orphan: None,
             is_immediate: true,
         };
         if let Some(volume) = self.volume_of(claim) {
@@ -66,16 +73,29 @@ impl State {
                 .ok_or_else(|| "it names no storageClassName, and no class is the default".to_owned())?,
         };
         let class = self.class(class_name);
-        let there = self.fitting(claim, spec, class_name);
+        let mut there = self.fitting(claim, spec, class_name);
         // A volume that is made has no labels to be chosen by.
         let makes = class.filter(|class| makes_volumes(class) && spec.selector.is_none());
         if there.is_empty() && makes.is_none() {
             return Err(self.lack(class_name, class));
         }
+        // A PersistentVolume whose claimRef names the claim is an administrator's choice, and takes precedence.
+        let is_reserved = there.first().is_some_and(|volume| {
+            let spec = volume.spec.as_ref();
+            spec.is_some_and(|spec| spec.claim_ref.is_some())
+        });
+        let orphan = match makes {
+            Some(_) if !is_reserved => self.orphan_for(claim)?,
+            _ => None,
+        };
+        if orphan.is_some() {
+            there.clear();
+        }
         Ok(Offer {
             there,
             is_bound: false,
             class: makes,
+            orphan,
             is_immediate: class.is_none_or(is_immediate),
         })
     }

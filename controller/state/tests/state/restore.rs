@@ -14,6 +14,8 @@ use crate::properties::any_command;
 use crate::simulation::Cluster;
 use crate::support::*;
 
+mod reattach;
+
 /// The commands that restore these parts, the first at this time.
 fn restoring(id: &str, now: i64, parts: &[Vec<u8>]) -> Vec<Command> {
     let mut commands: Vec<Command> = (0..)

@@ -1,0 +1,80 @@
+//! Claims that were provisioned after a backup find their data after the restore.
+
+use model::object::from;
+use proto::v1::NodeVolume;
+use state::{SCHEMA_LEVEL, State};
+
+use super::restored_into;
+use crate::support::*;
+use crate::volumes::{claim, having, node_says, nodes, place, volumes};
+
+/// A restored cluster whose two nodes have not joined yet, with the unbound claim `db` and its pod `a`.
+fn restored() -> State {
+    let mut source = nodes(&["n1", "n2"]);
+    let objects = vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))];
+    run(&mut source, 1, objects);
+    let mut target = cluster();
+    raise(&mut target, SCHEMA_LEVEL);
+    restored_into(target, &source)
+}
+
+/// Joins a node that has these volumes, each given by its uid and its claim.
+fn rejoin(state: &mut State, node: &str, volumes: &[(&str, &str)]) {
+    let volumes = volumes.iter().map(|(uid, claim)| NodeVolume {
+        uid: (*uid).to_owned(),
+        claim: (*claim).to_owned(),
+        ..NodeVolume::default()
+    });
+    applied(&state.apply(&join(6000, node)));
+    applied(&state.apply(&node_says(6000, node, |status| {
+        status.volumes = volumes.collect()
+    })));
+    make_ready(state, node);
+}
+
+#[test]
+fn a_claim_waits_for_the_node_with_its_data_and_is_reattached() {
+    let mut state = restored();
+    rejoin(
+        &mut state,
+        "n1",
+        &[("other", "shop/db"), ("../path", "default/db")],
+    );
+    let waiting = place(&mut state);
+    assert!(
+        waiting[0].contains("has not joined since the restore (n2)"),
+        "{waiting:?}"
+    );
+    assert!(volumes(&state).is_empty());
+
+    rejoin(&mut state, "n2", &[("old", "default/db")]);
+    let (_, message) = refused(&state.apply(&transaction(6001, vec![bind("a", "n1")])));
+    assert!(message.ends_with("its data are on n2"), "{message}");
+    assert_eq!(place(&mut state), [""; 0]);
+    assert_eq!(get_pod(&state, "a").spec.unwrap().node_name, "n2");
+    let volume = volumes(&state).remove(0);
+    assert_eq!(volume.metadata.unwrap().uid, "old");
+    assert!(volume.status.unwrap().made, "the agent must not create it");
+}
+
+#[test]
+fn a_claim_with_two_candidate_volumes_waits_and_names_both() {
+    let mut state = restored();
+    rejoin(&mut state, "n1", &[("one", "default/db")]);
+    rejoin(&mut state, "n2", &[("two", "default/db")]);
+    let waiting = place(&mut state);
+    assert!(
+        waiting[0].contains("volumes/one/data on n1 and volumes/two/data on n2"),
+        "{waiting:?}"
+    );
+}
+
+#[test]
+fn deleting_a_lost_node_lets_provisioning_continue() {
+    let mut state = restored();
+    rejoin(&mut state, "n1", &[]);
+    assert_eq!(place(&mut state).len(), 1);
+    run(&mut state, 7000, vec![delete("Node", "n2")]);
+    assert_eq!(place(&mut state), [""; 0]);
+    assert!(!volumes(&state).remove(0).status.unwrap().made);
+}
