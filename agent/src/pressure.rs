@@ -2,16 +2,18 @@
 //! Eviction").
 //!
 //! First goes what nobody runs: files of pods that have ended, images that no pod uses, logs of pods that are gone or have ended.
-//! Then one pod after the other is evicted, each only when the one before has let go of everything and that was not enough. Claims
-//! are never touched, and count for no pod.
+//! Then pods are evicted one at a time, each only if the previous eviction did not free enough. The writers of a
+//! PersistentVolumeClaim that exceeds its request are evicted first. The data of a claim is never deleted.
 
+mod claims;
 mod thresholds;
 mod victim;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use proto::v1::Pod;
@@ -24,10 +26,11 @@ use crate::node_status::meminfo;
 use crate::pod::{self, Handle};
 use crate::pods::Pods;
 use crate::settings::Settings;
+use crate::volumes::Request;
 use crate::{desired, events, garbage};
 pub use thresholds::Thresholds;
 use thresholds::{Signal, Supply, Threshold};
-use victim::Candidate;
+use victim::{Candidate, Victim};
 
 /// From one look to the next: two small reads. Also what the kernel gets to count what an evicted pod has freed.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -45,6 +48,19 @@ pub(crate) struct Pressure {
     pub(crate) memory: Option<String>,
     /// Of bytes or inodes.
     pub(crate) disk: Option<String>,
+}
+
+/// The state of one period of pressure, which lasts until a long break.
+#[derive(Debug, Default)]
+struct Episode {
+    /// Its start, in Unix seconds.
+    since: i64,
+    /// The requests of the volumes on the node's disk, by uid.
+    requests: BTreeMap<String, Request>,
+    /// The first measurement of each pod, by resource and uid.
+    baselines: BTreeMap<&'static str, BTreeMap<String, u64>>,
+    /// The warning that no pod can be evicted has been logged.
+    is_stalemate_logged: bool,
 }
 
 impl Pressure {
@@ -76,8 +92,8 @@ pub(crate) fn at_start(settings: &Settings) -> Pressure {
 pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
     let short = Notify::new();
     let relief = async {
-        // Since when the node has been short without a long break, in seconds, and when it last was.
-        let mut spell: Option<(i64, Instant)> = None;
+        // The current episode, and the last time at which a threshold was passed.
+        let mut current: Option<(Arc<Mutex<Episode>>, Instant)> = None;
         // Before their actors have looked nothing is known of pods, and whichever is known first would be evicted.
         if tokio::time::timeout(PAUSE, known(&pods)).await.is_err() {
             tracing::warn!("of some pods nothing is known yet: under pressure others are evicted");
@@ -85,10 +101,15 @@ pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
         loop {
             short.notified().await;
             let lasts = node.settings.thresholds.lasts.max(PAUSE + CLEARED_MAX);
-            let going_on = spell.filter(|(_, last)| last.elapsed() < lasts);
-            let since = going_on.map_or_else(|| events::now().seconds, |(since, _)| since);
-            let pause = relieve(&node, &pods, since).await;
-            spell = Some((since, Instant::now()));
+            let episode = match current.filter(|(_, last)| last.elapsed() < lasts) {
+                Some((episode, _)) => episode,
+                None => Arc::new(Mutex::new(Episode {
+                    since: events::now().seconds,
+                    ..Episode::default()
+                })),
+            };
+            let pause = relieve(&node, &pods, &episode).await;
+            current = Some((episode, Instant::now()));
             tokio::time::sleep(pause).await;
         }
     };
@@ -146,9 +167,8 @@ fn supply(settings: &Settings, signal: Signal) -> Option<Supply> {
     (all > 0).then_some(Supply { free, all })
 }
 
-/// Frees something of the first thing that is short and of which something can be freed; how long to wait then. `since`: when the node
-/// began to be short, in seconds.
-async fn relieve(node: &Arc<Node>, pods: &Arc<Pods>, since: i64) -> Duration {
+/// Frees some of the first resource that is under pressure and can be freed. Returns the time to wait before the next attempt.
+async fn relieve(node: &Arc<Node>, pods: &Arc<Pods>, episode: &Arc<Mutex<Episode>>) -> Duration {
     let all = &node.settings.thresholds.all;
     let mut pause = INTERVAL;
     for threshold in all
@@ -163,28 +183,37 @@ async fn relieve(node: &Arc<Node>, pods: &Arc<Pods>, since: i64) -> Duration {
         ended.iter().for_each(Handle::clear);
         cleared(&ended).await;
         let (of_node, of_pods, one) = (node.clone(), pods.clone(), threshold.clone());
+        let shared = Arc::clone(episode);
         let found = tokio::task::spawn_blocking(move || {
             if one.signal != Signal::Memory {
                 remove_unused(&of_node, &of_pods, &one);
             }
             let is_short = is_passed(&of_node.settings, &one);
-            is_short.then(|| victim::next(one.signal, candidates(&of_node, &of_pods, one.signal, since)))
+            let mut episode = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            is_short.then(|| choose_victim(&of_node, &of_pods, &one, &mut episode))
         });
         match found.await {
             Ok(None) => {}
             // Measuring may have taken a while.
             Ok(Some(Some(_))) if !is_passed(&node.settings, threshold) => {}
-            Ok(Some(Some(victim))) => {
-                let Some(pod) = pods.handle(&victim.uid) else {
+            Ok(Some(Some(Victim { uid, message }))) => {
+                let Some(pod) = pods.handle(&uid) else {
                     continue;
                 };
-                let message = victim::message(threshold, &victim);
-                tracing::warn!(uid = victim.uid, message, "evicting a pod");
+                tracing::warn!(uid, message, "evicting a pod");
                 pod.evict(message);
                 cleared(&[pod]).await;
                 return INTERVAL;
             }
-            Ok(Some(None)) => pause = PAUSE,
+            Ok(Some(None)) => {
+                let mut episode = episode.lock().unwrap_or_else(PoisonError::into_inner);
+                if !std::mem::replace(&mut episode.is_stalemate_logged, true) {
+                    tracing::warn!(
+                        "{threshold}, but no pod is evicted: none that may be evicted is at fault"
+                    );
+                }
+                pause = PAUSE;
+            }
             Err(error) => {
                 tracing::error!(%error, "looking for a pod to evict failed");
                 pause = PAUSE;
@@ -245,6 +274,33 @@ fn remove_unused(node: &Node, pods: &Pods, threshold: &Threshold) {
     {
         tracing::warn!(%error, "failed to remove logs of pods that have ended");
     }
+}
+
+/// Measures the pods and the volumes, and chooses the next pod to evict.
+fn choose_victim(node: &Node, pods: &Pods, threshold: &Threshold, episode: &mut Episode) -> Option<Victim> {
+    let signal = threshold.signal;
+    let candidates = candidates(node, pods, signal, episode.since);
+    let overuse = match signal {
+        Signal::Memory => Vec::new(),
+        Signal::Disk | Signal::Inodes => {
+            let data_dir = &node.settings.data_dir;
+            claims::overuse(
+                &node.volumes,
+                data_dir,
+                &pods.desired(),
+                &mut episode.requests,
+                signal,
+            )
+        }
+    };
+    let baselines = episode.baselines.entry(signal.resource()).or_default();
+    victim::choose(
+        threshold,
+        supply(&node.settings, signal)?,
+        candidates,
+        overuse,
+        baselines,
+    )
 }
 
 /// Pods that may be evicted, with what they use. One that is being deleted is among them: its grace may be an hour.

@@ -87,6 +87,60 @@ fn who_fills_the_disk_is_evicted_and_the_node_takes_pods_again() {
 }
 
 #[test]
+fn the_writer_of_an_oversized_claim_is_evicted_and_other_pods_and_its_data_stay() {
+    if !can_run(
+        "the_writer_of_an_oversized_claim_is_evicted_and_other_pods_and_its_data_stay",
+        TOOLS,
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.kill("node-1");
+    let [_, data, _] = leaks::directories(&cluster.name);
+    let disk = SmallDisk::over(&Path::new(&data).join("node-1/data"), "96m");
+    start_agent(&cluster, "nodefs.available<40Mi", "0");
+    let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: small}, \
+                 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}\n";
+    let writer = pod("writer", "", "").replace("emptyDir: {}", "persistentVolumeClaim: {claimName: small}");
+    cluster.apply(&[claim, &writer, &pod("innocent", "", "")].concat());
+    let write = |name: &str, mebibytes: u32| {
+        cluster.ready(name);
+        let script = format!("busybox fallocate -l {mebibytes}M /data/file");
+        cluster.ctl(&["exec", name, "--", "sh", "-c", &script])
+    };
+    assert_eq!(write("innocent", 4).code, 0);
+    write("writer", 60); // the eviction may interrupt the exec
+    let message = text(
+        &evicted(&cluster, "writer", "ephemeral-storage"),
+        "/status/message",
+    );
+    assert!(
+        message.contains("PersistentVolumeClaim default/small"),
+        "{message}"
+    );
+    wait_for("`ctl why` to name the claim", SOON, || {
+        let why = cluster.ctl(&["why", "node/node-1"]).stdout;
+        why.contains("pvc/small in default uses about").then_some(())
+    });
+
+    // The agent logs that it found no pod to evict, also after a restart that follows the writer's deletion.
+    cluster.ok(&["delete", "pod/writer"]);
+    cluster.kill("node-1");
+    let [.., logs] = leaks::directories(&cluster.name);
+    let rounds = || {
+        let log = std::fs::read_to_string(Path::new(&logs).join("node-1.log")).expect("the agent's log");
+        log.matches("no pod is evicted").count()
+    };
+    let before = rounds();
+    start_agent(&cluster, "nodefs.available<40Mi", "0");
+    wait_for("an eviction round", SOON, || (rounds() > before).then_some(()));
+    assert!(is_ready(&cluster.get("pod/innocent")));
+    assert!(disk.free() < 40 << 20, "the claim's data is kept");
+    cluster.ok(&["delete", "pod/innocent"]);
+    cluster.stop("node-1");
+}
+
+#[test]
 fn a_node_that_is_short_of_memory_evicts_in_order_and_takes_no_pods() {
     if !can_run(
         "a_node_that_is_short_of_memory_evicts_in_order_and_takes_no_pods",

@@ -1,11 +1,12 @@
 //! Which pod is evicted next (Kubernetes, "Node-pressure Eviction", Pod selection for kubelet eviction). Pure.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use model::kinds::priority_class::CRITICAL;
 use model::quantity::Amount;
 
-use super::thresholds::{Signal, Threshold};
+use super::thresholds::{Signal, Supply, Threshold};
 
 /// Less of the disk than this a pod has by being there. Deviation: a kubelet ends pods whose end frees nothing, and so all of them
 /// where claims or others' files fill the disk.
@@ -23,35 +24,119 @@ pub(super) struct Candidate {
     pub(super) requests: u64,
 }
 
-/// Of those that use more than they request the least important, and of them who is most above; then the others in the same order.
-pub(super) fn next(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
-    let least = match signal {
+/// A PersistentVolumeClaim that uses more than it requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Overuse {
+    /// NAMESPACE/NAME.
+    pub(super) claim: String,
+    pub(super) uses: u64,
+    pub(super) requests: u64,
+    /// Uids of the pods that mount it read-write.
+    pub(super) writers: Vec<String>,
+}
+
+impl Overuse {
+    fn excess(&self) -> u64 {
+        self.uses.saturating_sub(self.requests)
+    }
+}
+
+/// A pod to evict, and the message for its status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Victim {
+    pub(super) uid: String,
+    pub(super) message: String,
+}
+
+/// Chooses the next pod to evict. `baselines` keeps the first usage that was seen of each pod while the pressure lasts.
+///
+/// The writers of oversized claims are evicted first, the largest excess first. Their eviction frees nothing, so the node stays
+/// under pressure. If their excess explains the shortage, other pods are not at fault: such a pod is evicted only if it is
+/// filling the remaining space, that is, if it has grown by more than is still free.
+pub(super) fn choose(
+    threshold: &Threshold,
+    supply: Supply,
+    mut candidates: Vec<Candidate>,
+    mut overuse: Vec<Overuse>,
+    baselines: &mut BTreeMap<String, u64>,
+) -> Option<Victim> {
+    overuse.sort_by_key(|volume| Reverse(volume.excess()));
+    let mut without_excess = supply;
+    for volume in &overuse {
+        if !threshold.is_passed(without_excess) {
+            break;
+        }
+        let writers = candidates.iter().filter(|pod| volume.writers.contains(&pod.uid));
+        if let Some(writer) = writers
+            .filter(|pod| pod.priority < CRITICAL)
+            .min_by_key(|pod| pod.priority)
+        {
+            return Some(victim(threshold, writer, Some(volume)));
+        }
+        without_excess.free = without_excess.free.saturating_add(volume.excess());
+    }
+    let written_by = |uid: &str| -> Vec<&Overuse> {
+        let writes = |volume: &&Overuse| volume.writers.iter().any(|writer| writer == uid);
+        overuse.iter().filter(writes).collect()
+    };
+    if !threshold.is_passed(without_excess) {
+        let growth_max = supply.free.max(least(threshold.signal));
+        let mut current = BTreeMap::new();
+        candidates.retain_mut(|pod| {
+            let excess: u64 = written_by(&pod.uid).into_iter().map(Overuse::excess).sum();
+            pod.uses = pod.uses.saturating_add(excess);
+            let baseline = baselines.get(&pod.uid).copied().unwrap_or(pod.uses);
+            current.insert(pod.uid.clone(), baseline);
+            (excess > 0 || pod.uses > pod.requests) && pod.uses.saturating_sub(baseline) > growth_max
+        });
+        *baselines = current;
+    }
+    let pod = next(threshold.signal, candidates)?;
+    Some(victim(threshold, &pod, written_by(&pod.uid).first().copied()))
+}
+
+/// The smallest usage that makes an eviction worthwhile.
+fn least(signal: Signal) -> u64 {
+    match signal {
         Signal::Memory => 1,
         Signal::Disk => BYTES_MIN,
         Signal::Inodes => INODES_MIN,
-    };
+    }
+}
+
+/// Ranks like the kubelet: pods above their request first, then by lowest priority, then by largest excess.
+fn next(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
     let candidates = candidates.into_iter();
-    let possible = candidates.filter(|pod| pod.priority < CRITICAL && pod.uses >= least);
+    let possible = candidates.filter(|pod| pod.priority < CRITICAL && pod.uses >= least(signal));
     possible.min_by_key(|pod| {
         let above = i128::from(pod.uses) - i128::from(pod.requests);
         (above <= 0, pod.priority, Reverse(above))
     })
 }
 
-/// What the status of an evicted pod says; it begins as the kubelet's does.
-pub(super) fn message(threshold: &Threshold, victim: &Candidate) -> String {
+/// The message begins like the kubelet's. `volume` is the oversized claim that the pod writes to.
+fn victim(threshold: &Threshold, pod: &Candidate, volume: Option<&Overuse>) -> Victim {
     let kib = |bytes: u64| {
         let rounded = i64::try_from(bytes.div_ceil(1 << 10) << 10).unwrap_or(i64::MAX);
         Amount::from_units(rounded).binary()
     };
-    let own = match threshold.signal {
-        Signal::Inodes => format!("had {} files", victim.uses),
-        Signal::Memory | Signal::Disk => {
-            format!("used {} and requests {}", kib(victim.uses), kib(victim.requests))
-        }
+    let usage = |uses: u64, requests: u64| match threshold.signal {
+        Signal::Inodes => format!("had {uses} files"),
+        Signal::Memory | Signal::Disk => format!("used {} and requests {}", kib(uses), kib(requests)),
+    };
+    let cause = match volume {
+        None => usage(pod.uses, pod.requests),
+        Some(volume) => format!(
+            "writes to the PersistentVolumeClaim {}, which {}. The claim's data is kept",
+            volume.claim,
+            usage(volume.uses, volume.requests)
+        ),
     };
     let resource = threshold.signal.resource();
-    format!("The node was low on resource: {resource}. Its {threshold}; the pod {own}.")
+    Victim {
+        uid: pod.uid.clone(),
+        message: format!("The node was low on resource: {resource}. Its {threshold}; the pod {cause}."),
+    }
 }
 
 #[cfg(test)]
@@ -94,6 +179,58 @@ mod tests {
                 "at its request"
             ]
         );
+    }
+
+    /// Chooses on a disk that needs 100 MiB free. Pods are (uid, usage), claims are (writer, excess); all sizes are in MiB.
+    fn chosen(
+        free: u64,
+        pods: &[(&str, u64)],
+        claims: &[(&str, u64)],
+        baselines: &mut BTreeMap<String, u64>,
+    ) -> Option<String> {
+        let candidates = pods.iter().map(|(uid, uses)| Candidate {
+            uid: (*uid).to_owned(),
+            priority: 0,
+            uses: uses << 20,
+            requests: 0,
+        });
+        let overuse = claims.iter().map(|(writer, excess)| Overuse {
+            claim: format!("default/{writer}"),
+            uses: (excess + 1) << 20,
+            requests: 1 << 20,
+            writers: vec![(*writer).to_owned()],
+        });
+        let supply = Supply {
+            free: free << 20,
+            all: 1 << 30,
+        };
+        let threshold = "nodefs.available<100Mi".parse().unwrap();
+        choose(
+            &threshold,
+            supply,
+            candidates.collect(),
+            overuse.collect(),
+            baselines,
+        )
+        .map(|victim| victim.uid)
+    }
+
+    #[test]
+    fn others_are_spared_while_an_oversized_claim_explains_the_shortage_unless_they_fill_the_rest() {
+        let claims = [("slightly-over", 2), ("writer", 500)];
+        let mut baselines = BTreeMap::new();
+        let mut round = |free, pods: &[_]| chosen(free, pods, &claims, &mut baselines);
+        let all = [("innocent", 50), ("slightly-over", 0), ("writer", 0)];
+        assert_eq!(round(40, &all).as_deref(), Some("writer"));
+        assert_eq!(round(40, &all[..2]), None);
+        assert_eq!(round(30, &[("innocent", 60)]), None);
+        assert_eq!(round(10, &[("innocent", 80)]).as_deref(), Some("innocent"));
+    }
+
+    #[test]
+    fn eviction_continues_if_an_oversized_claim_does_not_explain_the_shortage() {
+        let victim = chosen(40, &[("greedy", 700)], &[("evicted", 5)], &mut BTreeMap::new());
+        assert_eq!(victim.as_deref(), Some("greedy"));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Claims and volumes: where the data are, who has them, and what keeps what is to go.
 
+use std::cmp::Reverse;
+
 use model::kinds::persistent_volume::{home, is_own, own_path};
 use model::kinds::persistent_volume_claim::{BOUND, STORAGE};
 use model::{Kind, object, quantity};
@@ -145,11 +147,54 @@ impl Look<'_> {
         }
     }
 
-    /// Data on a node that no volume of the cluster is for, as after a restore: they stay until somebody removes them.
+    /// PersistentVolumeClaims on a node that use more space than they request.
+    pub(super) fn oversized_volumes(&self, node: &Node) -> Option<Cause> {
+        let status = node.status.as_ref()?;
+        let unenforced = status
+            .volumes
+            .iter()
+            .filter(|volume| !volume.held && volume.used > 0);
+        let oversized = unenforced.filter_map(|reported| {
+            let spec = self
+                .volume_named(&self.state.key_by_uid(&reported.uid)?.name)?
+                .spec?;
+            let (claim, size) = (spec.claim_ref?, spec.capacity.get(STORAGE)?);
+            let excess = reported.used.saturating_sub(quantity::of(size).ok()?.bytes());
+            (excess > 0).then(|| {
+                let (used, requested) = (show_bytes(reported.used), &size.text);
+                let text = format!(
+                    "pvc/{} in {} uses about {used} of {requested}",
+                    claim.name, claim.namespace
+                );
+                (Reverse(excess), text)
+            })
+        });
+        let mut oversized: Vec<_> = oversized.collect();
+        oversized.sort_unstable();
+        let oversized: Vec<String> = oversized.into_iter().map(|(_, text)| text).collect();
+        let severity = match holds(&status.conditions, "DiskPressure") {
+            true => Severity::Error,
+            false => Severity::Info,
+        };
+        let subject = format!("node/{}", node.metadata.as_ref()?.name);
+        let message = format!("claims exceed their request: {}", names(&oversized));
+        let hint = "Bulkhead never deletes this data: remove files from the volume, delete the claim, or enlarge the disk";
+        (!oversized.is_empty()).then(|| cause(severity, &subject, "VolumeOverRequest", message).hint(hint))
+    }
+
+    /// Data on a node that has no PersistentVolume, for example after a restore. The data stays until a user removes it.
     pub(super) fn left_volumes(&self, node: &Node) -> Option<Cause> {
         let told = node.status.iter().flat_map(|status| &status.volumes);
         let left = told.filter(|told| !told.removed && self.state.key_by_uid(&told.uid).is_none());
-        let left: Vec<String> = left.map(|told| own_path(&told.uid)).collect();
+        let left: Vec<String> = left
+            .map(|told| match told.claim.as_str() {
+                "" => own_path(&told.uid),
+                claim => format!(
+                    "{} (a new claim {claim} is reattached to it)",
+                    own_path(&told.uid)
+                ),
+            })
+            .collect();
         let name = node.metadata.as_ref().map_or("", |meta| &meta.name);
         let message = format!("it has data that no PersistentVolume is for: {}", names(&left));
         let told = cause(Severity::Info, &format!("node/{name}"), "VolumesLeft", message);
