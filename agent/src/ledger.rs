@@ -5,11 +5,14 @@
 //! come out of a part of the machine's that this ledger has claimed for itself (`claim`), so that two agents of one
 //! machine never hand out the same.
 //!
-//! An entry that is damaged costs what it said and nothing else: a controller tells it again with its first word.
+//! The file is verified when it is opened (`integrity`), and a damaged file is rebuilt (`pod::recover`). An entry that cannot be
+//! decoded is skipped until a controller sends it again.
 
 mod allot;
 mod change;
 mod claim;
+mod integrity;
+mod restore;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +29,7 @@ use serde::{Deserialize, Serialize};
 pub use allot::Want;
 pub use change::Change;
 pub use claim::{CLAIMS, ClaimError};
+pub use integrity::Damage;
 pub use volume::VolumeNote;
 
 use self::allot::{Pool, Taken};
@@ -55,9 +59,6 @@ const CLUSTER: &str = "cluster";
 /// Last address handed out: the next search begins behind it.
 const ADDRESS: &str = "address";
 
-/// Memory for pages of the file: a node's whole ledger is some hundred kilobytes.
-const CACHE_BYTES: usize = 512 << 10;
-
 /// Why the ledger did not do it. Nothing was changed then.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
@@ -66,6 +67,16 @@ pub enum LedgerError {
     InUse {
         /// The file.
         path: String,
+    },
+    /// A damaged file could not be renamed.
+    #[error(
+        "{path} is damaged and cannot be renamed: remove it, and the agent rebuilds it at its next start"
+    )]
+    SetAside {
+        /// The file.
+        path: String,
+        /// The cause.
+        source: std::io::Error,
     },
     /// The file or the disk.
     #[error("the ledger failed")]
@@ -126,18 +137,13 @@ pub struct Items {
 pub struct Ledger {
     database: Database,
     pool: Pool,
+    damage: Option<Damage>,
 }
 
 impl Ledger {
     /// Opens or makes the ledger. `claims` is the directory that all agents of the machine share.
     pub fn open(path: &Path, claims: &Path) -> Result<Self, LedgerError> {
-        let opened = Database::builder().set_cache_size(CACHE_BYTES).create(path);
-        let database = opened.map_err(|error| match error {
-            redb::DatabaseError::DatabaseAlreadyOpen => LedgerError::InUse {
-                path: path.display().to_string(),
-            },
-            error => error.into(),
-        })?;
+        let (database, damage) = integrity::open(path)?;
         let transaction = database.begin_write()?;
         for table in [VALUES, PODS, CONFIG_MAPS, ITEMS, SLOTS, RECORDS, VOLUMES] {
             transaction.open_table(table)?;
@@ -152,7 +158,13 @@ impl Ledger {
         Ok(Self {
             database,
             pool: Pool::of_part(part),
+            damage,
         })
+    }
+
+    /// The damage that `open` found, if it had to start with an empty file.
+    pub fn damage(&self) -> Option<&Damage> {
+        self.damage.as_ref()
     }
 
     /// The cluster that this node is in. When it is another one than before, what that one desired is forgotten: its pods
@@ -171,6 +183,7 @@ impl Ledger {
             for name in [REVISION, FACTS, PEERS, ITEMS_REVISION] {
                 values.remove(name)?;
             }
+            volume::mark_inherited(&transaction)?;
         }
         put_value(&transaction, CLUSTER, id.as_bytes())?;
         Ok(transaction.commit()?)

@@ -279,3 +279,107 @@ fn a_new_pod_outlives_a_crash_from_its_allotment_on_and_any_other_change_at_once
         assert_eq!(after_a_crash(), (9, vec![pod("b")]));
     }
 }
+
+/// Fills a ledger with every kind of entry, closes it cleanly, and returns the bytes of its file.
+fn closed_ledger(place: &Place) -> Vec<u8> {
+    let ledger = place.open().unwrap();
+    ledger.put_facts(&facts()).unwrap();
+    let change = Change {
+        revision: Some(7),
+        pods: vec![pod("a")],
+        config_maps: vec![map("settings")],
+        ..Change::default()
+    };
+    ledger.commit(&change).unwrap();
+    ledger.allot("a", ALL).unwrap();
+    ledger.put_record("a", b"the record").unwrap();
+    drop(ledger);
+    std::fs::read(place.top.path().join("ledger.redb")).unwrap()
+}
+
+#[test]
+fn a_flipped_bit_or_a_truncated_file_is_set_aside() {
+    let place = Place::new();
+    let whole = closed_ledger(&place);
+    let flipped = |text: &[u8]| {
+        let mut bytes = whole.clone();
+        let positions = whole
+            .windows(text.len())
+            .enumerate()
+            .filter(|(_, found)| *found == text);
+        positions.for_each(|(position, _)| bytes[position] ^= 1);
+        bytes
+    };
+    let path = place.top.path().join("ledger.redb");
+    for damaged in [
+        flipped(b"the record"),
+        flipped(b"redb"),
+        whole[..whole.len() / 2].to_vec(),
+        Vec::new(),
+    ] {
+        std::fs::write(&path, &damaged).unwrap();
+        let ledger = place.open().unwrap();
+        assert!(ledger.damage().unwrap().moved_to.is_file());
+        assert_eq!(
+            (ledger.pods().unwrap(), ledger.record("a").unwrap()),
+            (vec![], None)
+        );
+        drop(ledger);
+        assert_eq!(place.open().unwrap().damage(), None);
+    }
+}
+
+#[test]
+#[ignore = "takes minutes; run it after upgrading redb"]
+fn no_flipped_bit_in_a_page_header_is_believed_or_stops_the_agent() {
+    let place = Place::new();
+    let whole = closed_ledger(&place);
+    let path = place.top.path().join("ledger.redb");
+    let contents = |ledger: &Ledger| {
+        let entries = (
+            ledger.pods().unwrap(),
+            ledger.slot("a").unwrap(),
+            ledger.record("a").unwrap(),
+        );
+        (
+            entries,
+            ledger.facts().unwrap(),
+            ledger.config_maps().unwrap(),
+            ledger.revision().unwrap(),
+        )
+    };
+    let expected = contents(&place.open().unwrap());
+    let pages = whole
+        .chunks(4096)
+        .enumerate()
+        .filter(|(_, page)| page.iter().any(|byte| *byte != 0));
+    let positions = pages
+        .flat_map(|(number, _)| (0..if number == 0 { 320 } else { 96 }).map(move |at| number * 4096 + at));
+    for position in positions {
+        for bit in [0x01, 0x80] {
+            let mut damaged = whole.clone();
+            damaged[position] ^= bit;
+            std::fs::write(&path, &damaged).unwrap();
+            let ledger = place
+                .open()
+                .unwrap_or_else(|error| panic!("byte {position}: {error:?}"));
+            assert!(
+                ledger.damage().is_some() || contents(&ledger) == expected,
+                "byte {position}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_restored_slot_is_reserved_and_never_shared() {
+    let place = Place::new();
+    let ledger = place.open().unwrap();
+    ledger.put_facts(&facts()).unwrap();
+    let running = ledger.allot("a", ALL).unwrap();
+    assert!(!ledger.restore_slot("b", &running).unwrap());
+    ledger.release("a").unwrap();
+    assert!(ledger.restore_slot("b", &running).unwrap());
+    let new = ledger.allot("c", ALL).unwrap();
+    assert!(new.ids != running.ids && new.categories != running.categories);
+}

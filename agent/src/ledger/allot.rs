@@ -76,6 +76,16 @@ impl Taken {
         }
     }
 
+    pub(super) fn overlaps(&self, slot: &Slot) -> bool {
+        slot.ids.is_some_and(|ids| self.starts.contains(&ids.start))
+            || slot
+                .address
+                .is_some_and(|address| self.addresses.contains(&address))
+            || slot
+                .categories
+                .is_some_and(|pair| self.categories.contains(&pair))
+    }
+
     pub(super) fn add(&mut self, slot: &Slot) {
         self.starts.extend(slot.ids.map(|ids| ids.start));
         self.addresses.extend(slot.address);

@@ -1,6 +1,6 @@
 //! What a controller has said, on its way into the ledger.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::Message;
 use proto::v1::{ConfigMap, Pod, Secret};
@@ -8,7 +8,7 @@ use redb::Durability;
 use rpc::v1::{Desired, Peer};
 
 use super::{
-    CONFIG_MAPS, ITEMS, ITEMS_REVISION, Ledger, LedgerError, PEERS, PODS, REVISION, StoredRevision,
+    CONFIG_MAPS, ITEMS, ITEMS_REVISION, Ledger, LedgerError, PEERS, PODS, RECORDS, REVISION, StoredRevision,
     put_value, to_json,
 };
 use crate::configs::key_of;
@@ -23,6 +23,8 @@ pub struct Change {
     pub pods: Vec<Pod>,
     /// Uids of pods that are to go.
     pub removed: Vec<String>,
+    /// The subset of `removed` that has finished and has no actor. Their records are removed in the same transaction.
+    pub released: BTreeSet<String>,
     /// New or changed ConfigMaps.
     pub config_maps: Vec<ConfigMap>,
     /// NAMESPACE/NAME of those that are gone.
@@ -67,6 +69,9 @@ impl Ledger {
             }
             for uid in &change.removed {
                 pods.remove(&**uid)?;
+            }
+            for uid in &change.released {
+                transaction.open_table(RECORDS)?.remove(&**uid)?;
             }
             let mut maps = transaction.open_table(CONFIG_MAPS)?;
             for map in &change.config_maps {

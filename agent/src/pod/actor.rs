@@ -27,6 +27,7 @@ use super::plan::{self, Next, Observed, Sandbox, Step, Wanted};
 use super::prepare::Prepared;
 use super::probe::Results;
 use super::record::Record;
+use super::recover::Checkpoint;
 use super::refusal::Refusal;
 use super::view::View;
 use super::{account, evict, resize};
@@ -114,7 +115,7 @@ pub(super) struct Actor {
     pub(super) node: Arc<Node>,
     pub(super) uid: String,
     pub(super) desired: watch::Receiver<Desired>,
-    report: watch::Sender<PodReport>,
+    pub(super) report: watch::Sender<PodReport>,
     pub(super) view: Arc<View>,
     pub(super) paths: Paths,
     /// As last wanted.
@@ -129,6 +130,8 @@ pub(super) struct Actor {
     pub(super) record: Record,
     /// What the ledger has of it.
     pub(super) saved: Vec<u8>,
+    /// The last contents that were written to the monitor's directory for ledger recovery.
+    pub(super) checkpoint: Option<(Arc<Pod>, Checkpoint)>,
     pub(super) slot: Option<Slot>,
     pub(super) sandbox: Option<Arc<SandboxSpec>>,
     pub(super) monitor: Monitor,
@@ -186,6 +189,7 @@ impl Actor {
             account: None,
             record: Record::default(),
             saved: Vec::new(),
+            checkpoint: None,
             slot: None,
             sandbox: None,
             monitor: Monitor::Absent,
@@ -275,12 +279,14 @@ impl Actor {
             if !is_new && let Err(trouble) = self.save().await {
                 self.failed(None, trouble);
             }
+            self.write_checkpoint();
             // Also where the disk is full: the machine must not wait for it.
             if self.desired.borrow().halted.is_some() && observed.sandbox == Sandbox::Absent {
                 return;
             }
             let until = self.inspect(wait, now_ms);
             let until = self.watch_limits(&wanted, &observed, until, now_ms).await;
+            self.signal_if_finished(&wanted, &observed);
             let pause = until.saturating_sub(now_ms).clamp(0, WAIT_MS_MAX).unsigned_abs();
             let pause = Duration::from_millis(pause);
             let lingers = self.lingers();
@@ -535,7 +541,7 @@ impl Actor {
     }
 
     /// What is there, in the plan's words.
-    fn observe(&self, wanted: &Wanted, now_ms: i64) -> Observed {
+    pub(super) fn observe(&self, wanted: &Wanted, now_ms: i64) -> Observed {
         let containers = self.containers();
         Observed {
             slot: self.slot.is_some() || (wanted.stop.is_some() && !self.saved.is_empty()),

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use model::sidecar;
 use proto::Message;
 use proto::v1::{Container, Pod};
-use rpc::v1::ContainerEnd;
 use runtime::moment;
 use runtime::monitor::SPEC;
 use runtime::monitor::protocol::ContainerState;
@@ -21,13 +20,12 @@ use super::hook::{self, When};
 use super::image::{self, Fetched};
 use super::monitor::{self, MonitorError};
 use super::plan::{self, Hook, Image, Observed, Role, State, Stopping, Stray, Wanted};
-use super::record::{self, ContainerRecord, Record};
+use super::record::{self, ContainerRecord};
 use super::status::{self, Fact, Facts};
 use super::view::{ContainerHandle, Limited, RunningContainer};
 use super::volume::Volumes;
-use super::{container, downward, probe};
+use super::{container, downward, probe, selinux};
 use crate::durable;
-use crate::ledger::LedgerError;
 
 /// What is read of a run's specification. None when there is none that can be read.
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
@@ -42,32 +40,7 @@ impl Actor {
             reason: "FailedAdopt",
             message: format!("failed to look for the pod: {}", runtime::monitor::chain(error)),
         };
-        let slot = self.node.ledger.slot(&self.uid);
-        let forgotten = matches!(slot, Err(LedgerError::Damaged { .. }));
-        self.slot = match slot {
-            Err(error) if forgotten => {
-                tracing::error!(uid = self.uid, %error, "a pod begins anew");
-                None
-            }
-            slot => slot.map_err(|error| trouble(&error))?,
-        };
-        let kept = self
-            .node
-            .ledger
-            .record(&self.uid)
-            .map_err(|error| trouble(&error))?;
-        if let Some(bytes) = kept {
-            // A record that cannot be read costs counts and back-off, not the pod.
-            match serde_json::from_slice::<Record>(&bytes) {
-                Ok(record) => self.record = record,
-                Err(error) => tracing::error!(uid = self.uid, %error, "a pod's record is damaged"),
-            }
-            self.saved = bytes;
-            self.recall_size();
-        }
-        if self.record.seen_ms == 0 {
-            self.record.seen_ms = super::actor::now();
-        }
+        self.load_history().map_err(|error| trouble(&error))?;
         self.files = self.paths.exist();
         if self.pod.as_ref().is_none_or(|pod| pod.spec.is_none()) {
             let bytes = moment::read(&self.paths.pod()).map_err(|error| trouble(&error))?;
@@ -92,9 +65,14 @@ impl Actor {
             return Err(trouble(error)); // says nothing of the monitor, which must not be ended for it
         }
         if connected.is_ok() {
-            if forgotten {
-                // Others may be given what it holds.
-                return self.shutdown().await;
+            if !self.is_sandbox_reserved() {
+                tracing::warn!(
+                    uid = self.uid,
+                    "restarting a pod whose ids or address are not in the ledger"
+                );
+                self.shutdown().await?;
+                self.slot = None; // the next allotment completes it
+                return Ok(());
             }
             let asked = self.pod.as_ref().is_some_and(|pod| fence::is_asked(pod));
             if asked
@@ -166,6 +144,7 @@ impl Actor {
         let sandbox = Arc::new(sandbox);
         self.view.lock().sandbox = Some(Arc::clone(&sandbox));
         self.sandbox = Some(sandbox);
+        self.checkpoint = None;
     }
 
     /// Runs that the monitor has: those of the record, or newer ones that an agent started just before its death.
@@ -212,6 +191,7 @@ impl Actor {
                 self.start_probes(container, &run.id, run.started_ms, before);
             }
         }
+        self.infer_completed_init_containers();
         Ok(())
     }
 
@@ -502,7 +482,6 @@ impl Actor {
 
     fn show(&mut self, pod: &Pod) {
         let mut handles = Vec::new();
-        let mut ends = Vec::new();
         let mut running = Vec::new();
         let containers = self.containers();
         // The first one is meant where none is named.
@@ -525,13 +504,10 @@ impl Actor {
                     name: container.name.clone(),
                     pid,
                     spec,
-                });
-            }
-            for end in record.iter().flat_map(|record| &record.ends) {
-                ends.push(ContainerEnd {
-                    container: container.name.clone(),
-                    attempt: i32::try_from(end.number).unwrap_or(i32::MAX),
-                    stderr_tail: end.stderr_tail.clone(),
+                    unenforced_label: pod
+                        .spec
+                        .as_ref()
+                        .and_then(|pod| selinux::unenforced(pod, container)),
                 });
             }
             handles.push(ContainerHandle {
@@ -554,8 +530,8 @@ impl Actor {
         if running.is_empty() {
             seen.verdict = None; // of containers that have ended
         }
+        seen.ends = self.record.ends_of(&handles);
         seen.containers = handles;
-        seen.ends = ends;
         seen.running = running;
         seen.limited = limited;
     }
