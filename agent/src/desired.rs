@@ -71,6 +71,7 @@ pub(crate) fn change(held: &Held<'_>, message: Desired) -> Change {
         revision: Some(message.revision),
         pods,
         removed,
+        released: BTreeSet::new(),
         config_maps: message.config_maps,
         removed_config_maps,
         secrets: message.secrets,

@@ -1,9 +1,8 @@
 //! The pods of this node: which actors there are, what they are told, and what they report.
 
+mod found;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -11,17 +10,17 @@ use model::uses::Used;
 use proto::Message;
 use proto::v1::{Pod, PodStatus};
 use rpc::v1::{Desired as Told, HeldPod, PodReport};
-use runtime::cgroup::Layout;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 
+use self::found::Remains;
+pub(crate) use self::found::{Found, names};
 use crate::configs::Configs;
 use crate::desired::{self, Held};
-use crate::ledger::{Change, Ledger, LedgerError};
+use crate::ledger::{Change, LedgerError};
 use crate::network::policy::Tenant;
 use crate::node::Node;
-use crate::pod::{self, Desired, Handle, Leaving};
-use crate::settings::Settings;
+use crate::pod::{self, Desired, Finished, Handle, Leaving};
 use crate::wiring::tenants;
 
 /// A pod whose actor ended by a bug gets another one after this time.
@@ -46,7 +45,11 @@ pub(crate) struct Pods {
 
 #[derive(Debug, Default)]
 struct Inner {
+    /// The pods that have an actor. A uid is in at most one of the three maps.
     entries: BTreeMap<String, Entry>,
+    /// There may be thousands: no work for a single pod or message may iterate over them.
+    finished: BTreeMap<String, Finished>,
+    unconfirmed: BTreeMap<String, Remains>,
     configs: Arc<Configs>,
     /// Since when the machine stops.
     halted: Option<Instant>,
@@ -74,48 +77,21 @@ pub(crate) struct Counts {
     pub(crate) going: usize,
 }
 
-/// What there is when the agent starts.
-pub(crate) struct Found {
-    /// Pods of the ledger.
-    held: Vec<Pod>,
-    /// Pods of which something is left, and which the ledger no longer wants.
-    left: BTreeSet<String>,
-}
-
-impl Found {
-    /// Pods of the ledger.
-    pub(crate) fn pods(&self) -> &[Pod] {
-        &self.held
-    }
-
-    /// Looks at the ledger and at the machine.
-    pub(crate) fn look(ledger: &Ledger, settings: &Settings, layout: &Layout) -> Result<Self, LedgerError> {
-        let held = ledger.pods()?;
-        let mut left: BTreeSet<String> = ledger.uids()?.into_iter().collect();
-        left.extend(leftovers(settings, layout));
-        for pod in &held {
-            left.remove(desired::uid(pod));
-        }
-        Ok(Self { held, left })
-    }
-
-    /// All of them.
-    pub(crate) fn uids(&self) -> Vec<String> {
-        let held = self.held.iter().map(|pod| desired::uid(pod).to_owned());
-        held.chain(self.left.iter().cloned()).collect()
-    }
-}
-
 impl Pods {
-    /// Starts an actor on this runtime for every pod of the ledger, and for whatever is left on the machine of pods that it no longer has.
+    /// Starts an actor on this runtime for every unfinished pod of the ledger, and for the remains of pods that are no longer desired.
     pub(crate) fn adopt(node: Arc<Node>, found: Found) -> Result<Arc<Self>, LedgerError> {
-        let Found { held, left } = found;
+        let Found {
+            held,
+            left,
+            unconfirmed,
+        } = found;
         let configs = Arc::new(Configs::new(node.ledger.config_maps()?));
         let pods = Arc::new(Self {
             node,
             runtime: Runtime::current(),
             inner: Mutex::new(Inner {
                 configs,
+                unconfirmed,
                 ..Inner::default()
             }),
             reported: Notify::new(),
@@ -123,7 +99,7 @@ impl Pods {
         let mut inner = pods.lock();
         for pod in held {
             let uid = desired::uid(&pod).to_owned();
-            pods.start(&mut inner, uid, Some(Arc::new(pod)));
+            pods.resume(&mut inner, uid, Arc::new(pod));
         }
         for uid in left {
             tracing::info!(uid, "clearing away what is left of a pod");
@@ -136,15 +112,27 @@ impl Pods {
     /// The change that a message makes to what is held. `kept`: what stays though no pod uses it.
     pub(crate) fn change(&self, message: Told, kept: BTreeSet<Used>) -> Change {
         let inner = self.lock();
-        let pods = inner.entries.iter();
-        let held = Held {
-            pods: pods
-                .filter_map(|(uid, entry)| Some((&**uid, &**entry.pod.as_ref()?)))
-                .collect(),
-            configs: inner.configs.keys().collect(),
+        let uses_nothing = Pod::default();
+        let mut held = Held {
             kept,
+            ..Held::default()
         };
-        desired::change(&held, message)
+        // Only a complete message removes objects by omitting them.
+        if message.complete {
+            let active = inner.entries.iter();
+            held.pods
+                .extend(active.filter_map(|(uid, entry)| Some((&**uid, &**entry.pod.as_ref()?))));
+            let inactive = inner.finished.keys().chain(inner.unconfirmed.keys());
+            held.pods.extend(inactive.map(|uid| (&**uid, &uses_nothing)));
+            held.configs = inner.configs.keys().collect();
+        }
+        let mut change = desired::change(&held, message);
+        let finished = change
+            .removed
+            .iter()
+            .filter(|uid| inner.finished.contains_key(*uid));
+        change.released = finished.cloned().collect();
+        change
     }
 
     /// Tells the actors of a change that is in the ledger.
@@ -160,6 +148,11 @@ impl Pods {
             }
         }
         for uid in &change.removed {
+            // A pod that finished after `change` was computed still has its record.
+            let has_record = inner.finished.remove(uid).is_some() && !change.released.contains(uid);
+            if inner.unconfirmed.remove(uid) == Some(Remains::Files) || has_record {
+                self.start(&mut inner, uid.clone(), None);
+            }
             let gone = match inner.entries.get_mut(uid) {
                 None => continue,
                 Some(entry) => {
@@ -175,6 +168,16 @@ impl Pods {
         }
         for pod in change.pods {
             let uid = desired::uid(&pod).to_owned();
+            inner.unconfirmed.remove(&uid);
+            if let Some(finished) = inner.finished.get_mut(&uid) {
+                finished.update(&pod);
+                inner.dirty.insert(uid);
+                continue;
+            }
+            if pod::has_terminal_phase(&pod) && !inner.entries.contains_key(&uid) {
+                self.resume(&mut inner, uid, Arc::new(pod));
+                continue;
+            }
             let pod = Some(Arc::new(pod));
             match inner.entries.get_mut(&uid) {
                 // Deleted while it was already gone: the last report says so again.
@@ -227,12 +230,14 @@ impl Pods {
         self.lock().halted.is_some()
     }
 
-    /// A pod's actor.
+    /// The handle of a pod, also of a finished one.
     pub(crate) fn handle(&self, uid: &str) -> Option<Handle> {
-        self.lock().entries.get(uid).map(|entry| entry.handle.clone())
+        let inner = self.lock();
+        let active = inner.entries.get(uid).map(|entry| entry.handle.clone());
+        active.or_else(|| Some(inner.finished.get(uid)?.handle(&self.node, uid)))
     }
 
-    /// A pod that is to be here.
+    /// A desired pod that has not finished.
     pub(crate) fn pod(&self, uid: &str) -> Option<Arc<Pod>> {
         self.lock().entries.get(uid)?.pod.clone()
     }
@@ -251,19 +256,26 @@ impl Pods {
             .entries
             .values()
             .filter_map(|entry| entry.pod.as_ref()?.metadata.as_ref());
-        pods.map(|meta| HeldPod {
-            uid: meta.uid.clone(),
-            resource_version: meta.resource_version.clone(),
-        })
-        .collect()
+        let active = pods.map(|meta| (&meta.uid, meta.resource_version.as_str()));
+        let finished = inner
+            .finished
+            .iter()
+            .map(|(uid, pod)| (uid, pod.resource_version()));
+        let held = active.chain(finished).map(|(uid, version)| HeldPod {
+            uid: uid.clone(),
+            resource_version: version.to_owned(),
+        });
+        held.collect()
     }
 
     /// Pods that are or are to go: what they have on the machine stays.
     pub(crate) fn uids(&self) -> Vec<String> {
-        self.lock().entries.keys().cloned().collect()
+        let inner = self.lock();
+        let inactive = inner.finished.keys().chain(inner.unconfirmed.keys());
+        inner.entries.keys().chain(inactive).cloned().collect()
     }
 
-    /// Pods that are to be here.
+    /// The desired pods that have not finished.
     pub(crate) fn desired(&self) -> Vec<Arc<Pod>> {
         let inner = self.lock();
         inner
@@ -301,7 +313,7 @@ impl Pods {
         let inner = self.lock();
         let desired = inner.entries.values().filter(|entry| entry.pod.is_some()).count();
         Counts {
-            desired,
+            desired: desired + inner.finished.len(),
             going: inner.entries.len() - desired,
         }
     }
@@ -313,7 +325,8 @@ impl Pods {
         let mut bytes = 0;
         while let Some(uid) = inner.dirty.pop_first() {
             let report = inner.entries.get(&uid).filter(|entry| entry.pod.is_some());
-            let Some(report) = report.map(|entry| entry.handle.report().borrow().clone()) else {
+            let report = report.map(|entry| entry.handle.report().borrow().clone());
+            let Some(report) = report.or_else(|| Some(inner.finished.get(&uid)?.report(&uid))) else {
                 continue;
             };
             if report.status.is_none() && !report.gone {
@@ -336,12 +349,35 @@ impl Pods {
     /// A new session: the controller hears of everything again.
     pub(crate) fn report_all(&self) {
         let mut inner = self.lock();
-        inner.dirty = inner.entries.keys().cloned().collect();
+        inner.dirty = inner
+            .entries
+            .keys()
+            .chain(inner.finished.keys())
+            .cloned()
+            .collect();
+    }
+
+    /// Repeats the reports of the pods that have an actor. A finished pod needs no repetition: if a late report overwrites its
+    /// status, the controller sends the changed pod, and that triggers a new report.
+    pub(crate) fn report_active(&self) {
+        let inner = &mut *self.lock();
+        inner.dirty.extend(inner.entries.keys().cloned());
     }
 
     /// Returns when reports may have changed.
     pub(crate) async fn reported(&self) {
         self.reported.notified().await;
+    }
+
+    /// Takes over a pod that may have run on this node before. A finished pod gets no actor.
+    fn resume(self: &Arc<Self>, inner: &mut Inner, uid: String, pod: Arc<Pod>) {
+        match Finished::load(&self.node, &uid, &pod) {
+            Some(finished) => {
+                inner.dirty.insert(uid.clone());
+                inner.finished.insert(uid, finished);
+            }
+            None => self.start(inner, uid, Some(pod)),
+        }
     }
 
     fn start(self: &Arc<Self>, inner: &mut Inner, uid: String, pod: Option<Arc<Pod>>) {
@@ -372,11 +408,22 @@ impl Pods {
         if self.node.told.borrow().policies.selections.is_empty() {
             first_word(report.clone()).await;
         }
-        while report.changed().await.is_ok() {
-            if report.borrow_and_update().gone {
-                break;
+        let mut may_retire = true;
+        loop {
+            tokio::select! {
+                changed = report.changed() => {
+                    if changed.is_err() || report.borrow_and_update().gone {
+                        break;
+                    }
+                    self.mark(&uid);
+                }
+                () = handle.finished(), if may_retire => {
+                    if self.retire(&uid, actor) {
+                        return;
+                    }
+                    may_retire = false;
+                }
             }
-            self.mark(&uid);
         }
         let gone = report.borrow().gone;
         handle.join().await;
@@ -385,6 +432,22 @@ impl Pods {
             tokio::time::sleep(RESPAWN_PAUSE).await;
         }
         self.ended(&uid, actor, gone);
+    }
+
+    /// Replaces the actor of a finished pod with its summary. Returns false if the actor is already removing the pod.
+    fn retire(&self, uid: &str, actor: u64) -> bool {
+        let mut inner = self.lock();
+        let entry = inner.entries.get(uid).filter(|entry| entry.actor == actor);
+        let finished = entry.and_then(|entry| {
+            let pod = entry.pod.as_deref().filter(|pod| !is_deleted(Some(pod)))?;
+            Some(Finished::from_handle(&entry.handle, pod))
+        });
+        let Some(finished) = finished else { return false };
+        inner.entries.remove(uid); // drops the sender, which stops the actor
+        inner.finished.insert(uid.to_owned(), finished);
+        drop(inner);
+        self.mark(uid);
+        true
     }
 
     fn mark(&self, uid: &str) {
@@ -429,52 +492,6 @@ fn is_deleted(pod: Option<&Pod>) -> bool {
     meta.is_some_and(|meta| meta.deletion_timestamp.is_some())
 }
 
-/// Uids of which something is on the machine: monitors' directories, files, groups.
-fn leftovers(settings: &Settings, layout: &Layout) -> BTreeSet<String> {
-    let mut uids: BTreeSet<String> = names(&settings.monitors_dir());
-    uids.extend(names(&settings.pods_dir()));
-    let below = settings
-        .cgroup_parent
-        .strip_prefix("/")
-        .unwrap_or(&settings.cgroup_parent);
-    let mounts: Vec<&Path> = match layout {
-        Layout::V2 { mount } => vec![mount],
-        Layout::V1 { hierarchies, unified } => {
-            let v1 = hierarchies.iter().map(|hierarchy| hierarchy.mount.as_path());
-            v1.chain(unified.as_deref()).collect()
-        }
-    };
-    for mount in mounts {
-        let groups = names(&mount.join(below));
-        uids.extend(
-            groups
-                .iter()
-                .filter_map(|name| Settings::uid_of_cgroup(name))
-                .map(str::to_owned),
-        );
-    }
-    uids
-}
-
-/// Names of the directories in a directory that may be absent.
-pub(crate) fn names(directory: &Path) -> BTreeSet<String> {
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) => {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, "failed to list {}", directory.display());
-            }
-            return BTreeSet::new();
-        }
-    };
-    let directories = entries
-        .flatten()
-        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    directories
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .collect()
-}
-
 /// Returns when a new pod is no longer pending, or has taken long enough to say that it is.
 async fn first_word(mut report: watch::Receiver<PodReport>) {
     let is_worth_it = |report: &PodReport| {
@@ -503,34 +520,5 @@ mod tests {
             assert_eq!(began.elapsed(), wait);
             assert!(report.has_changed().unwrap(), "it is still to be passed on");
         }
-    }
-
-    #[test]
-    fn leftovers_are_found_by_directory_and_group() {
-        let top = tempfile::tempdir().unwrap();
-        let settings = Settings {
-            data_dir: top.path().join("data"),
-            config_dir: top.path().join("config"),
-            run_dir: top.path().join("run"),
-            log_dir: top.path().join("log"),
-            cgroup_parent: "/bulkhead".into(),
-            runtime: "bulkhead-runtime".into(),
-            node_address: std::net::Ipv4Addr::LOCALHOST,
-            bridge: "bulkhead0".to_owned(),
-            backend: crate::network::Backend::Vxlan,
-            metrics_address: ([127, 0, 0, 1], 0).into(),
-            resources: Default::default(),
-            thresholds: Default::default(),
-        };
-        let layout = Layout::V2 {
-            mount: top.path().join("cgroup"),
-        };
-        assert!(leftovers(&settings, &layout).is_empty());
-        fs::create_dir_all(settings.monitor_dir("a")).unwrap();
-        fs::create_dir_all(settings.pod_dir("b")).unwrap();
-        fs::create_dir_all(top.path().join("cgroup/bulkhead/pod-c/main")).unwrap();
-        fs::create_dir_all(top.path().join("cgroup/bulkhead/somebody-else")).unwrap();
-        let found: Vec<String> = leftovers(&settings, &layout).into_iter().collect();
-        assert_eq!(found, ["a", "b", "c"]);
     }
 }

@@ -22,7 +22,9 @@ mod evict;
 mod execute;
 mod fence;
 mod files;
+mod finished;
 mod groundwork;
+mod history;
 mod hold;
 mod hook;
 mod image;
@@ -36,9 +38,11 @@ mod plan;
 mod prepare;
 mod probe;
 mod record;
+pub(crate) mod recover;
 mod refusal;
 mod resize;
 mod resources;
+mod rlimits;
 mod runs;
 mod scratch;
 mod security;
@@ -87,6 +91,8 @@ use crate::configs::Configs;
 use crate::node::Node;
 
 pub(crate) use files::{SEEN, is_mounted, remove_tree};
+pub(crate) use finished::Finished;
+pub(crate) use history::has_terminal_phase;
 pub use isolation::IsolationError;
 pub(crate) use leave::Leaving;
 pub(crate) use size::{Allotments, requested};
@@ -211,6 +217,13 @@ impl Handle {
     pub(crate) async fn cleared(&self) {
         let mut cleared = self.view.cleared.subscribe();
         let waited = cleared.wait_for(|is_cleared| *is_cleared).await.is_ok();
+        assert!(waited, "the view has the sender");
+    }
+
+    /// Returns when the pod has finished and needs no actor any more; see [`Finished`].
+    pub(crate) async fn finished(&self) {
+        let mut finished = self.view.finished.subscribe();
+        let waited = finished.wait_for(|is_finished| *is_finished).await.is_ok();
         assert!(waited, "the view has the sender");
     }
 

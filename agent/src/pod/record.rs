@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
+use rpc::v1::ContainerEnd;
 use runtime::monitor::protocol::OomKill;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,7 @@ use super::fence;
 use super::hook::Progress;
 use super::plan::Signal;
 use super::size::Sizes;
+use super::view::ContainerHandle;
 
 /// Ends kept of each container: the last one and the one before, as status shows them.
 const ENDS_MAX: usize = 2;
@@ -144,6 +146,22 @@ impl Record {
     /// The container's entry.
     pub(super) fn container(&mut self, name: &str) -> &mut ContainerRecord {
         self.containers.entry(name.to_owned()).or_default()
+    }
+
+    /// The recorded terminations of these containers, the oldest run of each first.
+    pub(super) fn ends_of(&self, containers: &[ContainerHandle]) -> Vec<ContainerEnd> {
+        let ends = containers.iter().flat_map(|container| {
+            let record = self.containers.get(&container.name);
+            record
+                .into_iter()
+                .flat_map(|record| &record.ends)
+                .map(|end| ContainerEnd {
+                    container: container.name.clone(),
+                    attempt: i32::try_from(end.number).unwrap_or(i32::MAX),
+                    stderr_tail: end.stderr_tail.clone(),
+                })
+        });
+        ends.collect()
     }
 
     /// Periods of grace and pauses outlive a clock that is set, as it often is soon after the machine has started. By how much it

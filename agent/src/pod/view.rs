@@ -44,6 +44,8 @@ pub(super) struct RunningContainer {
     pub(super) name: String,
     pub(super) pid: i32,
     pub(super) spec: Arc<ContainerSpec>,
+    /// The SELinux label that the container requests, if the node has no SELinux.
+    pub(super) unenforced_label: Option<String>,
 }
 
 /// What a pod's network is to be limited to.
@@ -84,6 +86,8 @@ pub(super) struct View {
     pub(super) wake: Arc<Notify>,
     /// It has ended, and its files are gone.
     pub(super) cleared: watch::Sender<bool>,
+    /// The pod has finished, and its actor has no work left.
+    pub(super) finished: watch::Sender<bool>,
 }
 
 impl View {
