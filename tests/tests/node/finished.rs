@@ -1,0 +1,62 @@
+//! Finished pods cost the agent almost no memory, and their logs stay readable.
+
+use tests::cluster::text;
+use tests::{Cluster, can_run, kernel, wait_for};
+
+use crate::{LIMIT, TOOLS};
+
+/// Enough pods to fill the agent's caches and allocator pools before the measurement.
+const WARM_UP_PODS: u64 = 60;
+const MEASURED_PODS: u64 = 240;
+const KIB_PER_POD_MAX: u64 = 5;
+
+fn run_job(cluster: &Cluster, name: &str, completions: u64) {
+    cluster.apply(&format!(
+        "{{apiVersion: batch/v1, kind: Job, metadata: {{name: {name}}}, spec: {{completions: {completions}, parallelism: 4, \
+         template: {{metadata: {{labels: {{app: {name}}}}}, spec: {{restartPolicy: Never, \
+         containers: [{{name: main, image: 'hello:1', command: [echo, done]}}]}}}}}}}}\n"
+    ));
+    wait_for("the Job's completion", 5 * LIMIT, || {
+        (cluster.get(&format!("job/{name}"))["status"]["succeeded"] == completions).then_some(())
+    });
+}
+
+fn agent_kib(cluster: &Cluster) -> u64 {
+    let status = kernel::status(cluster.process("node-1").pid);
+    let kib = status["RssAnon"].split_whitespace().next();
+    kib.and_then(|kib| kib.parse().ok()).expect("RssAnon")
+}
+
+#[test]
+fn a_finished_pod_costs_the_agent_at_most_5_kib_and_keeps_its_logs() {
+    if !can_run(
+        "a_finished_pod_costs_the_agent_at_most_5_kib_and_keeps_its_logs",
+        TOOLS,
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    run_job(&cluster, "warm-up", WARM_UP_PODS);
+    let before = agent_kib(&cluster);
+    run_job(&cluster, "measured", MEASURED_PODS);
+    let growth = agent_kib(&cluster).saturating_sub(before);
+    println!("{growth} KiB for {MEASURED_PODS} pods");
+    assert!(
+        growth <= KIB_PER_POD_MAX * MEASURED_PODS,
+        "{growth} KiB for {MEASURED_PODS} pods"
+    );
+
+    let pod = cluster.list("pods", "app=warm-up").remove(0);
+    let name = text(&pod, "/metadata/name");
+    assert_eq!(cluster.ok(&["logs", &name]), "done\n");
+    cluster.kill("node-1");
+    cluster.bring_up();
+    wait_for("the logs after the agent's restart", LIMIT, || {
+        (cluster.ctl(&["logs", "-f", &name]).stdout == "done\n").then_some(())
+    });
+    assert_eq!(cluster.get(&format!("pod/{name}"))["status"], pod["status"]);
+    cluster.ok(&["delete", "job/warm-up"]);
+    wait_for("the deletion of the Job's pods", LIMIT, || {
+        cluster.list("pods", "app=warm-up").is_empty().then_some(())
+    });
+}
