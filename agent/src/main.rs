@@ -45,6 +45,12 @@ enum Verb {
         /// Where it stays, with nothing in it that it could read
         directory: PathBuf,
     },
+    /// Serve DNS to the node's pods: the agent starts it
+    #[command(hide = true)]
+    Dns {
+        /// Directory of its control socket
+        directory: PathBuf,
+    },
     /// Mount a share of an NFS server: the agent starts it
     #[command(hide = true)]
     Share {
@@ -273,6 +279,7 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
         }
         Verb::Run(args) => run_agent(args, log).await,
         Verb::Ingress { directory } => Ok(agent::ingress::serve(&directory).await?),
+        Verb::Dns { directory } => Ok(agent::network::dns::serve(&directory).await?),
         Verb::Share {
             target,
             server,

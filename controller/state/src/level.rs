@@ -66,6 +66,8 @@ pub(crate) const PATTERNS: u32 = 11;
 pub(crate) const SOURCE_RANGES: u32 = 11;
 /// The level of encryption between nodes, and of what a node's status says of it.
 pub const ENCRYPTION: u32 = 11;
+/// The level of configurable WireGuard ports: older agents always use the default ports.
+pub(crate) const ENCRYPTION_PORTS: u32 = 16;
 /// The level of pods that end and stay when their Job gives them up: older agents would have them go on.
 pub(crate) const GIVING_UP: u32 = 11;
 /// The level of volumes that are held to their size.

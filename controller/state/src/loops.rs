@@ -35,7 +35,7 @@ pub(crate) use encryption::counts as counts_for_encryption;
 pub use encryption::offer as offer_encryption;
 pub(crate) use ingress::ingress_entrance;
 pub(crate) use node::{Replacement, SILENT, is_lost, replacement};
-pub(crate) use service::entrance;
+pub(crate) use service::{entrance, is_local_balancer};
 
 use std::collections::BTreeMap;
 

@@ -11,7 +11,7 @@ pub(crate) mod written;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use model::kinds::service::{
     EXTERNAL_NAME, HEADLESS, LOAD_BALANCER, NODE_PORTS, has_address, has_node_ports,
 };
@@ -80,6 +80,8 @@ pub struct Services {
     claims: OrdMap<Claim, ObjectKey>,
     holders: Holders,
     written: Written,
+    /// LoadBalancer Services with `externalTrafficPolicy: Local`.
+    local_balancers: OrdSet<ObjectKey>,
 }
 
 impl Services {
@@ -92,7 +94,18 @@ impl Services {
         self.written.exchange(key, old, new);
     }
 
+    /// Returns a namespace's LoadBalancer Services with `externalTrafficPolicy: Local`.
+    pub(crate) fn local_balancers<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a ObjectKey> {
+        let first = ObjectKey::new(Kind::Service, namespace, "");
+        let rest = self.local_balancers.range(first..);
+        rest.take_while(move |key| key.namespace() == namespace)
+    }
+
     fn change(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
+        match new.is_some_and(crate::loops::is_local_balancer) {
+            true => self.local_balancers.insert(key.clone()),
+            false => self.local_balancers.remove(key),
+        };
         self.selectors.exchange(key, old, new);
         let claimed = |service: Option<&Service>| service.map_or_else(Vec::new, claims);
         for (_, claim) in claimed(old) {

@@ -266,7 +266,7 @@ fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
 const OURS: &str = "bulkhead.io/";
 const OUR_ANNOTATIONS: [&str; 2] = [at_most_once::ANNOTATION, oom_kill::ANNOTATION];
 /// Those of one namespace, which speak of all nodes.
-const ANNOTATIONS_OF_CLUSTER: [&str; 2] = [encryption::ANNOTATION, encryption::KEYS];
+const ANNOTATIONS_OF_CLUSTER: [&str; 3] = [encryption::ANNOTATION, encryption::KEYS, encryption::PORT];
 
 /// What people write of a template's metadata.
 pub(crate) fn written_metadata(errors: &mut Errors, path: &str, meta: &ObjectMeta) {

@@ -363,6 +363,11 @@ impl Board {
                 self.places.claims_changed();
                 news.is_storage_new = true;
             }
+            Kind::EndpointSlice | Kind::Endpoints => {
+                let sides = before.into_iter().chain(after);
+                news.keys
+                    .extend(sides.filter_map(crate::services::written::service_of));
+            }
             Kind::LimitRange => {
                 news.changed.insert(place);
             }
@@ -415,6 +420,10 @@ impl Board {
         for namespace in news.counted {
             let budgets = state.entries(Kind::PodDisruptionBudget, Some(&namespace), None);
             for (key, _) in budgets {
+                self.soon(key.clone(), false);
+            }
+            // Their status lists the nodes that have a ready pod.
+            for key in state.services().local_balancers(&namespace) {
                 self.soon(key.clone(), false);
             }
         }
