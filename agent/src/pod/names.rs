@@ -168,8 +168,10 @@ pub(super) fn resolver(pod: &Pod, names: &ClusterNames, of_node: &str) -> String
             }
         }
     };
-    if !spec.host_network && names_loopback(&resolver.write()) {
-        // One that serves the node alone: the node's own server passes questions on to it.
+    // Pods cannot reach the node's loopback or IPv6 resolvers. The node's DNS server forwards queries to them.
+    let is_ipv6 = |server: &String| server.contains(':');
+    let is_ipv6_only = !resolver.servers.is_empty() && resolver.servers.iter().all(is_ipv6);
+    if !spec.host_network && (is_ipv6_only || names_loopback(&resolver.write())) {
         resolver.servers = vec![names.server.to_string()];
     }
     if let Some(config) = &spec.dns_config {
