@@ -168,6 +168,7 @@ pub(crate) async fn open(
     let told = guarding.told.clone();
     let said = Said::of(&told.borrow(), &guarding.node);
     let network = Network::open_as(config, said).await?;
+    network.expect_peers(peers).await?;
     network.guard(tenants, told, &guarding.node).await?;
     network.retain(&uids).await?;
     network.set_peers(peers).await?;

@@ -1,5 +1,7 @@
 //! NetworkPolicies between real pods of two nodes: who is let in is let in from the first packet on, and others never are.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use tests::cluster::text;
@@ -123,4 +125,88 @@ fn friends_are_let_in_from_their_first_packet_on_and_strangers_never() {
     }
     cluster.bring_up();
     clients("two");
+}
+
+/// A pod on the second node, behind a Service and an Ingress.
+const SITE: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec:
+  nodeName: node-2
+  terminationGracePeriodSeconds: 0
+  containers:
+    - name: web
+      image: hello:1
+      command: [httpd, -f, -p, '8080', -h, /www]
+      readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, targetPort: 8080, nodePort: 30080}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: web}
+spec:
+  rules: [{host: web.test, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]
+";
+
+/// Whether a request succeeds within a second.
+fn is_served(address: &str) -> bool {
+    let request = || -> std::io::Result<bool> {
+        let limit = Duration::from_secs(1);
+        let mut stream = TcpStream::connect_timeout(&address.parse().expect("an address"), limit)?;
+        stream.set_read_timeout(Some(limit))?;
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: web.test\r\nConnection: close\r\n\r\n")?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status)?;
+        Ok(status.ends_with(b" 200"))
+    };
+    request().unwrap_or(false)
+}
+
+#[test]
+fn documented_policies_admit_the_ingress_controller_of_every_node() {
+    let name = "documented_policies_admit_the_ingress_controller_of_every_node";
+    if !can_run(name, &["ip", "nft"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 2);
+    cluster.apply(SITE);
+    cluster.ready("web");
+    let limit = Duration::from_secs(30);
+    let (far_ingress, far_node_port, near_ingress) = ("10.89.0.11:80", "10.89.0.11:30080", "10.89.0.12:80");
+    let manual = std::fs::read_to_string(tests::machine::root().join("docs/policy.md")).expect("the manual");
+    let mut examples = manual
+        .split("```yaml\n")
+        .filter_map(|rest| rest.split("```").next());
+    let by_label = examples.find(|example| example.contains("name: allow-ingress"));
+    let policy = |peer: &str| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: allow-ingress}}, \
+             spec: {{podSelector: {{}}, ingress: [{{from: [{peer}]}}]}}}}"
+        )
+    };
+    let by_address = policy("{ipBlock: {cidr: 10.89.0.11/32}}");
+    for recipe in [by_address.as_str(), by_label.expect("an example")] {
+        cluster.apply(&policy("{namespaceSelector: {}}"));
+        wait_for("the policy", limit, || (!is_served(far_node_port)).then_some(()));
+        for target in ["ingress/web", "service/web"] {
+            let why = cluster.ok(&["why", target]);
+            assert!(
+                why.contains("NetworkPolicy allow-ingress blocks") && why.contains("node-1"),
+                "{why}"
+            );
+        }
+        cluster.apply(recipe);
+        for address in [far_node_port, far_ingress, near_ingress] {
+            wait_for(address, limit, || is_served(address).then_some(()));
+        }
+        for target in ["ingress/web", "service/web"] {
+            let why = cluster.ok(&["why", target]);
+            assert!(why.contains("nothing is wrong"), "{why}");
+        }
+    }
 }

@@ -361,10 +361,17 @@ impl Network {
         Ok(shape::read(&link::connect()?, &[uid]).await?.swap_remove(0))
     }
 
+    /// Makes policies aware of the other nodes before [`Network::guard`] first writes them, so that a restart does not interrupt
+    /// the connections of those nodes.
+    pub async fn expect_peers(&self, peers: &[Peer]) -> Result<(), NetworkError> {
+        self.guard.set_peers(&self.config, peers).await
+    }
+
     /// Routes to the other nodes: those of `peers`, and no more.
     pub async fn set_peers(&self, peers: &[Peer]) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
         state.peers = Some(peers.to_vec());
+        self.guard.set_peers(&self.config, peers).await?;
         self.put_right(&link::connect()?, &mut state, &[]).await?.whole()
     }
 

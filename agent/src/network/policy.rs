@@ -9,6 +9,7 @@
 //! directions have the same verdict, also that of a connection that was there before its policy.
 
 mod keeper;
+mod nodes;
 mod resting;
 mod rules;
 
@@ -22,10 +23,10 @@ use proto::v1::{LabelSelector, Pod};
 use rpc::v1::{PolicyView, SelectedPods};
 use sha2::{Digest, Sha256};
 
-use super::Protocol;
 use super::front::Front;
 use super::nft::{Data, Verdict};
 use super::pod::host_name;
+use super::{Peer, Protocol};
 use crate::objects::Policies;
 
 pub(super) use keeper::Guard;
@@ -182,9 +183,23 @@ struct Table {
     policies: BTreeMap<String, BTreeMap<String, Policy>>,
     /// Sets of selections that are named, made of what was told.
     selected: BTreeMap<String, (Vec<Arc<SelectedPods>>, Set)>,
+    /// The other nodes.
+    peers: Vec<Peer>,
+    /// Cached sets of node addresses; cleared when `peers` changes.
+    node_sets: BTreeMap<String, Set>,
 }
 
 impl Table {
+    /// Replaces the list of other nodes. Returns whether it changed.
+    fn set_peers(&mut self, peers: &[Peer]) -> bool {
+        if self.peers == peers {
+            return false;
+        }
+        self.peers = peers.to_vec();
+        self.node_sets.clear();
+        true
+    }
+
     /// Takes over what is told of policies; whether it is something else.
     fn want(&mut self, told: &Arc<Policies>) -> bool {
         if Arc::ptr_eq(&self.told, told) {
@@ -295,6 +310,15 @@ impl Table {
             };
             self.selected.insert(name.clone(), (told, set.clone()));
             sets.insert(name, set);
+        }
+        let mut cached = std::mem::take(&mut self.node_sets);
+        for (name, nodes) in uses.nodes() {
+            let set = cached.remove(name).unwrap_or_else(|| Set {
+                kind: ADDRESSES,
+                elements: Arc::new(nodes.elements(&self.peers)),
+            });
+            self.node_sets.insert(name.clone(), set.clone());
+            sets.insert(name.clone(), set);
         }
         for (name, (port, protocol)) in uses.ports() {
             let named = self.pods.values().flat_map(|pod| {

@@ -110,3 +110,34 @@ fn keys_of_pods_are_read_as_they_are_written() {
     assert_eq!(bytes.len(), 20);
     assert_eq!(Key::read_at(&bytes), Some((link.to_owned(), address)));
 }
+
+#[test]
+fn block_with_a_node_address_admits_its_tunnel_and_bridge_addresses() {
+    let peer = |number: u8| Peer {
+        address: Ipv4Addr::new(192, 0, 2, number),
+        range: format!("10.244.{number}.0/24").parse().unwrap(),
+    };
+    let admitted = |table: &mut Table| -> Vec<String> {
+        let sets = table.wanted().sets;
+        sets.values()
+            .flat_map(|set| set.elements.keys().map(Key::to_string))
+            .collect()
+    };
+    let block = proto::v1::IpBlock {
+        cidr: "192.0.2.0/24".to_owned(),
+        except: vec!["192.0.2.3/32".to_owned()],
+    };
+    let rule = PeerRule {
+        blocks: vec![block],
+        ..PeerRule::default()
+    };
+    let mut table = Table::default();
+    table.pods.extend([tenant(2, "web")]);
+    table.want(&told([policy("a", "web", rule)], &[]));
+    table.set_peers(&[peer(2), peer(3)]);
+    assert_eq!(admitted(&mut table), ["10.244.2.0", "10.244.2.1", "192.0.2.2"]);
+    let chains = table.wanted().chains;
+    table.set_peers(&[peer(3), peer(4)]);
+    assert_eq!(admitted(&mut table), ["10.244.4.0", "10.244.4.1", "192.0.2.4"]);
+    assert_eq!(table.wanted().chains, chains, "a new node changes only elements");
+}

@@ -303,6 +303,7 @@ fn rule() -> impl Strategy<Value = PeerRule> {
                 ports,
                 named_in_blocks: named.clone(),
                 named,
+                nodes: false,
             }
         },
     )

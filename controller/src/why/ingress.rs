@@ -68,7 +68,11 @@ impl Look<'_> {
             name => port.name == name,
         };
         match spec.ports.iter().find(is_it) {
-            Some(port) if port.protocol == "TCP" => self.service(&service),
+            Some(port) if port.protocol == "TCP" => {
+                let mut causes = self.endpoints(&service);
+                causes.extend(self.blocked_backend(subject, &service, port));
+                causes
+            }
             _ => {
                 let asked = match wanted.name.as_str() {
                     "" => wanted.number.to_string(),

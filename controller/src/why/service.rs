@@ -13,6 +13,13 @@ const PODS_MAX: usize = 5;
 
 impl Look<'_> {
     pub(super) fn service(&self, service: &Service) -> Vec<Cause> {
+        let mut causes = self.endpoints(service);
+        causes.extend(self.blocked_ports(service));
+        causes
+    }
+
+    /// Explains why a Service lacks endpoints.
+    pub(super) fn endpoints(&self, service: &Service) -> Vec<Cause> {
         let meta = service.metadata.clone().unwrap_or_default();
         let (Some(spec), subject) = (&service.spec, format!("service/{}", meta.name)) else {
             return Vec::new();
@@ -88,7 +95,7 @@ fn is_ending(pod: &Pod) -> bool {
         .is_some_and(|meta| meta.deletion_timestamp.is_some())
 }
 
-fn is_ready(pod: &Pod) -> bool {
+pub(super) fn is_ready(pod: &Pod) -> bool {
     pod.status
         .as_ref()
         .is_some_and(|status| holds(&status.conditions, "Ready"))

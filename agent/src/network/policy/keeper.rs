@@ -18,7 +18,7 @@ use super::{Elements, Identity, Key, Table, Tenant, Wanted};
 use crate::network::firewall::run as execute;
 use crate::network::nft::{Alarm, Data, Named, Netfilter, News, OWN, POLICY};
 use crate::network::pod::host_name;
-use crate::network::{Network, NetworkConfig, NetworkError};
+use crate::network::{Network, NetworkConfig, NetworkError, Peer};
 use crate::node::Node;
 use crate::objects::Services;
 
@@ -117,6 +117,19 @@ impl Guard {
         state.table.pods.retain(|uid, _| stays(&host_name(uid)));
         state.table.left.retain(|link, _| stays(link));
         if state.has_begun {
+            state.write(config).await?;
+        }
+        Ok(())
+    }
+
+    /// Updates the other nodes, whose source addresses policies may admit.
+    pub(in crate::network) async fn set_peers(
+        &self,
+        config: &NetworkConfig,
+        peers: &[Peer],
+    ) -> Result<(), NetworkError> {
+        let mut state = self.state.lock().await;
+        if state.table.set_peers(peers) && state.has_begun {
             state.write(config).await?;
         }
         Ok(())

@@ -8,8 +8,10 @@ use ipnet::Ipv4Net;
 use proto::v1::int_or_string::Value;
 use proto::v1::{IpBlock, NetworkPolicyPort};
 use rpc::v1::PeerRule;
+use sha2::{Digest, Sha256};
 
-use super::{ADDRESSES, Elements, Key, OWNED, PORTS, SEEN, Set, Wanted};
+use super::nodes::Nodes;
+use super::{ADDRESSES, DIGEST_BYTES, Elements, Key, OWNED, PORTS, SEEN, Set, Wanted};
 use crate::network::nft::{Data, OWN, POLICY, Table};
 use crate::network::pod::HOST_PREFIX;
 use crate::network::{NetworkConfig, Protocol};
@@ -26,12 +28,26 @@ const WITH_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 pub(super) struct Uses {
     selections: BTreeMap<String, (String, &'static str)>,
     ports: BTreeMap<String, (String, Protocol)>,
+    nodes: BTreeMap<String, Nodes>,
 }
 
 impl Uses {
     pub(super) fn add(&mut self, other: &Self) {
         self.selections.extend(other.selections.clone());
         self.ports.extend(other.ports.clone());
+        self.nodes.extend(other.nodes.clone());
+    }
+
+    /// Sets of node addresses, by name.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = (&String, &Nodes)> {
+        self.nodes.iter()
+    }
+
+    /// Names a set of node addresses after `identity`, which must determine its content.
+    fn node_set(&mut self, identity: &str, nodes: Nodes) -> String {
+        let name = format!("nodes-{}", hex::encode(&Sha256::digest(identity)[..DIGEST_BYTES]));
+        self.nodes.insert(name.clone(), nodes);
+        name
     }
 
     /// Each with the id of the selection, and what its elements are.
@@ -91,6 +107,12 @@ impl Rules {
         for id in &rule.selections {
             peers.push(format!("{peer} @{}", self.uses.selection(id)));
         }
+        let nodes = match &blocks {
+            _ if rule.nodes => Some(self.uses.node_set("all", Nodes::All)),
+            Some(text) if from => Some(self.uses.node_set(text, Nodes::Within(rule.blocks.clone()))),
+            _ => None,
+        };
+        peers.extend(nodes.map(|set| format!("{peer} @{set}")));
         if rule.anybody {
             peers = vec![String::new()];
         }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::kinds::network_policy::{EGRESS, INGRESS, is_about, port_of_name};
+use model::kinds::network_policy::{EGRESS, INGRESS, is_about, port_of_name, selects_ingress_controller};
 use model::selector::Labels;
 use model::{Kind, object};
 use proto::node::v1::{PeerRule, PolicyView, SelectedPods, Selection, item};
@@ -490,6 +490,7 @@ fn peer_rule(
     let mut rule = PeerRule {
         anybody: peers.is_empty(),
         ports: ports.to_vec(),
+        nodes: peers.iter().any(selects_ingress_controller),
         ..PeerRule::default()
     };
     // Which number a name is for, of a node's own pods the node knows. Others' are asked for.

@@ -17,6 +17,8 @@ use crate::{default, name, sidecar};
 pub const INGRESS: &str = "Ingress";
 /// A direction: whom they may reach.
 pub const EGRESS: &str = "Egress";
+/// A `namespaceSelector` that requires this label with the value `true` selects the built-in ingress controller.
+pub const INGRESS_CONTROLLER: &str = "bulkhead.io/ingress-controller";
 /// What nodes have to keep for one rule: each peer comes together with each port.
 const PEERS_MAX: usize = 500;
 const PORTS_MAX: usize = 100;
@@ -144,6 +146,44 @@ pub fn port_of_name(pod: &PodSpec, name: &str, protocol: &str) -> Option<u16> {
     u16::try_from(port.container_port).ok()
 }
 
+/// Whether a peer selects the ingress controller. The selector must name [`INGRESS_CONTROLLER`]: the controller shares its source
+/// addresses with node port traffic, which a selector for all namespaces must not admit.
+pub fn selects_ingress_controller(peer: &NetworkPolicyPeer) -> bool {
+    let Some(namespaces) = &peer.namespace_selector else {
+        return false;
+    };
+    let expressions = namespaces.match_expressions.iter().map(|it| &it.key);
+    let mut keys = namespaces.match_labels.keys().chain(expressions);
+    let matches = |selector, labels: &BTreeMap<String, String>| {
+        Labels::from_selector(selector).is_ok_and(|selector| selector.matches(labels))
+    };
+    keys.any(|key| key == INGRESS_CONTROLLER)
+        && matches(
+            namespaces,
+            &[(INGRESS_CONTROLLER.to_owned(), "true".to_owned())].into(),
+        )
+        && (peer.pod_selector.as_ref()).is_none_or(|pods| matches(pods, &BTreeMap::new()))
+}
+
+/// Whether an address is inside a block's `cidr` and outside its `except` ranges.
+pub fn block_contains(block: &IpBlock, address: IpAddr) -> bool {
+    let contains = |text: &String| Range::parse(text).is_some_and(|range| range.contains(address));
+    contains(&block.cidr) && !block.except.iter().any(contains)
+}
+
+/// Whether the `ports` of an ingress rule include a port of a pod. An empty list includes every port.
+pub fn includes_port(ports: &[NetworkPolicyPort], pod: &PodSpec, protocol: &str, number: u16) -> bool {
+    let includes = |port: &NetworkPolicyPort| match port.port.as_ref().and_then(|port| port.value.as_ref()) {
+        None => true,
+        Some(Value::Number(first)) => (*first..=port.end_port.unwrap_or(*first)).contains(&i32::from(number)),
+        Some(Value::Text(name)) => port_of_name(pod, name, protocol) == Some(number),
+    };
+    ports.is_empty()
+        || ports
+            .iter()
+            .any(|port| port.protocol == protocol && includes(port))
+}
+
 fn check_rule(
     errors: &mut Errors,
     path: &str,
@@ -259,14 +299,17 @@ impl Range {
 
     /// Whether another one lies in it and is smaller.
     fn has_part(&self, part: &Self) -> bool {
+        self.contains(part.address) && part.prefix > self.prefix
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
         let head = |bits: u128, width: u32| bits.checked_shr(width - self.prefix).unwrap_or(0);
-        let is_inside = match (self.address, part.address) {
+        match (self.address, address) {
             (IpAddr::V4(whole), IpAddr::V4(part)) => {
                 head(whole.to_bits().into(), 32) == head(part.to_bits().into(), 32)
             }
             (IpAddr::V6(whole), IpAddr::V6(part)) => head(whole.to_bits(), 128) == head(part.to_bits(), 128),
             _ => false,
-        };
-        is_inside && part.prefix > self.prefix
+        }
     }
 }
