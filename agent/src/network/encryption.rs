@@ -15,6 +15,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::Ipv4Net;
+use model::encryption::{DEFAULT_PORTS, NAMESPACE, PORT};
 use proto::v1::{Condition, NodeStatus};
 use tokio::sync::watch;
 
@@ -23,8 +24,6 @@ use super::{Backend, NetworkError};
 use crate::node::Node;
 use crate::objects::Services;
 
-/// Where the two interfaces listen: the port that WireGuard's own examples have, and the next one.
-pub(super) const PORTS: [u16; 2] = [51820, 51821];
 /// What WireGuard adds to a packet: outer IPv4 and UDP headers, its own header of 16 bytes, and an authentication tag of 16.
 pub(super) const OVERHEAD: u32 = 60;
 /// Pause after a failure.
@@ -63,8 +62,18 @@ pub struct Told {
     pub closed: bool,
     /// The interface to send by.
     pub key: usize,
+    /// The UDP port of every node's first interface; `None` for the default ports.
+    pub port: Option<u16>,
     /// The other nodes.
     pub nodes: Vec<Far>,
+}
+
+impl Told {
+    /// Returns the UDP port of the interface with this index, which is the same on all nodes.
+    fn port_of(&self, index: usize) -> u16 {
+        let ports = self.port.map(|first| [first, first.saturating_add(1)]);
+        ports.unwrap_or(DEFAULT_PORTS)[index]
+    }
 }
 
 /// Another node.
@@ -113,6 +122,7 @@ impl Said {
             sends: told.sends,
             closed: told.closed,
             key: usize::from(told.key > 0),
+            port: u16::try_from(told.port).ok().filter(|port| *port > 0),
             nodes: nodes.collect(),
         })
     }
@@ -166,11 +176,17 @@ impl Keys {
                 Some(secret) if !is_spent => secret,
                 _ => Secret::random().map_err(failed(name))?,
             };
-            let mut change = change(&found, secret, PORTS[index], &wanted, &known.peers);
+            let mut change = change(&found, secret, told.port_of(index), &wanted, &known.peers);
             change.greets = told.sends && index == told.key;
             if !change.is_empty() {
                 changes += 1;
-                wireguard.change(name, &change).map_err(failed(name))?;
+                wireguard.change(name, &change).map_err(|error| match error.kind() {
+                    std::io::ErrorKind::AddrInUse => NetworkError::io(format!(
+                        "listen for WireGuard on UDP port {}; choose other ports with the annotation {PORT} of namespace {NAMESPACE}",
+                        told.port_of(index)
+                    ))(error),
+                    _ => failed(name)(error),
+                })?;
             }
             let key = match change.secret {
                 Some(_) => wireguard.device(name).map_err(failed(name))?.key,
@@ -199,7 +215,7 @@ impl Keys {
 fn peers(told: &Told, index: usize) -> BTreeMap<Key, Peer> {
     let peer = |far: &Far| {
         let peer = Peer {
-            endpoint: SocketAddrV4::new(far.address, PORTS[index]),
+            endpoint: SocketAddrV4::new(far.address, told.port_of(index)),
             range: far.range.trunc(),
         };
         Some((*far.keys.get(index)?, peer))

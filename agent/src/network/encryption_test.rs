@@ -17,6 +17,7 @@ fn told(sends: bool, closed: bool) -> Told {
         sends,
         closed,
         key: 0,
+        port: None,
         nodes: vec![far(7), far(8)],
     }
 }
@@ -31,7 +32,7 @@ fn made(secret: Secret, peers: &BTreeMap<Key, Peer>) -> Device {
     Device {
         secret: Some(secret),
         key: Some([1; 32]),
-        port: PORTS[0],
+        port: DEFAULT_PORTS[0],
         peers: peers.iter().map(|(key, peer)| (*key, found(peer))).collect(),
     }
 }
@@ -41,13 +42,13 @@ fn only_what_is_other_than_told_is_changed() {
     let secret = Secret::random().unwrap();
     let wanted = peers(&told(true, true), 0);
     let nothing = BTreeMap::new();
-    let first = change(&Device::default(), secret, PORTS[0], &wanted, &nothing);
+    let first = change(&Device::default(), secret, DEFAULT_PORTS[0], &wanted, &nothing);
     assert_eq!(
         (first.secret, first.port, first.new.len()),
-        (Some(secret), Some(PORTS[0]), 2)
+        (Some(secret), Some(DEFAULT_PORTS[0]), 2)
     );
     let there = made(secret, &wanted);
-    assert!(change(&there, secret, PORTS[0], &wanted, &nothing).is_empty());
+    assert!(change(&there, secret, DEFAULT_PORTS[0], &wanted, &nothing).is_empty());
 
     // One has gone, one has another key.
     let mut others = told(true, true);
@@ -55,7 +56,7 @@ fn only_what_is_other_than_told_is_changed() {
         keys: vec![[9; 32]; 2],
         ..far(7)
     }];
-    let other = change(&there, secret, PORTS[0], &peers(&others, 0), &wanted);
+    let other = change(&there, secret, DEFAULT_PORTS[0], &peers(&others, 0), &wanted);
     assert_eq!(other.gone, [[7; 32], [8; 32]]);
     assert_eq!(
         other.new.iter().map(|(key, _)| *key).collect::<Vec<_>>(),
@@ -66,10 +67,21 @@ fn only_what_is_other_than_told_is_changed() {
     // Somebody has taken an address away from a peer: only then is the peer written again.
     let mut harmed = there.clone();
     harmed.peers.get_mut(&[8; 32]).unwrap().ranges.clear();
-    assert_eq!(change(&harmed, secret, PORTS[0], &wanted, &wanted).new.len(), 1);
+    assert_eq!(
+        change(&harmed, secret, DEFAULT_PORTS[0], &wanted, &wanted)
+            .new
+            .len(),
+        1
+    );
 
     // A new key of its own begins everything anew.
-    let renewed = change(&there, Secret::random().unwrap(), PORTS[0], &wanted, &wanted);
+    let renewed = change(
+        &there,
+        Secret::random().unwrap(),
+        DEFAULT_PORTS[0],
+        &wanted,
+        &wanted,
+    );
     assert_eq!((renewed.gone.len(), renewed.new.len()), (0, 2));
 }
 
@@ -79,10 +91,10 @@ fn a_node_that_moves_by_itself_is_followed_until_another_address_is_told() {
     let before = peers(&told(true, true), 0);
     let mut there = made(secret, &before);
     there.peers.get_mut(&[7; 32]).unwrap().endpoint = Some("198.51.100.7:4000".parse().unwrap());
-    assert!(change(&there, secret, PORTS[0], &before, &before).is_empty());
+    assert!(change(&there, secret, DEFAULT_PORTS[0], &before, &before).is_empty());
     let mut moved = told(true, true);
     moved.nodes[0].address = Ipv4Addr::new(192, 0, 2, 77);
-    let change = change(&there, secret, PORTS[0], &peers(&moved, 0), &before);
+    let change = change(&there, secret, DEFAULT_PORTS[0], &peers(&moved, 0), &before);
     assert_eq!(change.new.len(), 1);
     assert_eq!(change.new[0].1.endpoint.to_string(), "192.0.2.77:51820");
 }
@@ -192,6 +204,7 @@ fn nothing_is_sent_before_the_cluster_has_said_how() {
         sends: true,
         closed: true,
         key: 1,
+        port: 0,
     });
     let key = STANDARD.encode([7; 32]);
     for (name, key) in [("n1", &key), ("n2", &key), ("n3", &"short".to_owned())] {
@@ -209,4 +222,29 @@ fn nothing_is_sent_before_the_cluster_has_said_how() {
         "not itself, nor one whose keys are none"
     );
     assert_eq!(told.nodes[0].keys, [[7; 32]; 2]);
+}
+
+#[test]
+fn configured_port_moves_both_listeners_and_all_peers_and_keeps_the_keys() {
+    let secret = Secret::random().unwrap();
+    let default = told(true, true);
+    assert_eq!([0, 1].map(|index| default.port_of(index)), [51820, 51821]);
+    let moved = Told {
+        port: Some(51900),
+        ..default.clone()
+    };
+    for (index, port) in [(0, 51900), (1, 51901)] {
+        let before = peers(&default, index);
+        let found = made(secret, &before);
+        let change = change(
+            &found,
+            secret,
+            moved.port_of(index),
+            &peers(&moved, index),
+            &before,
+        );
+        assert_eq!((change.secret, change.port), (None, Some(port)));
+        let ports: Vec<u16> = change.new.iter().map(|(_, peer)| peer.endpoint.port()).collect();
+        assert_eq!(ports, [port; 2]);
+    }
 }

@@ -74,6 +74,7 @@ RULES");
             sends,
             closed,
             key,
+            port: None,
             nodes: vec![far],
         });
         self.say(index, said, is_settled);

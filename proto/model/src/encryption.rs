@@ -2,17 +2,24 @@
 
 use std::collections::BTreeMap;
 
+use crate::kinds::service::NODE_PORTS;
 use crate::schema;
 
 /// The annotation that says it.
 pub const ANNOTATION: &str = "bulkhead.io/encryption";
 /// Any text. With another one nodes change to their next keys.
 pub const KEYS: &str = "bulkhead.io/encryption-keys";
-/// The namespace that has both. Every cluster has this one, and it never goes.
+/// The first of the two consecutive UDP ports on which every node's WireGuard interfaces listen.
+pub const PORT: &str = "bulkhead.io/encryption-port";
+/// The ports without that annotation: WireGuard's customary port and the next one.
+pub const DEFAULT_PORTS: [u16; 2] = [51820, 51821];
+/// The namespace that carries these annotations. Every cluster has it, and it cannot be deleted.
 pub const NAMESPACE: &str = "kube-system";
 /// What asks for it, once every node is able to; `none` switches it off.
 pub const ASKED: &str = "wireguard";
 
+/// Nodes listen on this port while pod traffic is not encrypted.
+const VXLAN_PORT: u16 = 4789;
 /// Longest text of `KEYS`: it is noted when it is done.
 const KEYS_BYTES_MAX: usize = 64;
 
@@ -21,7 +28,32 @@ pub fn is_asked(annotations: &BTreeMap<String, String>) -> Option<bool> {
     annotations.get(ANNOTATION).map(|value| value == ASKED)
 }
 
-/// Whether one of the two annotations can have this value.
+/// Returns the WireGuard ports that the annotations of [`NAMESPACE`] configure.
+pub fn ports(annotations: &BTreeMap<String, String>) -> [u16; 2] {
+    let configured = annotations.get(PORT).and_then(|value| parse_ports(value).ok());
+    configured.unwrap_or(DEFAULT_PORTS)
+}
+
+fn parse_ports(value: &str) -> Result<[u16; 2], String> {
+    let first = value.parse::<u16>().ok();
+    let Some(first) = first.filter(|first| (1024..u16::MAX).contains(first)) else {
+        return Err("must be a port from 1024 to 65534; WireGuard uses it and the next port".to_owned());
+    };
+    let ports = [first, first + 1];
+    if ports.contains(&VXLAN_PORT) {
+        return Err(format!(
+            "would use port {VXLAN_PORT}, which is reserved for VXLAN"
+        ));
+    }
+    match ports.iter().find(|port| NODE_PORTS.contains(&i32::from(**port))) {
+        Some(port) => Err(format!(
+            "would use port {port}, which is in the range of node ports"
+        )),
+        None => Ok(ports),
+    }
+}
+
+/// Validates the value of one of these annotations.
 pub(crate) fn check(annotation: &str, value: &str) -> Result<(), String> {
     match annotation {
         KEYS if value.len() > KEYS_BYTES_MAX => Err(format!(
@@ -29,6 +61,7 @@ pub(crate) fn check(annotation: &str, value: &str) -> Result<(), String> {
             value.len()
         )),
         KEYS => Ok(()),
+        PORT => parse_ports(value).map(drop),
         _ => schema::one_of(value, &[ASKED, "none"]),
     }
 }

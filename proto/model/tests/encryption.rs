@@ -49,3 +49,25 @@ fn a_way_to_encrypt_that_there_is_not_is_refused() {
         "has 65 bytes, at most 64 are allowed",
     );
 }
+
+#[test]
+fn wireguard_port_must_be_unprivileged_and_free_of_other_cluster_ports() {
+    let text = |value: &str| namespace("kube-system", &format!("{KEY}-port: '{value}'"));
+    manifests("f.yaml", text("51900").as_bytes()).unwrap();
+    let range = "must be a port from 1024 to 65534; WireGuard uses it and the next port";
+    for (value, message) in [
+        ("443", range),
+        ("65535", range),
+        ("4788", "would use port 4789, which is reserved for VXLAN"),
+        (
+            "29999",
+            "would use port 30000, which is in the range of node ports",
+        ),
+    ] {
+        check(
+            &text(value),
+            &format!("metadata.annotations[{KEY}-port]"),
+            message,
+        );
+    }
+}

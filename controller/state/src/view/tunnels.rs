@@ -3,13 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use model::encryption::NAMESPACE;
+use model::encryption::{self, DEFAULT_PORTS, NAMESPACE};
 use model::{Kind, object};
 use proto::node::v1::{Encryption, Tunnel, item};
 use proto::v1::{Namespace, Node, Object};
 
 use crate::change::{Change, Happened};
-use crate::encryption::{Phase, Standing};
+use crate::encryption::{Phase, Standing, info};
+use crate::level::{ENCRYPTION_PORTS, of_node};
 use crate::store::State;
 
 /// The item that says how far it is.
@@ -42,13 +43,23 @@ impl Tunnels {
         match change.kind() {
             Some(Kind::Node) => {
                 let tunnel = |node: &Object| object::of::<Node>(node).and_then(tunnel);
+                let is_old = |node: &Object| object::of::<Node>(node).is_some_and(ignores_port);
+                let is_old_now = change.happened != Happened::Deleted && is_old(change.object());
+                let was_old = match change.happened {
+                    Happened::Deleted => is_old(change.object()),
+                    _ => change.before().is_some_and(is_old),
+                };
+                self.is_standing_new |= was_old != is_old_now;
                 let is_news = change.before().map(tunnel) != Some(tunnel(change.object()));
                 if self.is_told && (is_news || change.happened == Happened::Deleted) {
                     self.due.insert(object::meta(change.object()).name.clone());
                 }
             }
             Some(Kind::Namespace) if object::meta(change.object()).name == NAMESPACE => {
-                let standing = |object: &Object| object::of::<Namespace>(object).map(standing);
+                let standing = |object: &Object| {
+                    let ports = encryption::ports(&object::meta(object).annotations);
+                    (object::of::<Namespace>(object).map(standing), ports)
+                };
                 self.is_standing_new |= change.before().map(standing) != Some(standing(change.object()));
             }
             _ => {}
@@ -71,6 +82,7 @@ impl Tunnels {
                 sends: phase >= Phase::Switching,
                 closed: phase == Phase::Closed,
                 key,
+                port: port(state),
             }));
             told.push((KEY.to_owned(), encryption));
         }
@@ -80,6 +92,21 @@ impl Tunnels {
         }
         told
     }
+}
+
+/// Returns the first WireGuard port, or 0 for the default ports. All nodes must agree, so the default stays in use while any
+/// agent is too old to change its ports.
+fn port(state: &State) -> u32 {
+    let meta = state.namespace(NAMESPACE).and_then(|it| it.metadata.as_ref());
+    let ports = meta.map_or(DEFAULT_PORTS, |meta| encryption::ports(&meta.annotations));
+    match ports == DEFAULT_PORTS || state.nodes().any(ignores_port) {
+        true => 0,
+        false => ports[0].into(),
+    }
+}
+
+fn ignores_port(node: &Node) -> bool {
+    info(node).is_some() && of_node(node) < ENCRYPTION_PORTS
 }
 
 fn standing(namespace: &Namespace) -> Standing {

@@ -1,6 +1,6 @@
 //! A cluster that is told to encrypt what pods send: what its nodes hear, step by step.
 
-use model::encryption::{ANNOTATION, KEYS};
+use model::encryption::{ANNOTATION, KEYS, PORT};
 use model::object::{self, from};
 use proto::node::v1::item::Item;
 use proto::state::v1::command::Kind as Body;
@@ -141,6 +141,30 @@ fn nodes_are_switched_over_step_by_step_and_each_waits_for_all_of_them() {
     assert_eq!(steps, [Some((true, false)), Some((false, false)), None, None]);
     assert_eq!(told(&state).1, 0);
     settle(&mut state);
+}
+
+#[test]
+fn configured_port_reaches_the_nodes_only_when_every_agent_supports_it() {
+    let port = |state: &State| {
+        items(state, "n1").iter().find_map(|item| match &item.item {
+            Some(Item::Encryption(it)) => Some(it.port),
+            _ => None,
+        })
+    };
+    let mut state = whole();
+    annotate(&mut state, ANNOTATION, "wireguard");
+    look(&mut state, 0);
+    assert_eq!(port(&state), Some(0));
+    annotate(&mut state, PORT, "51900");
+    assert_eq!(port(&state), Some(51900));
+    let mut old = says("n2", true, 2);
+    let Some(Body::Status(batch)) = &mut old.kind else {
+        unreachable!("`says` builds a status batch")
+    };
+    let status = batch.nodes[0].status.as_mut().unwrap();
+    status.node_info.as_mut().unwrap().schema_level = 15;
+    applied(&state.apply(&old));
+    assert_eq!(port(&state), Some(0));
 }
 
 #[test]
