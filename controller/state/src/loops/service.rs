@@ -1,6 +1,7 @@
-//! Services: where a LoadBalancer is reached. Every ready node serves it at its own address.
+//! Writes the addresses of a LoadBalancer Service to its status: all ready nodes, or with `externalTrafficPolicy: Local` only
+//! the nodes that have an endpoint, because the other nodes drop its external traffic.
 
-use model::kinds::service::LOAD_BALANCER;
+use model::kinds::service::{LOAD_BALANCER, LOCAL};
 use model::object;
 use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
 
@@ -8,7 +9,7 @@ use super::{Look, View, set_status};
 use crate::conditions;
 use crate::key::ObjectKey;
 use crate::store::State;
-use crate::view::endpoints::service;
+use crate::view::endpoints::{service, serving_nodes};
 
 /// Addresses that are said of one Service: enough for every name server and balancer in front of it, and few enough that a node which
 /// comes or goes does not write long lists for thousands of them.
@@ -27,7 +28,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     };
     let none = ServiceStatus::default();
     let there = service.status.as_ref().unwrap_or(&none);
-    let wanted = ingress(view.state, service);
+    let wanted = ingress(view.state, key, service);
     let said = there.load_balancer.as_ref().map_or(&[][..], |said| &said.ingress);
     if said == wanted {
         return look;
@@ -50,16 +51,24 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-fn ingress(state: &State, service: &Service) -> Vec<LoadBalancerIngress> {
-    if service
-        .spec
-        .as_ref()
-        .is_none_or(|spec| spec.r#type != LOAD_BALANCER)
-    {
+/// Whether a Service is a LoadBalancer with `externalTrafficPolicy: Local`.
+pub(crate) fn is_local_balancer(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    spec.is_some_and(|spec| spec.r#type == LOAD_BALANCER && spec.external_traffic_policy == LOCAL)
+}
+
+fn ingress(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
+    let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type == LOAD_BALANCER) else {
         return Vec::new();
-    }
+    };
+    let serving = is_local_balancer(service).then(|| serving_nodes(state, key, spec));
+    let serves = |node: &&Node| match (&serving, &node.metadata) {
+        (Some(serving), Some(meta)) => serving.contains(&meta.name),
+        _ => true,
+    };
     let ingress = state
         .nodes()
+        .filter(serves)
         .filter_map(entrance)
         .map(|address| LoadBalancerIngress {
             ip: address.to_owned(),

@@ -209,6 +209,17 @@ pub fn selected(state: &State, service: &Service) -> Vec<Pod> {
         .collect()
 }
 
+/// Returns the nodes whose endpoints receive a Service's traffic: ready ones, or terminating ones while none is ready.
+pub(crate) fn serving_nodes(state: &State, key: &ObjectKey, spec: &ServiceSpec) -> BTreeSet<String> {
+    let keys = keys(state, key.namespace(), spec);
+    let pods = keys
+        .iter()
+        .filter_map(|key| Some((key, state.records.get(key)?.pod()?.as_ref())));
+    let endpoints = view(key, spec, pods, &state.written(key)).endpoints.into_iter();
+    let serving = endpoints.filter(|endpoint| !endpoint.near_only);
+    serving.map(|endpoint| endpoint.node).collect()
+}
+
 /// A look at all pods of a namespace; their templates are few.
 pub(super) fn keys(state: &State, namespace: &str, spec: &ServiceSpec) -> BTreeSet<ObjectKey> {
     if spec.selector.is_empty() {
