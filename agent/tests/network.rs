@@ -14,6 +14,8 @@ use lab::{Netns, Node, nodes, pod};
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
 
+#[path = "network/chains.rs"]
+mod chains;
 #[path = "network/clients.rs"]
 mod clients;
 #[path = "network/connect.rs"]
@@ -22,6 +24,8 @@ mod connect;
 mod encryption;
 #[path = "network/exchanges.rs"]
 mod exchanges;
+#[path = "network/forward.rs"]
+mod forward;
 #[path = "network/lab.rs"]
 mod lab;
 #[path = "network/mending.rs"]
@@ -327,8 +331,8 @@ fn a_firewall_that_drops_what_is_forwarded_spares_pods() {
     let rules = one.netns.sh("iptables -w -S FORWARD");
     assert_eq!(
         rules.lines().count(),
-        3,
-        "the policy and a rule each way: {rules}"
+        4,
+        "the policy, a rule each way and one for the mark: {rules}"
     );
 }
 

@@ -2,14 +2,19 @@
 //!
 //! A packet has to pass the chains of all tables, so that accepting it in ours would not save it. Where such a chain could drop
 //! anything, rules at its head accept what comes from pods and what goes to them, and what they ask of the node's name server.
+//! Service traffic for an endpoint on another machine never crosses the bridge, so it is accepted by a packet mark. Accepting
+//! all DNAT connections instead would let Docker's published ports bypass the user's `DOCKER-USER` rules.
 
 use std::io;
 
 use super::NetworkError;
 use super::firewall::query;
 
+/// The bit of the packet mark that the table of Services sets on the connections that it forwards.
+pub(super) const FORWARDED: u32 = 0x0400_0000;
+
 /// Chain and rule, as `iptables -S` shows them.
-fn rules(bridge: &str) -> [String; 5] {
+fn rules(bridge: &str) -> [String; 6] {
     [
         format!("FORWARD -i {bridge} -j ACCEPT"),
         format!("FORWARD -o {bridge} -j ACCEPT"),
@@ -17,6 +22,7 @@ fn rules(bridge: &str) -> [String; 5] {
         format!("INPUT -i {bridge} -p tcp -m tcp --dport 53 -j ACCEPT"),
         // Answers by TCP belong to connections, which such chains let out.
         format!("OUTPUT -o {bridge} -p udp -m udp --sport 53 -j ACCEPT"),
+        format!("FORWARD -m mark --mark {FORWARDED:#x}/{FORWARDED:#x} -j ACCEPT"),
     ]
 }
 
@@ -85,11 +91,11 @@ mod tests {
         let added = |shown: &str| missing(shown, "bulkhead0").len();
         assert_eq!(added(""), 0);
         assert_eq!(added("-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"), 0);
-        assert_eq!(added("-P FORWARD DROP\n"), 2);
-        assert_eq!(added("-P FORWARD ACCEPT\n-A FORWARD -j REJECT\n"), 2);
+        assert_eq!(added("-P FORWARD DROP\n"), 3);
+        assert_eq!(added("-P FORWARD ACCEPT\n-A FORWARD -j REJECT\n"), 3);
         assert_eq!(added("-P INPUT DROP\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"), 2);
         assert_eq!(added("-P OUTPUT DROP\n"), 1);
-        let one = "-P FORWARD DROP\n-A FORWARD -i bulkhead0 -j ACCEPT\n";
+        let one = "-P FORWARD DROP\n-A FORWARD -i bulkhead0 -j ACCEPT\n-A FORWARD -m mark --mark 0x4000000/0x4000000 -j ACCEPT\n";
         assert_eq!(missing(one, "bulkhead0"), ["FORWARD -o bulkhead0 -j ACCEPT"]);
         assert_eq!(added(&format!("{one}-A FORWARD -o bulkhead0 -j ACCEPT\n")), 0);
     }

@@ -4,6 +4,7 @@
 //! Rules are written by the program `nft`, which takes 10 ms to start; an element by netlink takes a thousandth of that. The kernel
 //! carries out what it is sent, and has its answer ready, before `sendto` returns: nothing here waits.
 
+mod chains;
 mod news;
 
 pub(super) use news::{Alarm, News};

@@ -4,6 +4,7 @@
 //! next power of two, and again where nobody has it: so a change of few endpoints is one of few elements, and the rules know
 //! nothing of it. `rules` has them, `keeper` writes both.
 
+mod chain;
 mod element;
 mod keeper;
 mod rules;
@@ -25,6 +26,7 @@ pub use keeper::keep;
 pub(crate) use keeper::run;
 
 use element::{Element, NEAR, NEAR_MAX, Part, Value};
+use rules::SharedChain;
 
 /// Services by their keys.
 type Views = OrdMap<String, Arc<ServiceView>>;
@@ -73,10 +75,10 @@ struct Table {
     due: BTreeSet<Front>,
     /// As last written or read, by front: a change is one search among thousands.
     kernel: BTreeMap<Front, BTreeMap<Element, Value>>,
-    /// For how many seconds clients of some service stay with their endpoint, or have stayed.
-    affinities: BTreeSet<u32>,
-    /// From where some service is reached alone, or was.
-    guards: BTreeMap<u64, Vec<Ipv4Net>>,
+    /// The number of Services that need each chain.
+    chain_users: BTreeMap<SharedChain, usize>,
+    /// Chains that gained their first user or lost their last one since they were last written.
+    chains_due: BTreeSet<SharedChain>,
 }
 
 impl Table {
@@ -90,8 +92,8 @@ impl Table {
             claims: BTreeSet::new(),
             due: BTreeSet::new(),
             kernel: BTreeMap::new(),
-            affinities: BTreeSet::new(),
-            guards: BTreeMap::new(),
+            chain_users: BTreeMap::new(),
+            chains_due: BTreeSet::new(),
         }
     }
 
@@ -145,10 +147,26 @@ impl Table {
                 self.claims.extend(is.iter().map(|front| (*front, key.clone())));
             }
             self.due.extend(was.into_iter().chain(is));
-            let Some(view) = new else { continue };
-            self.affinities
-                .extend(Some(view.affinity_seconds).filter(|seconds| *seconds > 0));
-            self.guards.extend(guard(view));
+            self.count_chain_users(old.map(Arc::as_ref), new.map(Arc::as_ref));
+        }
+    }
+
+    fn count_chain_users(&mut self, old: Option<&ServiceView>, new: Option<&ServiceView>) {
+        for chain in new.into_iter().flat_map(shared_chains) {
+            let users = self.chain_users.entry(chain.clone()).or_default();
+            *users += 1;
+            if *users == 1 {
+                self.chains_due.insert(chain);
+            }
+        }
+        for chain in old.into_iter().flat_map(shared_chains) {
+            match self.chain_users.get_mut(&chain) {
+                Some(users) if *users > 1 => *users -= 1,
+                _ => {
+                    self.chain_users.remove(&chain);
+                    self.chains_due.insert(chain);
+                }
+            }
         }
     }
 
@@ -303,17 +321,20 @@ impl Endpoints {
         if self.all.is_empty() {
             return put(Part::Refused, Value::Present);
         }
-        let mut lead = |part, first: u32, endpoints: &BTreeSet<SocketAddrV4>| {
-            let numbered = numbered(before, first, endpoints);
-            put(part, Value::Among(numbered.len().next_power_of_two() as u32));
-            for (number, endpoint) in (first..).zip(numbered) {
+        let size = |endpoints: &BTreeSet<SocketAddrV4>| endpoints.len().next_power_of_two() as u32;
+        put(Part::Frontend, Value::Present);
+        put(Part::Size(size(&self.all)), Value::Present);
+        for (first, endpoints) in [(0, &self.all)]
+            .into_iter()
+            .chain(self.near.iter().map(|near| (NEAR, near)))
+        {
+            for (number, endpoint) in (first..).zip(numbered(before, first, endpoints)) {
                 put(Part::Endpoint(number), Value::To(endpoint));
             }
-        };
-        lead(Part::Frontend, 0, &self.all);
+        }
         match &self.near {
             Some(near) if near.is_empty() => put(Part::Silent, Value::Present),
-            Some(near) => lead(Part::Outside, NEAR, near),
+            Some(near) => put(Part::Outside, Value::Among(size(near))),
             None => {}
         }
         if self.affinity_seconds > 0 {
@@ -345,6 +366,13 @@ fn preferred<'a>(
     let beside = || zone.and_then(|zone| some(&|node| table.zone(node) == Some(zone)));
     let near = view.prefers_node.then(own).flatten();
     near.or_else(beside).unwrap_or(all)
+}
+
+/// Returns the chains that a Service needs besides the fixed ones.
+fn shared_chains(view: &ServiceView) -> impl Iterator<Item = SharedChain> {
+    let affinity = (view.affinity_seconds > 0).then_some(SharedChain::Affinity(view.affinity_seconds));
+    let ranges = guard(view).map(|(hash, ranges)| SharedChain::SourceRanges(hash, ranges));
+    affinity.into_iter().chain(ranges)
 }
 
 /// From where a service is reached alone, with a number of its own; none where that is anywhere.

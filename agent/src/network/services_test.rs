@@ -106,7 +106,7 @@ impl Kernel {
                     );
                     format!("{front:?} {} {value:?}", number / NEAR)
                 }
-                (Part::Frontend | Part::Outside, Value::Among(count)) => {
+                (Part::Size(count), _) | (Part::Outside, &Value::Among(count)) => {
                     let first = if part == Part::Outside { NEAR } else { 0 };
                     // Each number of the lower half is somebody's.
                     assert!(has(front, first) && has(front, first + count / 2));
@@ -311,7 +311,7 @@ fn clients_are_led_to_the_nearest_endpoints_that_there_are() {
         table.changes();
         let endpoints = table.endpoints(front("10.96.0.1", Protocol::Tcp, 80)).unwrap();
         let led = endpoints.all.iter().map(|endpoint| endpoint.ip().to_string());
-        assert_eq!(table.kernel.values().flatten().count(), endpoints.all.len() + 1);
+        assert_eq!(table.kernel.values().flatten().count(), endpoints.all.len() + 2);
         led.collect()
     };
     let [own, beside, far] = all.map(|(address, _)| address);

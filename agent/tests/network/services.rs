@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::*;
 
 pub(super) const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
-const NODE_PORT: u16 = 30080;
+pub(super) const NODE_PORT: u16 = 30080;
 /// Where pods serve.
 const TARGET: u16 = 8080;
 
@@ -547,9 +547,9 @@ fn services_are_back_after_somebody_has_flushed_all_rules() {
         "nft flush ruleset",
         "nft delete table ip bh-svc",
         "nft flush chain ip bh-svc lead",
-        "nft flush map ip bh-svc frontends",
+        "nft flush set ip bh-svc fronts",
         "nft add element ip bh-svc refused { 10.96.0.20 . tcp . 80 }",
-        "nft flush ruleset; nft 'add table ip bh-svc; add set ip bh-svc frontends { type ipv4_addr; }'",
+        "nft flush ruleset; nft 'add table ip bh-svc; add set ip bh-svc fronts { type ipv4_addr; }'",
     ] {
         one.netns.sh(harm);
         let end = Instant::now() + Duration::from_secs(10);
@@ -568,7 +568,7 @@ fn nothing_of_services_is_left_when_the_node_leaves() {
     agent.serve(&[&sctp]);
     assert!(
         one.netns
-            .sh("nft list map ip bh-svc frontends")
+            .sh("nft list set ip bh-svc fronts")
             .contains("10.96.0.20 . sctp . 80")
     );
     drop(agent);

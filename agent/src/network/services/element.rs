@@ -32,11 +32,13 @@ pub(super) enum Part {
     Abroad,
     /// Clients from some places alone are let in.
     Guarded,
+    /// The number of its endpoints, rounded up to a power of two.
+    Size(u32),
     /// One endpoint.
     Endpoint(u32),
 }
 
-/// All parts but endpoints.
+/// The parts whose key is only the front.
 const WHOLE: [Part; 7] = [
     Part::Frontend,
     Part::Outside,
@@ -50,13 +52,14 @@ const WHOLE: [Part; 7] = [
 impl Part {
     fn set(self) -> &'static str {
         match self {
-            Self::Frontend => "frontends",
+            Self::Frontend => "fronts",
             Self::Outside => "outside",
             Self::Refused => "refused",
             Self::Silent => "silent",
             Self::Sticky => "learning",
             Self::Abroad => "abroad",
             Self::Guarded => "guarded",
+            Self::Size(_) => "sizes",
             Self::Endpoint(_) => "endpoints",
         }
     }
@@ -64,7 +67,10 @@ impl Part {
 
 /// All sets but those that packets fill: `affinity` and `self`.
 pub(super) fn sets() -> impl Iterator<Item = &'static str> {
-    WHOLE.into_iter().chain([Part::Endpoint(0)]).map(Part::set)
+    WHOLE
+        .into_iter()
+        .chain([Part::Size(0), Part::Endpoint(0)])
+        .map(Part::set)
 }
 
 /// One element.
@@ -93,7 +99,7 @@ impl Element {
     /// As the kernel has it; without a value, to delete it.
     pub(super) fn entry(&self, value: Option<Value>) -> Entry {
         let mut key = self.front.key();
-        if let Part::Endpoint(number) = self.part {
+        if let Part::Size(number) | Part::Endpoint(number) = self.part {
             // The kernel compares it with a random number of its own, in its own order of bytes.
             key.extend(number.to_ne_bytes());
         }
@@ -117,12 +123,17 @@ impl Element {
         let (front, number) = Front::read(&entry.key)?;
         let part = match WHOLE.into_iter().find(|part| part.set() == entry.set) {
             Some(part) => part,
+            None if entry.set == Part::Size(0).set() => {
+                Part::Size(u32::from_ne_bytes(number.try_into().ok()?))
+            }
             None => Part::Endpoint(u32::from_ne_bytes(number.try_into().ok()?)),
         };
         let element = Self { front, part };
         let value = match (part, &entry.data) {
-            (Part::Refused | Part::Silent | Part::Abroad, Data::None) => Value::Present,
-            (Part::Frontend | Part::Outside, Data::Verdict(Verdict::Goto, chain)) => {
+            (Part::Frontend | Part::Size(_) | Part::Refused | Part::Silent | Part::Abroad, Data::None) => {
+                Value::Present
+            }
+            (Part::Outside, Data::Verdict(Verdict::Goto, chain)) => {
                 Value::Among(chain.strip_prefix(element.choice())?.parse().ok()?)
             }
             (Part::Sticky, Data::Verdict(Verdict::Jump, chain)) => {
@@ -137,13 +148,11 @@ impl Element {
         Some((element, value))
     }
 
-    /// How the chains are called that choose an endpoint.
+    /// Returns the prefix of the chains that choose among this node's endpoints.
     fn choice(&self) -> &'static str {
-        match (self.part == Part::Outside, self.front.address == EVERY) {
-            (false, false) => "any-",
-            (false, true) => "port-any-",
-            (true, false) => "near-",
-            (true, true) => "port-near-",
+        match self.front.address == EVERY {
+            false => "near-",
+            true => "port-near-",
         }
     }
 }

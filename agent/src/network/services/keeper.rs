@@ -1,21 +1,21 @@
 //! Keeps the table `ip bh-svc` as it is to be, whoever changes it.
 //!
-//! What an earlier agent has written stays in use: the rules are written anew around it, and elements are changed where they
-//! differ. The same is done after each failure, and whenever somebody else has touched the table.
+//! At start, after a failure, and after another program has changed the table, the keeper reads the table and rewrites only the
+//! chains and elements that differ. Afterwards it writes only what a change of a Service requires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::chain::{Chain, Installed};
 use super::element::{Element, Value, sets};
-use super::rules::{refuse, rules};
+use super::rules::{LEAD, OLD_FRONTS, SETS, SharedChain, drop_unknown, fixed};
 use super::{Change, Table};
-use crate::network::firewall::{replace, run as execute};
+use crate::network::firewall::{removal, run as execute};
 use crate::network::front::{Flow, Front, read_endpoint};
 use crate::network::nft::{Alarm, Data, Entry, Netfilter, News, SERVICES, unless_gone};
 use crate::network::{NetworkConfig, NetworkError, Protocol};
@@ -113,17 +113,13 @@ async fn follow(
     }
 }
 
-/// Affinities by how long they last, and who may reach each guarded Service.
-type Ruled = (BTreeSet<u32>, BTreeMap<u64, Vec<Ipv4Net>>);
-
 struct Keeper<'a> {
     config: &'a NetworkConfig,
     netfilter: Netfilter,
     news: News,
     alarm: Alarm,
     table: Table,
-    /// Affinities and guards for which there are rules; none before there are any of this agent.
-    ruled: Option<Ruled>,
+    installed: Installed,
     /// The kernel has everything: from now on changes alone count.
     is_complete: bool,
     /// Somebody else has changed the table since it was looked at as a whole.
@@ -141,7 +137,7 @@ impl<'a> Keeper<'a> {
             alarm: news.alarm()?,
             news,
             table: Table::new(node, config),
-            ruled: None,
+            installed: Installed::default(),
             is_complete: false,
             is_disturbed: false,
             choices_due: None,
@@ -150,17 +146,13 @@ impl<'a> Keeper<'a> {
 
     /// Has the kernel know what is wanted.
     async fn write(&mut self) -> Result<(), NetworkError> {
-        let failed = || NetworkError::io("change how services are reached");
-        let (affinities, guards) = (&self.table.affinities, &self.table.guards);
-        let is_ruled = |ruled: &(_, _)| (&ruled.0, &ruled.1) == (affinities, guards);
-        if !self.ruled.as_ref().is_some_and(is_ruled) {
-            let ruled = (affinities.clone(), guards.clone());
-            self.is_complete = false;
-            let child = replace(SERVICES, &rules(self.config, affinities, guards)).await?;
-            self.hear(child).map_err(failed())?;
-            let found = standing(&mut self.netfilter).map_err(failed())?;
-            self.table.found(found);
-            self.ruled = Some(ruled);
+        let due = std::mem::take(&mut self.table.chains_due).into_iter();
+        let (needed, unused): (Vec<SharedChain>, Vec<SharedChain>) =
+            due.partition(|chain| self.table.chain_users.contains_key(chain));
+        let needed: Vec<Chain> = needed.iter().map(SharedChain::chain).collect();
+        match self.is_complete {
+            true => self.install_differing(needed).await?,
+            false => self.take_over(needed).await?,
         }
         let changes = self.table.changes();
         for (index, changes) in transactions(&changes).enumerate() {
@@ -174,12 +166,87 @@ impl<'a> Keeper<'a> {
             self.netfilter.commit(SERVICES, gone, new).map_err(failed())?;
         }
         self.lead_anew(&changes).map_err(failed())?;
+        self.remove_chains(unused.iter().map(|shared| shared.chain().name).collect());
         if !self.is_complete {
-            let child = execute("nft", &refuse()).await?;
-            self.hear(child).map_err(failed())?;
-            self.is_complete = true;
+            self.complete().await?;
         }
         Ok(())
+    }
+
+    /// Reads the table and installs the chains that its elements will need.
+    async fn take_over(&mut self, shared: Vec<Chain>) -> Result<(), NetworkError> {
+        self.installed = Installed(self.netfilter.rule_comments(SERVICES).map_err(failed())?);
+        let mut chains = fixed(self.config);
+        if !chains.iter().all(|chain| self.installed.has(chain)) {
+            let unknown = drop_unknown();
+            chains.retain(|chain| chain.name != unknown.name);
+            chains.push(unknown);
+        }
+        chains.extend(shared);
+        // An older agent's `lead` reads other sets. It keeps serving until the current sets are filled.
+        let is_deferred = |chain: &Chain| chain.name == LEAD && self.installed.0.contains_key(LEAD);
+        let differing = chains
+            .iter()
+            .filter(|chain| !self.installed.has(chain) && !is_deferred(chain));
+        let differing: Vec<Chain> = differing.cloned().collect();
+        if let Err(error) = self.install(&differing).await {
+            // For example, a set has the right name and another type.
+            let cause = runtime::monitor::chain(&error);
+            tracing::info!(cause, "cannot update the table of Services; recreating it");
+            self.installed = Installed::default();
+            let text = removal(SERVICES) + &self.installed.replace(SETS, &chains);
+            self.execute(&text).await?;
+        }
+        let found = standing(&mut self.netfilter).map_err(failed())?;
+        self.table.found(found);
+        Ok(())
+    }
+
+    /// Gives the fixed chains their final form once all elements are written, and removes leftovers.
+    async fn complete(&mut self) -> Result<(), NetworkError> {
+        let fixed = fixed(self.config);
+        let shared = self.table.chain_users.keys().map(|shared| shared.chain().name);
+        let wanted: BTreeSet<String> = fixed
+            .iter()
+            .map(|chain| chain.name.clone())
+            .chain(shared)
+            .collect();
+        self.install_differing(fixed).await?;
+        if let Err(error) = unless_gone(self.netfilter.remove_set(SERVICES, OLD_FRONTS)) {
+            tracing::warn!(%error, "failed to remove an unused map from the table of Services");
+        }
+        let leftovers = self.installed.0.keys().filter(|name| !wanted.contains(*name));
+        self.remove_chains(leftovers.cloned().collect());
+        self.is_complete = true;
+        Ok(())
+    }
+
+    async fn install_differing(&mut self, mut chains: Vec<Chain>) -> Result<(), NetworkError> {
+        chains.retain(|chain| !self.installed.has(chain));
+        match chains.is_empty() {
+            true => Ok(()),
+            false => self.install(&chains).await,
+        }
+    }
+
+    /// Declares all sets and replaces `chains`, in one transaction.
+    async fn install(&mut self, chains: &[Chain]) -> Result<(), NetworkError> {
+        let text = self.installed.replace(SETS, chains);
+        self.execute(&text).await
+    }
+
+    async fn execute(&mut self, text: &str) -> Result<(), NetworkError> {
+        let child = execute("nft", text).await?;
+        self.hear(child).map_err(failed())
+    }
+
+    /// Removes chains that no element refers to. A failure is only logged, because Services work regardless.
+    fn remove_chains(&mut self, mut names: Vec<String>) {
+        names.retain(|name| self.installed.0.contains_key(name));
+        match self.netfilter.remove_chains(SERVICES, &names) {
+            Ok(()) => names.iter().for_each(|name| drop(self.installed.0.remove(name))),
+            Err(error) => tracing::warn!(%error, "failed to remove unused chains from the table of Services"),
+        }
     }
 
     /// Has clients of endpoints that have gone choose again.
@@ -239,6 +306,10 @@ impl<'a> Keeper<'a> {
             self.alarm.wait().await?;
         }
     }
+}
+
+fn failed() -> impl FnOnce(io::Error) -> NetworkError {
+    NetworkError::io("change how services are reached")
 }
 
 /// A client, and where it went, out of the map `affinity`.

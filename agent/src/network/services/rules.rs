@@ -3,13 +3,11 @@
 //! Rules are asked for a connection's first packet only. In kernels before 6.17 a look into a set can miss an element that another
 //! processor is replacing; so nothing depends on a single one.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
-
 use ipnet::Ipv4Net;
 
+use super::chain::Chain;
 use super::element::{GUARD, LEARN, NEAR, NEAR_MAX};
-use crate::network::nft::SERVICES;
+use crate::network::forward::FORWARDED;
 use crate::network::node::VXLAN_PORT;
 use crate::network::{NetworkConfig, gateway};
 
@@ -24,15 +22,138 @@ const PORT: &str = "ip daddr & 0.0.0.0 . meta l4proto . th dport";
 const ASKED_FRONT: &str = "ct original ip daddr . meta l4proto . ct original proto-dst";
 const ASKED_PORT: &str = "ct original ip daddr & 0.0.0.0 . meta l4proto . ct original proto-dst";
 
-/// All rules. `affinities` are the seconds for which clients of some service stay with their endpoint, `guards` from where some are
-/// reached alone.
+/// The chain that sends new connections to their Service.
+pub(super) const LEAD: &str = "lead";
+/// The verdict map in which schema level 15 agents keep the content of `fronts` and `sizes`.
+pub(super) const OLD_FRONTS: &str = "frontends";
+
+/// All sets and maps.
 ///
-/// Until `refuse` was run, what the table does not know is dropped and not refused: its sender asks again, and it may be known by then.
-pub(super) fn rules(
-    config: &NetworkConfig,
-    affinities: &BTreeSet<u32>,
-    guards: &BTreeMap<u64, Vec<Ipv4Net>>,
-) -> String {
+/// `fronts` and `sizes` are plain sets instead of one verdict map: whenever a verdict is added anywhere in the table, the kernel
+/// validates every element of every verdict map, which takes 9 ms for 10,000 Services.
+pub(super) const SETS: &str = "  set fronts { type ipv4_addr . inet_proto . inet_service; }
+  set sizes { typeof ip daddr . meta l4proto . th dport . numgen random mod 1; }
+  map outside { type ipv4_addr . inet_proto . inet_service : verdict; }
+  map learning { type ipv4_addr . inet_proto . inet_service : verdict; }
+  map endpoints { typeof ip daddr . meta l4proto . th dport . numgen random mod 1 : ip daddr . tcp dport; }
+  map guarded { type ipv4_addr . inet_proto . inet_service : verdict; }
+  set refused { type ipv4_addr . inet_proto . inet_service; }
+  set silent { type ipv4_addr . inet_proto . inet_service; }
+  set abroad { type ipv4_addr . inet_proto . inet_service; }
+  set self { type ipv4_addr . ipv4_addr; flags dynamic; size 65536; }
+  map affinity {
+    type ipv4_addr . ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service
+    flags dynamic, timeout; size 65536
+  }
+";
+
+/// A chain that exists only while a Service needs it. Services with the same setting share it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SharedChain {
+    /// Records a client's endpoint for this many seconds (`sessionAffinity`).
+    Affinity(u32),
+    /// Drops clients outside these ranges (`loadBalancerSourceRanges`). The number is a hash of the ranges.
+    SourceRanges(u64, Vec<Ipv4Net>),
+}
+
+impl SharedChain {
+    pub(super) fn chain(&self) -> Chain {
+        match self {
+            Self::Affinity(seconds) => Chain::new(
+                format!("{LEARN}{seconds}"),
+                &format!(
+                    "meta l4proto {{ tcp, udp, sctp }} update @affinity {{ ct original ip saddr . {ASKED_FRONT} \
+                     timeout {seconds}s : ct reply ip saddr . ct reply proto-src }}"
+                ),
+            ),
+            // The node's own connections do not pass through this chain.
+            Self::SourceRanges(hash, ranges) => {
+                let ranges: Vec<String> = ranges.iter().map(Ipv4Net::to_string).collect();
+                let rules = match ranges.is_empty() {
+                    true => "drop".to_owned(),
+                    false => format!("ip saddr {{ {} }} return\ndrop", ranges.join(", ")),
+                };
+                Chain::new(format!("{GUARD}{hash}"), &rules)
+            }
+        }
+    }
+}
+
+/// Returns the chains that every node has, in the form for a table whose elements are complete.
+pub(super) fn fixed(config: &NetworkConfig) -> Vec<Chain> {
+    let mut chains = choices();
+    chains.extend([
+        sizes("by-size", FRONT, "any"),
+        sizes("port-by-size", PORT, "port-any"),
+    ]);
+    chains.extend(filters(config));
+    chains.extend(translations(config));
+    chains
+}
+
+/// Returns the form of the chain `unknown` for a table that is still being filled. It drops instead of rejecting, so that the
+/// client retries.
+pub(super) fn drop_unknown() -> Chain {
+    Chain::new("unknown", "drop")
+}
+
+/// The chains that reject, drop and mark packets.
+fn filters(config: &NetworkConfig) -> [Chain; 8] {
+    let NetworkConfig { bridge, cluster, .. } = config;
+    let unknown = config
+        .services
+        .map(|services| format!("oifname \"{bridge}\" ip daddr {services} goto unknown"));
+    let unknown = unknown.unwrap_or_default();
+    let mark = format!("meta mark set meta mark | {FORWARDED} accept");
+    [
+        Chain::new(
+            "deny",
+            "meta l4proto tcp reject with tcp reset
+            reject with icmp type port-unreachable",
+        ),
+        Chain::new(
+            "refuse",
+            &format!(
+                "ip daddr 127.0.0.0/8 return
+                {FRONT} @refused goto deny
+                fib daddr type local {PORT} @refused goto deny"
+            ),
+        ),
+        Chain::base(
+            "refuse-in",
+            "filter hook prerouting priority -110",
+            &format!(
+                "ct state new {FRONT} vmap @guarded
+                ct state new jump refuse
+                ct state new ip saddr != {cluster} {FRONT} @silent drop
+                ct state new ip saddr != {cluster} fib daddr type local {PORT} @silent drop"
+            ),
+        ),
+        Chain::base(
+            "refuse-out",
+            "filter hook output priority -110",
+            "ct state new jump refuse",
+        ),
+        Chain::new("unknown", "goto deny"),
+        Chain::base("unknown-in", "filter hook forward priority 0", &unknown),
+        Chain::base("unknown-out", "filter hook output priority 0", &unknown),
+        // Runs before the FORWARD chain of iptables, where `forward` accepts the mark and the traffic of the bridge.
+        Chain::base(
+            "forwarded",
+            "filter hook forward priority -10",
+            &format!(
+                "iifname \"{bridge}\" accept
+                oifname \"{bridge}\" accept
+                ct status dnat ct reply ip saddr {cluster} {mark}
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} @abroad {mark}
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} @abroad {mark}"
+            ),
+        ),
+    ]
+}
+
+/// The chains that translate addresses.
+fn translations(config: &NetworkConfig) -> [Chain; 6] {
     let NetworkConfig {
         bridge,
         cluster,
@@ -40,117 +161,78 @@ pub(super) fn rules(
         ..
     } = config;
     let gateway = gateway(*range);
-    let unknown = config
-        .services
-        .map(|services| format!("oifname \"{bridge}\" ip daddr {services} goto unknown"));
-    let unknown = unknown.unwrap_or_default();
-    let choices = choices();
-    let learning = learning(affinities);
-    let guarding = guarding(guards);
     let passing = format!("ct status dnat ip saddr != {cluster} ip daddr {cluster} oifname != \"{bridge}\"");
-    // What pods send to the tunnels' port of a node is dropped (`firewall`), answers too: no caller may be given it. For a port below
-    // 1024 the kernel gives another such.
+    // `firewall` drops packets from pods to a node's VXLAN port, including replies, so no client may be translated to that port.
+    // The kernel keeps a source port below 1024 in that range.
     let ports = format!("{}-65535", VXLAN_PORT + 1);
-    // The priorities -100 and 100 are those of the table `inet bulkhead`; whoever is first to change an address has decided.
-    // `input` is for endpoints that are programs of this node itself.
-    format!(
-        "  map frontends {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
-  map outside {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
-  map learning {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
-  map endpoints {{ typeof ip daddr . meta l4proto . th dport . numgen random mod 1 : ip daddr . tcp dport; }}
-  map guarded {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
-  set refused {{ type ipv4_addr . inet_proto . inet_service; }}
-  set silent {{ type ipv4_addr . inet_proto . inet_service; }}
-  set abroad {{ type ipv4_addr . inet_proto . inet_service; }}
-  set self {{ type ipv4_addr . ipv4_addr; flags dynamic; size 65536; }}
-  map affinity {{
-    type ipv4_addr . ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service
-    flags dynamic, timeout; size 65536
-  }}
-{choices}{learning}{guarding}  chain deny {{
-    meta l4proto tcp reject with tcp reset
-    reject with icmp type port-unreachable
-  }}
-  chain refuse {{
-    ip daddr 127.0.0.0/8 return
-    {FRONT} @refused goto deny
-    fib daddr type local {PORT} @refused goto deny
-  }}
-  chain refuse-in {{
-    type filter hook prerouting priority -110;
-    ct state new {FRONT} vmap @guarded
-    ct state new jump refuse
-    ct state new ip saddr != {cluster} {FRONT} @silent drop
-    ct state new ip saddr != {cluster} fib daddr type local {PORT} @silent drop
-  }}
-  chain refuse-out {{
-    type filter hook output priority -110;
-    ct state new jump refuse
-  }}
-  chain unknown {{
-    drop
-  }}
-  chain unknown-in {{
-    type filter hook forward priority 0;
-    {unknown}
-  }}
-  chain unknown-out {{
-    type filter hook output priority 0;
-    {unknown}
-  }}
-  chain lead {{
-    {FRONT} vmap @frontends
-    {FRONT} vmap @frontends
-    fib daddr type local {PORT} vmap @frontends
-    fib daddr type local {PORT} vmap @frontends
-  }}
-  chain prerouting {{
-    type nat hook prerouting priority -100;
-    ip saddr {range} add @self {{ ip saddr . ip saddr }}
-    dnat ip to ip saddr . {FRONT} map @affinity
-    ip saddr != {cluster} {FRONT} vmap @outside
-    ip saddr != {cluster} fib daddr type local {PORT} vmap @outside
-    jump lead
-  }}
-  chain output {{
-    type nat hook output priority -100;
-    ip daddr 127.0.0.0/8 return
-    dnat ip to ip saddr . {FRONT} map @affinity
-    jump lead
-  }}
-  chain learn {{
-    meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} vmap @learning
-    meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} vmap @learning
-  }}
-  chain input {{
-    type nat hook input priority 100;
-    jump learn
-  }}
-  chain postrouting {{
-    type nat hook postrouting priority 90;
-    jump learn
-    udp sport >= 1024 ip saddr . ip daddr @self snat to {gateway}:{ports} fully-random
-    ip saddr . ip daddr @self snat to {gateway} fully-random
-    udp sport >= 1024 {passing} masquerade to :{ports} fully-random
-    {passing} masquerade fully-random
-    ip saddr {cluster} return
-    ip daddr {cluster} return
-    oifname \"lo\" return
-    meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} @abroad masquerade fully-random
-    meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} @abroad masquerade fully-random
-  }}
-"
-    )
+    // The table `inet bulkhead` uses the priorities -100 and 100 too; the first translation of an address wins.
+    [
+        Chain::new(
+            LEAD,
+            &format!(
+                "{FRONT} @fronts goto by-size
+                fib daddr type local {PORT} @fronts goto port-by-size"
+            ),
+        ),
+        Chain::base(
+            "prerouting",
+            "nat hook prerouting priority -100",
+            &format!(
+                "ip saddr {range} add @self {{ ip saddr . ip saddr }}
+                dnat ip to ip saddr . {FRONT} map @affinity
+                ip saddr != {cluster} {FRONT} vmap @outside
+                ip saddr != {cluster} fib daddr type local {PORT} vmap @outside
+                jump {LEAD}"
+            ),
+        ),
+        Chain::base(
+            "output",
+            "nat hook output priority -100",
+            &format!(
+                "ip daddr 127.0.0.0/8 return
+                dnat ip to ip saddr . {FRONT} map @affinity
+                jump {LEAD}"
+            ),
+        ),
+        Chain::new(
+            "learn",
+            &format!(
+                "meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} vmap @learning
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} vmap @learning"
+            ),
+        ),
+        // For endpoints that are processes of this node.
+        Chain::base("input", "nat hook input priority 100", "jump learn"),
+        Chain::base(
+            "postrouting",
+            "nat hook postrouting priority 90",
+            &format!(
+                "jump learn
+                udp sport >= 1024 ip saddr . ip daddr @self snat to {gateway}:{ports} fully-random
+                ip saddr . ip daddr @self snat to {gateway} fully-random
+                udp sport >= 1024 {passing} masquerade to :{ports} fully-random
+                {passing} masquerade fully-random
+                ip saddr {cluster} return
+                ip daddr {cluster} return
+                oifname \"lo\" return
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_FRONT} @abroad masquerade fully-random
+                meta l4proto {{ tcp, udp, sctp }} ct status dnat {ASKED_PORT} @abroad masquerade fully-random"
+            ),
+        ),
+    ]
 }
 
-/// From now on the table is complete: whoever asks for what it does not know is told that it does not exist.
-pub(super) fn refuse() -> String {
-    format!("flush chain {SERVICES} unknown\nadd rule {SERVICES} unknown goto deny\n")
+/// Returns the chain that finds the number of a front's endpoints, rounded up to a power of two. It searches twice, because the
+/// number can change during a search.
+fn sizes(name: &str, front: &str, choice: &str) -> Chain {
+    // nft accepts no literal in a concatenation; `numgen random mod 1 offset N` is the constant N.
+    let test = |count| format!("{front} . numgen random mod 1 offset {count} @sizes goto {choice}-{count}\n");
+    Chain::new(name, &powers_of_two(NEAR).map(test).collect::<String>().repeat(2))
 }
 
 /// The chains that look for an endpoint, one for each power of two.
-fn choices() -> String {
-    let mut text = String::new();
+fn choices() -> Vec<Chain> {
+    let mut chains = Vec::new();
     for (name, front, first, most) in [
         ("any", FRONT, 0, NEAR),
         ("near", FRONT, NEAR, NEAR_MAX),
@@ -161,45 +243,24 @@ fn choices() -> String {
             0 => String::new(),
             first => format!(" offset {first}"),
         };
-        let lookup = |count: u32| {
-            format!("    dnat ip to {front} . numgen random mod {count}{offset} map @endpoints\n")
-        };
-        for count in (0..=most.ilog2()).map(|power| 1 << power) {
+        let lookup =
+            |count: u32| format!("dnat ip to {front} . numgen random mod {count}{offset} map @endpoints\n");
+        for count in powers_of_two(most) {
             let rules = match count {
                 1 => lookup(1).repeat(2),
                 // One step down and no more: the kernel follows sixteen.
                 _ => format!(
-                    "{}{}    goto {name}-1\n",
+                    "{}{}goto {name}-1",
                     lookup(count).repeat(TRIES),
                     lookup(count / 2)
                 ),
             };
-            // Writing to a String cannot fail.
-            write!(text, "  chain {name}-{count} {{\n{rules}  }}\n").unwrap_or_default();
+            chains.push(Chain::new(format!("{name}-{count}"), &rules));
         }
     }
-    text
+    chains
 }
 
-/// The chains that drop what comes from elsewhere. What this node itself sends does not come here.
-fn guarding(guards: &BTreeMap<u64, Vec<Ipv4Net>>) -> String {
-    let chain = |(guard, ranges): (&u64, &Vec<Ipv4Net>)| {
-        let ranges: Vec<String> = ranges.iter().map(Ipv4Net::to_string).collect();
-        let ranges = ranges.join(", ");
-        format!("  chain {GUARD}{guard} {{\n    ip saddr {{ {ranges} }} return\n    drop\n  }}\n")
-    };
-    guards.iter().map(chain).collect()
-}
-
-/// The chains that note where a client went.
-fn learning(affinities: &BTreeSet<u32>) -> String {
-    let chain = |seconds: &u32| {
-        format!(
-            "  chain {LEARN}{seconds} {{
-    meta l4proto {{ tcp, udp, sctp }} update @affinity {{ ct original ip saddr . {ASKED_FRONT} timeout {seconds}s : ct reply ip saddr . ct reply proto-src }}
-  }}
-"
-        )
-    };
-    affinities.iter().map(chain).collect()
+fn powers_of_two(most: u32) -> impl Iterator<Item = u32> {
+    (0..=most.ilog2()).map(|power| 1 << power)
 }

@@ -1,0 +1,89 @@
+//! Lists the rules of a table, and removes chains and sets, by netlink.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use super::{BATCH_BEGIN, BATCH_END, LIST, Messages, NFTABLES, Netfilter, REQUEST, Table, attribute};
+
+/// Message types (linux/netfilter/nf_tables.h).
+const DELETE_CHAIN: u16 = NFTABLES | 5;
+const GET_RULE: u16 = NFTABLES | 7;
+const DELETE_RULE: u16 = NFTABLES | 8;
+const DELETE_SET: u16 = NFTABLES | 11;
+
+/// Attributes. The table's name is attribute 1 of every message.
+const TABLE: u16 = 1;
+const RULE_CHAIN: u16 = 2;
+const RULE_USERDATA: u16 = 7;
+const CHAIN_NAME: u16 = 3;
+const SET_NAME: u16 = 2;
+
+impl Netfilter {
+    /// Returns the comment of every rule, by chain. A rule without a comment has an empty one.
+    pub(in crate::network) fn rule_comments(
+        &mut self,
+        table: Table,
+    ) -> io::Result<BTreeMap<String, Vec<String>>> {
+        let mut request = Messages::default();
+        request.message(GET_RULE, LIST, table.family, |message| {
+            message.text(TABLE, table.name)
+        });
+        let rules = self.list(&request, |message, rules| {
+            if let Some(chain) = attribute(message, RULE_CHAIN) {
+                let comment = attribute(message, RULE_USERDATA).and_then(comment);
+                rules.push((text(chain), comment.unwrap_or_default()));
+            }
+        })?;
+        let mut chains = BTreeMap::<String, Vec<String>>::new();
+        for (chain, comment) in rules {
+            chains.entry(chain).or_default().push(comment);
+        }
+        Ok(chains)
+    }
+
+    /// Removes chains in one transaction. They may refer to each other.
+    pub(in crate::network) fn remove_chains(&mut self, table: Table, names: &[String]) -> io::Result<()> {
+        let flushes = names.iter().map(|name| (DELETE_RULE, RULE_CHAIN, name.as_str()));
+        let removals = names.iter().map(|name| (DELETE_CHAIN, CHAIN_NAME, name.as_str()));
+        match names.is_empty() {
+            true => Ok(()),
+            false => self.remove(table, flushes.chain(removals)),
+        }
+    }
+
+    /// Removes a set or a map with its elements.
+    pub(in crate::network) fn remove_set(&mut self, table: Table, name: &str) -> io::Result<()> {
+        self.remove(table, [(DELETE_SET, SET_NAME, name)].into_iter())
+    }
+
+    /// Sends one transaction. Each item is a message type, the attribute that names the object, and the name.
+    fn remove<'a>(
+        &mut self,
+        table: Table,
+        items: impl Iterator<Item = (u16, u16, &'a str)>,
+    ) -> io::Result<()> {
+        let mut request = Messages::default();
+        request.message(BATCH_BEGIN, REQUEST, 0, |_| {});
+        for (kind, attribute, name) in items {
+            request.message(kind, REQUEST, table.family, |message| {
+                message.text(TABLE, table.name);
+                message.text(attribute, name);
+            });
+        }
+        request.message(BATCH_END, REQUEST, 0, |_| {});
+        // The kernel reports errors without being asked for an acknowledgement.
+        self.ask(&request, |_| {})
+    }
+}
+
+/// Reads a comment from a rule's user data: type 0, length, value (libnftnl, udata.h).
+fn comment(data: &[u8]) -> Option<String> {
+    match data {
+        [0, length, value @ ..] => value.get(..usize::from(*length)).map(text),
+        _ => None,
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes.strip_suffix(&[0]).unwrap_or(bytes)).into_owned()
+}
