@@ -4,6 +4,10 @@
 const SERVERS_MAX: usize = 3;
 /// Domains of a search list, as Kubernetes has it.
 const SEARCHES_MAX: usize = 32;
+/// Longest search list, with its spaces (Kubernetes, MaxDNSSearchListChars).
+const SEARCH_BYTES_MAX: usize = 2_048;
+/// Longest domain (RFC 1035, section 2.3.4). glibc aborts on a longer one in the search list.
+const DOMAIN_BYTES_MAX: usize = 253;
 
 /// How names are resolved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,13 +27,21 @@ impl ResolvConf {
             if line.starts_with(['#', ';']) {
                 continue;
             }
-            let mut words = line.split_whitespace().map(str::to_owned);
+            let mut words = line
+                .split_whitespace()
+                .take_while(|word| !word.starts_with(['#', ';']))
+                .map(str::to_owned);
             match words.next().as_deref() {
                 None => {}
                 Some("nameserver") => read.servers.extend(words.next()),
                 // The last one counts.
-                Some("search" | "domain") => read.searches = words.collect(),
-                Some("options") => read.options.extend(words),
+                Some("search" | "domain") => {
+                    read.searches = words.filter_map(|word| search_domain(&word)).collect()
+                }
+                Some("options") => words.for_each(|word| {
+                    let (name, value) = word.split_once(':').unwrap_or((word.as_str(), ""));
+                    read.set(name, value);
+                }),
                 Some(_) => read.more.push(line.to_owned()),
             }
         }
@@ -54,7 +66,7 @@ impl ResolvConf {
             .map(|server| format!("nameserver {server}"))
             .collect();
         for (word, list) in [
-            ("search", once(&self.searches, SEARCHES_MAX)),
+            ("search", self.search_list()),
             ("options", once(&self.options, usize::MAX)),
         ] {
             if !list.is_empty() {
@@ -65,6 +77,23 @@ impl ResolvConf {
         lines.push(String::new());
         lines.join("\n")
     }
+
+    /// Returns the search domains within the kubelet's limits (pkg/kubelet/network/dns, formDNSSearchFitsLimits).
+    fn search_list(&self) -> Vec<&str> {
+        let mut list = once(&self.searches, SEARCHES_MAX);
+        list.retain(|domain| domain.len() <= DOMAIN_BYTES_MAX);
+        while list.join(" ").len() > SEARCH_BYTES_MAX {
+            list.pop();
+        }
+        list
+    }
+}
+
+/// Drops a trailing dot, and the root domain that systemd-resolved writes as `search .`, as the kubelet does
+/// (pkg/kubelet/network/dns, parseResolvConf). musl fails every lookup that reaches such an entry.
+fn search_domain(word: &str) -> Option<String> {
+    let domain = word.trim_end_matches('.');
+    (!domain.is_empty()).then(|| domain.to_owned())
 }
 
 fn once(list: &[String], most: usize) -> Vec<&str> {
@@ -91,6 +120,33 @@ mod tests {
                        sortlist 192.0.2.0\n";
         assert_eq!(read.write(), written);
         assert_eq!(ResolvConf::read(written).write(), written);
+    }
+
+    #[test]
+    fn root_domain_trailing_dots_comments_and_repeated_options_are_dropped() {
+        let rewritten = |text| ResolvConf::read(text).write();
+        assert_eq!(
+            rewritten("nameserver 192.0.2.1\nsearch .\n"),
+            "nameserver 192.0.2.1\n"
+        );
+        assert_eq!(rewritten("search a. . a b # by DHCP\r\n"), "search a b\n");
+        assert_eq!(
+            rewritten("options ndots:1 edns0\noptions ndots:2\n"),
+            "options edns0 ndots:2\n"
+        );
+    }
+
+    #[test]
+    fn search_list_is_cut_to_the_kubelets_limits() {
+        let domains = (0..20).map(|number| format!("{number:0>200}"));
+        let file = ResolvConf {
+            searches: ["x".repeat(DOMAIN_BYTES_MAX + 1)]
+                .into_iter()
+                .chain(domains)
+                .collect(),
+            ..ResolvConf::default()
+        };
+        assert_eq!(file.search_list(), file.searches[1..=10]);
     }
 
     #[test]
