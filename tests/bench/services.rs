@@ -1,4 +1,4 @@
-//! Services in a cluster of three nodes: how long it takes until all of them know of a change, and what a name costs an agent beside
+//! Services in a cluster of three nodes: how long it takes until all of them know of a change, and what a name costs the DNS process beside
 //! dnsmasq, with 10,000 names each.
 
 use std::fs::File;
@@ -105,9 +105,15 @@ fn until_known(cluster: &Cluster) -> (f64, f64) {
     (times[CHANGES / 2], times[CHANGES - 1])
 }
 
-/// Of the first node's agent and of dnsmasq there, in microseconds.
+/// Of the first node's DNS process and of dnsmasq there, in microseconds.
 fn answers(cluster: &Cluster) -> (f64, f64) {
     let agent = cluster.process("node-1").pid;
+    let directory = format!("/{}/node-1/", cluster.name);
+    let is_dns = |pid: &i32| matches!(&kernel::command_line(*pid)[..], [_, verb, path] if verb == "dns" && path.contains(&directory));
+    let server = kernel::processes()
+        .into_iter()
+        .find(is_dns)
+        .expect("the DNS process");
     let host = |number| {
         format!(
             "10.96.{}.{} s{number}.default.svc.cluster.local\n",
@@ -119,7 +125,7 @@ fn answers(cluster: &Cluster) -> (f64, f64) {
     let inside = move || {
         let node = File::open(format!("/proc/{agent}/ns/net")).expect("the node's network");
         nix::sched::setns(node, CloneFlags::CLONE_NEWNET).expect("the node's network");
-        let ours = cost(agent, "10.96.0.10:53");
+        let ours = cost(server, "10.96.0.10:53");
         let mut dnsmasq = Command::new("dnsmasq")
             .args([
                 "--keep-in-foreground",

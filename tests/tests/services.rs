@@ -1,13 +1,13 @@
 //! Applications of several Deployments, found by the names and addresses of their Services.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tests::cluster::{run, text};
-use tests::{Cluster, ImageRoot, can_run, machine, wait_for};
+use tests::{Cluster, ImageRoot, can_run, kernel, machine, wait_for};
 
 /// What the shop's front says when it has found the others.
 const PAGE: &str = "apples: 12\npears: 7";
@@ -290,4 +290,142 @@ fn programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others()
             assert_eq!(said.trim(), found, "{program} {name}");
         }
     }
+}
+
+const LOCAL_BALANCER: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: local}
+spec: {type: LoadBalancer, externalTrafficPolicy: Local, selector: {app: echo}, ports: [{port: 7070, targetPort: 7000}]}
+";
+
+#[test]
+fn local_load_balancer_lists_only_nodes_with_a_ready_pod() {
+    if !can_run(
+        "local_load_balancer_lists_only_nodes_with_a_ready_pod",
+        &["ip", "nft"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 2);
+    let wait_until_listed = |expected: &[&str]| {
+        wait_for(
+            &format!("the addresses {expected:?}"),
+            Duration::from_secs(20),
+            || {
+                let service = cluster.get("service/local");
+                let listed = service["status"]["loadBalancer"]["ingress"].as_array();
+                let listed: Vec<String> = listed.into_iter().flatten().map(|one| text(one, "/ip")).collect();
+                (listed == expected).then_some(())
+            },
+        );
+    };
+    cluster.apply(LOCAL_BALANCER);
+    cluster.apply(ECHO);
+    wait_until_listed(&[&text(&cluster.ready("echo"), "/status/hostIP")]);
+    cluster.ok(&["delete", "pod", "echo"]);
+    wait_until_listed(&[]);
+}
+
+/// Returns the running DNS processes of a node.
+fn dns_processes(cluster: &Cluster, node: &str) -> Vec<i32> {
+    let directory = format!("/{}/{node}/", cluster.name);
+    let is_dns = |pid: &i32| match kernel::command_line(*pid).as_slice() {
+        [_, verb, path] => verb == "dns" && path.contains(&directory) && kernel::runs(*pid),
+        _ => false,
+    };
+    kernel::processes().into_iter().filter(is_dns).collect()
+}
+
+/// Answers every A query with 192.0.2.7, inside the network namespace of `pid`, at the address that /etc/resolv.conf names first.
+fn start_upstream(pid: i32) {
+    let file = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let mut servers = file
+        .lines()
+        .filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok());
+    let address: Ipv4Addr = servers.next().unwrap_or(Ipv4Addr::LOCALHOST);
+    let node = std::fs::File::open(format!("/proc/{pid}/ns/net")).expect("the node's network");
+    let bind = move || {
+        nix::sched::setns(node, nix::sched::CloneFlags::CLONE_NEWNET).expect("the node's network");
+        let added = run(Command::new("ip").args(["addr", "replace", &format!("{address}/32"), "dev", "lo"]));
+        assert_eq!(added.code, 0, "{}", added.stderr);
+        UdpSocket::bind((address, 53)).expect("port 53")
+    };
+    let socket = std::thread::spawn(bind).join().expect("a socket");
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((_, client)) = socket.recv_from(&mut query) {
+            // RFC 1035, section 4.1: a header of 12 bytes, then the name, its type and its class.
+            let end = 12 + query[12..].iter().position(|byte| *byte == 0).expect("a name") + 5;
+            let is_a = query[end - 3] == 1;
+            let header = [query[0], query[1], 0x81, 0x80, 0, 1, 0, is_a.into(), 0, 0, 0, 0];
+            let record: &[u8] = if is_a {
+                &[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, 7]
+            } else {
+                &[]
+            };
+            socket
+                .send_to(&[header.as_slice(), &query[12..end], record].concat(), client)
+                .expect("a response");
+        }
+    });
+}
+
+#[test]
+fn pods_keep_dns_while_the_agent_is_down_and_one_process_serves_it() {
+    let name = "pods_keep_dns_while_the_agent_is_down_and_one_process_serves_it";
+    if !can_run(name, &["ip", "nft", "nsenter"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    start_upstream(cluster.process("node-1").pid);
+    cluster.apply(&ASKER.replace("asker:1", "hello:1"));
+    let container = cluster.first_processes(&cluster.ready("asker"))[0].to_string();
+    let limit = Duration::from_secs(30);
+    // `ctl exec` needs the agent.
+    let resolves = |name: &str, address: &str| {
+        wait_for(name, limit, || {
+            let inside = [
+                "-t",
+                &container,
+                "-n",
+                "-m",
+                "-r",
+                "/bin/busybox",
+                "nslookup",
+                "-type=a",
+                name,
+            ];
+            run(Command::new("nsenter").args(inside))
+                .stdout
+                .contains(address)
+                .then_some(())
+        });
+    };
+    let only_process_except = |previous: i32| {
+        wait_for("one DNS process", limit, || {
+            match dns_processes(&cluster, "node-1")[..] {
+                [pid] if pid != previous => Some(pid),
+                _ => None,
+            }
+        })
+    };
+    resolves("near.default.svc.cluster.local", "10.96.0.21");
+
+    cluster.kill("node-1");
+    resolves("far.kube-public.svc.cluster.local", "10.96.0.22");
+    resolves("outside.example", "192.0.2.7");
+    let first = only_process_except(0);
+    assert!(!kernel::status(first)["Uid"].starts_with('0'), "it runs as root");
+
+    cluster.bring_up();
+    cluster.apply(
+        "{apiVersion: v1, kind: Service, metadata: {name: later}, spec: {clusterIP: 10.96.0.23, ports: [{port: 80}]}}",
+    );
+    resolves("later.default.svc.cluster.local", "10.96.0.23");
+    let second = only_process_except(first);
+
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(second), nix::sys::signal::SIGKILL).expect("it runs");
+    only_process_except(second);
+    resolves("later.default.svc.cluster.local", "10.96.0.23");
 }

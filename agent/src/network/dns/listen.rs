@@ -1,19 +1,16 @@
-//! The sockets at which pods ask.
+//! Opens the DNS sockets. The agent does this, because the DNS process may not bind port 53.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::Arc;
 
 use nix::sys::socket::{
-    AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt,
+    AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, SockaddrStorage, bind, getsockname, getsockopt,
+    listen, setsockopt, socket, sockopt,
 };
-use tokio::net::{TcpListener, UdpSocket};
-use tokio::task::JoinSet;
 
-use super::server::Server;
 use super::sockets::Sockets;
-use super::{PORT, RETRY, holder};
+use super::{PORT, holder};
 
 /// Room for questions that come while nobody reads: some thousands.
 const RECEIVED_BYTES_MAX: usize = 4 << 20;
@@ -27,17 +24,23 @@ pub(super) enum Way {
     Tcp,
 }
 
-/// All of them; nobody reads them any more once this value is gone.
+impl Way {
+    pub(super) fn of_socket(socket: &OwnedFd) -> io::Result<Self> {
+        Ok(match getsockopt(socket, sockopt::SockType)? {
+            SockType::Stream => Self::Tcp,
+            _ => Self::Udp,
+        })
+    }
+}
+
+/// The sockets that a DNS process still lacks, each with the cause that was last logged.
 pub(super) struct Listeners {
-    server: Arc<Server>,
-    sockets: Arc<Sockets>,
-    /// Those that are not open yet, each with what was said about it.
     missing: Vec<(SocketAddr, Way, String)>,
-    open: JoinSet<()>,
 }
 
 impl Listeners {
-    pub(super) fn new(addresses: &[IpAddr], server: Arc<Server>, sockets: Arc<Sockets>) -> Self {
+    /// Closes the sockets of all other addresses.
+    pub(super) fn new(addresses: &[IpAddr], sockets: &Sockets) -> Self {
         let ways = [Way::Udp, Way::Tcp];
         let all = addresses
             .iter()
@@ -48,58 +51,42 @@ impl Listeners {
             .map(|(address, way, _)| name(*address, *way))
             .collect();
         sockets.retain(&names);
-        Self {
-            missing,
-            server,
-            sockets,
-            open: JoinSet::new(),
-        }
+        Self { missing }
     }
 
-    /// Opens them, and tries again where somebody else has the port. Never returns.
-    pub(super) async fn keep_open(&mut self) {
-        loop {
-            for (address, way, said) in std::mem::take(&mut self.missing) {
-                let Err(error) = self.open(address, way) else {
-                    if !said.is_empty() {
+    pub(super) fn is_complete(&self) -> bool {
+        self.missing.is_empty()
+    }
+
+    /// Tries to open the missing sockets, and returns the ones that it opened.
+    pub(super) fn open(&mut self, sockets: &Sockets) -> Vec<OwnedFd> {
+        let mut opened = Vec::new();
+        for (address, way, logged) in std::mem::take(&mut self.missing) {
+            let cause = match sockets.get(&name(address, way), || socket_at(address, way)) {
+                Ok(socket) => {
+                    if !logged.is_empty() {
                         tracing::info!(%address, ?way, "names are served here from now on");
                     }
+                    opened.push(socket);
                     continue;
-                };
-                let cause = match error.kind() {
-                    io::ErrorKind::AddrInUse => holder::of(address, way),
-                    _ => error.to_string(),
-                };
-                // Once for each cause, not once for each try.
-                if said != cause {
-                    tracing::error!(%address, ?way, cause, "no names are served here; trying again");
                 }
-                self.missing.push((address, way, cause));
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => holder::of(address, way),
+                Err(error) => error.to_string(),
+            };
+            if logged != cause {
+                tracing::error!(%address, ?way, cause, "no names are served here; trying again");
             }
-            match self.missing.is_empty() {
-                true => std::future::pending().await,
-                false => tokio::time::sleep(RETRY).await,
-            }
+            self.missing.push((address, way, cause));
         }
+        opened
     }
+}
 
-    fn open(&mut self, address: SocketAddr, way: Way) -> io::Result<()> {
-        let socket = self
-            .sockets
-            .get(&name(address, way), || socket_at(address, way))?;
-        let server = Arc::clone(&self.server);
-        match way {
-            Way::Udp => {
-                let socket = Arc::new(UdpSocket::from_std(socket.into())?);
-                self.open.spawn(server.datagrams(socket));
-            }
-            Way::Tcp => {
-                let listener = TcpListener::from_std(socket.into())?;
-                self.open.spawn(server.streams(listener));
-            }
-        }
-        Ok(())
-    }
+/// Adds a socket of the previous DNS process, unless systemd has already supplied it.
+pub(super) fn adopt(sockets: &Sockets, socket: OwnedFd) -> io::Result<()> {
+    let address: SockaddrIn = getsockname(socket.as_raw_fd())?;
+    let name = name(SocketAddr::V4(address.into()), Way::of_socket(&socket)?);
+    sockets.get(&name, || Ok(socket)).map(drop)
 }
 
 /// What a socket is found again by.

@@ -74,6 +74,15 @@ pub(super) struct Asked {
     unchecked: bool,
 }
 
+/// The form of a query to an upstream resolver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Dialect {
+    /// With an OPT record (RFC 6891).
+    Edns,
+    /// RFC 1035 only.
+    Plain,
+}
+
 /// What a resolver answered.
 #[derive(Debug)]
 pub(super) struct Heard {
@@ -326,18 +335,26 @@ impl Asked {
         })
     }
 
-    pub(super) fn write(&self, id: u16) -> Bytes {
+    /// Whether the client requested DNSSEC records, which requires EDNS.
+    pub(super) fn needs_edns(&self) -> bool {
+        self.dnssec
+    }
+
+    pub(super) fn write(&self, id: u16, dialect: Dialect) -> Bytes {
         let mut builder = MessageBuilder::new_bytes();
         let header = builder.header_mut();
         header.set_id(id);
         header.set_rd(true);
         header.set_cd(self.unchecked);
         // RFC 6840, section 5.7: who sets it understands it in the answer.
-        header.set_ad(true);
+        header.set_ad(dialect == Dialect::Edns);
         let mut question = builder.question();
         let pushed = question.push((&self.name, self.kind, self.class));
         pushed.expect("a buffer grows");
         let mut additional = question.additional();
+        if dialect == Dialect::Plain {
+            return additional.finish().freeze();
+        }
         let told = additional.opt(|opt| {
             opt.set_udp_payload_size(DATAGRAM_BYTES_MAX);
             opt.set_dnssec_ok(self.dnssec);
@@ -353,11 +370,15 @@ impl Heard {
     pub(super) fn read(bytes: &[u8], asked: &Asked, id: u16) -> Option<Self> {
         let message = Message::from_octets(Bytes::copy_from_slice(bytes)).ok()?;
         let header = message.header();
+        if !header.qr() || header.id() != id || header.opcode() != Opcode::QUERY {
+            return None;
+        }
+        // A resolver that cannot parse the query may omit or garble its sections. Such a failure is never cached or passed on.
+        if !header.tc() && !matches!(header.rcode(), Rcode::NOERROR | Rcode::NXDOMAIN) {
+            return Some(Self { message, ttl: None });
+        }
         let question = message.sole_question().ok()?;
-        let is_answer = header.qr()
-            && header.id() == id
-            && header.opcode() == Opcode::QUERY
-            && question.qname().name_eq(&asked.name)
+        let is_answer = question.qname().name_eq(&asked.name)
             && question.qtype() == asked.kind
             && question.qclass() == asked.class;
         if !is_answer {
@@ -387,6 +408,12 @@ impl Heard {
     /// Nobody else would know more.
     pub(super) fn is_final(&self) -> bool {
         matches!(self.message.header().rcode(), Rcode::NOERROR | Rcode::NXDOMAIN)
+    }
+
+    /// Whether this failure may be caused by the OPT record. RFC 6891, section 7 specifies FORMERR, but resolvers also return
+    /// other errors without an OPT record of their own.
+    pub(super) fn rejects_edns(&self) -> bool {
+        !self.is_final() && (self.message.header().rcode() == Rcode::FORMERR || self.message.opt().is_none())
     }
 
     /// How long all of its answers last; none where there are none.

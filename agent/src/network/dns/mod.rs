@@ -1,10 +1,14 @@
-//! Names of Services, on each node for its own pods.
+//! DNS for the pods of this node.
 //!
-//! `zone` has the cluster's names, `message` the form in which they travel, `answer` brings both together. `server` reads questions and
-//! passes on (`forward`, `resolvers`) what is not the cluster's. No name below the cluster's domain ever leaves the node, and none is
-//! needed from elsewhere: pods find each other while no controller answers.
+//! A separate process (`daemon`) serves the queries, so that DNS keeps working while the agent is down. The agent opens the sockets
+//! (`listen`), starts the process (`process`), and sends it the Services (`control`).
+//!
+//! In the process, `server` reads queries, `message` parses and builds them, and `answer` looks them up in `zone`. `forward` and
+//! `resolvers` send all other queries upstream. No name below the cluster's domain leaves the node, and no controller is needed.
 
 mod answer;
+mod control;
+mod daemon;
 mod datagrams;
 mod forward;
 mod holder;
@@ -12,6 +16,7 @@ mod listen;
 mod message;
 #[cfg(test)]
 mod names_test;
+mod process;
 mod resolvers;
 #[cfg(test)]
 mod run_test;
@@ -21,29 +26,31 @@ mod sockets;
 mod zone;
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+use std::{fmt, io};
 
+use ipnet::Ipv4Net;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use super::{gateway, name_server};
-use crate::apart::Apart;
 use crate::node::{ClusterFacts, Node};
 use crate::objects::Services;
-use forward::Forwarder;
+use control::Client;
 use listen::Listeners;
-use resolvers::Resolvers;
-use server::Server;
 use sockets::Sockets;
-use zone::{Zone, ZoneFacts};
+use zone::ZoneFacts;
 
-/// Whom the node itself asks for names.
-const RESOLVERS: &str = "/etc/resolv.conf";
+pub use daemon::{ServeError, serve};
+
 /// The port of DNS.
 const PORT: u16 = 53;
-/// Pause before a port that somebody else has is tried again.
+/// Pause before binding a port that another program holds.
 const RETRY: Duration = Duration::from_secs(5);
+/// Least time between two starts of the DNS process.
+const RESTART: Duration = Duration::from_secs(1);
 
 static SOCKETS: LazyLock<Arc<Sockets>> = LazyLock::new(|| Arc::new(Sockets::handed_over()));
 
@@ -58,77 +65,106 @@ pub(crate) fn holders(port: u16) -> Vec<String> {
     holder::names(address, listen::Way::Tcp).into_iter().collect()
 }
 
-/// Answers the node's pods, and says up to which revision that is right. On a thread of its own: a question would wait for whatever
-/// the pods keep the other one busy with.
+/// Keeps a DNS process running and up to date. `reached` receives the revision that its responses reflect.
 pub(crate) async fn run(
     node: Arc<Node>,
     services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let names = Names {
-        facts: node.cluster.clone(),
+    let directory = node.settings.run_dir.join("dns");
+    let mut facts = node.cluster.clone();
+    let mut supervisor = Supervisor {
         services,
         reached,
-        resolvers: RESOLVERS.into(),
         sockets: Arc::clone(&SOCKETS),
     };
-    match Apart::start("dns", move || names.run()) {
-        Ok(mut thread) => thread.ended().await,
-        Err(error) => tracing::error!(%error, "failed to start the thread that answers pods"),
+    loop {
+        let place = facts.borrow_and_update().as_ref().and_then(Place::of);
+        let work = async {
+            match &place {
+                Some(place) => supervisor.supervise(&directory, place).await,
+                None => supervisor.acknowledge().await,
+            }
+        };
+        let moved = async {
+            let differs = |now: &Option<ClusterFacts>| now.as_ref().and_then(Place::of) != place;
+            facts.wait_for(differs).await.is_ok()
+        };
+        tokio::select! {
+            has_moved = moved => if !has_moved { return },
+            () = work => return,
+        }
     }
 }
 
-/// What names are made from, and where it is told.
-#[derive(Debug)]
-pub(crate) struct Names {
-    pub(crate) facts: watch::Receiver<Option<ClusterFacts>>,
-    pub(crate) services: watch::Receiver<Arc<Services>>,
-    pub(crate) reached: watch::Sender<u64>,
-    /// The node's resolv.conf(5): who is asked for all other names.
-    pub(crate) resolvers: PathBuf,
-    pub(crate) sockets: Arc<Sockets>,
-}
-
-/// Where names are served, and of what cluster.
+/// The cluster's domain and address ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Place {
-    zone: ZoneFacts,
-    own: Vec<IpAddr>,
-    pods: ipnet::Ipv4Net,
+    /// In lower case, without a trailing dot.
+    domain: String,
+    /// The pods of this node.
+    pods: Ipv4Net,
+    cluster: Ipv4Net,
+    services: Ipv4Net,
 }
 
 impl Place {
-    /// None in a cluster that has no Services yet.
+    /// Returns `None` in a cluster that has no Service range yet.
     fn of(facts: &ClusterFacts) -> Option<Self> {
-        let services = facts.service_range?;
-        let servers = [gateway(facts.pod_range), name_server(services)];
         Some(Self {
-            zone: ZoneFacts {
-                domain: facts.domain.trim_end_matches('.').to_ascii_lowercase(),
-                server: name_server(services),
-                ranges: vec![facts.cluster_range, services],
-            },
-            own: servers.map(IpAddr::from).into(),
+            domain: facts.domain.trim_end_matches('.').to_ascii_lowercase(),
             pods: facts.pod_range,
+            cluster: facts.cluster_range,
+            services: facts.service_range?,
         })
+    }
+
+    /// Parses the output of `Display`.
+    fn parse(text: &str) -> Option<Self> {
+        let mut words = text.splitn(4, ' ');
+        Some(Self {
+            pods: words.next()?.parse().ok()?,
+            cluster: words.next()?.parse().ok()?,
+            services: words.next()?.parse().ok()?,
+            domain: words.next()?.to_owned(),
+        })
+    }
+
+    /// The addresses on which this node serves DNS.
+    fn servers(&self) -> Vec<IpAddr> {
+        vec![gateway(self.pods).into(), name_server(self.services).into()]
+    }
+
+    fn zone(&self) -> ZoneFacts {
+        ZoneFacts {
+            domain: self.domain.clone(),
+            server: name_server(self.services),
+            ranges: vec![self.cluster, self.services],
+        }
     }
 }
 
-impl Names {
-    /// Until the agent ends.
-    pub(crate) async fn run(mut self) {
-        while self.facts.has_changed().is_ok() {
-            let facts = self.facts.borrow_and_update().clone();
-            match facts.as_ref().and_then(Place::of) {
-                Some(place) => self.serve(&place, &facts).await,
-                None => self.follow(&facts, |_| {}).await,
-            }
-        }
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        write!(
+            f,
+            "{} {} {} {}",
+            self.pods, self.cluster, self.services, self.domain
+        )
     }
+}
 
-    /// Until the cluster's facts are others.
-    async fn serve(&mut self, place: &Place, facts: &Option<ClusterFacts>) {
-        // Nobody has told the node of Services yet: to say that there are none would be wrong.
+/// The agent's side. Its methods return when the agent stops.
+struct Supervisor {
+    services: watch::Receiver<Arc<Services>>,
+    reached: watch::Sender<u64>,
+    sockets: Arc<Sockets>,
+}
+
+impl Supervisor {
+    /// Replaces the current process, and restarts the new one whenever it fails.
+    async fn supervise(&mut self, directory: &Path, place: &Place) {
+        // Until the Services are known, the current process has better data than this agent.
         if self
             .services
             .wait_for(|services| services.revision > 0)
@@ -137,37 +173,86 @@ impl Names {
         {
             return;
         }
-        let resolvers = Resolvers::new(self.resolvers.clone(), place.own.clone());
-        let server = Arc::new(Server::new(
-            Zone::new(place.zone.clone(), Arc::default()),
-            Forwarder::new(resolvers),
-            place.pods,
-            place.own.clone(),
-        ));
-        let mut listeners = Listeners::new(&place.own, Arc::clone(&server), Arc::clone(&self.sockets));
-        let news = |services| {
-            server
-                .zone
-                .store(Arc::new(Zone::new(place.zone.clone(), services)))
-        };
-        tokio::select! {
-            biased; // the Services are there before the first question is read
-            () = self.follow(facts, news) => {}
-            () = listeners.keep_open() => {}
+        let mut logged = None;
+        loop {
+            let started = Instant::now();
+            let Err(error) = self.replace_process(directory, place).await else {
+                return;
+            };
+            let cause = Some(error.to_string());
+            if logged != cause || started.elapsed() > RETRY {
+                tracing::error!(%error, "restarting the DNS process");
+                logged = cause;
+            }
+            tokio::select! {
+                () = sleep_until(started + RESTART) => {}
+                () = self.acknowledge() => return,
+            }
         }
     }
 
-    /// Tells of the Services, and again whenever they are others, until the cluster's facts are no longer these.
-    async fn follow(&mut self, facts: &Option<ClusterFacts>, mut news: impl FnMut(Arc<Services>)) {
+    async fn replace_process(&mut self, directory: &Path, place: &Place) -> io::Result<()> {
+        let current = process::current(directory).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to take over the sockets of the previous DNS process");
+            None
+        });
+        let (previous, sockets) = current.unzip();
+        for socket in sockets.into_iter().flatten() {
+            listen::adopt(&self.sockets, socket)?;
+        }
+        let (mut child, client) = process::start(directory).await?;
+        let promote = move || {
+            process::promote(directory)?;
+            drop(previous);
+            Ok(())
+        };
+        let fed = self.feed(client, place, promote).await;
+        if fed.is_err() && child.try_wait()?.is_none() {
+            child.kill().await?;
+        }
+        fed
+    }
+
+    /// Sets a new process up, calls `ready` once it serves, and then sends it every change.
+    async fn feed(
+        &mut self,
+        mut client: Client,
+        place: &Place,
+        ready: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut listeners = Listeners::new(&place.servers(), &self.sockets);
+        // Queries wait in the open sockets until the process has the Services.
+        let mut opened = listeners.open(&self.sockets);
+        let mut retry_at = Instant::now() + RETRY;
+        let mut ready = Some(ready);
+        client.configure(place).await?;
         loop {
-            let known = self.services.borrow_and_update().clone();
-            let revision = known.revision;
-            news(known);
-            self.reached.send_replace(revision);
+            let services = self.services.borrow_and_update().clone();
+            client.update(&services.by_key).await?;
+            if !opened.is_empty() {
+                client.listen(&std::mem::take(&mut opened)).await?;
+            }
+            ready.take().map_or(Ok(()), |ready| ready())?;
+            self.reached.send_replace(services.revision);
+            drop(services);
             tokio::select! {
-                // An error: the agent ends.
-                _ = self.facts.wait_for(|now| now != facts) => return,
-                Ok(()) = self.services.changed() => {}
+                changed = self.services.changed() => if changed.is_err() { return Ok(()) },
+                error = client.closed() => return Err(error),
+                () = sleep_until(retry_at), if !listeners.is_complete() => {
+                    opened = listeners.open(&self.sockets);
+                    retry_at = Instant::now() + RETRY;
+                }
+            }
+        }
+    }
+
+    /// Reports every revision as reached, so that pods do not wait for a DNS process that does not exist.
+    async fn acknowledge(&mut self) {
+        loop {
+            let revision = self.services.borrow_and_update().revision;
+            self.reached.send_replace(revision);
+            if self.services.changed().await.is_err() {
+                return;
             }
         }
     }

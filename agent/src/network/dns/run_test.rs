@@ -12,13 +12,14 @@ use domain::base::{Message, MessageBuilder, Ttl};
 use domain::rdata::A;
 use nix::sched::CloneFlags;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::Names;
+use super::control::Client;
+use super::daemon::Daemon;
 use super::names_test::{endpoint, question, records, services, view};
-use crate::node::ClusterFacts;
+use super::{Place, Supervisor};
 use crate::objects::Services;
 
 const SERVER: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 244, 1, 1), 53);
@@ -28,7 +29,6 @@ const SHARED: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 96, 0, 10), 53);
 struct Ground {
     services: watch::Sender<Arc<Services>>,
     reached: watch::Receiver<u64>,
-    _facts: watch::Sender<Option<ClusterFacts>>,
     _resolvers: tempfile::NamedTempFile,
 }
 
@@ -74,21 +74,13 @@ impl Ground {
         }
         // Its own: it would go round in circles.
         writeln!(file, "nameserver {}", SERVER.0).unwrap();
-        let facts = ClusterFacts {
-            pod_range: "10.244.1.0/24".parse().unwrap(),
-            cluster_range: "10.244.0.0/16".parse().unwrap(),
-            domain: "cluster.local".to_owned(),
-            service_range: Some("10.96.0.0/16".parse().unwrap()),
-        };
+        let place = Place::parse("10.244.1.0/24 10.244.0.0/16 10.96.0.0/16 cluster.local").unwrap();
         let web = view("default", "web", "10.96.0.7");
-        let (facts, known) = watch::channel(Some(facts));
         let (told, services) = watch::channel(services([web]));
         let (sender, mut reached) = watch::channel(0);
-        let names = Names {
-            facts: known,
+        let mut supervisor = Supervisor {
             services,
             reached: sender,
-            resolvers: file.path().to_owned(),
             sockets: Arc::default(),
         };
         // Loopback takes what is for any address of the node's.
@@ -102,12 +94,14 @@ impl Ground {
                     .success()
             );
         }
-        tokio::spawn(names.run());
+        let (near, far) = UnixStream::pair().unwrap();
+        let mut daemon = Daemon::new(file.path().to_owned());
+        tokio::spawn(async move { daemon.follow(far).await });
+        tokio::spawn(async move { supervisor.feed(Client::new(near), &place, || Ok(())).await });
         reached.wait_for(|reached| *reached == 1).await.unwrap();
         Self {
             services: told,
             reached,
-            _facts: facts,
             _resolvers: file,
         }
     }
@@ -145,6 +139,14 @@ enum Manner {
     Short,
     /// It answers once.
     Dying,
+    /// The first datagram is lost.
+    Lossy,
+    /// It answers after three seconds.
+    Slow,
+    /// It returns only a FORMERR header for a query with an OPT record.
+    RejectsEdns,
+    /// It ignores queries with an OPT record.
+    DropsEdns,
 }
 
 /// A resolver that knows one address for every name; counts whom it answered.
@@ -176,6 +178,18 @@ async fn resolver(address: Ipv4Addr, manner: Manner, last: u8) -> Arc<AtomicU32>
             let asked = &buffer[..length];
             if manner == Manner::Silent || manner == Manner::Dying && before > 0 {
                 continue;
+            }
+            let has_edns = Message::from_slice(asked).unwrap().opt().is_some();
+            match manner {
+                Manner::Lossy if before == 0 => continue,
+                Manner::Slow => tokio::time::sleep(Duration::from_secs(3)).await,
+                Manner::DropsEdns if has_edns => continue,
+                Manner::RejectsEdns if has_edns => {
+                    let header = [asked[0], asked[1], 0x81, 0x01, 0, 0, 0, 0, 0, 0, 0, 0];
+                    socket.send_to(&header, from).await.unwrap();
+                    continue;
+                }
+                _ => {}
             }
             if manner == Manner::Lying {
                 let mut other = reply(asked, false, 66);
@@ -345,9 +359,44 @@ fn a_resolver_that_is_dead_silent_or_fails_is_passed_over() {
                 "it is asked last from now on"
             );
             let asked = first.map(|count| count.load(Ordering::Relaxed));
-            assert!(manner != Some(Manner::Silent) || asked == Some(1), "{asked:?}");
+            assert!(manner != Some(Manner::Silent) || asked == Some(3), "{asked:?}");
         });
     }
+}
+
+#[test]
+fn only_resolver_is_usable_despite_loss_delay_or_missing_edns() {
+    for manner in [
+        Manner::Lossy,
+        Manner::Slow,
+        Manner::RejectsEdns,
+        Manner::DropsEdns,
+    ] {
+        alone("only_resolver_is_usable", move || async move {
+            let count = resolver(FIRST, manner, 1).await;
+            let ground = Ground::new(&[FIRST]).await;
+            assert_eq!(ground.ask("example.com").await, address("example.com", 1));
+            if manner != Manner::Slow {
+                let before = count.load(Ordering::Relaxed);
+                assert_eq!(ground.ask("example.org").await, address("example.org", 1));
+                assert_eq!(
+                    count.load(Ordering::Relaxed),
+                    before + 1,
+                    "the dialect is remembered"
+                );
+            }
+        });
+    }
+}
+
+#[test]
+fn kube_dns_resolves_to_the_shared_address() {
+    alone("kube_dns_resolves", || async {
+        let ground = Ground::new(&[]).await;
+        let name = "kube-dns.kube-system.svc.cluster.local";
+        let expected = vec![format!("{name} 5 IN A {}", SHARED.0)];
+        assert_eq!(ground.ask(name).await, Some((Rcode::NOERROR, expected)));
+    });
 }
 
 #[test]

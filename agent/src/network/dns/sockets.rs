@@ -1,5 +1,5 @@
-//! Sockets that outlive the agent: systemd keeps a copy of each while the agent is started again (systemd.service(5),
-//! FileDescriptorStoreMax=). What pods ask meanwhile waits in them, for less time than a C library does.
+//! The agent's copies of the DNS sockets. Queries wait in them while the DNS process is restarted. systemd keeps another copy
+//! (systemd.service(5), FileDescriptorStoreMax=), which covers an upgrade from an agent that has no DNS process.
 //!
 //! As such a copy has the port for as long as it lasts, a socket is made once and found again by its name.
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use domain::base::iana::Rtype;
 use ipnet::Ipv4Net;
-use rpc::v1::{Endpoint, ServiceView};
+use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 
 use crate::objects::Services;
 
@@ -17,12 +17,16 @@ use crate::objects::Services;
 const VERSION: &str = "1.1.0";
 /// The end of names that stand for IPv4 addresses (RFC 1035, section 3.5).
 const REVERSE: &str = ".in-addr.arpa";
+/// Namespace and name of Kubernetes' DNS Service. Charts configure it as the resolver of nginx and HAProxy.
+const KUBE_DNS: (&str, &str) = ("kube-system", "kube-dns");
 
 /// What is known of the cluster's names.
 #[derive(Debug)]
 pub(super) struct Zone {
     pub(super) facts: ZoneFacts,
     services: Arc<Services>,
+    /// Stands in for [`KUBE_DNS`] unless a Service of that name exists.
+    kube_dns: ServiceView,
     /// Names of addresses.
     names: OnceLock<HashMap<Ipv4Addr, Vec<String>>>,
     /// Addresses of pods, with their namespaces.
@@ -74,6 +78,7 @@ pub(super) enum Data {
 impl Zone {
     pub(super) fn new(facts: ZoneFacts, services: Arc<Services>) -> Self {
         Self {
+            kube_dns: kube_dns(facts.server),
             facts,
             services,
             names: OnceLock::new(),
@@ -122,14 +127,15 @@ impl Zone {
 
     fn service(&self, namespace: &str, name: &str) -> Option<&ServiceView> {
         let found = self.services.by_key.get(&format!("Service/{namespace}/{name}"));
-        found.map(|view| &**view)
+        let built_in = ((namespace, name) == KUBE_DNS).then_some(&self.kube_dns);
+        found.map(|view| &**view).or(built_in)
     }
 
     /// Whether any name ends with this one: an answer that there is none would be taken for those below it too (RFC 8020).
     fn has_namespace(&self, namespace: &str) -> bool {
         let first = format!("Service/{namespace}/");
         let mut from = self.services.by_key.range(first.clone()..);
-        from.next().is_some_and(|(key, _)| key.starts_with(&first))
+        namespace == KUBE_DNS.0 || from.next().is_some_and(|(key, _)| key.starts_with(&first))
     }
 
     /// `labels`: what stands before the service's own name, the last one first.
@@ -223,6 +229,7 @@ impl Zone {
 
     fn names(&self) -> HashMap<Ipv4Addr, Vec<String>> {
         let mut names: HashMap<Ipv4Addr, Vec<String>> = HashMap::new();
+        names.insert(self.facts.server, vec![self.name(&self.kube_dns)]);
         for view in self.services.by_key.values() {
             let name = self.name(view);
             if let Ok(own) = view.cluster_ip.parse() {
@@ -264,6 +271,22 @@ impl ZoneFacts {
 impl Found {
     fn only(wanted: bool, data: impl FnOnce() -> Data) -> Self {
         Self::Records(wanted.then(data).into_iter().collect())
+    }
+}
+
+fn kube_dns(address: Ipv4Addr) -> ServiceView {
+    let port = |(name, protocol): (&str, &str)| ServiceViewPort {
+        name: name.to_owned(),
+        protocol: protocol.to_owned(),
+        port: super::PORT.into(),
+        ..ServiceViewPort::default()
+    };
+    ServiceView {
+        namespace: KUBE_DNS.0.to_owned(),
+        name: KUBE_DNS.1.to_owned(),
+        cluster_ip: address.to_string(),
+        ports: [("dns", "UDP"), ("dns-tcp", "TCP")].map(port).into(),
+        ..ServiceView::default()
     }
 }
 

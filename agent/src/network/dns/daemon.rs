@@ -1,0 +1,176 @@
+//! The DNS process, `bulkhead-agent dns`. It runs without privileges and keeps serving while no agent runs.
+
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rpc::v1::{Desired, item};
+use tokio::net::{TcpListener, UdpSocket, UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::Place;
+use super::control::{Request, receive, respond};
+use super::forward::Forwarder;
+use super::listen::Way;
+use super::process::{CURRENT, NEXT};
+use super::resolvers::{QUERY_MAX, Resolvers};
+use super::server::Server;
+use super::zone::Zone;
+use crate::objects::Services;
+
+/// Lists the upstream resolvers.
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// The user and group of the process: unassigned in Debian and by systemd, and distinct from the ingress controller's.
+const USER: u32 = 65_521;
+/// How often a process without an agent checks that it is still the current one.
+const OWNER_CHECK: Duration = Duration::from_secs(2);
+
+/// A failure of the DNS process.
+#[derive(Debug, thiserror::Error)]
+#[error("the DNS process failed to {action}")]
+pub struct ServeError {
+    action: &'static str,
+    source: io::Error,
+}
+
+/// Serves DNS until another process replaces this one, or its control socket is removed while no agent is connected. Standard
+/// input is the control socket, and `directory` contains it.
+pub async fn serve(directory: &Path) -> Result<(), ServeError> {
+    let failed = |action| move |source| ServeError { action, source };
+    std::env::set_current_dir(directory).map_err(failed("enter its directory"))?;
+    let inode = fs::metadata(NEXT)
+        .map_err(failed("find its control socket"))?
+        .ino();
+    let agents = control_socket().map_err(failed("open its control socket"))?;
+    drop_privileges().map_err(failed("drop its privileges"))?;
+    if let Err(error) = fs::File::open(RESOLV_CONF) {
+        tracing::warn!(%error, "the DNS process cannot read {RESOLV_CONF}; it forwards queries to 127.0.0.1");
+    }
+    let mut daemon = Daemon::new(RESOLV_CONF.into());
+    let warn = |error: io::Error| tracing::warn!(%error, "the DNS process failed to release memory");
+    tokio::select! {
+        done = daemon.accept(&agents, inode) => done.map_err(failed("accept an agent"))?,
+        never = service::manager::stay_small(sys::memory::give_back, warn) => match never {},
+    }
+    // Stop reading queries, and give the forwarded ones time to complete.
+    drop((daemon, agents));
+    tokio::time::sleep(QUERY_MAX).await;
+    Ok(())
+}
+
+/// The state of the DNS process.
+pub(super) struct Daemon {
+    resolv_conf: PathBuf,
+    /// `None` before the first request.
+    server: Option<Arc<Server>>,
+    services: Services,
+    /// Copies for the next process.
+    sockets: Vec<OwnedFd>,
+    readers: JoinSet<()>,
+}
+
+impl Daemon {
+    pub(super) fn new(resolv_conf: PathBuf) -> Self {
+        Self {
+            resolv_conf,
+            server: None,
+            services: Services::default(),
+            sockets: Vec::new(),
+            readers: JoinSet::new(),
+        }
+    }
+
+    /// Executes an agent's requests until it disconnects.
+    pub(super) async fn follow(&mut self, mut agent: UnixStream) -> io::Result<()> {
+        while let Some(request) = receive(&mut agent).await? {
+            let is_handover = matches!(request, Request::HandOver);
+            match request {
+                Request::Configure(place) => self.configure(&place),
+                Request::Update(update) => self.update(*update)?,
+                Request::Listen(sockets) => sockets.into_iter().try_for_each(|socket| self.listen(socket))?,
+                Request::HandOver => {}
+            }
+            respond(&agent, if is_handover { &self.sockets } else { &[] }).await?;
+        }
+        Ok(())
+    }
+
+    /// Accepts one agent after the other while the current control socket has this inode.
+    async fn accept(&mut self, agents: &UnixListener, inode: u64) -> io::Result<()> {
+        loop {
+            if let Ok(accepted) = timeout(OWNER_CHECK, agents.accept()).await {
+                let (agent, _) = accepted?;
+                if agent.peer_cred()?.uid() == 0
+                    && let Err(error) = self.follow(agent).await
+                {
+                    tracing::info!(%error, "the DNS process lost its connection to the agent");
+                }
+            }
+            if !fs::metadata(CURRENT).is_ok_and(|current| current.ino() == inode) {
+                return Ok(());
+            }
+        }
+    }
+
+    fn configure(&mut self, place: &Place) {
+        let resolvers = Resolvers::new(self.resolv_conf.clone(), place.servers());
+        let zone = Zone::new(place.zone(), Arc::default());
+        let server = Server::new(zone, Forwarder::new(resolvers), place.pods, place.servers());
+        self.server = Some(Arc::new(server));
+    }
+
+    fn update(&mut self, update: Desired) -> io::Result<()> {
+        for key in &update.removed_items {
+            self.services.by_key.remove(key);
+        }
+        for item in update.items {
+            if let Some(item::Item::Service(view)) = item.item {
+                self.services.by_key.insert(item.key, view.into());
+            }
+        }
+        let zone = &self.server()?.zone;
+        let facts = zone.load().facts.clone();
+        zone.store(Arc::new(Zone::new(facts, Arc::new(self.services.clone()))));
+        Ok(())
+    }
+
+    fn listen(&mut self, socket: OwnedFd) -> io::Result<()> {
+        let server = Arc::clone(self.server()?);
+        self.sockets.push(socket.try_clone()?);
+        match Way::of_socket(&socket)? {
+            Way::Udp => {
+                let socket = Arc::new(UdpSocket::from_std(socket.into())?);
+                self.readers.spawn(server.datagrams(socket));
+            }
+            Way::Tcp => {
+                let listener = TcpListener::from_std(socket.into())?;
+                self.readers.spawn(server.streams(listener));
+            }
+        }
+        Ok(())
+    }
+
+    fn server(&self) -> io::Result<&Arc<Server>> {
+        let server = self.server.as_ref();
+        server.ok_or_else(|| io::Error::other("the agent has not sent the configuration"))
+    }
+}
+
+fn control_socket() -> io::Result<UnixListener> {
+    let listener = std::os::unix::net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
+}
+
+/// Must run before a second thread exists: these system calls affect only the calling thread.
+fn drop_privileges() -> io::Result<()> {
+    sys::cred::setgroups(&[])?;
+    sys::cred::setgid(USER)?;
+    sys::cred::setuid(USER)?;
+    sys::process::set_no_new_privs()
+}
