@@ -340,7 +340,9 @@ pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: boo
         cgroup_mode: cgroup_mode.to_owned(),
         selinux: selinux.to_owned(),
         idmapped_mounts,
-        certificate_issuer: String::new(), // controllers see it for themselves
+        // The controller fills in both from the TLS handshake.
+        certificate_issuer: String::new(),
+        certificate_expires: None,
         wireguard: encryption::is_there(),
         wireguard_keys: Vec::new(), // the session adds them
         pod_traffic: String::new(),

@@ -4,6 +4,7 @@ mod admission;
 mod api;
 mod audit;
 mod autoscale;
+mod backup_records;
 mod barrier;
 mod calls;
 mod clock;

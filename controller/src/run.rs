@@ -75,6 +75,8 @@ pub struct RunOptions {
     pub heartbeat: Duration,
     /// Raft's election timeouts, shortest and longest.
     pub election: (Duration, Duration),
+    /// How long after its expiry a node's certificate can still be renewed.
+    pub renewal_window: Duration,
 }
 
 /// Why the process ended otherwise than asked.
@@ -141,6 +143,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         live,
         keys,
     } = places.load()?;
+    identity.standing.check(&identity.name)?;
+    authorities.set_renewal_window(options.renewal_window);
     let trust = authorities.trust();
     let api_listener = bind(options.api).await?;
     let peer_listener = bind(options.peers).await?;
@@ -188,7 +192,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     });
     let promotion = tokio::spawn(ask_for_a_vote(node.clone()));
     let moving = tokio::spawn(tell_where(node.clone(), identity.member()));
-    let dropping = tokio::spawn(storage_keys::drop_unused(places, keys));
+    let dropping = tokio::spawn(storage_keys::drop_unused(places.clone(), keys));
     let mut loops = JoinSet::new();
     loops.spawn(follower.run());
     let routes = parts.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
@@ -233,6 +237,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         never = service::manager::stay_small(sys::memory::give_back, holds) => match never {},
         never = service::manager::watchdog(untold) => match never {},
         cause = node.ended() => Some(RunError::Ended(cause)),
+        () = node.superseded() => Some(places.record_superseded().into()),
         part = loops.join_next() => Some(RunError::Part(match part {
             Some(Err(cause)) => cause.to_string(),
             Some(Ok(())) | None => "it had nothing more to do".to_owned(),
@@ -548,6 +553,7 @@ mod tests {
             rest: false,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
+            renewal_window: Duration::ZERO,
         };
         let lost = run(options, std::future::pending()).await;
         assert!(matches!(lost, Err(RunError::LogLost { .. })), "{lost:?}");

@@ -6,6 +6,7 @@ mod cron_job;
 mod ingress;
 mod job;
 mod node;
+mod node_certificate;
 mod pod;
 mod policy;
 mod quota;
@@ -114,7 +115,7 @@ impl Look<'_> {
             Some(Any::StatefulSet(set)) => self.stateful_set(set),
             Some(Any::DaemonSet(set)) => self.daemon_set(set),
             Some(Any::Node(node)) => {
-                let causes = self.node(node).into_iter();
+                let causes = self.node_certificate(node).into_iter().chain(self.node(node));
                 let causes = causes.chain(self.oversized_volumes(node));
                 let causes = causes.chain(self.left_volumes(node));
                 causes.chain(self.kept_on(node)).collect()

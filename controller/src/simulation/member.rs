@@ -72,10 +72,7 @@ pub(super) fn caller(identity: Identity) -> Caller {
     Caller {
         authenticated: Arc::new(Authenticated {
             identity,
-            not_after: u64::MAX,
-            issued: 0,
-            issuer: String::new(),
-            revoked: false,
+            ..Authenticated::anonymous()
         }),
         address: ([127, 0, 0, 1], 1).into(),
         stranger: None,

@@ -84,6 +84,8 @@ const RULES: u32 = 12;
 pub const IMAGES: u32 = 14;
 /// The level of pods that are made with their node.
 pub(crate) const BORN_BOUND: u32 = 15;
+/// From this level on a node's status has its certificate's expiry time, and a node's revocation outlasts the renewal window.
+pub const EXPIRED_CERTIFICATES: u32 = 16;
 /// The level of tokens that remember who used them, and of nodes that join in the same step.
 pub const JOINS_TRIED_AGAIN: u32 = 7;
 

@@ -42,6 +42,7 @@ mod quantity;
 mod quota;
 pub mod rbac;
 mod record;
+mod recovery;
 mod replies;
 mod said;
 pub mod services;
@@ -75,6 +76,8 @@ pub const STATUS_BYTES_MAX: usize = 64 << 10;
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Longest name of who acts, and of what they did: what a certificate can hold, with room.
 pub const ACTOR_BYTES_MAX: usize = 256;
+/// How long a node's revocation is kept, in seconds: the lifetime of its certificate plus the longest renewal window.
+pub const NODE_REVOCATION_SECONDS: u32 = 365 * 24 * 60 * 60;
 /// How long a node counts as there after its last heartbeat when nothing else was said, in milliseconds.
 pub const LEASE_MS: u32 = 6_000;
 /// How short and how long that may be: an agent lets no more than a minute pass between its heartbeats, of which three go into
