@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::Path;
 
+use backup::format::{Chunk, FormatError, Reader};
 use model::Kind;
 use rpc::v1::BackupStart;
 use seal::{Key, KeyId};
-use state::State;
+use state::{SCHEMA_LEVEL, State};
 
-use super::format::{Chunk, FormatError, Reader};
 use crate::error::CtlError;
 
 /// Bytes read at a time.
@@ -24,6 +24,23 @@ pub(crate) struct Checked {
     pub(crate) key: KeyId,
     /// Its size.
     pub(crate) bytes: u64,
+}
+
+impl Checked {
+    /// The warning for a backup whose objects this version could not verify.
+    pub(crate) fn warning(&self) -> Option<String> {
+        is_newer(&self.start).then(|| {
+            format!(
+                "warning: the backup has schema level {}, and this ctl supports {SCHEMA_LEVEL}: its bytes were verified, but not \
+                 its objects; run `ctl cluster verify` with a newer ctl",
+                self.start.schema_level
+            )
+        })
+    }
+}
+
+fn is_newer(start: &BackupStart) -> bool {
+    start.schema_level > SCHEMA_LEVEL
 }
 
 /// Why it is not.
@@ -65,11 +82,25 @@ pub(crate) fn about(path: &Path, cause: &CheckError) -> CtlError {
 }
 
 fn whole<R: Read>(mut reader: Reader<R>) -> Result<Checked, CheckError> {
+    match is_newer(reader.start()) {
+        // The records may have kinds that this version cannot decode. Checksums and tags still cover every byte.
+        true => while reader.next_chunk()?.is_some() {},
+        false => check_state(&mut reader)?,
+    }
+    Ok(Checked {
+        start: reader.start().clone(),
+        key: reader.key(),
+        bytes: reader.offset(),
+    })
+}
+
+/// Reads all chunks and, if they can be decrypted, checks that they are the state that the backup describes.
+fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<(), CheckError> {
     let mut failed = None;
     let mut sealed = false;
     let records = std::iter::from_fn(|| {
         loop {
-            match reader.next() {
+            match reader.next_chunk() {
                 Ok(Some(Chunk::Records(records))) => return Some(records),
                 Ok(Some(Chunk::Sealed)) => sealed = true,
                 Ok(None) => return None,
@@ -87,11 +118,7 @@ fn whole<R: Read>(mut reader: Reader<R>) -> Result<Checked, CheckError> {
     if !sealed {
         claims(reader.start(), &state?)?;
     }
-    Ok(Checked {
-        start: reader.start().clone(),
-        key: reader.key(),
-        bytes: reader.offset(),
-    })
+    Ok(())
 }
 
 /// Whether the state is what the beginning says.
@@ -121,11 +148,11 @@ fn claims(start: &BackupStart, state: &State) -> Result<(), CheckError> {
 
 #[cfg(test)]
 mod tests {
+    use backup::format::Writer;
     use proto::state::v1::command::Kind as Body;
     use proto::state::v1::{ClusterSettings, Command};
     use rpc::v1::KindCount;
 
-    use super::super::format::Writer;
     use super::*;
 
     fn state() -> State {
@@ -193,6 +220,19 @@ mod tests {
                 "nobody can see it without the key"
             );
         }
+    }
+
+    #[test]
+    fn a_backup_of_a_newer_level_is_accepted_with_a_warning() {
+        let newer = BackupStart {
+            schema_level: SCHEMA_LEVEL + 1,
+            ..start()
+        };
+        let unknown = [b"records of".to_vec(), b"a later version".to_vec()];
+        let warning = checked(&newer, &unknown, true).unwrap().warning().unwrap();
+        assert!(warning.contains("newer ctl"), "{warning}");
+        let chunks: Vec<Vec<u8>> = state().encode().collect();
+        assert_eq!(checked(&start(), &chunks, true).unwrap().warning(), None);
     }
 
     #[test]

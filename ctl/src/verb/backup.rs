@@ -3,6 +3,9 @@
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
+use backup::format::{Chunk, Writer};
+use backup::key::Fresh;
+use backup::target::Target;
 use model::Kind;
 use rpc::v1::backup_part::Part;
 use rpc::v1::{BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse};
@@ -13,9 +16,7 @@ use tonic::{Status, Streaming};
 
 use crate::age;
 use crate::backup::check::{self, Checked};
-use crate::backup::format::{Chunk, Writer};
-use crate::backup::key::{self, Fresh};
-use crate::backup::target::Target;
+use crate::backup::{key_error, read_key};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
@@ -71,7 +72,7 @@ enum Source<'a> {
 impl<'a> Source<'a> {
     fn of(args: &'a Backup, out: &mut Output) -> Result<Self, CtlError> {
         match (&args.key_file, &args.new_key_file) {
-            (Some(path), _) => Ok(Self::File(key::read(path, out)?)),
+            (Some(path), _) => Ok(Self::File(read_key(path, out)?)),
             (None, Some(path)) if path.exists() => Err(CtlError::refused(format!(
                 "{} exists: name it with --key-file to use it, or another one with --new-key-file",
                 path.display()
@@ -115,7 +116,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
         return Err(CtlError::refused("the cluster did not say what the backup is of"));
     };
     if let Source::Fresh(fresh, path) = &source {
-        fresh.write(path)?;
+        fresh.write(path).map_err(key_error)?;
         out.note(format_args!(
             "the key is in {}: keep it apart from the backup; nothing else opens it",
             path.display()
@@ -146,6 +147,9 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
         checked.bytes,
         checked.key
     ))?;
+    if let Some(warning) = checked.warning() {
+        out.note(warning);
+    }
     let mut claims = start.counts.iter();
     if claims.any(|of| of.kind == Kind::PersistentVolumeClaim.as_str() && of.count > 0) {
         out.note("it has the claims of pods, and not their data, which are on the disks of the nodes");
@@ -185,15 +189,22 @@ async fn next(parts: &mut Streaming<BackupPart>, cluster: &Cluster) -> Result<Op
 /// Runs `ctl cluster verify`; asks no cluster.
 pub(crate) fn verify(args: &Verify, out: &mut Output) -> Result<(), CtlError> {
     let key = match &args.key_file {
-        Some(path) => Some(key::read(path, out)?),
+        Some(path) => Some(read_key(path, out)?),
         None => None,
     };
     let checked = check::file(&args.file, key.as_ref())?;
     print(&checked, out)?;
-    out.line(match key {
-        Some(_) => "The backup is whole: every part opens, and together they are the state of a cluster.",
-        None => "The checksums are right. Whether it opens, --key-file tells.",
-    })
+    let verdict = match (key, checked.warning()) {
+        (Some(_), None) => {
+            "The backup is whole: every part opens, and together they are the state of a cluster."
+        }
+        (Some(_), Some(warning)) => {
+            out.note(warning);
+            "The checksums are right, and every part can be decrypted."
+        }
+        (None, _) => "The checksums are right. Whether it opens, --key-file tells.",
+    };
+    out.line(verdict)
 }
 
 fn print(checked: &Checked, out: &mut Output) -> Result<(), CtlError> {
@@ -228,7 +239,7 @@ pub(crate) async fn restore(args: Restore, cluster: &Cluster, out: &mut Output) 
             "a backup is sealed: name the key that it was made with with --key-file KEY".to_owned(),
         ));
     };
-    let key = key::read(path, out)?;
+    let key = read_key(path, out)?;
     // All of it, before anything is sent.
     let Checked { start, .. } = check::file(&args.file, Some(&key))?;
     let (parts, stream) = mpsc::channel(PARTS_MAX);
@@ -271,7 +282,7 @@ async fn send(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result
     }
     let mut count = 0;
     loop {
-        let part = match reader.next() {
+        let part = match reader.next_chunk() {
             Ok(Some(Chunk::Records(records))) => Part::Records(records),
             Ok(None) => Part::End(BackupEnd { parts: count }),
             Ok(Some(Chunk::Sealed)) => return Err(CtlError::refused("the backup did not open")),

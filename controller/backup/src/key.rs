@@ -1,41 +1,63 @@
 //! The key of a backup: 32 random bytes in a file, in hex or base64.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use seal::{Key, SECRET_BYTES};
 
 use super::target::sync_directory_of;
-use crate::error::CtlError;
-use crate::output::Output;
 
-/// A key with line breaks around it; whatever is longer is something else.
+/// A key with line breaks around it; a longer file is not a key.
 const FILE_BYTES_MAX: u64 = 1024;
 
-/// Reads a key; says so when others could read it too.
-pub(crate) fn read(path: &Path, out: &mut Output) -> Result<Key, CtlError> {
-    let failed = || format!("failed to read the key {}", path.display());
-    let file = File::open(path).map_err(CtlError::io(failed()))?;
-    let meta = file.metadata().map_err(CtlError::io(failed()))?;
+/// Why a key file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyFileError {
+    /// The operating system failed.
+    #[error("failed to {action} the key {}", .path.display())]
+    Io {
+        /// `read` or `write`.
+        action: &'static str,
+        /// The key file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The file contains something else.
+    #[error(
+        "{} holds no key: that is 32 random bytes in hex or base64, as `openssl rand -base64 32` prints them",
+        .path.display()
+    )]
+    Invalid {
+        /// The key file.
+        path: PathBuf,
+    },
+}
+
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> KeyFileError {
+    let path = path.to_owned();
+    move |source| KeyFileError::Io { action, path, source }
+}
+
+/// Reads a key. Calls `warn` if other users can read the file too.
+pub fn read(path: &Path, warn: impl FnOnce(String)) -> Result<Key, KeyFileError> {
+    let file = File::open(path).map_err(failed("read", path))?;
+    let meta = file.metadata().map_err(failed("read", path))?;
     if meta.is_file() && meta.mode() & 0o077 != 0 {
-        out.note(format_args!(
-            "warning: others than you may read {}; `chmod 600` ends that",
+        warn(format!(
+            "other users can read {}; run `chmod 600` on it",
             path.display()
         ));
     }
     let mut text = String::new();
-    file.take(FILE_BYTES_MAX)
-        .read_to_string(&mut text)
-        .map_err(CtlError::io(failed()))?;
-    parse(text.trim()).ok_or_else(|| {
-        CtlError::refused(format!(
-            "{} holds no key: that is 32 random bytes in hex or base64, as `openssl rand -base64 32` prints them",
-            path.display()
-        ))
+    let read = file.take(FILE_BYTES_MAX).read_to_string(&mut text);
+    read.map_err(failed("read", path))?;
+    parse(text.trim()).ok_or_else(|| KeyFileError::Invalid {
+        path: path.to_owned(),
     })
 }
 
@@ -48,36 +70,36 @@ fn parse(text: &str) -> Option<Key> {
 }
 
 /// A key that is not in a file yet.
-pub(crate) struct Fresh {
+pub struct Fresh {
     secret: [u8; SECRET_BYTES],
 }
 
 impl Fresh {
     /// From the kernel's random bytes.
-    pub(crate) fn make() -> Self {
+    pub fn make() -> Self {
         let mut secret = [0; SECRET_BYTES];
         getrandom::fill(&mut secret).expect("the kernel has random bytes once it has booted");
         Self { secret }
     }
 
-    pub(crate) fn key(&self) -> Key {
+    /// Returns the key.
+    pub fn key(&self) -> Key {
         Key::of_secret(self.secret)
     }
 
     /// Writes it into a new file that only its owner reads.
-    pub(crate) fn write(&self, path: &Path) -> Result<(), CtlError> {
-        let failed = || format!("failed to write the key {}", path.display());
+    pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(path);
-        let mut file = file.map_err(CtlError::io(failed()))?;
+        let mut file = file.map_err(failed("write", path))?;
         let line = format!("{}\n", BASE64.encode(self.secret));
         let written = file.write_all(line.as_bytes()).and_then(|()| file.sync_all());
         written
             .and_then(|()| sync_directory_of(path))
-            .map_err(CtlError::io(failed()))
+            .map_err(failed("write", path))
     }
 }
 
@@ -110,8 +132,8 @@ mod tests {
         let fresh = Fresh::make();
         fresh.write(&path).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-        assert_eq!(read(&path, &mut Output::new()).unwrap().id(), fresh.key().id());
+        assert_eq!(read(&path, drop).unwrap().id(), fresh.key().id());
         assert!(Fresh::make().write(&path).is_err());
-        assert_eq!(read(&path, &mut Output::new()).unwrap().id(), fresh.key().id());
+        assert_eq!(read(&path, drop).unwrap().id(), fresh.key().id());
     }
 }

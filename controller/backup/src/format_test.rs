@@ -29,7 +29,7 @@ fn written(key: &Key, chunks: &[Vec<u8>]) -> Vec<u8> {
 fn read(bytes: &[u8], key: Option<&Key>) -> Result<(BackupStart, Vec<Chunk>), FormatError> {
     let mut reader = Reader::open(bytes, key)?;
     let mut chunks = Vec::new();
-    while let Some(chunk) = reader.next()? {
+    while let Some(chunk) = reader.next_chunk()? {
         chunks.push(chunk);
     }
     assert_eq!(reader.offset(), bytes.len() as u64, "all of it was looked at");

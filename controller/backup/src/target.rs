@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 /// The temporary file; dropped before it is in its place it goes.
-pub(crate) struct Target {
+pub struct Target {
     path: PathBuf,
     temporary: PathBuf,
     done: bool,
@@ -21,7 +21,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// Begins beside `path`, with a file that only its owner reads.
-    pub(crate) fn create(path: &Path) -> io::Result<(Self, File)> {
+    pub fn create(path: &Path) -> io::Result<(Self, File)> {
         let name = path
             .file_name()
             .ok_or_else(|| io::Error::other("that is no name of a file"))?;
@@ -41,19 +41,19 @@ impl Target {
     }
 
     /// Where it is until then.
-    pub(crate) fn temporary(&self) -> &Path {
+    pub fn temporary(&self) -> &Path {
         &self.temporary
     }
 
     /// Moves the file, which was synced, to its place, also over one that is there.
-    pub(crate) fn replace(mut self) -> io::Result<()> {
+    pub fn replace(mut self) -> io::Result<()> {
         fs::rename(&self.temporary, &self.path)?;
         self.done = true;
         sync_directory_of(&self.path)
     }
 
     /// As [`Self::replace`], where nothing is.
-    pub(crate) fn place(mut self) -> io::Result<()> {
+    pub fn place(mut self) -> io::Result<()> {
         renameat_with(CWD, &self.temporary, CWD, &self.path, RenameFlags::NOREPLACE)?;
         self.done = true;
         sync_directory_of(&self.path)
@@ -71,7 +71,7 @@ impl Drop for Target {
 }
 
 /// Makes a name durable (fsync(2): syncing a file does not sync its directory entry).
-pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
+pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),

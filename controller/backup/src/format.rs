@@ -27,11 +27,11 @@ const VERSION: u32 = 1;
 /// What a backup is of: an id, a time and a number for each kind.
 const START_BYTES_MAX: usize = 64 << 10;
 /// Largest chunk: what one message to the cluster may have.
-pub(crate) const CHUNK_BYTES_MAX: usize = 8 << 20;
+pub const CHUNK_BYTES_MAX: usize = 8 << 20;
 
 /// Why a file can't be read as a backup.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FormatError {
+pub enum FormatError {
     /// Something else.
     #[error("it is no backup of a cluster")]
     Other,
@@ -78,7 +78,7 @@ fn place(head: &[u8; 32], last: bool) -> [u8; 33] {
 }
 
 /// A backup while it is written.
-pub(crate) struct Writer<W> {
+pub struct Writer<W> {
     out: W,
     sealer: Sealer,
     head: [u8; 32],
@@ -89,7 +89,7 @@ pub(crate) struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     /// Begins in an empty file.
-    pub(crate) fn begin(out: W, key: &Key, start: &BackupStart) -> io::Result<Self> {
+    pub fn begin(out: W, key: &Key, start: &BackupStart) -> io::Result<Self> {
         let start = start.encode_to_vec();
         if start.len() > START_BYTES_MAX {
             return Err(io::Error::other("the cluster says too much of itself"));
@@ -114,7 +114,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Seals and writes some records.
-    pub(crate) fn chunk(&mut self, mut records: Vec<u8>) -> io::Result<()> {
+    pub fn chunk(&mut self, mut records: Vec<u8>) -> io::Result<()> {
         if records.is_empty() || records.len() > CHUNK_BYTES_MAX {
             let bytes = records.len();
             return Err(io::Error::other(format!(
@@ -135,7 +135,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes the end. Syncing is the caller's.
-    pub(crate) fn finish(mut self) -> io::Result<W> {
+    pub fn finish(mut self) -> io::Result<W> {
         let tag = self.seal(true, &mut [])?;
         self.put(&0u32.to_le_bytes())?;
         self.put(&tag)?;
@@ -160,7 +160,7 @@ impl<W: Write> Writer<W> {
 
 /// One chunk, checked.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Chunk {
+pub enum Chunk {
     /// What is in it.
     Records(Vec<u8>),
     /// There is no key: only its checksum was looked at.
@@ -168,7 +168,7 @@ pub(crate) enum Chunk {
 }
 
 /// A backup while it is read, from its start to its end.
-pub(crate) struct Reader<R> {
+pub struct Reader<R> {
     input: R,
     start: BackupStart,
     key: KeyId,
@@ -181,7 +181,7 @@ pub(crate) struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     /// Reads and checks what it is a backup of. Without a key the chunks stay closed.
-    pub(crate) fn open(mut input: R, key: Option<&Key>) -> Result<Self, FormatError> {
+    pub fn open(mut input: R, key: Option<&Key>) -> Result<Self, FormatError> {
         let mut head = vec![0; HEADER_BYTES + 8];
         fill(&mut input, &mut head, 0)?;
         if !head.starts_with(MAGIC) {
@@ -234,22 +234,22 @@ impl<R: Read> Reader<R> {
     }
 
     /// What it is a backup of; proved by the first chunk that opens.
-    pub(crate) fn start(&self) -> &BackupStart {
+    pub fn start(&self) -> &BackupStart {
         &self.start
     }
 
     /// The key that it is sealed with.
-    pub(crate) fn key(&self) -> KeyId {
+    pub fn key(&self) -> KeyId {
         self.key
     }
 
     /// Bytes read so far.
-    pub(crate) fn offset(&self) -> u64 {
+    pub fn offset(&self) -> u64 {
         self.offset
     }
 
     /// The next chunk; None once all of the file is as it was written.
-    pub(crate) fn next(&mut self) -> Result<Option<Chunk>, FormatError> {
+    pub fn next_chunk(&mut self) -> Result<Option<Chunk>, FormatError> {
         let begin = self.offset;
         let len = self.take(4)?;
         let number = u32::from_le_bytes(len[..].try_into().expect("four bytes")) as usize;
