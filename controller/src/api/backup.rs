@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use model::Kind;
 use proto::state::v1::Restore;
 use proto::state::v1::command::Kind as Body;
 use rpc::v1::backup_part::Part;
-use rpc::v1::{BackupEnd, BackupPart, BackupStart, KindCount, RestoreResponse};
+use rpc::v1::{BackupEnd, BackupPart, BackupStart, RestoreResponse};
 use state::State;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
@@ -18,7 +17,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::status::{Reason, by_state, refused, refused_one};
 use super::{By, Service, blocking};
-use crate::clock;
+use crate::backup_records;
 use crate::security::new_uuid;
 
 /// Backups that are read from one member at a time: each holds a state that the member itself has left behind.
@@ -35,19 +34,6 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two such questions.
 const SWITCH_PAUSE: Duration = Duration::from_secs(1);
 
-/// A state, with how many objects it has of each kind that it has.
-async fn counted(state: State) -> Result<(State, Vec<KindCount>), Status> {
-    let counted = move || {
-        let all = Kind::ALL.into_iter().map(|kind| KindCount {
-            kind: kind.as_str().to_owned(),
-            count: state.count(kind) as u64,
-        });
-        let counts = all.filter(|of| of.count > 0).collect();
-        (state, counts)
-    };
-    blocking(counted).await
-}
-
 impl Service {
     pub(super) async fn do_backup(&self) -> Result<BoxStream<'static, Result<BackupPart, Status>>, Status> {
         let place = self.backups.clone().try_acquire_owned().map_err(|_| {
@@ -55,18 +41,11 @@ impl Service {
                 "{BACKUPS_MAX} backups are being read from this controller; try again when one has ended"
             ))
         })?;
-        let (state, counts) = counted(self.state().await?.for_backup()).await?;
-        let Some(settings) = state.settings() else {
+        let state = self.state().await?.for_backup();
+        if state.settings().is_none() {
             return Err(Status::unavailable("the cluster is still being set up"));
-        };
-        let start = BackupStart {
-            cluster_id: settings.cluster_id.clone(),
-            revision: state.revision(),
-            time: Some(clock::timestamp(clock::now_ms())),
-            schema_level: state.level(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            counts,
-        };
+        }
+        let (start, state) = blocking(move || (backup_records::describe(&state), state)).await?;
         let (parts, reader) = mpsc::channel(PARTS_MAX);
         let mut stopped = self.stopped.clone();
         tokio::spawn(async move {
@@ -118,7 +97,7 @@ impl Service {
             revision = start.revision,
             "a restore begins"
         );
-        if let Err(status) = self.restore_parts(&id, &mut input, by).await {
+        if let Err(status) = self.restore_parts(&id, &start, &mut input, by).await {
             let abandon = Restore {
                 id: id.clone(),
                 abandon: true,
@@ -130,7 +109,8 @@ impl Service {
             }
             return Err(status);
         }
-        let (state, counts) = counted(self.state().await?).await?;
+        let state = self.state().await?;
+        let (counts, state) = blocking(move || (backup_records::count(&state), state)).await?;
         tracing::info!(id, revision = state.revision(), "the cluster was restored");
         Ok(RestoreResponse {
             revision: state.revision(),
@@ -142,6 +122,7 @@ impl Service {
     async fn restore_parts(
         &self,
         id: &str,
+        start: &BackupStart,
         input: &mut Streaming<BackupPart>,
         by: &By,
     ) -> Result<(), Status> {
@@ -155,7 +136,12 @@ impl Service {
                 abandon: false,
             };
             match next(input).await? {
-                Some(Part::Records(records)) => self.propose_part(restore(records, false), by).await?,
+                Some(Part::Records(mut records)) => {
+                    if part == 0 {
+                        records = backup_records::restore_level(records, start);
+                    }
+                    self.propose_part(restore(records, false), by).await?;
+                }
                 Some(Part::End(BackupEnd { parts })) if parts == part => {
                     return self.propose_part(restore(Vec::new(), true), by).await;
                 }
@@ -230,7 +216,7 @@ async fn send(start: BackupStart, state: State, parts: &Parts, stall: Duration) 
         }
     };
     tell(Part::Start(start)).await?;
-    let mut chunks = blocking(move || state.encode()).await?;
+    let mut chunks = blocking(move || backup_records::encode(&state)).await?;
     let mut count = 0;
     loop {
         let made = blocking(move || {
