@@ -237,8 +237,18 @@ async fn idle(access: Access, certificate: bool, count: usize) -> usize {
             tasks.join_next().await;
         }
     }
-    let open = tasks.join_all().await;
-    open.iter().flatten().count()
+    // The controller closes older connections to admit newer ones, so each connection is checked again at the end.
+    let mut checks = JoinSet::new();
+    for mut stream in tasks.join_all().await.into_iter().flatten() {
+        checks.spawn(async move {
+            let mut sink = tokio::io::sink();
+            let closed = tokio::io::copy(&mut stream, &mut sink);
+            tokio::time::timeout(Duration::from_secs(2), closed)
+                .await
+                .is_err()
+        });
+    }
+    checks.join_all().await.into_iter().filter(|open| *open).count()
 }
 
 async fn watches(access: &Access, count: usize) -> Vec<tonic::Streaming<rpc::v1::WatchEvent>> {

@@ -1,6 +1,7 @@
-//! Listeners: TCP, then TLS within a time, then who it is; a bounded number of each.
+//! TLS listeners: they accept connections, authenticate their clients, and close them when the credentials become invalid.
+//!
+//! A listener never stops accepting. `connections.rs` decides which connection is closed at a limit.
 
-use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -9,26 +10,28 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use rustls::pki_types::CertificateDer;
+use rustls::ServerConfig;
+use rustls::server::Acceptor;
+use service::waiting::Slot;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 
+use super::connections::{Connections, Counted, Counts};
 use super::identity::{Authenticated, Identity};
 use super::live::ServerTls;
 use super::revoked::Revoked;
+use super::trust::Changes;
 
 /// A caller has this long for the TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Handshakes at a time: they cost signatures, and anyone can begin one. More wait in the kernel's backlog.
-const HANDSHAKES_MAX: usize = 128;
 /// Connections handed over but not yet taken by the server.
 const HANDOVER_MAX: usize = 32;
 /// After a failed accept (no descriptors left), before the next try.
@@ -43,12 +46,8 @@ const LAST_ANSWER_TIME: Duration = Duration::from_secs(1);
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(10));
-/// Who shows no certificate that is good may only join, which takes seconds, or has a token to show.
+/// The lifetime of a connection without valid credentials. It can only join, renew a node's certificate or present a token.
 const STRANGER_AGE_MAX: Duration = Duration::from_secs(60);
-/// Connections without a certificate at a time: whoever fills them keeps out nobody but those who join, or come with a token.
-const ANONYMOUS_CONNECTIONS_MAX: usize = 512;
-/// Connections of one node, controller or person at a time: nobody's programs take the place of all others.
-const CONNECTIONS_OF_ONE_MAX: usize = 1024;
 
 /// What a request's extensions hold about its connection.
 #[derive(Clone, Debug)]
@@ -67,8 +66,15 @@ pub struct Caller {
 #[derive(Debug)]
 pub(crate) struct Stranger {
     counts: Counts,
-    counted: Mutex<Counted>,
+    place: Mutex<Place>,
     until: watch::Sender<Instant>,
+}
+
+/// The limit that a connection counts against. The fields are guards.
+#[derive(Debug)]
+enum Place {
+    Unauthenticated { _slot: Slot },
+    Authenticated { _counted: Counted },
 }
 
 impl Caller {
@@ -89,11 +95,12 @@ impl Caller {
 
 impl Stranger {
     fn recognise(&self, bearer: &Authenticated, now: u64) -> Option<()> {
-        let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
-        if counted.caller == Identity::Anonymous.to_string() {
-            *counted = self.counts.one_more(&bearer.identity)?;
+        let mut place = self.place.lock().unwrap_or_else(PoisonError::into_inner);
+        if matches!(*place, Place::Unauthenticated { .. }) {
+            let counted = self.counts.admit(&bearer.identity)?;
+            *place = Place::Authenticated { _counted: counted };
         }
-        drop(counted);
+        drop(place);
         let until = Instant::now() + Duration::from_secs(bearer.not_after.saturating_sub(now));
         self.until.send_if_modified(|known| {
             let later = until > *known;
@@ -122,53 +129,13 @@ pub struct Connection {
     caller: Caller,
     /// When it is to be cut, whoever uses it: a certificate may be revoked, and who has none may not stay. A set of one,
     /// which polls it when it was woken and not at each read.
-    end: FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    /// Of one with a certificate.
-    _counted: Option<Counted>,
-    _permit: OwnedSemaphorePermit,
+    end: FuturesUnordered<End>,
+    /// `None` without a certificate: the [`Stranger`] then has the place.
+    _place: Option<Place>,
 }
 
-/// How many connections each caller has.
-#[derive(Clone, Debug, Default)]
-struct Counts(Arc<Mutex<HashMap<String, usize>>>);
-
-/// One of them.
-#[derive(Debug)]
-struct Counted {
-    counts: Counts,
-    caller: String,
-}
-
-impl Counts {
-    /// None when this caller has as many as one may have.
-    fn one_more(&self, identity: &Identity) -> Option<Counted> {
-        let most = match identity {
-            Identity::Anonymous => ANONYMOUS_CONNECTIONS_MAX,
-            _ => CONNECTIONS_OF_ONE_MAX,
-        };
-        let caller = identity.to_string();
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = counts.entry(caller.clone()).or_default();
-        if *count >= most {
-            return None;
-        }
-        *count += 1;
-        let counts = self.clone();
-        Some(Counted { counts, caller })
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        let mut counts = self.counts.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = counts.get_mut(&self.caller) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.caller);
-            }
-        }
-    }
-}
+/// Resolves when a connection must be closed.
+type End = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Who sends this request; refused when their certificate ended meanwhile.
 pub fn identity_of<T>(request: &Request<T>) -> Result<Identity, Status> {
@@ -189,8 +156,8 @@ pub fn identity_in(extensions: &tonic::Extensions) -> Result<Identity, Status> {
     }
 }
 
-/// Accepts until the stream is dropped; at most `connections_max` are open at a time, then callers wait. A connection
-/// ends when its certificate is revoked, or its CA is retired.
+/// Accepts connections until the stream is dropped. At most `connections_max` connections of authenticated clients are open at a
+/// time. A connection is closed when its certificate is revoked or its CA is retired.
 pub fn accept(
     listener: TcpListener,
     tls: ServerTls,
@@ -198,34 +165,24 @@ pub fn accept(
     revoked: Revoked,
 ) -> ReceiverStream<io::Result<Connection>> {
     let (sender, receiver) = mpsc::channel(HANDOVER_MAX);
-    tokio::spawn(run(listener, tls, connections_max, revoked, sender));
+    let port = Port {
+        connections: Connections::new(connections_max, tls.client_auth),
+        tls,
+        revoked,
+    };
+    tokio::spawn(run(listener, Arc::new(port), sender));
     ReceiverStream::new(receiver)
 }
 
-async fn run(
-    listener: TcpListener,
-    ServerTls { config, trust }: ServerTls,
-    connections_max: usize,
+/// The state that the connections of one listener share.
+struct Port {
+    tls: ServerTls,
     revoked: Revoked,
-    sender: mpsc::Sender<io::Result<Connection>>,
-) {
-    let acceptor = TlsAcceptor::from(config);
-    let connections = Arc::new(Semaphore::new(connections_max));
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let counts = Counts::default();
+    connections: Connections,
+}
+
+async fn run(listener: TcpListener, port: Arc<Port>, sender: mpsc::Sender<io::Result<Connection>>) {
     loop {
-        let permits = async {
-            let handshake = handshakes.clone().acquire_owned().await;
-            (handshake, connections.clone().acquire_owned().await)
-        };
-        let (handshake, connection) = tokio::select! {
-            biased;
-            () = sender.closed() => return,
-            permits = permits => permits,
-        };
-        let (Ok(handshake), Ok(permit)) = (handshake, connection) else {
-            return;
-        }; // never closed
         let accepted = tokio::select! {
             biased;
             () = sender.closed() => return,
@@ -235,82 +192,120 @@ async fn run(
             Ok(accepted) => accepted,
             Err(cause) => {
                 tracing::warn!(error = %cause, "failed to accept a connection");
+                port.connections.shed();
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        let (acceptor, sender, counts) = (acceptor.clone(), sender.clone(), counts.clone());
-        let (revoked, trusted) = (revoked.clone(), trust.changes());
+        let slot = port.connections.silent.enter(address.ip());
+        let (port, sender) = (port.clone(), sender.clone());
         tokio::spawn(async move {
-            let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_with(&acceptor, stream))
-                .await
-            {
-                Ok(Ok((stream, mut authenticated, chain))) => {
-                    let Some(counted) = counts.one_more(&authenticated.identity) else {
-                        tracing::debug!(%address, caller = %authenticated.identity, "too many connections of one caller");
-                        return;
-                    };
-                    authenticated.revoked = revoked.includes(&authenticated);
-                    let authenticated = Arc::new(authenticated);
-                    let dismissed = Arc::new(Notify::new());
-                    let mut stranger = None;
-                    let mut known = None;
-                    let end: Pin<Box<dyn Future<Output = ()> + Send>> = match &*authenticated {
-                        Authenticated {
-                            identity: Identity::Anonymous,
-                            ..
-                        } => {
-                            let (until, end) = watch::channel(Instant::now() + STRANGER_AGE_MAX);
-                            stranger = Some(Arc::new(Stranger {
-                                counts,
-                                counted: Mutex::new(counted),
-                                until,
-                            }));
-                            Box::pin(either(stay(end), last_answer(dismissed.clone())))
-                        }
-                        certified => {
-                            known = Some(counted);
-                            match certified.revoked {
-                                // It is told so, and then has nothing more to do here.
-                                true => Box::pin(tokio::time::sleep(STRANGER_AGE_MAX)),
-                                false => {
-                                    let refused = either(
-                                        revoked.wait_for(authenticated.clone()),
-                                        trusted.end_of_trust_in(chain),
-                                    );
-                                    Box::pin(either(refused, last_answer(dismissed.clone())))
-                                }
-                            }
-                        }
-                    };
-                    let caller = Caller {
-                        authenticated,
-                        address,
-                        stranger,
-                        dismissed,
-                    };
-                    Connection {
-                        stream,
-                        caller,
-                        end: FuturesUnordered::from_iter([end]),
-                        _counted: known,
-                        _permit: permit,
+            match port.establish(stream, address, slot).await {
+                Ok(connection) => {
+                    if sender.send(Ok(connection)).await.is_err() {
+                        tracing::debug!(%address, "the listener has ended");
                     }
                 }
-                Ok(Err(cause)) => {
-                    tracing::debug!(%address, error = %cause, "refused a connection");
-                    return;
-                }
-                Err(_) => {
-                    tracing::debug!(%address, "gave up a connection that did not finish its handshake");
-                    return;
-                }
-            };
-            drop(handshake);
-            if sender.send(Ok(connection)).await.is_err() {
-                tracing::debug!(%address, "the listener has ended");
+                Err(cause) => tracing::debug!(%address, error = %cause, "refused a connection"),
             }
         });
+        // Lets the new task read its ClientHello before later connections can evict it.
+        tokio::task::yield_now().await;
+    }
+}
+
+impl Port {
+    async fn establish(&self, stream: TcpStream, address: SocketAddr, slot: Slot) -> io::Result<Connection> {
+        // Subscribed before the handshake, so that a CA which is retired during the handshake is noticed.
+        let trusted = self.tls.trust.changes();
+        let handshake = self.handshake(self.tls.config.clone(), stream, address, slot);
+        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        self.admit(stream, address, trusted)
+    }
+
+    async fn handshake(
+        &self,
+        config: Arc<ServerConfig>,
+        stream: TcpStream,
+        address: SocketAddr,
+        silent: Slot,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        stream.set_nodelay(true)?;
+        // Detects a client that only receives and whose machine has failed.
+        SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+        let hello = unless_evicted(silent, LazyConfigAcceptor::new(Acceptor::default(), stream)).await?;
+        let handshaking = self.connections.handshaking.enter(address.ip());
+        unless_evicted(handshaking, hello.into_stream(config)).await
+    }
+
+    /// Identifies the client, counts its connection, and decides when the connection must be closed.
+    fn admit(
+        &self,
+        stream: TlsStream<TcpStream>,
+        address: SocketAddr,
+        trusted: Changes,
+    ) -> io::Result<Connection> {
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let mut authenticated = match chain.first() {
+            None => Authenticated::anonymous(),
+            Some(leaf) => Authenticated::from_certificate(leaf).map_err(io::Error::other)?,
+        };
+        authenticated.revoked = self.revoked.includes(&authenticated);
+        let mut caller = Caller {
+            authenticated: Arc::new(authenticated),
+            address,
+            stranger: None,
+            dismissed: Arc::default(),
+        };
+        let dismissed = last_answer(caller.dismissed.clone());
+        let (place, end): (Option<Place>, End) = match caller.authenticated.current(super::unix_now()) {
+            Ok(Identity::Anonymous) => {
+                let slot = self.connections.unauthenticated.enter(address.ip());
+                let (until, deadline) = watch::channel(Instant::now() + STRANGER_AGE_MAX);
+                let end = either(either(stay(deadline), slot.evicted()), dismissed);
+                caller.stranger = Some(Arc::new(Stranger {
+                    counts: self.connections.authenticated.clone(),
+                    place: Mutex::new(Place::Unauthenticated { _slot: slot }),
+                    until,
+                }));
+                (None, Box::pin(end))
+            }
+            Ok(identity) => {
+                let counted = self.connections.authenticated.admit(identity);
+                let too_many = || io::Error::other(format!("{identity} has reached a connection limit"));
+                let counted = counted.ok_or_else(too_many)?;
+                if matches!(identity, Identity::Member(_) | Identity::Node(_)) {
+                    self.connections.prefer(address.ip());
+                }
+                let refused = either(
+                    self.revoked.clone().wait_for(caller.authenticated.clone()),
+                    trusted.end_of_trust_in(chain.to_vec()),
+                );
+                let place = Place::Authenticated { _counted: counted };
+                (Some(place), Box::pin(either(refused, dismissed)))
+            }
+            // A revoked or expired certificate must not use up the connections of the current owner of its name.
+            Err(_) => {
+                let slot = self.connections.unauthenticated.enter(address.ip());
+                let end = either(tokio::time::sleep(STRANGER_AGE_MAX), slot.evicted());
+                (Some(Place::Unauthenticated { _slot: slot }), Box::pin(end))
+            }
+        };
+        Ok(Connection {
+            stream,
+            caller,
+            end: FuturesUnordered::from_iter([end]),
+            _place: place,
+        })
+    }
+}
+
+/// Runs one step of a handshake while the connection has its place in a pool.
+async fn unless_evicted<T>(slot: Slot, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::select! {
+        biased;
+        done = step => done,
+        () = slot.evicted() => Err(io::Error::other("newer connections took the place of this handshake")),
     }
 }
 
@@ -324,27 +319,6 @@ async fn either(one: impl Future<Output = ()>, other: impl Future<Output = ()>) 
         () = one => {}
         () = other => {}
     }
-}
-
-async fn handshake_with(
-    acceptor: &TlsAcceptor,
-    stream: TcpStream,
-) -> io::Result<(TlsStream<TcpStream>, Authenticated, Vec<CertificateDer<'static>>)> {
-    stream.set_nodelay(true)?;
-    // Whoever only listens is not missed else when its machine is gone.
-    SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-    let stream = acceptor.accept(stream).await?;
-    let chain = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .unwrap_or_default()
-        .to_vec();
-    let authenticated = match chain.first() {
-        None => Authenticated::anonymous(),
-        Some(leaf) => Authenticated::from_certificate(leaf).map_err(io::Error::other)?,
-    };
-    Ok((stream, authenticated, chain))
 }
 
 impl Connected for Connection {
@@ -416,7 +390,22 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
+    use service::waiting::{Limits, Pool};
+
     use super::*;
+    use crate::security::connections::PER_IDENTITY_MAX;
+    use crate::security::live::ClientAuth;
+
+    fn counts() -> Counts {
+        Counts::new(2 * PER_IDENTITY_MAX, ClientAuth::Optional)
+    }
+
+    fn pool_of_one() -> Pool {
+        Pool::new(Limits {
+            total: 1,
+            per_source: 1,
+        })
+    }
 
     fn bearer(name: &str, not_after: u64) -> Authenticated {
         Authenticated {
@@ -431,24 +420,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_stranger_is_counted_as_its_first_bearer_and_stays_as_long_as_a_token_is_good() {
-        let counts = Counts::default();
-        let of = |name: &str| counts.0.lock().unwrap().get(name).copied().unwrap_or_default();
+        let (counts, pool) = (counts(), pool_of_one());
+        let of = |name: &str| counts.count(name);
+        let slot = pool.enter([127, 0, 0, 1].into());
+        let evicted = slot.evicted();
         let begun = Instant::now();
         let (until, end) = watch::channel(begun);
         let caller = Caller {
             authenticated: Arc::new(Authenticated::anonymous()),
             address: ([127, 0, 0, 1], 1).into(),
             stranger: Some(Arc::new(Stranger {
-                counted: Mutex::new(counts.one_more(&Identity::Anonymous).unwrap()),
+                place: Mutex::new(Place::Unauthenticated { _slot: slot }),
                 counts: counts.clone(),
                 until,
             })),
             dismissed: Arc::default(),
         };
-        assert_eq!(of("system:anonymous"), 1);
         let known = caller.recognised(bearer("robot", 101), 100).unwrap();
         assert_eq!(known.authenticated.identity, bearer("robot", 0).identity);
-        assert_eq!((of("system:anonymous"), of("robot")), (0, 1));
+        assert_eq!(of("robot"), 1);
+        let _newer = pool.enter([127, 0, 0, 1].into());
+        assert!(futures_util::FutureExt::now_or_never(evicted).is_none());
         // An earlier end takes nothing away.
         caller.recognised(bearer("other", 100), 100).unwrap();
         assert_eq!((of("robot"), of("other")), (1, 0));
@@ -460,13 +452,15 @@ mod tests {
 
     #[test]
     fn a_bearer_with_as_many_connections_as_one_may_have_is_not_recognised_on_another() {
-        let counts = Counts::default();
+        let counts = counts();
         let robot = bearer("robot", 200);
-        let taken: Vec<_> = (0..CONNECTIONS_OF_ONE_MAX)
-            .map(|_| counts.one_more(&robot.identity).unwrap())
+        let taken: Vec<_> = (0..PER_IDENTITY_MAX)
+            .map(|_| counts.admit(&robot.identity).unwrap())
             .collect();
         let stranger = Stranger {
-            counted: Mutex::new(counts.one_more(&Identity::Anonymous).unwrap()),
+            place: Mutex::new(Place::Unauthenticated {
+                _slot: pool_of_one().enter([127, 0, 0, 1].into()),
+            }),
             counts: counts.clone(),
             until: watch::channel(Instant::now()).0,
         };

@@ -14,8 +14,8 @@ use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 use super::ca::{BACKDATE, CaError, Issued, SHORT_LIFE};
 use super::trust::{Callers, Trust};
 
-/// The clock of the wall is looked at this often: it may be set, and sleep does not count the time of a suspended machine.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the wall clock is checked. After a suspend or a clock step, clients reject the certificate until the next check.
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the certificate that is shown is still the old one.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +61,7 @@ pub struct ServerTls {
     pub(super) config: Arc<ServerConfig>,
     /// Whose certificates it takes.
     pub(super) trust: Trust,
+    pub(super) client_auth: ClientAuth,
 }
 
 /// Whether a listener lets callers in who show no certificate.
@@ -146,6 +147,7 @@ impl LiveCertificate {
         Ok(ServerTls {
             config: Arc::new(config),
             trust: trust.clone(),
+            client_auth,
         })
     }
 

@@ -7,10 +7,12 @@
 pub(crate) mod account_token;
 pub mod authorities;
 pub mod ca;
+mod connections;
 pub mod identity;
 pub mod join;
 pub mod listen;
 pub mod live;
+pub mod renewal;
 pub mod revoked;
 pub(crate) mod rotation;
 pub mod token;

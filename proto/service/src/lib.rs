@@ -9,3 +9,4 @@ pub mod manager;
 pub mod manual;
 pub mod metrics;
 pub mod owner;
+pub mod waiting;

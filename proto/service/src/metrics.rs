@@ -10,10 +10,16 @@ use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
-/// Scrapers and health checks; more wait in the kernel's backlog.
-const CONNECTIONS_MAX: usize = 32;
+use crate::waiting::{Limits, Pool};
+
+/// Open connections. At a limit the oldest connection is closed, so idle connections cannot block a health check.
+const CONNECTIONS_MAX: Limits = Limits {
+    total: 128,
+    per_source: 64,
+};
+/// The longest request head. Scrapers send a few hundred bytes.
+const HEAD_BYTES_MAX: usize = 16 << 10;
 /// A request's head has to come within this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Whoever does not read its answer in this time is cut off, and keeps no health check out.
@@ -31,13 +37,10 @@ pub trait Source: Clone + Send + Sync + 'static {
 
 /// Answers until the task is aborted.
 pub async fn serve(listener: TcpListener, source: impl Source) {
-    let connections = std::sync::Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let connections = Pool::new(CONNECTIONS_MAX);
     loop {
-        let Ok(permit) = connections.clone().acquire_owned().await else {
-            return;
-        }; // never closed
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, slot) = match listener.accept().await {
+            Ok((stream, address)) => (stream, connections.enter(address.ip())),
             Err(cause) => {
                 tracing::warn!(error = %cause, "failed to accept a connection for metrics");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -54,14 +57,20 @@ pub async fn serve(listener: TcpListener, source: impl Source) {
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEAD_TIMEOUT)
                 .keep_alive(false)
+                .max_buf_size(HEAD_BYTES_MAX)
                 .serve_connection(TokioIo::new(stream), service);
-            match tokio::time::timeout(CONNECTION_TIMEOUT, connection).await {
-                Ok(Ok(())) => {}
-                Ok(Err(cause)) => tracing::debug!(error = %cause, "a connection for metrics ended"),
-                Err(_) => tracing::debug!("a connection for metrics took too long"),
+            tokio::select! {
+                biased;
+                served = tokio::time::timeout(CONNECTION_TIMEOUT, connection) => match served {
+                    Ok(Ok(())) => {}
+                    Ok(Err(cause)) => tracing::debug!(error = %cause, "a connection for metrics ended"),
+                    Err(_) => tracing::debug!("a connection for metrics took too long"),
+                },
+                () = slot.evicted() => tracing::debug!("closed the oldest connection for metrics"),
             }
-            drop(permit);
         });
+        // Lets the new task read its request before later connections can evict it.
+        tokio::task::yield_now().await;
     }
 }
 
