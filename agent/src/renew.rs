@@ -1,16 +1,22 @@
-//! A new certificate before the old one ends, while everything goes on.
+//! Renews the node's certificate: at half of its lifetime, on a controller's request, or after it expired while the node was off.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rpc::v1::RenewRequest;
 use rpc::v1::node_client::NodeClient;
+use tonic::Code;
 
 use crate::identity::{IdentityError, Request};
 use crate::link::{Link, random};
 
-/// The clock of the wall is looked at this often: it may be set, and sleep does not count the time of a suspended machine.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the wall clock is checked. After a suspend or a clock step, the node has no session until the next check.
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a renewal. If the clocks differ by half a day, the new certificate is due for renewal too.
+const RENEWED_PAUSE: Duration = Duration::from_secs(60);
+/// The pause after a failure while the certificate is expired and no controller responds. Until a renewal succeeds the node has no
+/// session, and after a power failure it may start before the controllers.
+const EXPIRED_RETRY: Duration = Duration::from_secs(2);
 /// After a failure; half a certificate's life is hours.
 const RETRY: Duration = Duration::from_secs(60);
 /// Within this time all nodes renew that are asked to: 5,000 of them are 170 signatures a second.
@@ -30,9 +36,22 @@ enum RenewError {
     Silent,
 }
 
+impl RenewError {
+    /// Whether a controller refused this certificate, so that an early retry would fail too.
+    fn is_final(&self) -> bool {
+        let refusals = [
+            Code::Unauthenticated,
+            Code::PermissionDenied,
+            Code::FailedPrecondition,
+        ];
+        matches!(self, Self::Refused(status) if refusals.contains(&status.code()))
+    }
+}
+
 /// Renews at half of each certificate's life, and when a controller asks for it, until the task is dropped.
 pub(crate) async fn run(link: Arc<Link>) {
     let mut unwanted = link.unwanted();
+    let mut logged = String::new();
     loop {
         let pause = match link.identity().validity() {
             Ok(validity) => {
@@ -41,7 +60,7 @@ pub(crate) async fn run(link: Arc<Link>) {
                     Ok(left) if left > 0 && !link.is_unwanted() => {
                         Duration::from_secs(left).min(LOOK_INTERVAL)
                     }
-                    _ => attempt(&link, validity.end <= now).await,
+                    _ => attempt(&link, validity.end <= now, &mut logged).await,
                 }
             }
             Err(reason) => {
@@ -62,29 +81,36 @@ fn part_of(time: Duration) -> Duration {
     time.mul_f64(f64::from(random()) / f64::from(u32::MAX))
 }
 
-/// One renewal; when to look again.
-async fn attempt(link: &Link, expired: bool) -> Duration {
-    match renew(link).await {
-        Ok(()) => {
-            tracing::info!("the node's certificate is renewed");
-            // Not at once: where clocks are half a day apart, the new one looks old, too.
-            LOOK_INTERVAL
+/// Tries one renewal and returns the pause before the next check. `logged` is the last cause that was logged.
+async fn attempt(link: &Link, expired: bool, logged: &mut String) -> Duration {
+    let Err(error) = renew(link).await else {
+        tracing::info!("the node's certificate is renewed");
+        logged.clear();
+        return RENEWED_PAUSE;
+    };
+    let cause = runtime::monitor::chain(&error);
+    let retry = if !expired {
+        tracing::warn!(cause, "failed to renew the node's certificate; trying again");
+        RETRY
+    } else if error.is_final() {
+        let name = link.identity().name;
+        tracing::error!(
+            cause,
+            "the node's certificate has expired; join again with a token from `ctl token create --name {name}`"
+        );
+        RETRY
+    } else {
+        if *logged != cause {
+            tracing::warn!(
+                cause,
+                "failed to renew the node's expired certificate; trying again"
+            );
+            *logged = cause;
         }
-        Err(error) => {
-            let cause = runtime::monitor::chain(&error);
-            if expired {
-                let name = link.identity().name;
-                tracing::error!(
-                    cause,
-                    "the node's certificate has expired; join again with a token from `ctl token create --name {name}`"
-                );
-            } else {
-                tracing::warn!(cause, "failed to renew the node's certificate; trying again");
-            }
-            // Spread: after an outage all nodes are due at once.
-            RETRY / 2 + part_of(RETRY)
-        }
-    }
+        EXPIRED_RETRY
+    };
+    // After an outage all nodes retry at once, so each pause is random.
+    retry / 2 + part_of(retry)
 }
 
 async fn renew(link: &Link) -> Result<(), RenewError> {

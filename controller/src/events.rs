@@ -191,8 +191,7 @@ impl Events {
     }
 }
 
-/// An event about an object, as tests have it.
-#[cfg(test)]
+/// Builds an event about an object.
 pub(crate) fn about(
     about: &Object,
     kind: &str,

@@ -338,8 +338,7 @@ impl Claims {
             },
             not_after: self.exp,
             issued: self.iat,
-            issuer: String::new(),
-            revoked: false,
+            ..Authenticated::anonymous()
         }
     }
 }

@@ -14,6 +14,8 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use proto::state::v1::CaRotation;
@@ -22,6 +24,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::account_token::{Claims, TokenRefused};
 use super::ca::{Authority, CaError};
+use super::renewal;
 use super::trust::Trust;
 use super::unix_now;
 use crate::setup::{self, SetupError};
@@ -40,6 +43,8 @@ struct Shared {
     config: Option<PathBuf>,
     /// Whoever changes them, one after the other.
     changing: Mutex<()>,
+    /// See [`Authorities::renewal_window`].
+    renewal_seconds: AtomicU64,
 }
 
 /// As they are at one moment.
@@ -123,6 +128,7 @@ impl Authorities {
             held: ArcSwap::from_pointee(held),
             config,
             changing: Mutex::new(()),
+            renewal_seconds: renewal::window(renewal::WINDOW_DAYS).as_secs().into(),
         })))
     }
 
@@ -164,6 +170,15 @@ impl Authorities {
             setup::write(&config.join(file), text.as_bytes())?;
         }
         Ok(())
+    }
+
+    /// How long after its expiry a node's certificate can still be renewed.
+    pub(crate) fn renewal_window(&self) -> Duration {
+        Duration::from_secs(self.0.renewal_seconds.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_renewal_window(&self, window: Duration) {
+        self.0.renewal_seconds.store(window.as_secs(), Ordering::Relaxed);
     }
 
     /// Whose certificates this member takes.

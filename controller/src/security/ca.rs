@@ -243,12 +243,26 @@ impl Authority {
 
     /// A certificate for the key of a signing request, of which nothing else is taken. PEM, with the CA's behind it.
     pub fn sign(&self, request: &[u8], subject: &Subject, now: u64) -> Result<String, CaError> {
+        self.sign_with(request, params_for(subject, now)?)
+    }
+
+    /// As [`Self::sign`], for a node. The organizational unit has the Node's uid, which distinguishes it from later Nodes of its name.
+    pub fn sign_node(&self, request: &[u8], name: &str, uid: &str, now: u64) -> Result<String, CaError> {
+        let name = name.to_owned();
+        let mut params = params_for(&Subject::Node { name }, now)?;
+        params
+            .distinguished_name
+            .push(DnType::OrganizationalUnitName, uid);
+        self.sign_with(request, params)
+    }
+
+    fn sign_with(&self, request: &[u8], params: CertificateParams) -> Result<String, CaError> {
         if request.len() > CSR_BYTES_MAX {
             return Err(CaError::RequestTooLarge { bytes: request.len() });
         }
         let request = CertificateSigningRequestDer::from(request);
         let mut request = CertificateSigningRequestParams::from_der(&request).map_err(CaError::Request)?;
-        request.params = params_for(subject, now)?;
+        request.params = params;
         let certificate = request.signed_by(&self.issuer).map_err(CaError::Sign)?;
         Ok(self.chain(&certificate))
     }

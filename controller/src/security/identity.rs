@@ -50,6 +50,8 @@ pub struct Authenticated {
     pub issued: u64,
     /// Common name of the CA that signed the certificate; empty where there is none.
     pub issuer: String,
+    /// The uid of the Node that the certificate was issued for. Empty for other clients and in certificates of earlier versions.
+    pub node_uid: String,
     /// It was revoked before the connection was made.
     pub revoked: bool,
 }
@@ -76,6 +78,7 @@ impl Authenticated {
             not_after: u64::MAX,
             issued: 0,
             issuer: String::new(),
+            node_uid: String::new(),
             revoked: false,
         }
     }
@@ -131,6 +134,11 @@ impl Authenticated {
             issuer: certificate
                 .issuer()
                 .iter_common_name()
+                .next()
+                .and_then(text)
+                .unwrap_or_default(),
+            node_uid: subject
+                .iter_organizational_unit()
                 .next()
                 .and_then(text)
                 .unwrap_or_default(),

@@ -17,9 +17,10 @@ use state::{SCHEMA_LEVEL_MIN, State};
 use tonic::{Code, Request, Response, Status};
 
 use super::authorities::Authorities;
-use super::ca::{CSR_BYTES_MAX, CaError, SHORT_LIFE, Subject};
+use super::ca::{CSR_BYTES_MAX, CaError};
 use super::identity::Identity;
 use super::listen::Caller;
+use super::renewal::REVOCATION_LIFE;
 use super::revoked::{self, issuing_time};
 use super::token::{self, Role, TokenRefused};
 use super::{new_uuid, unix_now};
@@ -320,21 +321,23 @@ impl<D: Dir> JoinService<D> {
                 request.name, pod.namespace, pod.name
             )));
         }
-        let subject = Subject::Node {
-            name: request.name.clone(),
-        };
         // A node whose certificates were revoked comes back with this one.
         let identity = Identity::Node(request.name.clone()).to_string();
         let now = issuing_time(&state, &identity, unix_now());
         // Another machine that had the name must not come back as this one, and its certificate may still be good.
         let known = !entry.again && (state.get(&key).is_some() || !state.history(&key).is_empty());
-        let revocation = known.then(|| revoked::revocation(&identity, SHORT_LIFE, unix_now()));
+        let revocation = known.then(|| revoked::revocation(&identity, REVOCATION_LIFE, unix_now()));
         let now = now.max(revocation.as_ref().map_or(0, revoked::after));
         let authority = self.authorities.issuing(state.ca_rotation());
-        let certificate = authority.sign(&request.csr, &subject, now).map_err(signing)?;
+        // A Node that exists keeps its uid when a machine joins under its name.
+        let new_uid = new_uuid();
+        let existing = state.get(&key);
+        let uid = existing.as_ref().map_or(&new_uid, |node| &object::meta(node).uid);
+        let certificate = authority.sign_node(&request.csr, &request.name, uid, now);
+        let certificate = certificate.map_err(signing)?;
         let metadata = ObjectMeta {
             name: request.name.clone(),
-            uid: new_uuid(),
+            uid: new_uid,
             labels: request.labels,
             ..ObjectMeta::default()
         };

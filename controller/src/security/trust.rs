@@ -11,6 +11,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use tokio::sync::watch;
 
+use super::renewal;
+
 /// Clones are the same.
 #[derive(Clone, Debug)]
 pub struct Trust(watch::Sender<Arc<Verifiers>>);
@@ -105,7 +107,12 @@ impl ClientCertVerifier for Callers {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.trust.now().callers.verify_client_cert(leaf, others, now)
+        // Signature and chain are verified against the current CAs in either case, so a retired CA is refused.
+        let time = match self.required {
+            true => now,
+            false => renewal::verification_time(leaf, now),
+        };
+        self.trust.now().callers.verify_client_cert(leaf, others, time)
     }
 
     fn verify_tls12_signature(

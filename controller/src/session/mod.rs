@@ -10,6 +10,7 @@
 //! | `registry.rs` | the sessions of this member, and the calls that wait for agents     |
 //! | `dispatch.rs` | tells sessions what changed                                         |
 //! | `carry.rs`    | one call, opened by the agent                                       |
+//! | `renew.rs`    | the renewal of a node's certificate                                 |
 
 mod account;
 mod carry;
@@ -17,6 +18,7 @@ mod desired;
 mod dispatch;
 mod items;
 mod registry;
+mod renew;
 mod reported;
 mod talk;
 
@@ -30,6 +32,8 @@ mod cluster_test;
 mod desired_test;
 #[cfg(test)]
 mod identities_test;
+#[cfg(test)]
+mod renew_test;
 #[cfg(test)]
 mod revocation_test;
 #[cfg(test)]
@@ -60,16 +64,15 @@ use crate::events::Events;
 use crate::leases::Renewals;
 use crate::raft::Node;
 use crate::security::authorities::Authorities;
-use crate::security::ca::{CaError, Subject};
 use crate::security::identity::Identity;
 use crate::security::listen::{Caller, identity_of};
-use crate::security::revoked::{self, issuing_time};
 use crate::security::unix_now;
 use crate::status::Reports;
 
 use desired::Peers;
 pub(crate) use dispatch::controllers;
 pub(crate) use registry::Sessions;
+pub(crate) use renew::CERTIFICATE_EXPIRED;
 
 /// Largest message of an agent: a batch of reports, a chunk of output.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -200,33 +203,10 @@ impl NodeApi for Service {
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
-        let name = node_name(&request)?;
-        let caller = request.extensions().get::<Caller>().cloned();
-        let state = read(&self.desk.node).await?;
-        if let Some(caller) = caller {
-            revoked::check(&state, &caller.authenticated)?;
-        }
-        if state.get(&node_key(&name)).is_none() {
-            return Err(dispatch::deleted(&name));
-        }
-        let now = issuing_time(&state, &Identity::Node(name.clone()).to_string(), unix_now());
-        let subject = Subject::Node { name: name.clone() };
-        let authority = self.authorities.issuing(state.ca_rotation());
-        let signed = authority.sign(&request.into_inner().csr, &subject, now);
-        let certificate = signed.map_err(|cause| match cause {
-            CaError::Request(_) | CaError::RequestTooLarge { .. } | CaError::Name { .. } => {
-                Status::invalid_argument(cause.to_string())
-            }
-            cause => {
-                tracing::error!(error = %cause, node = name, "failed to sign a certificate");
-                Status::internal("the certificate could not be signed")
-            }
-        })?;
-        Ok(Response::new(RenewResponse {
-            certificate,
-            ca: authority.certificate().to_owned(),
-            endpoints: endpoints(&self.desk.node),
-        }))
+        let caller = request.extensions().get::<Caller>();
+        let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
+        let renewed = renew::renew(&self.desk, &self.authorities, caller, &request.get_ref().csr);
+        renewed.await.map(Response::new)
     }
 
     async fn pod_token(

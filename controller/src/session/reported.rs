@@ -6,7 +6,9 @@ use model::{image, object};
 use proto::Message;
 use proto::v1::{Event, EventSource, Node, NodeAddress, NodeStatus, ObjectReference, Pod};
 use rpc::v1::{Hello, PodReport, Usage};
-use state::level::{CHANGES_OF_THE_CA, ENCRYPTION, IMAGES, LEVELS_OF_AGENTS, QUOTAS, VOLUMES};
+use state::level::{
+    CHANGES_OF_THE_CA, ENCRYPTION, EXPIRED_CERTIFICATES, IMAGES, LEVELS_OF_AGENTS, QUOTAS, VOLUMES,
+};
 use state::{SCHEMA_LEVEL_MIN, STATUS_BYTES_MAX, State};
 use tonic::Status;
 
@@ -49,6 +51,8 @@ pub(super) struct Agent {
     pub(super) schema_level: u32,
     /// Name of the CA that signed its certificate.
     pub(super) issuer: String,
+    /// The expiry time of its certificate, in seconds since 1970.
+    pub(super) certificate_expires: u64,
 }
 
 /// A node's status with what its session began with, as far as every member of a cluster of this schema level can store it.
@@ -62,6 +66,10 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -
         true => agent.issuer.clone(),
         false => String::new(),
     };
+    let expires = i64::try_from(agent.certificate_expires).ok();
+    info.certificate_expires = expires
+        .filter(|_| cluster >= EXPIRED_CERTIFICATES)
+        .map(|seconds| proto::Timestamp { seconds, nanos: 0 });
     if cluster < ENCRYPTION {
         info.wireguard = false;
         info.wireguard_keys.clear();
@@ -232,6 +240,7 @@ mod tests {
             address: Ipv4Addr::new(10, 0, 0, 7),
             schema_level: SCHEMA_LEVEL,
             issuer: "the ca".to_owned(),
+            certificate_expires: 1_000,
         };
         let told = |cluster| {
             let status = node_status(claimed.clone(), &agent, cluster);
@@ -263,6 +272,7 @@ mod tests {
             address: Ipv4Addr::new(10, 0, 0, 7),
             schema_level: SCHEMA_LEVEL,
             issuer: String::new(),
+            certificate_expires: 1_000,
         };
         for cluster in SCHEMA_LEVEL_MIN..=SCHEMA_LEVEL {
             let status = node_status(claimed.clone(), &agent, cluster);

@@ -139,6 +139,7 @@ async fn begin(
         address: reported::check_address(&hello)?,
         schema_level: hello.schema_level,
         issuer: authenticated.issuer.clone(),
+        certificate_expires: authenticated.not_after,
     };
     let opening = desk.openings.clone().acquire_owned().await;
     // What an agent was told is acknowledged: a state that is behind it would undo what it has done.

@@ -6,6 +6,8 @@ use proto::Message;
 use proto::state::v1::Revocation;
 
 use super::{Reason, Refusal, Trial, refuse};
+use crate::NODE_REVOCATION_SECONDS;
+use crate::level::EXPIRED_CERTIFICATES;
 use crate::record::millis;
 
 /// Revocations kept. Beyond, those are dropped whose certificates have all ended by themselves.
@@ -32,7 +34,8 @@ impl Trial {
             Some(known) if until(known) >= until(revocation) => return Ok(()),
             None if kept.len() >= REVOCATIONS_MAX => {
                 let all = std::mem::take(&mut self.state.revocations).into_iter();
-                let kept = all.filter(|(_, kept)| millis(kept.expires.as_ref()) > now);
+                let level = self.state.level();
+                let kept = all.filter(|(_, kept)| needed_until(kept, level) > now);
                 self.state.revocations = kept.collect();
             }
             _ => {}
@@ -47,4 +50,16 @@ impl Trial {
         kept.insert(revocation.identity.clone(), Arc::new(revocation.clone()));
         Ok(())
     }
+}
+
+/// The time in milliseconds after which no certificate that a revocation covers is of any use.
+///
+/// A node can renew an expired certificate. Node revocations that earlier versions wrote expire after a day, which is too early.
+fn needed_until(revocation: &Revocation, level: u32) -> i64 {
+    let expires = millis(revocation.expires.as_ref());
+    if level < EXPIRED_CERTIFICATES || !revocation.identity.starts_with("system:node:") {
+        return expires;
+    }
+    let revoked = millis(revocation.issued_until.as_ref());
+    expires.max(revoked.saturating_add(i64::from(NODE_REVOCATION_SECONDS) * 1000))
 }

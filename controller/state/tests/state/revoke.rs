@@ -1,7 +1,7 @@
 //! Certificates that are refused.
 
 use proto::state::v1::command::Kind as Body;
-use proto::state::v1::{Command, Revocation};
+use proto::state::v1::{Command, RaiseLevel, Revocation};
 use state::State;
 
 use crate::support::*;
@@ -58,4 +58,21 @@ fn revocations_are_bounded_and_part_of_a_snapshot() {
     // Room again.
     applied(&state.apply(&revoke(90_000, "ann", 90_000, 180_000)));
     assert_eq!(known(&state), [("ann", 90)]);
+}
+
+#[test]
+fn a_nodes_revocation_is_kept_for_the_longest_renewal_window() {
+    const YEAR_MS: i64 = 365 * 24 * 60 * 60 * 1000;
+    let mut state = cluster();
+    let level = state::level::EXPIRED_CERTIFICATES;
+    applied(&state.apply(&command(0, Body::RaiseLevel(RaiseLevel { level }))));
+    applied(&state.apply(&revoke(0, "system:node:n1", 5_000, 90_000)));
+    for (now, is_kept) in [(YEAR_MS, true), (YEAR_MS + 5_000, false)] {
+        while state.revocations().len() < 10_000 {
+            let user = format!("user{}", state.revocations().len());
+            applied(&state.apply(&revoke(0, &user, 5_000, 90_000)));
+        }
+        applied(&state.apply(&revoke(now, &format!("ann{now}"), now, now + 1)));
+        assert_eq!(state.revocations().contains_key("system:node:n1"), is_kept);
+    }
 }

@@ -1,0 +1,89 @@
+//! The rules for renewing a node's certificate after it has expired, as it does when a cluster is powered off for a day.
+//!
+//! The handshake accepts an expired node certificate of a trusted CA. Every call except `Renew` then fails in
+//! `listen::identity_in`, and `Renew` applies [`check_expired`].
+
+use std::time::Duration;
+
+use rustls::pki_types::UnixTime;
+use state::NODE_REVOCATION_SECONDS;
+
+use super::ca::SHORT_LIFE;
+use super::identity::{Authenticated, Identity};
+
+const DAY_SECONDS: u64 = 24 * 60 * 60;
+/// The default length of the renewal window.
+pub const WINDOW_DAYS: u64 = 90;
+/// The longest renewal window: a revocation must outlast the certificate and its window.
+pub const WINDOW_DAYS_MAX: u64 = (REVOCATION_LIFE.as_secs() - SHORT_LIFE.as_secs()) / DAY_SECONDS;
+/// How long a node's revocation is kept. It does not depend on the setting, which an operator can raise later.
+pub(super) const REVOCATION_LIFE: Duration = Duration::from_secs(NODE_REVOCATION_SECONDS as u64);
+
+/// Why an expired certificate cannot be renewed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("the certificate was issued for an earlier node of this name, which was deleted")]
+    OtherNode,
+    #[error(
+        "the node's certificate expired {days} days ago, and an expired certificate can be renewed for {window_days} days \
+         (--renew-expired-days)"
+    )]
+    TooLate { days: u64, window_days: u64 },
+}
+
+/// Converts the setting to a duration.
+pub fn window(days: u64) -> Duration {
+    Duration::from_secs(days.min(WINDOW_DAYS_MAX) * DAY_SECONDS)
+}
+
+/// Checks the conditions that apply only to an expired certificate. `node_uid` is the uid of the Node that has its name now.
+pub(crate) fn check_expired(
+    certificate: &Authenticated,
+    node_uid: &str,
+    window: Duration,
+    now: u64,
+) -> Result<(), Refusal> {
+    // A join revokes the certificates of an earlier node only while the bounded history still has that node.
+    if !certificate.node_uid.is_empty() && certificate.node_uid != node_uid {
+        return Err(Refusal::OtherNode);
+    }
+    let expired_for = now.saturating_sub(certificate.not_after);
+    if expired_for > window.as_secs() {
+        return Err(Refusal::TooLate {
+            days: expired_for / DAY_SECONDS,
+            window_days: window.as_secs() / DAY_SECONDS,
+        });
+    }
+    Ok(())
+}
+
+/// Returns the time at which to verify a client's chain: the last valid second of an expired node certificate, otherwise `now`.
+pub(super) fn verification_time(leaf: &[u8], now: UnixTime) -> UnixTime {
+    match Authenticated::from_certificate(leaf) {
+        Ok(Authenticated {
+            identity: Identity::Node(_),
+            not_after,
+            ..
+        }) if not_after < now.as_secs() => UnixTime::since_unix_epoch(Duration::from_secs(not_after)),
+        _ => now,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_includes_its_last_second_and_zero_days_disable_it() {
+        let certificate = Authenticated {
+            not_after: 1_000,
+            ..Authenticated::anonymous()
+        };
+        let check = |days, now| check_expired(&certificate, "uid", window(days), now);
+        let end = 1_000 + 90 * DAY_SECONDS;
+        assert_eq!(check(WINDOW_DAYS, end), Ok(()));
+        assert!(check(WINDOW_DAYS, end + 1).is_err());
+        assert!(check(0, 1_001).is_err());
+        assert!(SHORT_LIFE + window(u64::MAX) <= REVOCATION_LIFE);
+    }
+}

@@ -1,0 +1,91 @@
+//! The `Renew` call: a new certificate for a node. It is the only call that accepts an expired certificate.
+
+use model::object;
+use rpc::v1::RenewResponse;
+use state::State;
+use state::rotation::FINISHED;
+use tonic::Status;
+
+use super::{Desk, dispatch, endpoints, node_key, read};
+use crate::security::authorities::Authorities;
+use crate::security::ca::CaError;
+use crate::security::identity::{Authenticated, Identity};
+use crate::security::listen::Caller;
+use crate::security::renewal::{self, Refusal};
+use crate::security::revoked::{self, issuing_time};
+use crate::security::unix_now;
+use crate::{clock, events};
+
+/// The reason of the event about a node whose certificate expired before the renewal window.
+pub(crate) const CERTIFICATE_EXPIRED: &str = "CertificateExpired";
+
+/// Signs `csr` for the node that the caller's certificate names.
+pub(super) async fn renew(
+    desk: &Desk,
+    authorities: &Authorities,
+    caller: &Caller,
+    csr: &[u8],
+) -> Result<RenewResponse, Status> {
+    let certificate = &*caller.authenticated;
+    let Identity::Node(name) = &certificate.identity else {
+        let other = &certificate.identity;
+        return Err(Status::permission_denied(format!("{other} is no node")));
+    };
+    let state = read(&desk.node).await?;
+    revoked::check(&state, certificate)?;
+    check_issuer(&state, authorities, certificate)?;
+    let node = state.get(&node_key(name));
+    let node = node.ok_or_else(|| dispatch::deleted(name))?;
+    let (uid, now) = (&object::meta(&node).uid, unix_now());
+    if now > certificate.not_after {
+        if let Err(refusal) = renewal::check_expired(certificate, uid, authorities.renewal_window(), now) {
+            if matches!(refusal, Refusal::TooLate { .. }) {
+                let (message, now_ms) = (refusal.to_string(), clock::now_ms());
+                let event = events::about(
+                    &node,
+                    "Warning",
+                    CERTIFICATE_EXPIRED,
+                    message,
+                    "node-controller",
+                    now_ms,
+                );
+                desk.events.record(vec![event]);
+            }
+            return Err(Status::unauthenticated(refusal.to_string()));
+        }
+        tracing::info!(node = name, address = %caller.address, "renewing an expired certificate");
+    }
+    let issued = issuing_time(&state, &certificate.identity.to_string(), now);
+    let authority = authorities.issuing(state.ca_rotation());
+    let signed = authority.sign_node(csr, name, uid, issued);
+    let certificate = signed.map_err(|cause| match cause {
+        CaError::Request(_) | CaError::RequestTooLarge { .. } | CaError::Name { .. } => {
+            Status::invalid_argument(cause.to_string())
+        }
+        cause => {
+            tracing::error!(error = %cause, node = name, "failed to sign a certificate");
+            Status::internal("the certificate could not be signed")
+        }
+    })?;
+    Ok(RenewResponse {
+        certificate,
+        ca: authority.certificate().to_owned(),
+        endpoints: endpoints(&desk.node),
+    })
+}
+
+/// Refuses a retired CA by the committed state. A member that was off during the rotation still trusts that CA in handshakes.
+fn check_issuer(state: &State, authorities: &Authorities, certificate: &Authenticated) -> Result<(), Status> {
+    let Some(rotation) = state.ca_rotation().filter(|rotation| rotation.phase == FINISHED) else {
+        return Ok(());
+    };
+    match authorities.get(&rotation.ca) {
+        Some(current) if current.name() == certificate.issuer => Ok(()),
+        Some(_) => Err(Status::unauthenticated(
+            "a retired CA signed the node's certificate",
+        )),
+        None => Err(Status::unavailable(
+            "this controller does not have the cluster's current CA",
+        )),
+    }
+}
