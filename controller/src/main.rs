@@ -1,5 +1,4 @@
-//! `bulkhead-controller`: begins a cluster, enters one, runs a member of one, renews the key of its files, lets an
-//! administrator back in.
+//! The command line of `bulkhead-controller`: it creates, joins and runs a member, and repairs a stopped member.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -7,11 +6,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use backup::key::{self, Fresh};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use controller::directories::{make_for, service_user};
 use controller::raft::{ELECTION_MS, heartbeat_ms};
 use controller::run::{RunOptions, run};
-use controller::setup::{NewCluster, Places, host_port, init, issue_admin, join};
+use controller::security::renewal;
+use controller::setup::{
+    NewCluster, OfflineBackup, Places, RecoveryMode, host_port, init, issue_admin, join, recover,
+};
 use controller::storage_keys;
 use service::log::Log;
 use service::owner::work_as;
@@ -49,6 +52,10 @@ enum Verb {
     RotateStorageKey(RotateStorageKey),
     /// Make an administrator on a controller's machine, when nobody has a good certificate any more
     IssueAdmin(IssueAdmin),
+    /// Recover a cluster that has permanently lost its quorum, with this stopped controller as its only member
+    Recover(Recover),
+    /// Write a backup from the data directory of a stopped controller, for `ctl cluster restore`
+    Backup(Backup),
     /// Write the manual pages
     #[command(hide = true)]
     Manual {
@@ -143,6 +150,40 @@ struct Run {
     /// Shortest election timeout in milliseconds; the longest is twice that, and so long a silent leader is followed
     #[arg(long, env = "BULKHEAD_ELECTION_MS", default_value_t = ELECTION_MS)]
     election_ms: u64,
+    /// For how many days after its expiry a node's certificate can still be renewed; 0 disables that
+    #[arg(long, env = "BULKHEAD_RENEW_EXPIRED_DAYS", default_value_t = renewal::WINDOW_DAYS, value_name = "DAYS",
+        value_parser = clap::value_parser!(u64).range(..=renewal::WINDOW_DAYS_MAX))]
+    renew_expired_days: u64,
+}
+
+#[derive(Args)]
+struct Recover {
+    #[command(flatten)]
+    directories: Directories,
+    /// Remove all other controllers from the cluster; writes that only they had are lost. Without this flag nothing is changed
+    #[arg(long)]
+    force_new_cluster: bool,
+}
+
+#[derive(Args)]
+struct Backup {
+    #[command(flatten)]
+    directories: Directories,
+    /// The file to write, which must not exist
+    file: PathBuf,
+    #[command(flatten)]
+    key: BackupKey,
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = false)]
+struct BackupKey {
+    /// Encrypt the backup with the key in this file: 32 random bytes, in hex or base64
+    #[arg(long, value_name = "KEY")]
+    key_file: Option<PathBuf>,
+    /// Create a key in a new file of this name, and encrypt the backup with it
+    #[arg(long, value_name = "KEY")]
+    new_key_file: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -291,9 +332,65 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             );
             Ok(())
         }
+        Verb::Recover(options) => recover_member(options).await,
+        Verb::Backup(options) => back_up(options).await,
         Verb::Manual { directory } => service::manual::write(Cli::command(), &directory)
             .with_context(|| format!("failed to write to {}", directory.display())),
     }
+}
+
+async fn recover_member(options: Recover) -> anyhow::Result<()> {
+    let places = options.directories.places();
+    let mode = match options.force_new_cluster {
+        true => RecoveryMode::ForceNewCluster,
+        false => RecoveryMode::DryRun,
+    };
+    let survivor = work_as(&places.config, recover(&places, mode)).await??;
+    println!(
+        "{} has revision {}; its log ends at term {}, index {}",
+        survivor.name, survivor.revision, survivor.term, survivor.index
+    );
+    let removed = match survivor.removed.is_empty() {
+        true => "no other controller".to_owned(),
+        false => survivor.removed.join(", "),
+    };
+    match mode {
+        RecoveryMode::DryRun => println!("nothing was changed; --force-new-cluster would remove {removed}"),
+        RecoveryMode::ForceNewCluster => {
+            println!(
+                "removed {removed}; start {}, then join new controllers",
+                survivor.name
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn back_up(options: Backup) -> anyhow::Result<()> {
+    let (places, file) = (options.directories.places(), options.file);
+    anyhow::ensure!(!file.exists(), "{} exists; name another file", file.display());
+    let backup = work_as(&places.config, OfflineBackup::read(&places)).await??;
+    let key = match (options.key.key_file, options.key.new_key_file) {
+        (Some(path), _) => key::read(&path, |warning| eprintln!("warning: {warning}"))?,
+        (None, Some(path)) => {
+            let fresh = Fresh::make();
+            fresh.write(&path)?;
+            eprintln!(
+                "the key is in {}: store it separately from the backup",
+                path.display()
+            );
+            fresh.key()
+        }
+        (None, None) => anyhow::bail!("specify --key-file or --new-key-file"),
+    };
+    let start = backup.write(&file, &key)?;
+    println!(
+        "cluster {} at revision {} is in {}",
+        start.cluster_id,
+        start.revision,
+        file.display()
+    );
+    Ok(())
 }
 
 /// Whether these are the directories that the unit knows.
@@ -345,6 +442,7 @@ async fn run_member(options: Run, log: Log) -> anyhow::Result<()> {
         rest: options.kube_api,
         heartbeat: Duration::from_millis(heartbeat),
         election: (election, 2 * election),
+        renewal_window: renewal::window(options.renew_expired_days),
         places,
     };
     let mut terminate = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;

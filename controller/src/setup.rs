@@ -12,9 +12,13 @@
 
 mod init;
 mod join;
+mod offline_backup;
+mod recover;
 
 pub use init::{init, issue_admin};
 pub use join::join;
+pub use offline_backup::OfflineBackup;
+pub use recover::{RecoveryMode, Standing, Survivor, recover};
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -28,9 +32,10 @@ use rpc::token::TokenError;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::Audit;
-use crate::raft::{Member, MemberId, ProposeError, StartError};
+use crate::raft::{Member, MemberId, OfflineError, ProposeError, StartError};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{CaError, Subject};
+use crate::security::identity::member_server_name;
 use crate::security::live::LiveCertificate;
 use crate::security::unix_now;
 use crate::storage_keys::StorageKeysError;
@@ -121,6 +126,35 @@ pub enum SetupError {
         /// Its answer.
         message: String,
     },
+    /// The data of a stopped member cannot be used.
+    #[error(transparent)]
+    Offline(#[from] OfflineError),
+    /// A recovery needs all other members to be stopped.
+    #[error(
+        "other controllers are running ({names}): if they have a quorum, no recovery is needed; otherwise stop them and \
+         recover the controller with the newest log"
+    )]
+    OthersRunning {
+        /// Their names.
+        names: String,
+    },
+    /// A recovery did not finish.
+    #[error(
+        "the recovery of {name} was interrupted: run `bulkhead-controller recover --force-new-cluster` again"
+    )]
+    RecoveryInterrupted {
+        /// This member's name.
+        name: String,
+    },
+    /// Another member was recovered.
+    #[error(
+        "the cluster was recovered without {name}, which must not run with its old data: empty its directories and join it \
+         again"
+    )]
+    Superseded {
+        /// This member's name.
+        name: String,
+    },
     /// The answer's CA is not that of the token.
     #[error("{server} answered with another CA than the token's")]
     OtherCa {
@@ -153,6 +187,12 @@ pub struct Identity {
     pub peer_address: String,
     /// Its log had entries once: one that is empty now was lost, and such a member could vote twice.
     pub began: bool,
+    /// Whether it may run.
+    #[serde(default)]
+    pub standing: Standing,
+    /// Its ids before recoveries, the latest first.
+    #[serde(default)]
+    pub former_ids: Vec<MemberId>,
 }
 
 impl Identity {
@@ -355,6 +395,8 @@ pub fn host_of(address: &str) -> String {
 pub fn member_subject(identity: &Identity) -> Subject {
     let mut hosts = vec![host_of(&identity.address), host_of(&identity.peer_address)];
     hosts.dedup();
+    // Members from before a recovery connect by a former id. They must complete the handshake to learn that they are superseded.
+    hosts.extend(identity.former_ids.iter().copied().map(member_server_name));
     Subject::Member {
         id: identity.id,
         hosts,

@@ -96,6 +96,7 @@ impl Controller {
             rest: true,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
+            renewal_window: Duration::ZERO,
         }
     }
 

@@ -7,11 +7,13 @@ use http::{Request, Response};
 use rpc::tls::TlsError;
 use rustls::ClientConfig;
 use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
+use super::generation::SUPERSEDED;
 use super::types::{Member, MemberId};
 use crate::security::identity::member_server_name;
 
@@ -42,6 +44,8 @@ pub trait Transport: Send + Sync + 'static {
 pub struct Peers {
     transport: Arc<dyn Transport>,
     known: Arc<Mutex<HashMap<MemberId, Known>>>,
+    /// Cancelled when a response has the header [`SUPERSEDED`].
+    superseded: CancellationToken,
 }
 
 struct Known {
@@ -55,7 +59,18 @@ impl Peers {
         Self {
             transport: Arc::new(transport),
             known: Arc::default(),
+            superseded: CancellationToken::new(),
         }
+    }
+
+    /// Whether a member has reported that the cluster was recovered without the caller.
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.superseded.is_cancelled()
+    }
+
+    /// Resolves when [`Self::is_superseded`] becomes true.
+    pub(super) async fn superseded(&self) {
+        self.superseded.cancelled().await;
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<MemberId, Known>> {
@@ -100,18 +115,39 @@ impl Peers {
 /// With the certificate that we show to others.
 impl From<ClientConfig> for Peers {
     fn from(tls: ClientConfig) -> Self {
-        Self::new(Tls(Arc::new(tls), Handle::current()))
+        let superseded = CancellationToken::new();
+        let transport = Tls {
+            config: Arc::new(tls),
+            runtime: Handle::current(),
+            superseded: superseded.clone(),
+        };
+        Self {
+            superseded,
+            ..Self::new(transport)
+        }
     }
 }
 
-/// With where connections are served: they are everybody's, whichever thread asks for one first.
-struct Tls(Arc<ClientConfig>, Handle);
+/// The transport over mTLS.
+struct Tls {
+    config: Arc<ClientConfig>,
+    /// Runs all connections, whichever thread opens them.
+    runtime: Handle,
+    superseded: CancellationToken,
+}
 
 impl Transport for Tls {
     fn channel(&self, id: MemberId, member: &Member, _: Lane) -> Result<Channel, TlsError> {
-        let _there = self.1.enter();
+        let _there = self.runtime.enter();
         let endpoints = [member.peer_address.clone()];
-        let channel = rpc::tls::channel_with(&endpoints, self.0.clone(), &member_server_name(id))?;
+        let channel = rpc::tls::channel_with(&endpoints, self.config.clone(), &member_server_name(id))?;
+        let superseded = self.superseded.clone();
+        let channel = channel.map_response(move |response: Response<Body>| {
+            if response.headers().contains_key(SUPERSEDED) {
+                superseded.cancel();
+            }
+            response
+        });
         Ok(Channel::new(
             channel.map_err(|cause| Status::from_error(Box::new(cause))),
         ))

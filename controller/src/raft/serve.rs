@@ -7,9 +7,10 @@ use futures_util::TryStreamExt;
 use rpc::tls::Corked;
 use rpc::v1::raft_server::RaftServer;
 use tokio::net::TcpListener;
-use tonic::service::Routes;
+use tonic::service::{InterceptorLayer, Routes};
 use tonic::transport::Server;
 
+use super::generation;
 use super::network::MESSAGE_BYTES_MAX;
 use super::node::Node;
 use super::service::PeerService;
@@ -38,6 +39,11 @@ impl<D: Dir> Node<D> {
         more.add_service(service)
     }
 
+    /// Resolves when another member reports that the cluster was recovered without this member.
+    pub(crate) async fn superseded(&self) {
+        self.inner.peers.superseded().await;
+    }
+
     /// Serves the other members until `stop` resolves, with `more` services of other parts of this process beside
     /// consensus. The TLS configuration must require certificates.
     pub async fn serve(
@@ -49,7 +55,11 @@ impl<D: Dir> Node<D> {
     ) -> Result<(), tonic::transport::Error> {
         let revoked = Revoked::new(self.revocations());
         let incoming = listen::accept(listener, tls, CONNECTIONS_MAX, revoked);
+        let own = self.id();
         Server::builder()
+            .layer(InterceptorLayer::new(move |request| {
+                generation::check(own, request)
+            }))
             .max_connection_age(CONNECTION_AGE_MAX)
             .max_concurrent_streams(STREAMS_MAX)
             .max_frame_size(FRAME_BYTES_MAX)

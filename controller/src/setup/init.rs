@@ -1,6 +1,6 @@
 //! The first member of a cluster, and its first administrator.
 
-use super::{Identity, NODE_PREFIX, NewCluster, Places, Setup, SetupError, member_subject, write};
+use super::{Identity, NODE_PREFIX, NewCluster, Places, Setup, SetupError, Standing, member_subject, write};
 use crate::raft::{Member, Node, NodeConfig, StartError};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, Subject};
@@ -46,6 +46,8 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
         address: new.address.clone(),
         peer_address: new.peer_address.clone(),
         began: true,
+        standing: Standing::Member,
+        former_ids: Vec::new(),
     };
     let live = LiveCertificate::new(&ca.issue(&member_subject(&identity), unix_now())?)?;
     authorities.write()?;

@@ -1,6 +1,6 @@
 //! A further member, let in by a token.
 
-use super::{Identity, Places, Setup, SetupError};
+use super::{Identity, Places, Setup, SetupError, Standing};
 use crate::security::authorities::Authorities;
 use rpc::token::JoinToken;
 use rpc::v1::JoinMemberRequest;
@@ -72,6 +72,8 @@ async fn enter(
         address: address.to_owned(),
         peer_address: peer_address.to_owned(),
         began: false,
+        standing: Standing::Member,
+        former_ids: Vec::new(),
     };
     places.write_identity(&identity)?;
     attempt::succeeded(&places.config).map_err(noting)?;

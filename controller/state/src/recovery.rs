@@ -1,0 +1,37 @@
+//! The change to the state when one member continues a cluster that has lost its quorum.
+
+use std::sync::Arc;
+
+use model::Kind;
+
+use crate::REVISION_JUMP;
+use crate::record::Record;
+use crate::store::State;
+
+impl State {
+    /// Returns the state from which a recovered cluster starts. No object changes, except for the resourceVersions of bound pods.
+    ///
+    /// Agents and watches may know revisions that only the lost members had, so the revision jumps by [`REVISION_JUMP`]. The jump
+    /// also fences the lost members: a controller refuses an agent that knows a later revision than its own.
+    pub fn recovered(mut self) -> State {
+        self.revision = self.revision.saturating_add(REVISION_JUMP);
+        let pods = self.entries(Kind::Pod, None, None);
+        let bound: Vec<_> = pods
+            .filter_map(|(key, record)| Some((key.clone(), record.pod()?.clone())))
+            .filter(|(_, pod)| pod.bound())
+            .collect();
+        // An agent may have a version of a pod that was lost. It receives a pod again only if the pod's revision is later.
+        for (key, pod) in bound {
+            let mut pod = Arc::unwrap_or_clone(pod);
+            self.revision += 2;
+            // Workloads compare these two revisions, so their order must stay.
+            if pod.turned_revision > pod.desired_revision {
+                pod.turned_revision = self.revision;
+            }
+            pod.desired_revision = self.revision - 1;
+            pod.resource_version = self.revision;
+            self.insert(key, Record::Pod(Arc::new(pod)));
+        }
+        self
+    }
+}
