@@ -1,5 +1,6 @@
-//! What landed before works beside the new: clusters of the last release's programs and today's. `tests/run released` builds the former
-//! and says where they are.
+//! Clusters that mix the programs of a release with today's. `tests/run released` builds the release and sets `BULKHEAD_RELEASED`.
+
+mod node_state;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -72,7 +73,13 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
-/// What no agent of the last release can do.
+/// An object that needs the newest schema level.
+const NEWEST: &str =
+    "{apiVersion: v1, kind: Namespace, metadata: {name: newest}, spec: {finalizers: [example.com/keep]}}";
+
+/// The schema level of `hostAliases`.
+const ALIASES_LEVEL: u64 = 8;
+/// A pod that agents below [`ALIASES_LEVEL`] cannot run.
 const ALIASES: &str = "\
 apiVersion: v1
 kind: Pod
@@ -93,6 +100,14 @@ fn released(test: &str) -> Option<PathBuf> {
         return None;
     };
     can_run(test, &["ip", "nft"]).then(|| directory.into())
+}
+
+/// The schema level that a node's agent reports.
+fn agent_level(cluster: &Cluster, node: &str) -> u64 {
+    let node = cluster.get(&format!("node/{node}"));
+    node["status"]["nodeInfo"]["schemaLevel"]
+        .as_u64()
+        .expect("a schema level")
 }
 
 /// Controllers of one version with agents of another, and the `ctl` of the controllers.
@@ -355,7 +370,7 @@ fn upgrade_controllers(cluster: &Cluster, old: Ctl, new: Ctl) {
         let worker = scope.spawn(work);
         for number in 1..=3 {
             // While one of them is old, nothing is written that it does not know.
-            let refused = new.try_apply(SERVICE);
+            let refused = new.try_apply(NEWEST);
             assert_ne!(refused.code, 0, "{refused:?}");
             cluster.upgrade(&format!("controller-{number}"), new.programs);
             members_are_well(new);
@@ -397,21 +412,19 @@ fn a_cluster_of_the_last_release_goes_on_while_it_is_upgraded() {
 
     upgrade_controllers(&cluster, old, new);
     wait_for("the cluster to use what all controllers know", MINUTE, || {
-        (new.try_apply(SERVICE).code == 0).then_some(())
+        (new.try_apply(NEWEST).code == 0).then_some(())
     });
+    new.apply(SERVICE);
 
     // A node behind its controllers.
     goes_on(&cluster, &before);
     shows(&cluster, "plum");
     old.rolls_out("behind");
     reads_the_same(old, new);
-    new.apply(ALIASES);
-    let pod = cluster.ready("aliases");
-    assert_eq!(
-        text(&pod, "/spec/nodeName"),
-        "node-2",
-        "the other agent knows no aliases"
-    );
+    if agent_level(&cluster, "node-1") < ALIASES_LEVEL {
+        new.apply(ALIASES);
+        assert_eq!(text(&cluster.ready("aliases"), "/spec/nodeName"), "node-2");
+    }
 
     cluster.upgrade("node-1", &today);
     goes_on(&cluster, &before);
