@@ -321,7 +321,8 @@ impl Session {
                         sequence += 1;
                         sent.note(sequence, sys::time::boottime_ms());
                         unheard = unheard.or_else(|| Some(Instant::now()));
-                        Some(agent_message::Message::Heartbeat(Heartbeat { sequence }))
+                        let wall_clock_ms = jiff::Timestamp::now().as_millisecond();
+                        Some(agent_message::Message::Heartbeat(Heartbeat { sequence, wall_clock_ms }))
                     } else if std::mem::take(&mut reached_due) {
                         let revision = *self.reached.borrow_and_update();
                         Some(agent_message::Message::Reached(rpc::v1::Reached { revision }))

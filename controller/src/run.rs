@@ -344,6 +344,7 @@ impl Parts {
         let (barrier, leases) = (self.barrier.clone(), self.leases.clone());
         loops.spawn(barrier.follow(node.clone(), leases, self.sessions.clone(), desk.items()));
         loops.spawn(drive.run());
+        loops.spawn(crate::clock::guard(node.clone(), self.sessions.clone()));
         loops.spawn(autoscale::run(
             node.clone(),
             self.calls.clone(),

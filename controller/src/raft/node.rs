@@ -378,6 +378,7 @@ impl<D: Dir> Node<D> {
             applied_index: metrics.last_applied.map_or(0, |id| id.index),
             term: metrics.current_term,
             nearly_full: self.nearly_full().is_some(),
+            wall_clock_ms: crate::clock::wall_ms(),
             schema_level: self.inner.schema_level,
         }
     }

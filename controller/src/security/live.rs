@@ -142,6 +142,7 @@ impl LiveCertificate {
             })?
             .with_client_cert_verifier(Arc::new(callers))
             .with_cert_resolver(Arc::new(self.clone()));
+        config.time_provider = Arc::new(crate::clock::TlsClock);
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.send_tls13_tickets = 0; // a resumed session would keep the identity of an old certificate
         Ok(ServerTls {
@@ -155,6 +156,7 @@ impl LiveCertificate {
     pub fn client_config(&self, trust: &Trust) -> ClientConfig {
         let mut config = rpc::tls::client_config_with(Arc::new(trust.clone()));
         config.client_auth_cert_resolver = Arc::new(self.clone());
+        config.time_provider = Arc::new(crate::clock::TlsClock);
         config
     }
 }

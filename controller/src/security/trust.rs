@@ -69,7 +69,7 @@ pub(super) struct Changes(watch::Receiver<Arc<Verifiers>>);
 impl Changes {
     /// Until a caller who showed this chain, when it was taken, is trusted no more.
     pub(super) async fn end_of_trust_in(mut self, chain: Vec<CertificateDer<'static>>) {
-        let taken = UnixTime::now(); // that it expires meanwhile is looked at by each call
+        let taken = UnixTime::since_unix_epoch(crate::clock::now()); // each call checks for later expiry
         while self.0.changed().await.is_ok() {
             let callers = self.0.borrow_and_update().callers.clone();
             let trusted = chain

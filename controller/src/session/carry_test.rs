@@ -49,7 +49,11 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
     let (ca, controllers) = cluster(2).await;
     let (mut agent, _, _) = Agent::begin(&ca, &controllers[1], "n1").await;
     // Heartbeats that arrive at a follower are renewed at the leader.
-    agent.say(Up::Heartbeat(Heartbeat { sequence: 1 })).await;
+    let heartbeat = Heartbeat {
+        sequence: 1,
+        ..Heartbeat::default()
+    };
+    agent.say(Up::Heartbeat(heartbeat)).await;
     loop {
         if let Down::Heartbeat(reply) = agent.next().await
             && reply.sequence > 0

@@ -111,7 +111,11 @@ async fn issuing(controllers: &[Controller], root: &mut ApiClient<Channel>) {
 
 /// Whether a heartbeat's answer asks for a new certificate.
 async fn asked_to_renew(agent: &mut Agent) -> bool {
-    agent.say(Up::Heartbeat(Heartbeat { sequence: 1 })).await;
+    let heartbeat = Heartbeat {
+        sequence: 1,
+        ..Heartbeat::default()
+    };
+    agent.say(Up::Heartbeat(heartbeat)).await;
     loop {
         if let Down::Heartbeat(HeartbeatReply { renew, .. }) = agent.next().await {
             return renew;

@@ -26,7 +26,11 @@ async fn a_pod_is_placed_told_reported_deleted_and_gone() {
     assert_eq!(welcome.endpoints, [controller.api.as_str()]);
     assert!(welcome.pod_cidr.starts_with("10.244.") && welcome.cluster_pod_cidr == "10.244.0.0/16");
     assert!(first.uids.is_empty());
-    agent.say(Up::Heartbeat(Heartbeat { sequence: 7 })).await;
+    let heartbeat = Heartbeat {
+        sequence: 7,
+        ..Heartbeat::default()
+    };
+    agent.say(Up::Heartbeat(heartbeat)).await;
     loop {
         if let Down::Heartbeat(reply) = agent.next().await
             && reply.sequence > 0

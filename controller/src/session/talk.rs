@@ -395,7 +395,11 @@ impl Talk {
         self.heard_at = Instant::now();
         match message {
             Up::Hello(_) => return Err(Status::invalid_argument("a session has one Hello")),
-            Up::Heartbeat(Heartbeat { sequence }) => {
+            Up::Heartbeat(Heartbeat {
+                sequence,
+                wall_clock_ms,
+            }) => {
+                self.inbox.record_clock(wall_clock_ms);
                 // A session outlives the certificate that it began with, unless somebody looks.
                 if let Err(ended) = self.authenticated.current(unix_now()) {
                     return Err(Status::unauthenticated(ended.to_string()));
