@@ -141,6 +141,9 @@ struct Run {
     /// Where metrics and health are served
     #[arg(long, env = "BULKHEAD_METRICS_ADDRESS", default_value = "127.0.0.1:7480")]
     metrics_address: SocketAddr,
+    /// Finished pods to keep in the cluster before the oldest are deleted; 0 keeps all
+    #[arg(long, env = "BULKHEAD_TERMINATED_POD_GC_THRESHOLD", default_value_t = state::TERMINATED_POD_GC_THRESHOLD)]
+    terminated_pod_gc_threshold: usize,
     /// Whether kubectl and other clients of Kubernetes are answered, at the port 1000 below that of the API
     #[arg(long, env = "BULKHEAD_KUBE_API", default_value_t = true, action = clap::ArgAction::Set, value_name = "true|false")]
     kube_api: bool,
@@ -439,6 +442,7 @@ async fn run_member(options: Run, log: Log) -> anyhow::Result<()> {
         api: SocketAddr::new(options.listen, port(&identity.address)?),
         peers: SocketAddr::new(options.listen, port(&identity.peer_address)?),
         metrics: options.metrics_address,
+        terminated_pod_gc_threshold: options.terminated_pod_gc_threshold,
         rest: options.kube_api,
         heartbeat: Duration::from_millis(heartbeat),
         election: (election, 2 * election),

@@ -69,6 +69,8 @@ pub struct RunOptions {
     pub peers: SocketAddr,
     /// Where metrics and health are served.
     pub metrics: SocketAddr,
+    /// Finished pods that the cluster keeps while this member leads; 0: no limit.
+    pub terminated_pod_gc_threshold: usize,
     /// Whether Kubernetes' REST API is served, beside the API.
     pub rest: bool,
     /// Raft's heartbeat.
@@ -169,7 +171,10 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         return Err(RunError::LogLost { name: identity.name });
     }
 
-    let parts = Parts::new(&node);
+    let parts = Parts {
+        terminated_pod_gc_threshold: options.terminated_pod_gc_threshold,
+        ..Parts::new(&node)
+    };
     let (stopping, stopped) = watch::channel(false);
     let (leaving, left) = watch::channel(false);
     let peer_tls = live.server_tls(trust, ClientAuth::Required)?;
@@ -283,6 +288,7 @@ where
 
 /// What the listeners and the loops of a member share.
 pub(crate) struct Parts {
+    terminated_pod_gc_threshold: usize,
     leases: Leases,
     barrier: Barrier,
     events: Events,
@@ -295,6 +301,7 @@ impl Parts {
     pub(crate) fn new(node: &Node) -> Self {
         let sessions = Sessions::new(Reports::default());
         Self {
+            terminated_pod_gc_threshold: state::TERMINATED_POD_GC_THRESHOLD,
             leases: Leases::default(),
             barrier: Barrier::default(),
             events: Events::new(),
@@ -339,6 +346,7 @@ impl Parts {
             settled: self.barrier.settled(),
             events: self.events.clone(),
             figures: self.figures.clone(),
+            terminated_pod_gc_threshold: self.terminated_pod_gc_threshold,
         };
         loops.spawn(dispatch);
         let (barrier, leases) = (self.barrier.clone(), self.leases.clone());
@@ -551,6 +559,7 @@ mod tests {
             api: any,
             peers: any,
             metrics: any,
+            terminated_pod_gc_threshold: 0,
             rest: false,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),

@@ -93,6 +93,7 @@ impl Controller {
             api: SocketAddr::new(self.ip, 7443),
             peers: SocketAddr::new(self.ip, 7444),
             metrics: SocketAddr::new(self.ip, 7480),
+            terminated_pod_gc_threshold: 0,
             rest: true,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),

@@ -3,6 +3,7 @@
 // The lint's exception for tests ends at their helpers; here everything is test.
 #![allow(clippy::unwrap_used)]
 
+mod adoption;
 mod advice;
 mod affinity;
 mod apply;
@@ -17,6 +18,7 @@ mod deletion;
 mod encryption;
 mod fencing;
 mod finalizers;
+mod finished_pods;
 mod history;
 mod images;
 mod indexed_job;
@@ -33,6 +35,7 @@ mod rbac;
 mod replication_controller;
 mod resources;
 mod restore;
+mod retries;
 mod revoke;
 mod rollout;
 mod rotation;
