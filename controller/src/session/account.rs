@@ -26,7 +26,7 @@ pub(super) fn claims(
     now: u64,
 ) -> Result<Vec<(String, Claims)>, Status> {
     // Bound: a pod may name its node before that is decided. Of a pod of another node nothing is told.
-    let bound = state.pod_versions_on(node).any(|(bound, _)| bound == uid);
+    let bound = state.is_bound_to(uid, node);
     let pod = state.by_uid(uid).and_then(object::into::<Pod>);
     let pod = pod
         .filter(|_| bound)

@@ -1,10 +1,12 @@
 //! What an agent has to hear: the difference between what it was told and what the state wants of its node. Pure.
 
+mod pods;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::kinds::ingress::TLS_SECRET;
-use model::uses::{self, Used};
+use model::uses::Used;
 use model::{Kind, object};
 use proto::Message;
 use proto::v1::object::Object as Any;
@@ -12,6 +14,7 @@ use proto::v1::{Node, Object, Pod, Secret};
 use rpc::v1::{Desired, HeldPod, Leaving, Peer, Puller};
 use state::State;
 
+use self::pods::SentPods;
 use super::account;
 
 /// A part takes objects until it has this many bytes: with one more of the largest it stays below the 4 MiB that a message
@@ -46,7 +49,7 @@ pub(super) const INTERNAL_IP: &str = "InternalIP";
 pub(super) struct Known {
     /// Everything up to here.
     revision: u64,
-    pods: BTreeMap<String, KnownPod>,
+    pods: SentPods,
     /// ConfigMaps and Secrets, with their resourceVersions; None: told that there is none.
     used: BTreeMap<Used, Option<String>>,
     /// Secrets that the node needs besides, with certificates of Ingresses.
@@ -57,26 +60,12 @@ pub(super) struct Known {
     peers: Option<Arc<Peers>>,
 }
 
-#[derive(Debug)]
-struct KnownPod {
-    version: u64,
-    /// What it is made from; None before the first look at it.
-    uses: Option<BTreeSet<Used>>,
-}
-
 impl Known {
     /// As the agent says in its Hello.
     pub(super) fn new(revision: u64, held: Vec<HeldPod>) -> Self {
-        let pods = held.into_iter().map(|pod| {
-            let known = KnownPod {
-                version: pod.resource_version.parse().unwrap_or(0), // not of ours: it is sent again
-                uses: None,
-            };
-            (pod.uid, known)
-        });
         Self {
             revision,
-            pods: pods.collect(),
+            pods: SentPods::new(held),
             used: BTreeMap::new(),
             certificates: Arc::default(),
             pullers: Vec::new(),
@@ -98,7 +87,7 @@ impl Known {
 
     /// Whether the agent may speak of this pod: it was told that it is to be on its node.
     pub(super) fn has(&self, uid: &str) -> bool {
-        self.peers.is_some() && self.pods.contains_key(uid)
+        self.peers.is_some() && self.pods.contains(uid)
     }
 
     /// What the agent has to hear so that it knows `state`, in parts; none when it knows all of it. The first difference is
@@ -112,26 +101,12 @@ impl Known {
     ) -> Vec<Desired> {
         let before = self.revision;
         let complete = self.peers.is_none();
-        let versions: BTreeMap<&str, u64> = state.pod_versions_on(node).collect();
         let mut head = Desired {
             revision: state.revision(),
             complete,
             ..Default::default()
         };
-        let mut gone = Vec::new();
-        self.pods.retain(|uid, _| {
-            let stays = versions.contains_key(uid.as_str());
-            if !stays {
-                gone.push(uid.clone());
-            }
-            stays
-        });
-        if complete {
-            head.uids = versions.keys().map(|uid| (*uid).to_owned()).collect();
-        } else {
-            head.removed = gone;
-        }
-        let pods = self.pods_to_send(state, &versions);
+        let pods = self.pods.update(state, node, &mut head);
         let pullers = self.pullers(state);
         if complete || pullers != self.pullers {
             self.pullers = pullers;
@@ -166,36 +141,9 @@ impl Known {
         parts(head, used, pods, before)
     }
 
-    fn pods_to_send(&mut self, state: &State, versions: &BTreeMap<&str, u64>) -> Vec<(Pod, Option<Leaving>)> {
-        let mut pods = Vec::new();
-        for (uid, version) in versions {
-            let known = self.pods.get(*uid);
-            let current = known.is_some_and(|known| known.version >= *version);
-            if current && known.is_some_and(|known| known.uses.is_some()) {
-                continue;
-            }
-            let Some(pod) = state.by_uid(uid).and_then(object::into::<Pod>) else {
-                continue;
-            };
-            let known = KnownPod {
-                version: known.map_or(0, |known| known.version).max(*version),
-                uses: Some(uses::of(&pod)),
-            };
-            self.pods.insert((*uid).to_owned(), known);
-            if !current {
-                let leaving = state.leaves_at(uid).map(|revision| Leaving {
-                    uid: (*uid).to_owned(),
-                    revision,
-                });
-                pods.push((account::decided(state, state.with_volumes(pod)), leaving));
-            }
-        }
-        pods
-    }
-
     /// The service accounts of its pods that bring Secrets for their images.
     fn pullers(&self, state: &State) -> Vec<Puller> {
-        let named = self.pods.values().filter_map(|pod| pod.uses.as_ref()).flatten();
+        let named = self.pods.used();
         let accounts: BTreeSet<&Used> = named.filter(|(kind, _)| *kind == Kind::ServiceAccount).collect();
         let accounts = accounts.into_iter();
         accounts
@@ -206,7 +154,7 @@ impl Known {
     /// ConfigMaps and Secrets to send, and those that are gone.
     fn used_to_send(&mut self, state: &State, all: bool) -> (Vec<Object>, Vec<Used>) {
         let of_accounts: Vec<Used> = self.pullers.iter().flat_map(account::secrets_of).collect();
-        let of_pods = self.pods.values().filter_map(|pod| pod.uses.as_ref()).flatten();
+        let of_pods = self.pods.used();
         let of_pods = of_pods.filter(|(kind, _)| *kind != Kind::ServiceAccount);
         let of_pods: BTreeSet<&Used> = of_pods.chain(&of_accounts).collect();
         let used: BTreeSet<&Used> = of_pods.iter().copied().chain(&*self.certificates).collect();

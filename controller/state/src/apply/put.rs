@@ -340,7 +340,7 @@ impl Trial {
     /// Of pods that must not run twice, and of those of a Job, there never are more than there are to be, whatever a leader of
     /// before decided; of the former those included that have not ended yet.
     fn require_room(&self, key: &ObjectKey, owner: &Record, new: usize) -> Result<(), Refusal> {
-        let pods = self.state.owned(owner.uid());
+        let pods = self.state.owned_unfinished(owner.uid());
         let spec = owner.job().and_then(|job| job.spec.as_ref());
         let there = pods.filter(|(_, record)| {
             let pod = record.pod();
