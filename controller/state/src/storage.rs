@@ -201,7 +201,7 @@ impl State {
             Some(nodes) => nodes,
             None => self.by_node.keys().map(|node| node.to_string()).collect(),
         });
-        let pods = nodes.iter().flat_map(|node| self.pod_records_on(node));
+        let pods = nodes.iter().flat_map(|node| self.unfinished_pods_on(node));
         let users = pods.filter(|(key, pod)| {
             key.namespace() == namespace && !pod.status.finished && has_claim(key, pod, name)
         });
