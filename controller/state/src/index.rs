@@ -2,6 +2,11 @@
 //! changes are of a kind that no index speaks of, and an index that is touched is copied where somebody reads the state
 //! meanwhile: so a change touches those alone in which the object now stands elsewhere.
 
+mod finished;
+
+pub(crate) use finished::KeysByPhase;
+pub use finished::PodVersions;
+
 use std::mem::swap;
 use std::sync::Arc;
 
@@ -10,6 +15,7 @@ use model::Kind;
 use model::custom::Definitions;
 use proto::v1::OwnerReference;
 
+use self::finished::Phase;
 use crate::budgets::Budgets;
 use crate::cidr::first_address;
 use crate::definitions;
@@ -25,7 +31,9 @@ use crate::store::State;
 /// The pods of one node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Tenants {
-    pub(crate) pods: OrdSet<ObjectKey>,
+    pub(crate) pods: KeysByPhase,
+    /// The desired revision of each finished pod, by uid.
+    finished_versions: OrdMap<Arc<str>, u64>,
     /// What they ask of it.
     pub(crate) load: Load,
 }
@@ -147,6 +155,7 @@ impl State {
         }
         let deleting = |record: Option<&Record>| record.is_some_and(Record::deleting);
         mark(&mut self.deleting, key, deleting(old), deleting(new));
+        self.index_owners(key, old, new);
         let (old_template, new_template) =
             (old_pod.map(|pod| &pod.template), new_pod.map(|pod| &pod.template));
         if let (Some(old), Some(new)) = (old_template, new_template)
@@ -155,7 +164,6 @@ impl State {
             return; // and so it has the same owners
         }
         self.index_template(old_template, new_template);
-        self.index_owners(key, owners(old), owners(new));
         let unmanaged = |record: Option<&Record>| {
             is_taken(key.kind) && record.is_some_and(|record| controller(record.owners()).is_none())
         };
@@ -183,15 +191,18 @@ impl State {
         self.by_uid.insert(uid, key.clone());
     }
 
-    fn index_owners(&mut self, key: &ObjectKey, old: &[OwnerReference], new: &[OwnerReference]) {
-        if old == new {
+    fn index_owners(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
+        let [was, is] = [old, new].map(|record| Phase::of(record.and_then(Record::pod)));
+        let (old, new) = (owners(old), owners(new));
+        // Pods of one template share the list, which saves the comparison.
+        if was == is && (std::ptr::eq(old, new) || old == new) {
             return;
         }
         for owner in old {
             let Some(owned) = self.by_owner.get_mut(owner.uid.as_str()) else {
                 continue;
             };
-            owned.remove(key);
+            owned.remove(key, was);
             if owned.is_empty() {
                 self.by_owner.remove(owner.uid.as_str());
                 self.ownerless.remove(owner.uid.as_str());
@@ -199,14 +210,16 @@ impl State {
         }
         for owner in new {
             if let Some(owned) = self.by_owner.get_mut(owner.uid.as_str()) {
-                owned.insert(key.clone());
+                owned.insert(key, is);
                 continue;
             }
             let uid: Arc<str> = owner.uid.as_str().into();
             if !self.by_uid.contains_key(&uid) {
                 self.ownerless.insert(uid.clone());
             }
-            self.by_owner.insert(uid, OrdSet::unit(key.clone()));
+            let mut owned = KeysByPhase::default();
+            owned.insert(key, is);
+            self.by_owner.insert(uid, owned);
         }
     }
 
@@ -253,8 +266,11 @@ impl State {
     /// Where a pod is, and what it takes there.
     fn index_pod(&mut self, key: &ObjectKey, old: Option<&Arc<PodRecord>>, new: Option<&Arc<PodRecord>>) {
         let (old, new) = (old.filter(|pod| pod.bound()), new.filter(|pod| pod.bound()));
-        let stays = matches!((old, new), (Some(old), Some(new)) if old.node == new.node);
-        if stays && old.map(|pod| pod.requests()) == new.map(|pod| pod.requests()) {
+        if let (Some(old), Some(new)) = (old, new)
+            && old.node == new.node
+            && old.requests() == new.requests()
+            && (!old.status.finished || (&old.uid, old.desired_revision) == (&new.uid, new.desired_revision))
+        {
             return;
         }
         if let Some(old) = old
@@ -263,8 +279,9 @@ impl State {
             if let Some(requests) = old.requests() {
                 there.load.take_off(requests);
             }
-            if !stays {
-                there.pods.remove(key);
+            there.pods.remove(key, Phase::of(Some(old)));
+            if old.status.finished {
+                there.finished_versions.remove(&old.uid);
             }
             if there.pods.is_empty() {
                 self.by_node.remove(&old.node);
@@ -275,8 +292,11 @@ impl State {
             if let Some(requests) = new.requests() {
                 there.load.add(requests);
             }
-            if !stays {
-                there.pods.insert(key.clone());
+            there.pods.insert(key, Phase::of(Some(new)));
+            if new.status.finished {
+                there
+                    .finished_versions
+                    .insert(new.uid.clone(), new.desired_revision);
             }
         };
         if let Some(there) = self.by_node.get_mut(&new.node) {

@@ -18,7 +18,7 @@ use crate::apply::restore::Stage;
 use crate::by_text::{ByNode, ByText};
 use crate::by_uid::ByUid;
 use crate::history::History;
-use crate::index::{Indices, Tenants};
+use crate::index::{Indices, KeysByPhase, Tenants};
 use crate::key::ObjectKey;
 use crate::load::{self, Load};
 use crate::loops;
@@ -44,7 +44,7 @@ pub struct State {
     pub(crate) templates: OrdMap<u64, Vec<(Arc<Template>, usize)>>,
     pub(crate) by_uid: ByUid,
     /// Dependents by their owners' uids.
-    pub(crate) by_owner: ByText<OrdSet<ObjectKey>>,
+    pub(crate) by_owner: ByText<KeysByPhase>,
     /// Uids in `by_owner` that are not in `by_uid`.
     pub(crate) ownerless: OrdSet<Arc<str>>,
     /// Pods that are bound, by node.
@@ -269,7 +269,14 @@ impl State {
     }
 
     pub(crate) fn owned<'a>(&'a self, uid: &str) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
-        let keys = self.by_owner.get(uid).into_iter().flatten();
+        self.records_of(self.by_owner.get(uid).into_iter().flat_map(KeysByPhase::iter))
+    }
+
+    /// Looks up the records of keys that are in ascending order.
+    pub(crate) fn records_of<'a>(
+        &'a self,
+        keys: impl Iterator<Item = &'a ObjectKey> + 'a,
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
         // The pods of one owner have names that begin alike: mostly the next one is the next record, and needs no search.
         let mut behind = None;
         keys.filter_map(move |key| {
@@ -291,7 +298,11 @@ impl State {
         &'a self,
         node: &str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<PodRecord>)> + 'a {
-        let keys = self.by_node.get(node).into_iter().flat_map(|there| &there.pods);
+        let keys = self
+            .by_node
+            .get(node)
+            .into_iter()
+            .flat_map(|there| there.pods.iter());
         keys.filter_map(|key| Some((key, self.records.get(key)?.pod()?)))
     }
 

@@ -145,7 +145,7 @@ impl Trial {
         let status = job.and_then(|job| job.status.as_ref()).unwrap_or(&none);
         let pods = self
             .state
-            .owned(owner.uid())
+            .owned_unfinished(owner.uid())
             .filter_map(|(_, record)| record.pod());
         let there = pods.filter(|pod| has_its_place(Some(spec), pod));
         let mut taken: BTreeSet<i32> = there.filter_map(|pod| pod.index).collect();

@@ -142,7 +142,11 @@ fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
         return;
     }
     let mut leaving = Vec::new();
-    for (key, pod) in view.state.pod_records_on(name).filter(|(_, pod)| pod.active()) {
+    for (key, pod) in view
+        .state
+        .unfinished_pods_on(name)
+        .filter(|(_, pod)| pod.active())
+    {
         let until = ending.iter().filter_map(|taint| {
             // A pod that came later has its time from then on.
             let since = millis(taint.time_added.as_ref()).max(millis(pod.created.as_ref()));

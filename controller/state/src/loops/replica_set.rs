@@ -58,7 +58,30 @@ pub(super) fn pods<'a>(
     state: &'a State,
     uid: &'a str,
 ) -> impl Iterator<Item = (&'a ObjectKey, &'a PodRecord)> {
-    state.owned(uid).filter_map(move |(key, record)| {
+    managed_pods(state.owned(uid), uid)
+}
+
+/// Returns the pods of a controller that are neither finished nor terminating, without visiting the finished ones.
+pub(super) fn active_pods<'a>(
+    state: &'a State,
+    uid: &'a str,
+) -> impl Iterator<Item = (&'a ObjectKey, &'a PodRecord)> {
+    unfinished_pods(state, uid).filter(|(_, pod)| pod.active())
+}
+
+/// Like [`active_pods`], including the terminating pods.
+pub(super) fn unfinished_pods<'a>(
+    state: &'a State,
+    uid: &'a str,
+) -> impl Iterator<Item = (&'a ObjectKey, &'a PodRecord)> {
+    managed_pods(state.owned_unfinished(uid), uid)
+}
+
+fn managed_pods<'a>(
+    owned: impl Iterator<Item = (&'a ObjectKey, &'a Record)>,
+    uid: &'a str,
+) -> impl Iterator<Item = (&'a ObjectKey, &'a PodRecord)> {
+    owned.filter_map(move |(key, record)| {
         let Record::Pod(pod) = record else { return None };
         let managed = controller(pod.template.owners()).is_some_and(|owner| owner.uid == uid);
         managed.then_some((key, pod.as_ref()))
@@ -166,7 +189,7 @@ impl Turn<'_> {
                     _ => {
                         let unchanged = unchanged(self.key, &self.meta.resource_version);
                         create(self.view, self.subject(), unchanged, look, leave);
-                        if hindrance.is_none() && !self.view.refused.contains_key(self.key) {
+                        if hindrance.is_none() && !self.view.refused.contains(self.key) {
                             return; // its pods bring the next look, for which the status would be out of date already
                         }
                         hindrance = hindrance.or_else(|| self.blocked());
@@ -286,6 +309,11 @@ pub(super) struct Taker<'a> {
 impl Taker<'_> {
     /// Takes pods without a manager that the selector means. Whether there are any.
     pub(super) fn adopt(&self, look: &mut Look) -> bool {
+        self.adopt_if(look, |_| true)
+    }
+
+    /// Like [`Taker::adopt`], for the pods that `is_usable` accepts.
+    pub(super) fn adopt_if(&self, look: &mut Look, is_usable: impl Fn(&PodRecord) -> bool) -> bool {
         let Some(selector) = self.selector else {
             return false;
         };
@@ -298,8 +326,8 @@ impl Taker<'_> {
         let mut found = false;
         for (orphan, record) in adoptable(self.view.state, Kind::Pod, self.key.namespace(), selector) {
             let Record::Pod(pod) = record else { continue };
-            // Pods of a DaemonSet have their node, and are of no use to others.
-            if pod.active() && pod.pinned.is_some() == (self.key.kind == Kind::DaemonSet) {
+            // Only a DaemonSet can use a pod that is pinned to its node.
+            if pod.active() && pod.pinned.is_some() == (self.key.kind == Kind::DaemonSet) && is_usable(pod) {
                 found = true;
                 put_owned(look, orphan, record.object(orphan), self.key.kind, self.meta);
             }
@@ -330,7 +358,7 @@ impl Taker<'_> {
         if !classes.any(|(template, class)| class.active > 0 && goes(template)) {
             return false;
         }
-        for (key, pod) in pods(self.view.state, uid).filter(|(_, pod)| pod.active() && goes(&pod.template)) {
+        for (key, pod) in active_pods(self.view.state, uid).filter(|(_, pod)| goes(&pod.template)) {
             let mut object: Object = object::from(pod.assemble(key));
             let meta = object::meta_mut(&mut object);
             meta.owner_references.retain(|owner| owner.uid != *uid);

@@ -7,7 +7,7 @@ use model::wellknown;
 use proto::v1::ObjectMeta;
 
 use super::View;
-use super::replica_set::pods;
+use super::replica_set::active_pods;
 use crate::board::classes::Manager;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, controller, millis};
@@ -108,9 +108,7 @@ pub(super) fn of<'a>(
         return Vec::new();
     }
     let on_node = neighbours(view, set);
-    let mut active: Vec<_> = pods(view.state, &set.uid)
-        .filter(|(_, pod)| pod.active())
-        .collect();
+    let mut active: Vec<_> = active_pods(view.state, &set.uid).collect();
     active.sort_by_cached_key(|(key, pod)| {
         let neighbours = on_node.get(pod.node.as_str()).copied().unwrap_or(0);
         Candidate::of(key, pod, neighbours).order(view.now)

@@ -83,7 +83,7 @@ pub(crate) fn may_preempt(template: &Template) -> bool {
 
 /// Whether less important pods are on their way out of a node: nobody else has to go for now.
 pub(crate) fn is_freed(state: &State, node: &str, template: &Template) -> bool {
-    let mut pods = state.pod_records_on(node);
+    let mut pods = state.unfinished_pods_on(node);
     pods.any(|(_, pod)| {
         pod.deleted.is_some() && !pod.status.finished && pod.template.priority() < template.priority()
     })
@@ -225,7 +225,7 @@ fn victims<'a>(
 ) -> Option<Vec<Victim<'a>>> {
     let mut slot = slot.clone();
     let mut staying: Vec<(&ObjectKey, &Arc<PodRecord>)> = Vec::new();
-    for (key, pod) in state.pod_records_on(name) {
+    for (key, pod) in state.unfinished_pods_on(name) {
         let is_below = pod.template.priority() < ask.template.priority();
         let Some(requests) = pod.requests().filter(|_| is_below) else {
             continue;
