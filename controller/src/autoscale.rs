@@ -17,7 +17,9 @@ use crate::security::new_uuid;
 /// As often as nodes say what is used.
 const INTERVAL: Duration = Duration::from_secs(15);
 /// What was decided on changes while it is scaled: it is looked at so often in a row.
-const ATTEMPTS_MAX: usize = 4;
+const ATTEMPTS_MAX: u32 = 4;
+/// Backoff after the first rejected attempt; it doubles with each further one.
+const BACKOFF: Duration = Duration::from_millis(10);
 
 /// Runs while this member leads, again and again, until consensus ends.
 pub(crate) async fn run(node: Node, calls: Calls, events: Events) {
@@ -58,7 +60,7 @@ async fn look(node: &Node, calls: &Calls, events: &Events, autoscalers: &mut Aut
         return;
     }
     let figures = figures(calls, autoscaler::measured(&state)).await;
-    for _ in 0..ATTEMPTS_MAX {
+    for attempt in 0..ATTEMPTS_MAX {
         let Ok(state) = node.read().await else { return };
         let now = clock::now_ms();
         let decisions = autoscalers.decide(&state, &figures, now);
@@ -76,6 +78,7 @@ async fn look(node: &Node, calls: &Calls, events: &Events, autoscalers: &mut Aut
         if is_done {
             return;
         }
+        tokio::time::sleep(BACKOFF * (1 << attempt)).await;
     }
 }
 

@@ -17,17 +17,23 @@ pub(super) struct Follower {
     is_outdated: bool,
     /// When it decided last, by the wall clock.
     pub(super) decided_ms: i64,
+    terminated_pod_gc_threshold: usize,
+    #[cfg(test)]
+    pub(super) retry_check: super::retry_check::RetryCheck,
     applied: watch::Receiver<Applied>,
     changes: broadcast::Receiver<Changed>,
 }
 
 impl Follower {
     /// Its board is made when the state is asked for.
-    pub(super) fn new(node: &Node) -> Self {
+    pub(super) fn new(node: &Node, terminated_pod_gc_threshold: usize) -> Self {
         Self {
             board: Board::default(),
             is_outdated: true,
             decided_ms: i64::MIN,
+            terminated_pod_gc_threshold,
+            #[cfg(test)]
+            retry_check: super::retry_check::RetryCheck::default(),
             // First, so that nothing comes between them and the state.
             changes: node.changes(),
             applied: node.applied(),
@@ -68,8 +74,8 @@ impl Follower {
         loop {
             let state = self.applied.borrow().state.clone();
             if self.is_outdated {
-                let whole = state.clone();
-                match crate::blocking(move || Board::of(&whole)).await {
+                let (whole, threshold) = (state.clone(), self.terminated_pod_gc_threshold);
+                match crate::blocking(move || new_board(&whole, threshold)).await {
                     Ok(board) => (self.board, self.is_outdated) = (board, false),
                     Err(cause) => {
                         tracing::error!(error = %cause, "the leader's loop failed to look at the state");
@@ -105,8 +111,9 @@ impl Follower {
             return true; // something has come meanwhile
         }
         let (world, now) = (self.board.world(), clock::now_ms());
+        let threshold = self.terminated_pod_gc_threshold;
         let look = move || {
-            let mut board = Board::of(&state);
+            let mut board = new_board(&state, threshold);
             board.hear(world);
             let mut batches = board.plan(&state, now);
             batches.extend(board.place(&state, now));
@@ -132,4 +139,10 @@ impl Follower {
         }
         true
     }
+}
+
+fn new_board(state: &State, terminated_pod_gc_threshold: usize) -> Board {
+    let mut board = Board::of(state);
+    board.set_terminated_pod_gc_threshold(terminated_pod_gc_threshold);
+    board
 }

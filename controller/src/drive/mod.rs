@@ -5,6 +5,8 @@
 //! the proposals of the turn before are applied.
 
 mod follower;
+#[cfg(test)]
+mod retry_check;
 
 use std::time::Duration;
 
@@ -47,6 +49,8 @@ pub(crate) struct Drive {
     pub(crate) settled: watch::Receiver<u64>,
     pub(crate) events: Events,
     pub(crate) figures: Figures,
+    /// Finished pods to keep; 0: no limit.
+    pub(crate) terminated_pod_gc_threshold: usize,
 }
 
 /// What the loop has from one turn to the next.
@@ -119,7 +123,7 @@ impl Drive {
         }
         let mut turn = Turn {
             term,
-            follower: Follower::new(&self.node),
+            follower: Follower::new(&self.node, self.terminated_pod_gc_threshold),
             heard: None,
         };
         let (mut levels_asked, mut checked) = (None, Instant::now());
@@ -263,6 +267,8 @@ impl Drive {
         while let Some((batch, answer)) = answers.next().await {
             match answer.map(|CommandReply { reply }| reply) {
                 Ok(Some(Reply::Applied(_))) => {
+                    #[cfg(test)]
+                    follower.retry_check.record_applied(&batch);
                     self.events.record(batch.into_events().collect());
                     continue;
                 }
@@ -270,8 +276,12 @@ impl Drive {
                     tracing::debug!(
                         reason = refused.reason,
                         message = refused.message,
-                        "a step was out of date"
+                        "the state machine rejected a step"
                     );
+                    #[cfg(test)]
+                    follower.retry_check.record_rejected(&batch);
+                    follower.board.refused_at(&batch, refused.index, clock::now_ms());
+                    continue;
                 }
                 Ok(None) => {}
                 Err(cause @ ProposeError::TooLarge { .. }) => {
@@ -284,6 +294,8 @@ impl Drive {
             }
             follower.board.refused(&batch, clock::now_ms());
         }
+        #[cfg(test)]
+        follower.retry_check.finish_turn();
         is_known
     }
 

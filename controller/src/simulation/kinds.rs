@@ -63,7 +63,12 @@ pub(super) fn violations(whole: &Whole) -> Vec<String> {
 type Feat = (&'static str, fn(&Object) -> bool);
 
 /// What has to happen in some stories, or the promises would be kept by nobody doing anything.
-pub(super) const FEATS: [Feat; 10] = [
+pub(super) const FEATS: [Feat; 11] = [
+    ("a shared claim gets its volume", |found| {
+        let spec = object::of::<PersistentVolume>(found).and_then(|volume| volume.spec.as_ref());
+        let claim = spec.and_then(|spec| spec.claim_ref.as_ref());
+        claim.is_some_and(|claim| claim.name.starts_with("shared-"))
+    }),
     ("a pod keeps apart from others", |found| {
         rules::is_placed(found, "apart")
     }),

@@ -22,6 +22,8 @@
 //! | `check.rs`      | whether that can be                                        |
 //! | `kinds.rs`      | whether the other kinds have kept their promises           |
 //!
+//! `drive/retry_check.rs` checks in every story that rejected steps back off and do not delay other objects.
+//!
 //! What is real: everything of this crate but TLS, TCP and HTTP/2. What stands in: `store/sim.rs` for the disk, `network.rs`
 //! here, `simulated.rs` for wall clock, ids and threads, the library's seeded generator for election times.
 //! tokio's own choices come from the seed too, by its unstable interface (`--cfg tokio_unstable`, in `.cargo/config.toml`).

@@ -47,6 +47,27 @@ spec:
   volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]
 ";
 
+/// Most pairs of Deployments with a shared claim in one story.
+const PAIRS_MAX: u64 = 2;
+
+const SHARED_CLAIM: &str = "
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: shared-NUMBER}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+";
+
+/// Two of these are applied together with their claim, so the scheduler sees both pods while the claim is unbound.
+const SHARER: &str = "---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: ROLE-NUMBER}
+spec:
+  selector: {matchLabels: {app: ROLE-NUMBER}}
+  template:
+    metadata: {labels: {app: ROLE-NUMBER}}
+    spec:
+      containers: [{name: main, image: 'ROLE:1', volumeMounts: [{name: data, mountPath: /data}]}]
+      volumes: [{name: data, persistentVolumeClaim: {claimName: shared-NUMBER}}]
+";
+
 const SHIPPER: &str = "
 apiVersion: apps/v1
 kind: DaemonSet
@@ -82,9 +103,15 @@ spec:
 impl Client {
     /// Until the time is over. A cluster that is not upgraded yet refuses all of it.
     pub(super) async fn work(mut self, until: Instant) {
-        let (mut stands, mut jobs) = (false, 0);
+        let (mut stands, mut jobs, mut pairs) = (false, 0, 0);
         while Instant::now() < until {
             stands = stands || self.bring(STANDING, 0).await;
+            if stands && pairs < PAIRS_MAX && self.random.below(3) == 0 {
+                let sharers = ["reader", "writer"].map(|role| SHARER.replace("ROLE", role));
+                pairs += 1;
+                self.bring(&[SHARED_CLAIM, &sharers.concat()].concat(), pairs)
+                    .await;
+            }
             self.stir_pods_with_rules().await;
             self.rest(100, 1200).await;
             let manifest = match self.random.below(8) {

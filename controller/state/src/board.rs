@@ -6,7 +6,7 @@
 //! follow(change)            moves sums, notes whom it may concern
 //! hear(world)               likewise, of leases
 //! next(state, now)          what the loops say of the objects that are due, and where pods go; in turn
-//! refused(batch, now)       its objects are due again later, twice as long each time
+//! refused(batch, now)       its objects are retried with backoff, each in commands of its own
 //! due()                     when to ask next
 //! ```
 //!
@@ -16,24 +16,29 @@
 mod batch;
 mod births;
 pub(crate) mod classes;
+mod finished;
 mod news;
 mod places;
 mod preempt;
 mod queue;
 pub(crate) mod relations;
+pub(crate) mod retries;
 
 pub use batch::Batch;
+pub use finished::TERMINATED_POD_GC_THRESHOLD;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use model::Kind;
 use smol_str::SmolStr;
 
-use self::batch::Batches;
+use self::batch::{Batches, Origin};
 use self::classes::{Classes, Fixed};
+use self::finished::FinishedPods;
 use self::news::News;
 use self::places::Places;
 use self::queue::Queue;
+use self::retries::Retries;
 use crate::key::ObjectKey;
 use crate::loops::{self, LOOPS, Lease, Look, Replacement, View};
 use crate::place::Fleet;
@@ -41,11 +46,6 @@ use crate::place::preempt::Loads;
 use crate::record::Record;
 use crate::store::State;
 
-/// What was refused is looked at again after this time, twice as long each time: what is out of date passes, what isn't must not
-/// spin.
-const REFUSED_MS: i64 = 10;
-/// Longest such wait.
-const REFUSED_MS_MAX: i64 = 1_000;
 /// Who said something of an object that long ago waits until then where only counts have changed: of hundreds of pods that become
 /// ready, one status says it.
 const GATHER_MS: i64 = 100;
@@ -93,8 +93,11 @@ pub struct Board {
     nominated: BTreeSet<ObjectKey>,
     /// What pods ask of nodes by their importance, as long as some may have to end for others.
     loads: Option<Loads>,
-    /// How often in a row steps of an object were refused.
-    refused: BTreeMap<ObjectKey, u32>,
+    /// Objects whose reconciler's steps were rejected.
+    refused: Retries,
+    /// Pods whose scheduling steps were rejected. The oldest waiting pod represents its class, unless each pod has its own claims.
+    unscheduled: Retries,
+    finished: FinishedPods,
     /// When something was said of an object, as long as that matters.
     lately: HashMap<ObjectKey, i64, Fixed>,
     /// Pods that wait for a node have the next turn.
@@ -113,9 +116,19 @@ impl Board {
             let pod = state.records.get(key).and_then(Record::pod);
             board.note_nominated(key, None, pod.map(AsRef::as_ref));
         }
+        for key in classes.iter().flat_map(|(_, class)| &class.finished) {
+            let pod = state.records.get(key).and_then(Record::pod);
+            board.news.is_pod_gc_due |= board.finished.update(key, None, pod.map(AsRef::as_ref));
+        }
         board.classes = classes;
         board.news.is_node_new = true;
         board
+    }
+
+    /// Sets how many finished pods the cluster keeps; 0 keeps all. The default is [`TERMINATED_POD_GC_THRESHOLD`].
+    pub fn set_terminated_pod_gc_threshold(&mut self, threshold: usize) {
+        self.finished.set_threshold(threshold);
+        self.news.is_pod_gc_due = true;
     }
 
     /// Of the last change that is in here.
@@ -178,7 +191,8 @@ impl Board {
         if self.basis.is_none() || !self.news.is_empty() {
             return Some(i64::MIN);
         }
-        self.queue.next().into_iter().chain(self.places.due()).min()
+        let times = [self.queue.next(), self.places.due(), self.unscheduled.next()];
+        times.into_iter().flatten().min()
     }
 
     /// What follows, in the order in which it is to be proposed: from what the loops say, or where pods go, in turn, since each
@@ -202,7 +216,8 @@ impl Board {
     /// What the loops say of the objects that are due. New pods may have their nodes (`births`).
     pub fn plan(&mut self, state: &State, now: i64) -> Vec<Batch> {
         self.take_in(state, now);
-        let due = self.queue.take(now);
+        let due = self.take_due(now);
+        let surplus_pods = self.finished.surplus().cloned().collect();
         let mut steps = Vec::new();
         let view = View {
             state,
@@ -210,6 +225,7 @@ impl Board {
             nodes: &self.nodes,
             leases: &self.leases,
             refused: &self.refused,
+            surplus_pods: &surplus_pods,
             settled: self.settled,
             replacement: &self.replacement,
             now,
@@ -217,10 +233,11 @@ impl Board {
         // What the steps of this turn change: who looks at it, or changes it too, has to wait for that.
         let mut changed: HashSet<ObjectKey, Fixed> = HashSet::default();
         let (mut again, mut unsettled, mut short) = (Vec::new(), Vec::new(), Vec::new());
+        let mut postponed = BTreeSet::new();
         for one in LOOPS {
             for key in due.iter().filter(|key| one.looks_at(key.kind)) {
                 if changed.contains(key) {
-                    again.push((key, now));
+                    postponed.insert(key);
                     continue;
                 }
                 let look: Look = (one.look)(&view, key);
@@ -231,7 +248,7 @@ impl Board {
                     continue;
                 }
                 if look.changed.iter().any(|other| changed.contains(other)) {
-                    again.push((key, now));
+                    postponed.insert(key);
                     continue;
                 }
                 changed.insert(key.clone());
@@ -241,37 +258,66 @@ impl Board {
         }
         self.unsettled.extend(unsettled);
         self.short.extend(short);
-        for (key, time) in again {
+        for (key, time) in again.into_iter().chain(postponed.iter().map(|key| (*key, now))) {
             self.queue.add(key.clone(), time);
         }
-        // Whatever has become of the pod that stood for them: others were to get nodes with it, or found that room taken.
-        let is_refused_pod = |key: &ObjectKey| key.kind == Kind::Pod && self.refused.contains_key(key);
-        if due.iter().any(is_refused_pod) {
-            self.places.add(self.classes.waiting());
+        // An object that waits for another one's steps has not had its retry yet.
+        let reconciled = due.iter().filter(|key| !postponed.contains(key));
+        for key in reconciled.chain(steps.iter().map(|(key, _)| *key)) {
+            self.refused.mark_attempted(key);
         }
         self.place_new(state, &mut steps);
-        let mut batches = Batches::new(now, &self.refused);
+        let mut batches = Batches::new(now, Origin::Reconcilers, &self.refused);
         steps.into_iter().for_each(|(key, step)| batches.add(key, step));
         let batches = batches.done();
-        for key in due {
-            if changed.contains(&key) {
-                self.lately.insert(key, now);
-            } else {
-                self.refused.remove(&key);
-            }
-        }
+        let written = due.into_iter().filter(|key| changed.contains(key));
+        self.lately.extend(written.map(|key| (key, now)));
         batches
     }
 
-    /// The steps of a batch were not carried out: what they came of is looked at again.
+    /// Records that a batch was not applied, for an unknown reason: all of its objects back off.
     pub fn refused(&mut self, batch: &Batch, now: i64) {
-        for key in &batch.keys {
-            let times = self.refused.entry(key.clone()).or_default();
-            let pause = REFUSED_MS.saturating_mul(1 << (*times).min(16));
-            *times = times.saturating_add(1);
-            self.queue
-                .add(key.clone(), now.saturating_add(pause.min(REFUSED_MS_MAX)));
+        self.retry(batch, None, now);
+    }
+
+    /// Records that the state machine rejected a batch at the operation with this index: only that operation's object backs off.
+    pub fn refused_at(&mut self, batch: &Batch, index: u32, now: i64) {
+        let begun = batch.keys.partition_point(|(first, _)| *first <= index as usize);
+        let cause = batch.keys[..begun].last().map(|(_, key)| key);
+        self.retry(batch, cause, now);
+    }
+
+    fn retry(&mut self, batch: &Batch, cause: Option<&ObjectKey>, now: i64) {
+        let retries = match batch.origin {
+            Origin::Reconcilers => &mut self.refused,
+            Origin::Scheduler => &mut self.unscheduled,
+        };
+        for (_, key) in &batch.keys {
+            let time = match cause.is_none_or(|cause| cause == key) {
+                true => retries.back_off(key, now),
+                false => retries.isolate(key, now),
+            };
+            if batch.origin == Origin::Reconcilers {
+                self.queue.add(key.clone(), time);
+            }
         }
+        // Other pods may have found no node only because the rejected bindings took its capacity.
+        if batch.origin == Origin::Scheduler {
+            self.places.wake_all();
+        }
+    }
+
+    /// Takes the objects that are due out of the queue, except those in backoff.
+    fn take_due(&mut self, now: i64) -> Vec<ObjectKey> {
+        let mut due = self.queue.take(now);
+        due.retain(|key| match self.refused.paused_until(key, now) {
+            Some(time) => {
+                self.queue.add(key.clone(), time);
+                false
+            }
+            None => true,
+        });
+        due
     }
 
     /// What differs from a board of this state made anew; `None`: nothing does.
@@ -284,6 +330,7 @@ impl Board {
             ("revision", one.revision == other.revision),
             ("classes", one.classes == other.classes),
             ("nodes", one.nodes == other.nodes),
+            ("finished", one.finished.has_same_pods(&other.finished)),
             ("nominated", one.nominated == other.nominated),
             (
                 "loads",
@@ -301,8 +348,12 @@ impl Board {
             // The clock was set back: nobody waits for a time that was to come before.
             self.queue.hasten(now);
             self.places.hasten(now);
+            self.refused.hasten(now);
+            self.unscheduled.hasten(now);
             self.lately.clear();
         }
+        self.refused.forget_succeeded();
+        self.unscheduled.forget_succeeded();
         self.now = now;
         self.lately
             .retain(|_, said| *said > now.saturating_sub(GATHER_MS));

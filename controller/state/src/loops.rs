@@ -22,6 +22,7 @@ mod ingress;
 mod job;
 mod namespace;
 mod node;
+mod pod_gc;
 mod replica_set;
 mod revisions;
 mod service;
@@ -37,7 +38,7 @@ pub(crate) use ingress::ingress_entrance;
 pub(crate) use node::{Replacement, SILENT, is_lost, replacement};
 pub(crate) use service::{entrance, is_local_balancer};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
 use proto::state::v1::operation::Operation as Op;
@@ -46,6 +47,7 @@ use proto::state::v1::{DeleteOp, Key, Precondition, Put, SetStatus};
 use proto::v1::Object;
 
 use crate::board::classes::{Class, Classes};
+use crate::board::retries::Retries;
 use crate::event::Notice;
 use crate::key::ObjectKey;
 use crate::place::Fleet;
@@ -96,6 +98,10 @@ pub(crate) const LOOPS: &[Loop] = &[
     Loop {
         kinds: &[], // of every kind
         look: garbage::look,
+    },
+    Loop {
+        kinds: &[], // naming `Kind::Pod` would wake it for every pod
+        look: pod_gc::look,
     },
     Loop {
         kinds: &[Kind::PersistentVolumeClaim, Kind::PersistentVolume],
@@ -159,8 +165,10 @@ pub(crate) struct View<'a> {
     /// Every node.
     pub(crate) nodes: &'a Fleet,
     pub(crate) leases: &'a BTreeMap<String, Lease>,
-    /// Whose last steps were refused, and how often in a row.
-    pub(crate) refused: &'a BTreeMap<ObjectKey, u32>,
+    /// Objects whose last steps were rejected.
+    pub(crate) refused: &'a Retries,
+    /// Finished pods above the cluster's threshold.
+    pub(crate) surplus_pods: &'a BTreeSet<ObjectKey>,
     /// What all nodes have reached.
     pub(crate) settled: u64,
     /// The verdict over all lost nodes.

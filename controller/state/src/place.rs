@@ -10,6 +10,7 @@
 mod affinity;
 mod bonds;
 mod choose;
+mod claims;
 mod fleet;
 mod images;
 mod labels;
@@ -26,6 +27,7 @@ mod wishes;
 
 pub(crate) use bonds::{Bonds, concerns};
 pub(crate) use choose::Ask;
+pub(crate) use claims::{Reservations, has_exclusive_claim};
 pub(crate) use fleet::Fleet;
 pub(crate) use reason::{REASON_MS, Said, say, summary};
 pub(crate) use slot::{Slot, Slots};
@@ -85,7 +87,9 @@ pub fn explain(state: &State, pod: &Key) -> Vec<NodeReason> {
     let bonds = Bonds::of(state, &classes, &mut fleet, &shape);
     let nodes = fleet.iter().map(|(name, slot)| (name.as_str(), slot));
     let spec = record.template.spec().cloned().unwrap_or_default();
-    let reach = state.reach_of_claims(&key, &spec);
+    let Some(reach) = Reservations::default().reach(state, &key, &spec) else {
+        return Vec::new();
+    };
     let pinned = record.pinned.as_deref();
     told_of_claims(&reach, nodes, &record.template, &bonds, pinned).unwrap_or_default()
 }

@@ -1,11 +1,10 @@
 //! Steps on their way into the log: those that stand on their own go together.
 
-use std::collections::BTreeMap;
-
 use proto::state::v1::command::Kind as Body;
-use proto::state::v1::{Command, Operation, Transaction};
+use proto::state::v1::{Command, Key, Operation, Transaction};
 use proto::v1::Event;
 
+use super::retries::Retries;
 use crate::event::Notice;
 use crate::key::ObjectKey;
 use crate::loops::{BATCH_MAX, Step};
@@ -17,11 +16,24 @@ pub struct Batch {
     /// What to propose.
     pub command: Command,
     events: Vec<Notice>,
-    /// Whose looks it came of.
-    pub(super) keys: Vec<ObjectKey>,
+    /// The objects that the steps were decided for, each with the index of its first operation.
+    pub(super) keys: Vec<(usize, ObjectKey)>,
+    pub(super) origin: Origin,
+}
+
+/// The part of the board that decided a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Reconcilers,
+    Scheduler,
 }
 
 impl Batch {
+    /// Returns the objects that the steps were decided for.
+    pub fn objects(&self) -> impl Iterator<Item = Key> {
+        self.keys.iter().map(|(_, key)| key.to_proto())
+    }
+
     /// What people are told once it is applied.
     pub fn into_events(self) -> impl Iterator<Item = Event> {
         self.events.into_iter().map(Event::from)
@@ -31,8 +43,9 @@ impl Batch {
 /// The batches of one turn.
 pub(super) struct Batches<'a> {
     now: i64,
-    /// What was refused lately goes by itself: others are not refused with it.
-    refused: &'a BTreeMap<ObjectKey, u32>,
+    origin: Origin,
+    /// The steps of these objects get commands of their own, so that another rejection affects no other object.
+    refused: &'a Retries,
     /// Each in a command of its own.
     single: Vec<Batch>,
     /// Carried out behind those: what they expect is not changed before.
@@ -40,9 +53,10 @@ pub(super) struct Batches<'a> {
 }
 
 impl<'a> Batches<'a> {
-    pub(super) fn new(now: i64, refused: &'a BTreeMap<ObjectKey, u32>) -> Batches<'a> {
+    pub(super) fn new(now: i64, origin: Origin, refused: &'a Retries) -> Batches<'a> {
         Batches {
             now,
+            origin,
             refused,
             single: Vec::new(),
             together: Vec::new(),
@@ -50,19 +64,19 @@ impl<'a> Batches<'a> {
     }
 
     pub(super) fn add(&mut self, key: &ObjectKey, step: Step) {
-        let single = !step.preconditions.is_empty() || step.level > 1 || self.refused.contains_key(key);
+        let single = !step.preconditions.is_empty() || step.level > 1 || self.refused.contains(key);
         if !single
             && let Some(batch) = self.together.last_mut()
             && let Some(Body::Transaction(transaction)) = &mut batch.command.kind
             && transaction.operations.len() + step.operations.len() <= BATCH_MAX
         {
+            if batch.keys.last().is_none_or(|(_, last)| last != key) {
+                batch.keys.push((transaction.operations.len(), key.clone()));
+            }
             transaction
                 .operations
                 .extend(step.operations.into_iter().map(operation));
             batch.events.extend(step.events);
-            if batch.keys.last() != Some(key) {
-                batch.keys.push(key.clone());
-            }
             return;
         }
         let batches = if single {
@@ -82,7 +96,8 @@ impl<'a> Batches<'a> {
                 ..Command::default()
             },
             events: step.events,
-            keys: vec![key.clone()],
+            keys: vec![(0, key.clone())],
+            origin: self.origin,
         });
     }
 

@@ -51,7 +51,7 @@ impl Board {
                 break;
             }
             // After a refusal the pods are made in any case: it may have been for a node.
-            if !self.refused.contains_key(&birth.owner) && !birth.template.spec().is_some_and(has_claims) {
+            if !self.refused.contains(&birth.owner) && !birth.template.spec().is_some_and(has_claims) {
                 self.place_birth(state, &mut birth, &mut placed);
             }
             for pod in &birth.create.pods {

@@ -9,6 +9,7 @@
 //! | something is gone or new | what it owns; a namespace that is going |
 //! | something is to go, or has other owners | owners that wait for what they own |
 //! | a pod that nobody manages, or what the cluster alone makes | who might take it |
+//! | a pod finishes | also the finished pods above the threshold |
 //! | a pod is gone | also the StatefulSet that may wait for its name |
 //! | a namespace or ServiceAccount comes or goes, a Service changes | the workloads there |
 //! | of a priority class, or of a Service with ports of the nodes | all workloads |
@@ -26,6 +27,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use model::kinds::job::CONTROLLER_UID;
 use model::kinds::service::is_at_nodes;
 use model::selector::Labels;
 use model::{Kind, encryption, object};
@@ -62,6 +64,8 @@ pub(super) struct News {
     is_fleet_changed: bool,
     /// Lost nodes are to be judged together.
     pub(super) is_verdict_due: bool,
+    /// There may be more finished pods than the threshold allows.
+    pub(super) is_pod_gc_due: bool,
     /// Uids of what manages others that count otherwise now; whether that can't wait.
     managers: HashMap<Arc<str>, bool, Fixed>,
     /// Uids of what is gone or new.
@@ -105,6 +109,7 @@ impl News {
             && !self.is_leave_changed
             && !self.is_storage_new
             && !self.is_verdict_due
+            && !self.is_pod_gc_due
     }
 
     /// Takes out who is to be looked at at once.
@@ -223,6 +228,7 @@ impl Board {
             }
         }
         self.note_nominated(key, before, after);
+        self.news.is_pod_gc_due |= self.finished.update(key, before, after);
         let same = |same: fn(&PodRecord, &PodRecord) -> bool| match (before, after) {
             (Some(before), Some(after)) => same(before, after),
             _ => false,
@@ -404,7 +410,7 @@ impl Board {
                 None => self.read_node(state, name),
             }
         }
-        // What is free again after a refusal wakes nobody: who was refused tries again in his time.
+        // `Board::refused` wakes the pods that can use the capacity of a rejected binding.
         for name in news.taken.drain(..) {
             self.nodes.set_load(&name, state.load_of(&name));
         }
@@ -416,6 +422,11 @@ impl Board {
         }
         for key in news.due(state) {
             self.queue.add(key, self.now);
+        }
+        if news.is_pod_gc_due {
+            for key in self.finished.surplus() {
+                self.queue.add(key.clone(), self.now);
+            }
         }
         for namespace in news.counted {
             let budgets = state.entries(Kind::PodDisruptionBudget, Some(&namespace), None);
@@ -514,5 +525,8 @@ fn takers(state: &State, class: &ClassKey) -> Vec<ObjectKey> {
             .and_then(|selector| Labels::from_selector(&selector).ok());
         labels.is_some_and(|labels| labels.matches(class.shape.template.labels()))
     });
-    takes.map(|(key, _)| key.clone()).collect()
+    // A Job's generated selector is not stored: the pod's label names the Job.
+    let job = class.shape.template.labels().get(CONTROLLER_UID);
+    let job = job.and_then(|uid| state.by_uid.get(uid.as_str()));
+    takes.map(|(key, _)| key).chain(job).cloned().collect()
 }

@@ -5,15 +5,20 @@ use std::collections::BTreeSet;
 
 use proto::state::v1::Bind;
 use proto::state::v1::operation::Operation as Op;
+use proto::v1::PodSpec;
 use smol_str::SmolStr;
 
 use super::Board;
-use super::batch::{Batch, Batches};
+use super::batch::{Batch, Batches, Origin};
 use super::classes::{Class, ClassKey, ClassMap, ClassSet};
+use super::retries::Retries;
 use crate::event::{self, Notice};
 use crate::key::ObjectKey;
 use crate::loops::{BATCH_MAX, Step};
-use crate::place::{Ask, Bonds, Fleet, REASON_MS, Said, concerns, say, summary, told_of_claims};
+use crate::place::{
+    Ask, Bonds, Fleet, REASON_MS, Reservations, Said, concerns, has_exclusive_claim, say, summary,
+    told_of_claims,
+};
 use crate::record::{PodRecord, Template};
 use crate::storage::{self, Reach};
 use crate::store::State;
@@ -30,6 +35,8 @@ pub(super) const TOLD_MAX: usize = BATCH_MAX;
 pub(super) struct Places {
     /// A node may have room for these.
     due: ClassSet,
+    /// Every class with waiting pods is due.
+    is_all_due: bool,
     /// No node has.
     parked: ClassMap<Parked>,
     /// Nodes that may take what they did not take before.
@@ -77,6 +84,10 @@ impl Places {
         self.due.extend(classes);
     }
 
+    pub(super) fn wake_all(&mut self) {
+        self.is_all_due = true;
+    }
+
     /// Claims, volumes or classes have changed: whoever waits for some is due.
     pub(super) fn claims_changed(&mut self) {
         let names_claims = |class: &&ClassKey| {
@@ -107,7 +118,7 @@ impl Places {
 
     pub(super) fn due(&self) -> Option<i64> {
         let is_changed = !self.parked.is_empty() && (self.is_moved || !self.better.is_empty());
-        match is_changed || !self.due.is_empty() {
+        match is_changed || self.is_all_due || !self.due.is_empty() {
             true => Some(i64::MIN),
             false => self.tell,
         }
@@ -140,6 +151,11 @@ impl Board {
     pub fn place(&mut self, state: &State, now: i64) -> Vec<Batch> {
         self.take_in(state, now);
         self.wake_parked(state, now);
+        let retried: Vec<ObjectKey> = self.unscheduled.expired(now).cloned().collect();
+        // The pod that represented a class may have been deleted since, so all classes are checked.
+        if std::mem::take(&mut self.places.is_all_due) || !retried.is_empty() {
+            self.places.add(self.classes.waiting());
+        }
         // The most important come first, and of those who waits longest.
         let due = self.places.due.drain();
         let mut due: Vec<_> = due
@@ -150,11 +166,14 @@ impl Board {
             })
             .collect();
         due.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        let refused = std::mem::take(&mut self.refused);
+        let retries = std::mem::take(&mut self.unscheduled);
         let mut turn = Turn {
             state,
             now,
-            batches: Batches::new(now, &refused),
+            batches: Batches::new(now, Origin::Scheduler, &retries),
+            retries: &retries,
+            reservations: Reservations::default(),
+            postponed: BTreeSet::new(),
             room: PLACED_MAX,
             unplaced: 0,
             placed: Vec::new(),
@@ -172,6 +191,7 @@ impl Board {
             batches,
             placed,
             held,
+            postponed,
             ..
         } = turn;
         // Where they were made of this turn, those count that are still to be bound: they would be counted again then.
@@ -180,7 +200,10 @@ impl Board {
             self.loads = None;
         }
         let batches = batches.done();
-        self.refused = refused;
+        self.unscheduled = retries;
+        for key in retried.iter().filter(|key| !postponed.contains(*key)) {
+            self.unscheduled.mark_attempted(key);
+        }
         for node in &held {
             self.nodes.set_load(node, state.load_of(node));
         }
@@ -195,7 +218,7 @@ impl Board {
     /// Whether pods wait that may get room now, or for which some is kept.
     pub(super) fn is_anybody_first(&mut self, state: &State) -> bool {
         self.wake_parked(state, self.now);
-        !self.places.due.is_empty() || !self.nominated.is_empty()
+        self.places.is_all_due || !self.places.due.is_empty() || !self.nominated.is_empty()
     }
 
     /// Parked classes are due that a better node takes, and those that may be told another reason.
@@ -251,23 +274,32 @@ impl Board {
         let Some((first, _)) = pods.first().cloned() else {
             return;
         };
+        if !is_each_alone && turn.is_paused(&first) {
+            return;
+        }
         self.places.parked.remove(&key);
-        let mut placed = 0;
+        let (mut placed, mut paused) = (0, 0);
         let mut left: Option<Parked> = None;
         for group in pods.chunks(if is_each_alone { 1 } else { pods.len() }) {
             if turn.room == 0 {
                 self.places.due.insert(key.clone());
                 break;
             }
-            // All of one manager are in one namespace.
-            let reach = turn.reach(&group[0].0, template);
-            let count = match &reach {
-                Ok(reach) if reach.binds => 1, // the others follow it to its node
-                _ => group.len(),
+            // It represents the group, whose pods have the same claims.
+            let first = &group[0].0;
+            if turn.is_paused(first) {
+                paused += 1;
+                continue;
+            }
+            let Some(reach) = turn.reach(first, template) else {
+                turn.postponed.insert(first.clone());
+                self.places.due.insert(key.clone());
+                continue;
             };
+            let count = turn.count(first, template, group.len());
             let (chosen, refusal) = self.choose(turn.state, &key, &reach, count);
             for (node, (pod_key, pod)) in chosen.iter().zip(group) {
-                turn.bind(&first, pod_key, pod, node);
+                turn.bind(first, pod_key, pod, node);
             }
             self.classes.count_placed(&key, &chosen, 1);
             placed += chosen.len();
@@ -277,12 +309,12 @@ impl Board {
                 (false, Some(class)) => {
                     let all = turn.pods(class, waiting);
                     let left = &all[placed.min(all.len())..];
-                    self.preempt(turn, &key, &first, &reach, left);
-                    turn.tell(&first, waiting, left, refusal)
+                    self.preempt(turn, &key, first, &reach, left);
+                    turn.tell(first, waiting, left, refusal)
                 }
                 _ => {
-                    self.preempt(turn, &key, &first, &reach, group);
-                    turn.tell(&first, waiting, group, refusal)
+                    self.preempt(turn, &key, first, &reach, group);
+                    turn.tell(first, waiting, group, refusal)
                 }
             };
             left = Some(match left {
@@ -292,7 +324,7 @@ impl Board {
         }
         if let Some(parked) = left {
             self.places.park(key, parked);
-        } else if placed < waiting {
+        } else if placed + paused < waiting {
             self.places.due.insert(key);
         }
     }
@@ -352,11 +384,19 @@ fn why(
     reasons.map_or_else(String::new, |reasons| summary(&reasons))
 }
 
+fn spec_with_claims(template: &Template) -> Option<&PodSpec> {
+    template.spec().filter(|spec| storage::has_claims(spec))
+}
+
 /// One look at the pods that wait.
 pub(super) struct Turn<'a> {
     pub(super) state: &'a State,
     pub(super) now: i64,
     batches: Batches<'a>,
+    retries: &'a Retries,
+    reservations: Reservations,
+    /// Pods that wait for the next turn, because a binding of this turn takes one of their claims or volumes.
+    postponed: BTreeSet<ObjectKey>,
     /// How many operations may still come.
     room: usize,
     /// How many pods were given a reason why they wait. Counted by itself: many that get a node do not silence one that gets none.
@@ -380,14 +420,32 @@ impl<'a> Turn<'a> {
         waiting.collect()
     }
 
-    fn reach(&self, pod: &ObjectKey, template: &Template) -> Result<Reach, String> {
-        match template.spec() {
-            Some(spec) if storage::has_claims(spec) => self.state.reach_of_claims(pod, spec),
-            _ => Ok(Reach::default()),
+    fn is_paused(&self, pod: &ObjectKey) -> bool {
+        self.retries.paused_until(pod, self.now).is_some()
+    }
+
+    /// Returns `None` if the pod has to wait for the next turn.
+    fn reach(&self, pod: &ObjectKey, template: &Template) -> Option<Result<Reach, String>> {
+        match spec_with_claims(template) {
+            Some(spec) => self.reservations.reach(self.state, pod, spec),
+            None => Some(Ok(Reach::default())),
+        }
+    }
+
+    /// Returns how many pods of a group to bind in this turn. After a rejection, one pod tests whether the cause persists.
+    fn count(&self, first: &ObjectKey, template: &Template, pods: usize) -> usize {
+        let is_exclusive =
+            spec_with_claims(template).is_some_and(|spec| has_exclusive_claim(self.state, first, spec));
+        match is_exclusive || self.retries.contains(first) {
+            true => 1,
+            false => pods,
         }
     }
 
     fn bind(&mut self, first: &ObjectKey, key: &ObjectKey, pod: &PodRecord, node: &SmolStr) {
+        if let Some(spec) = spec_with_claims(&pod.template) {
+            self.reservations.reserve(self.state, key, spec, node);
+        }
         let bind = Op::Bind(Bind {
             pod: Some(key.to_proto()),
             uid: pod.uid.as_ref().to_owned(),
@@ -401,7 +459,7 @@ impl<'a> Turn<'a> {
         );
     }
 
-    /// `first`: the pod that stands for its class. After a refusal all that wait are due again.
+    /// `first`: the pod that represents the group, and backs off if the step is rejected.
     fn step(&mut self, first: &ObjectKey, operation: Op, event: Option<Notice>) {
         let step = Step {
             operations: vec![operation],

@@ -102,6 +102,10 @@ impl Leader {
         }
     }
 
+    pub(crate) fn set_terminated_pod_gc_threshold(&mut self, threshold: usize) {
+        self.board.set_terminated_pod_gc_threshold(threshold);
+    }
+
     /// When there is something to decide next.
     pub(crate) fn due(&self) -> Option<i64> {
         self.board.due()

@@ -1,0 +1,71 @@
+//! An invariant that every test of the leader's loop checks, above all the simulation: rejected steps are retried with backoff, and
+//! do not keep failing the steps of other objects. It sees only the batches and their outcomes, not the board's own bookkeeping.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use state::Batch;
+use tokio::time::Instant;
+
+/// Backoff allows 8 attempts in this time. The rest is for objects whose backoff was reset because their conflict had passed.
+const WINDOW: Duration = Duration::from_secs(2);
+const REJECTIONS_MAX: usize = 14;
+/// An object shares a rejected batch once and is then isolated. It may leave isolation without an applied step, hence the margin.
+const SHARED_REJECTIONS_MAX: usize = 4;
+
+/// The rejections of each object since its last successful turn.
+#[derive(Default)]
+pub(super) struct RetryCheck {
+    streaks: BTreeMap<String, Streak>,
+    rejected: BTreeSet<String>,
+    applied: BTreeSet<String>,
+}
+
+#[derive(Default)]
+struct Streak {
+    turns: Vec<Instant>,
+    /// Rejected batches that also had steps of other objects.
+    shared: Vec<Instant>,
+}
+
+impl RetryCheck {
+    pub(super) fn record_applied(&mut self, batch: &Batch) {
+        self.applied.extend(names(batch));
+    }
+
+    pub(super) fn record_rejected(&mut self, batch: &Batch) {
+        let (names, now) = (names(batch), Instant::now());
+        let recent = |times: &[Instant]| times.iter().filter(|time| now - **time < WINDOW).count();
+        for name in &names {
+            if !self.rejected.insert(name.clone()) {
+                continue;
+            }
+            let streak = self.streaks.entry(name.clone()).or_default();
+            streak.turns.push(now);
+            streak.shared.extend((names.len() > 1).then_some(now));
+            assert!(
+                recent(&streak.turns) <= REJECTIONS_MAX,
+                "rejected steps of {name} are retried without backoff: {:?}",
+                batch.command
+            );
+            assert!(
+                recent(&streak.shared) <= SHARED_REJECTIONS_MAX,
+                "steps of {name} are rejected again and again together with those of other objects: {names:?}"
+            );
+        }
+    }
+
+    pub(super) fn finish_turn(&mut self) {
+        for name in self.applied.difference(&self.rejected) {
+            self.streaks.remove(name);
+        }
+        self.applied.clear();
+        self.rejected.clear();
+    }
+}
+
+fn names(batch: &Batch) -> BTreeSet<String> {
+    let keys = batch.objects();
+    keys.map(|key| format!("{} {}/{}", key.kind, key.namespace, key.name))
+        .collect()
+}
