@@ -43,6 +43,8 @@ impl Look<'_> {
             );
             causes.push(cause(Severity::Info, &subject, "Partition", message));
         }
+        let rolls = old > 0 && !is_on_delete(&spec) && partition(&spec) == 0;
+        causes.extend(halted(&subject, &meta, &spec, &pods, rolls));
         causes.extend(self.pods_of(pods.into_values()));
         causes
     }
@@ -85,11 +87,7 @@ impl Look<'_> {
             return Some(told.hint(format!("`ctl delete pod/{first}` makes room for it")));
         }
         let mut before = (start..end).map(named).map_while(|name| pods.get(&name));
-        let ready = |pod: &Pod| {
-            let status = pod.status.as_ref();
-            status.is_some_and(|status| holds(&status.conditions, "Ready"))
-        };
-        let waits_for = before.find(|pod| !ready(pod)).map(name);
+        let waits_for = before.find(|pod| !is_ready(pod)).map(name);
         let waits_for = waits_for.filter(|_| spec.pod_management_policy != PARALLEL)?;
         let message =
             format!("{first} is made once {waits_for} is ready (podManagementPolicy: OrderedReady)");
@@ -129,6 +127,51 @@ impl Look<'_> {
             at_most_once::ANNOTATION
         )))
     }
+}
+
+/// Names the unready pod for which an ordered scale-down or rollout waits.
+fn halted(
+    subject: &str,
+    meta: &ObjectMeta,
+    spec: &StatefulSetSpec,
+    pods: &BTreeMap<String, Pod>,
+    rolls: bool,
+) -> Option<Cause> {
+    if spec.pod_management_policy == PARALLEL {
+        return None;
+    }
+    let start = spec.ordinals.as_ref().map_or(0, |ordinals| ordinals.start);
+    let wanted = start..start.saturating_add(spec.replicas.unwrap_or(1));
+    let ordinal = |name: &str| {
+        name.strip_prefix(&meta.name)?
+            .strip_prefix('-')?
+            .parse::<i32>()
+            .ok()
+    };
+    let pods: BTreeMap<i32, &Pod> = pods
+        .iter()
+        .filter_map(|(name, pod)| Some((ordinal(name)?, pod)))
+        .collect();
+    let operation = match pods.keys().any(|ordinal| !wanted.contains(ordinal)) {
+        true => "scale-down",
+        false if rolls => "rollout",
+        false => return None,
+    };
+    let is_terminating = |pod: &Pod| {
+        pod.metadata
+            .as_ref()
+            .is_some_and(|meta| meta.deletion_timestamp.is_some())
+    };
+    let unready = name(pods.values().find(|pod| !is_ready(pod) && !is_terminating(pod))?);
+    let message =
+        format!("the {operation} waits until {unready} is ready (podManagementPolicy: OrderedReady)");
+    let hint = format!("`ctl why pod/{unready}`; if it cannot recover, `ctl delete pod/{unready}`");
+    Some(cause(Severity::Waiting, subject, "Halted", message).hint(hint))
+}
+
+fn is_ready(pod: &Pod) -> bool {
+    let status = pod.status.as_ref();
+    status.is_some_and(|status| holds(&status.conditions, "Ready"))
 }
 
 fn name(pod: &Pod) -> &str {

@@ -99,6 +99,28 @@ fn one_of_a_set_without_data_on_a_lost_node_says_how_it_would_move() {
 }
 
 #[test]
+fn halted_rollout_names_the_unready_pod() {
+    let mut cluster = cluster();
+    write(&mut cluster, &set(""));
+    for ready in ["True", "False"] {
+        let condition = proto::v1::Condition {
+            r#type: "Ready".to_owned(),
+            status: ready.to_owned(),
+            ..Default::default()
+        };
+        let status = PodStatus {
+            phase: "Running".to_owned(),
+            conditions: vec![condition],
+            ..Default::default()
+        };
+        cluster.report("db-0", status);
+    }
+    write(&mut cluster, &set("").replace("image: i", "image: j"));
+    let parts = ["the rollout waits until db-0 is ready", "`ctl delete pod/db-0`"];
+    says(&cluster.why(Kind::StatefulSet, "db"), "Halted", &parts);
+}
+
+#[test]
 fn a_claim_says_what_it_waits_for_where_its_data_are_and_who_keeps_it() {
     let why = |cluster: &Cluster| cluster.why(Kind::PersistentVolumeClaim, "files");
     for (more, reason, part) in [

@@ -16,7 +16,7 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{ObjectMeta, StatefulSet, StatefulSetSpec, StatefulSetStatus};
 
-use super::replica_set::{adoptable, allowed, pods, put_owned};
+use super::replica_set::{Taker, adoptable, allowed, pods, put_owned};
 use super::revisions::{Owner, Revisions};
 use super::{BATCH_MAX, Look, View, delete, set_status, unchanged};
 use crate::event::Subject;
@@ -146,9 +146,7 @@ impl Turn<'_> {
 
     fn stage(&self, look: &mut Look, key: &ObjectKey, pod: &PodRecord) -> Stage {
         if pod.deleted.is_some() {
-            // Ready still, or it ceased to be after its node was to know that it goes.
-            let served = pod.status.ready || pod.turned_revision > pod.desired_revision;
-            return Stage::Leaving { served };
+            return Stage::Leaving;
         }
         if pod.status.finished {
             let made = millis(pod.created.as_ref());
@@ -161,7 +159,11 @@ impl Turn<'_> {
             return Stage::Ended { due };
         }
         if !pod.status.ready {
-            return Stage::Unready;
+            // The first change of readiness sets this revision.
+            return match pod.turned_revision {
+                0 => Stage::Starting,
+                _ => Stage::Unready,
+            };
         }
         let since = pod.status.ready_since;
         let wait = i64::from(self.spec.min_ready_seconds.max(0)) * 1000;
@@ -242,7 +244,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Takes over what a set of the same name left behind. Whether there was any.
+    /// Adopts orphaned pods and revisions, and releases pods that no longer match the selector (Kubernetes,
+    /// pkg/controller/statefulset/stateful_set.go, getPodsForStatefulSet). Returns whether there were any.
     fn adopt(&self, look: &mut Look) -> bool {
         let Some(selector) = &self.spec.selector else {
             return false;
@@ -259,7 +262,14 @@ impl Turn<'_> {
         for (orphan, record) in &orphans {
             put_owned(look, orphan, record.object(orphan), Kind::StatefulSet, self.meta);
         }
-        !orphans.is_empty()
+        let taker = Taker {
+            view: self.view,
+            key: self.key,
+            meta: self.meta,
+            selector: Some(selector),
+            template: self.spec.template.as_ref(),
+        };
+        taker.release(look) || !orphans.is_empty()
     }
 
     fn status(

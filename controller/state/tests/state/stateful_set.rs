@@ -142,6 +142,31 @@ fn the_highest_go_first_and_one_by_one() {
 }
 
 #[test]
+fn pods_that_were_ready_survive_a_scale_down_and_a_rollout_while_all_are_unready() {
+    for (change, result) in [
+        (stateful_set("db", 1, "db:1"), vec!["db:1"]),
+        (stateful_set("db", 3, "db:2"), vec!["db:2"; 3]),
+    ] {
+        let mut cluster = new_cluster(&["n1"]);
+        cluster.put(from(stateful_set("db", 3, "db:1")));
+        cluster.settle(|_| {});
+        let before = uids(&cluster);
+        cluster.broken.insert("db:1".to_owned());
+        cluster.settle(|_| {});
+        cluster.put(from(change));
+        cluster.settle(|cluster| assert_eq!((uids(cluster), cluster.counts()), (before.clone(), (3, 0))));
+        cluster.broken.clear();
+        cluster.settle(|cluster| {
+            assert!(
+                names(cluster).len() <= cluster.counts().0 + 1,
+                "two pods terminate"
+            )
+        });
+        assert_eq!(images(&cluster), result);
+    }
+}
+
+#[test]
 fn a_set_that_is_made_again_takes_over_the_pods_of_the_one_before() {
     let mut cluster = new_cluster(&["n1"]);
     cluster.put(from(stateful_set("db", 2, "db:1")));

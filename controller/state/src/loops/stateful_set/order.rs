@@ -1,9 +1,9 @@
-//! Which pods of a StatefulSet are next to be made and to go. Pure, and of plain numbers.
+//! Decides which pods of a StatefulSet to create and delete next. Pure, and works on ordinals.
 //!
-//! Two things go on here that are stuck in Kubernetes until somebody deletes pods (k8s#67250, #60164):
-//! * Outdated pods that are not ready are replaced before anybody is waited for, so that a mended template reaches what a
-//!   broken one made. They serve nobody, and count as unavailable already.
-//! * Pods that are to go and are not ready go first, and nobody waits until they have gone.
+//! The order follows Kubernetes (pkg/controller/statefulset/stateful_set_control.go, updateStatefulSet), with these differences:
+//! * An outdated pod that was never ready is replaced out of turn. A fixed template therefore repairs a rollout that a broken template
+//!   has stopped; in Kubernetes the user has to delete the pod (kubernetes#67250).
+//! * A finished pod is deleted out of turn, because nothing runs in it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,11 +13,13 @@ use crate::loops::OPERATIONS_MAX;
 /// How far a pod is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// It is to go; `served`: it was ready when that was decided.
-    Leaving { served: bool },
-    /// It ended by itself; `due`: the next may follow.
+    /// It is terminating.
+    Leaving,
+    /// It has finished; `due`: its replacement may be created.
     Ended { due: bool },
-    /// It runs, or is to, and is not ready.
+    /// It has not been ready yet.
+    Starting,
+    /// It was ready before, so it may hold data or a vote that the other pods need.
     Unready,
     /// Ready, and not for long enough.
     Ready,
@@ -55,49 +57,99 @@ pub(super) struct Next {
 
 impl Rules {
     pub(super) fn next(&self, pods: &BTreeMap<i32, Seen>) -> Next {
-        let mut deleted: Vec<i32> = pods
+        let is_finished = |ordinal: &i32, pod: &Seen| match pod.stage {
+            Stage::Ended { due } => due || !self.wanted.contains(ordinal),
+            _ => false,
+        };
+        let finished = pods
             .iter()
             .rev()
-            .filter(|(ordinal, pod)| self.goes_at_once(**ordinal, **pod))
-            .map(|(ordinal, _)| *ordinal)
-            .collect();
+            .filter(|(ordinal, pod)| is_finished(ordinal, pod));
+        let mut deleted: Vec<i32> = finished.map(|(ordinal, _)| *ordinal).collect();
         let wanted = pods.range(self.wanted.clone());
         let available = wanted.filter(|(_, pod)| pod.stage == Stage::Available).count();
         let unavailable = self.wanted.len() - available;
-        if self.ordered && unavailable == 0 {
-            deleted.extend(self.highest_surplus(pods));
+        deleted.extend(self.never_ready(pods));
+        if !self.ordered {
+            deleted.extend(
+                self.surplus(pods)
+                    .filter(|(_, stage)| is_running(*stage))
+                    .map(|(ordinal, _)| ordinal),
+            );
+            deleted.extend(self.rollout(pods, unavailable));
+        } else if unavailable == 0 {
+            // Scaling down takes precedence over a rollout.
+            match self.surplus(pods).next() {
+                Some(_) => deleted.extend(self.next_surplus(pods)),
+                None => deleted.extend(self.rollout(pods, unavailable)),
+            }
         }
-        let room = self.unavailable_max.saturating_sub(unavailable);
-        let outdated = pods
-            .range(self.updated.clone())
-            .rev()
-            .filter(|(_, pod)| pod.outdated && pod.stage == Stage::Available);
-        deleted.extend(outdated.map(|(ordinal, _)| *ordinal).take(room));
         Next {
             made: self.missing(pods),
             deleted,
         }
     }
 
-    /// Nobody has to be waited for.
-    fn goes_at_once(&self, ordinal: i32, pod: Seen) -> bool {
-        let surplus = !self.wanted.contains(&ordinal);
-        match pod.stage {
-            Stage::Leaving { .. } => false,
-            Stage::Ended { due } => due || surplus,
-            Stage::Unready => surplus || (pod.outdated && self.updated.contains(&ordinal)),
-            Stage::Ready | Stage::Available => surplus && !self.ordered,
-        }
+    /// Returns the pods outside the wanted ordinals, the highest first.
+    fn surplus(&self, pods: &BTreeMap<i32, Seen>) -> impl Iterator<Item = (i32, Stage)> {
+        let surplus = pods
+            .iter()
+            .rev()
+            .filter(|(ordinal, _)| !self.wanted.contains(ordinal));
+        surplus.map(|(ordinal, pod)| (*ordinal, pod.stage))
     }
 
-    /// The next of those that are too many and serve, once the one before has gone.
-    fn highest_surplus(&self, pods: &BTreeMap<i32, Seen>) -> Option<i32> {
-        let surplus = || pods.iter().filter(|(ordinal, _)| !self.wanted.contains(ordinal));
-        if surplus().any(|(_, pod)| pod.stage == Stage::Leaving { served: true }) {
+    /// Returns the highest surplus pod if it is available, or if it is the only unready one (processCondemned).
+    fn next_surplus(&self, pods: &BTreeMap<i32, Seen>) -> Option<i32> {
+        if self.surplus(pods).any(|(_, stage)| stage == Stage::Leaving) {
             return None;
         }
-        let mut serving = surplus().filter(|(_, pod)| matches!(pod.stage, Stage::Ready | Stage::Available));
-        serving.next_back().map(|(ordinal, _)| *ordinal)
+        let is_unready = |stage| matches!(stage, Stage::Starting | Stage::Unready);
+        let mut running = self.surplus(pods).filter(|(_, stage)| is_running(*stage));
+        let (highest, stage) = running.next()?;
+        let is_only_unready = is_unready(stage) && !running.any(|(_, lower)| is_unready(lower));
+        (stage == Stage::Available || is_only_unready).then_some(highest)
+    }
+
+    /// Returns the outdated pods that were never ready and are replaced now.
+    fn never_ready(&self, pods: &BTreeMap<i32, Seen>) -> impl Iterator<Item = i32> {
+        let terminating = pods.values().filter(|pod| pod.stage == Stage::Leaving).count();
+        let limit = match self.ordered {
+            true => self.unavailable_max.saturating_sub(terminating),
+            false => usize::MAX,
+        };
+        let updated = pods.range(self.updated.clone()).rev();
+        let never_ready = updated.filter(|(_, pod)| pod.outdated && pod.stage == Stage::Starting);
+        never_ready.map(|(ordinal, _)| *ordinal).take(limit)
+    }
+
+    /// Returns the outdated pods whose turn has come, from the highest ordinal down.
+    fn rollout(&self, pods: &BTreeMap<i32, Seen>, unavailable: usize) -> Vec<i32> {
+        let mut room = self.unavailable_max.saturating_sub(unavailable);
+        let mut deleted = Vec::new();
+        // Higher ordinals that are being replaced, or are not available for another reason.
+        let mut in_progress = 0;
+        let mut previous = self.updated.end;
+        for (&ordinal, pod) in pods.range(self.updated.clone()).rev() {
+            in_progress += (ordinal + 1..previous).len(); // missing pods
+            previous = ordinal;
+            if in_progress >= self.unavailable_max {
+                break;
+            }
+            match (pod.stage, pod.outdated) {
+                (Stage::Available, false) => continue,
+                (Stage::Available, true) if room == 0 => break,
+                (Stage::Available, true) => {
+                    room -= 1;
+                    deleted.push(ordinal);
+                }
+                // It counts as unavailable already.
+                (Stage::Unready, true) => deleted.push(ordinal),
+                _ => {}
+            }
+            in_progress += 1;
+        }
+        deleted
     }
 
     fn missing(&self, pods: &BTreeMap<i32, Seen>) -> Vec<i32> {
@@ -114,6 +166,10 @@ impl Rules {
         }
         missing
     }
+}
+
+fn is_running(stage: Stage) -> bool {
+    !matches!(stage, Stage::Leaving | Stage::Ended { .. })
 }
 
 #[cfg(test)]

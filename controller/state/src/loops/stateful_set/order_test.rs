@@ -86,15 +86,11 @@ impl World {
         }
         for ordinal in &next.deleted {
             let pod = self.pods.get_mut(ordinal).expect("it is there");
-            assert!(
-                !matches!(pod.stage, Stage::Leaving { .. }),
-                "{ordinal} goes already"
-            );
+            assert!(!matches!(pod.stage, Stage::Leaving), "{ordinal} goes already");
             let is_wanted = pod.revision == self.revision && self.rules.wanted.contains(ordinal);
             let ended = matches!(pod.stage, Stage::Ended { .. });
             assert!(ended || !is_wanted, "{ordinal} is as it should be");
-            let served = matches!(pod.stage, Stage::Ready | Stage::Available);
-            pod.stage = Stage::Leaving { served };
+            pod.stage = Stage::Leaving;
         }
         let after = available(&self.pods);
         let least = self.rules.wanted.len().saturating_sub(self.rules.unavailable_max);
@@ -102,7 +98,7 @@ impl World {
         for ordinal in &next.made {
             let pod = Pod {
                 revision: self.revision,
-                stage: Stage::Unready,
+                stage: Stage::Starting,
             };
             assert_eq!(self.pods.insert(*ordinal, pod), None, "two of {ordinal}");
         }
@@ -114,14 +110,17 @@ impl World {
             return;
         };
         pod.stage = match pod.stage {
-            Stage::Leaving { .. } => {
+            Stage::Leaving => {
                 let ordinal = *ordinal;
                 self.pods.remove(&ordinal);
                 return;
             }
             Stage::Ended { .. } => Stage::Ended { due: true },
-            Stage::Unready if pod.revision % 2 == 1 => Stage::Unready,
-            Stage::Unready => Stage::Ready,
+            // Two surplus pods that never become ready halt an ordered scale-down for good, as in Kubernetes.
+            Stage::Starting if pod.revision % 2 == 1 && self.rules.wanted.contains(ordinal) => {
+                Stage::Starting
+            }
+            Stage::Starting | Stage::Unready => Stage::Ready,
             Stage::Ready | Stage::Available => Stage::Available,
         };
     }
@@ -131,7 +130,7 @@ impl World {
             Incident::Goes(place) => self.goes(*place),
             Incident::Falls(place, stage) => {
                 if let Some(pod) = self.pods.values_mut().nth(*place)
-                    && !matches!(pod.stage, Stage::Leaving { .. })
+                    && !matches!(pod.stage, Stage::Leaving)
                 {
                     pod.stage = *stage;
                 }
@@ -185,32 +184,56 @@ fn rules(count: i32, partition: i32) -> Rules {
 }
 
 #[test]
-fn what_is_outdated_and_not_ready_goes_before_anybody_is_waited_for() {
-    use Stage::{Available, Unready};
+fn rollout_replaces_out_of_turn_only_pods_that_were_never_ready() {
+    use Stage::{Available, Starting, Unready};
     let pods = |last| BTreeMap::from([(0, seen(Available, true)), (1, seen(Available, true)), (2, last)]);
     let next = |pods, partition| rules(3, partition).next(&pods).deleted;
-    assert_eq!(next(pods(seen(Unready, true)), 0), [2]);
+    assert_eq!(next(pods(seen(Starting, true)), 0), [2]);
+    assert_eq!(next(pods(seen(Unready, true)), 0), [0; 0], "it was ready before");
     assert_eq!(
-        next(pods(seen(Unready, true)), 3),
+        next(pods(seen(Starting, true)), 3),
         [0; 0],
-        "below the partition it stays"
+        "it is below the partition"
     );
-    assert_eq!(next(pods(seen(Unready, false)), 0), [0; 0], "it is waited for");
+    assert_eq!(next(pods(seen(Starting, false)), 0), [0; 0], "it is up to date");
     assert_eq!(next(pods(seen(Available, false)), 0), [1]);
+    let all_starting = (0..3).map(|ordinal| (ordinal, seen(Starting, true)));
+    assert_eq!(next(all_starting.collect(), 0), [2], "one at a time");
 }
 
 #[test]
-fn those_that_serve_go_one_by_one_and_others_at_once() {
-    use Stage::{Available, Leaving, Unready};
-    let good = seen(Available, false);
-    let next = |last: [Stage; 3]| {
-        let surplus = (1..)
-            .zip(last)
-            .map(|(ordinal, stage)| (ordinal, seen(stage, false)));
-        rules(1, 0).next(&surplus.chain([(0, good)]).collect()).deleted
+fn parallel_rollout_replaces_unready_pods_one_at_a_time_from_the_highest() {
+    use Stage::{Available, Starting, Unready};
+    let parallel = Rules {
+        ordered: false,
+        ..rules(3, 0)
     };
-    assert_eq!(next([Available; 3]), [3]);
-    assert_eq!(next([Available, Available, Leaving { served: true }]), [0; 0]);
-    assert_eq!(next([Available, Available, Leaving { served: false }]), [2]);
-    assert_eq!(next([Unready, Available, Leaving { served: true }]), [1]);
+    let old = seen(Unready, true);
+    let next = |last| {
+        parallel
+            .next(&BTreeMap::from([(0, old), (1, old), (2, last)]))
+            .deleted
+    };
+    assert_eq!(next(old), [2]);
+    assert_eq!(next(seen(Starting, false)), [0; 0]);
+    assert_eq!(next(seen(Available, false)), [1]);
+}
+
+/// Kubernetes, pkg/controller/statefulset/stateful_set_control.go, processReplica and processCondemned.
+#[test]
+fn ordered_scale_down_deletes_one_pod_at_a_time_and_halts_at_a_lower_unready_pod() {
+    use Stage::{Available, Leaving, Unready};
+    let next = |stages: [Stage; 4]| {
+        let pods = (0..)
+            .zip(stages)
+            .map(|(ordinal, stage)| (ordinal, seen(stage, true)));
+        rules(1, 0).next(&pods.collect()).deleted
+    };
+    assert_eq!(next([Available; 4]), [3], "the rollout waits for the scale-down");
+    assert_eq!(next([Available, Available, Available, Leaving]), [0; 0]);
+    assert_eq!(next([Available, Available, Available, Unready]), [3]);
+    assert_eq!(next([Available, Unready, Available, Available]), [3]);
+    assert_eq!(next([Available, Unready, Available, Unready]), [0; 0]);
+    assert_eq!(next([Unready, Available, Available, Available]), [0; 0]);
+    assert_eq!(next([Unready; 4]), [0; 0]);
 }
