@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 
 use model::Kind;
 use model::indexes::Indexes;
-use model::kinds::job::replaces_ended;
+use model::kinds::job::{CONTROLLER_UID, replaces_ended};
 use model::name::GENERATED_PREFIX_MAX;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{GiveUp, NewPod, Precondition, Remove};
-use proto::v1::{Condition, Job, JobSpec, JobStatus, ObjectMeta};
+use proto::v1::{Condition, Job, JobSpec, JobStatus, LabelSelector, ObjectMeta};
 
-use super::replica_set::{Taker, allowed, create, failing, order, pods};
+use super::replica_set::{Taker, active_pods, allowed, create, failing, order, unfinished_pods};
 use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
 use crate::event::{Notice, Subject};
 use crate::key::ObjectKey;
@@ -97,7 +97,7 @@ impl Turn<'_> {
         if let Some(ended) = ended {
             return self.expire(look, ended);
         }
-        if self.spec.manual_selector && !job::is_indexed(self.spec) && self.adopt(look) {
+        if self.adopt(look) {
             return; // they are counted when they are its own
         }
         let counts = self.counts();
@@ -155,16 +155,31 @@ impl Turn<'_> {
         counts
     }
 
-    /// Takes pods that nobody manages, and lets go of its own, by the selector that somebody has written.
+    /// Adopts orphans that match the selector and releases pods that no longer match (Kubernetes, pkg/controller/job/job_controller.go,
+    /// getPodsForJob). Returns whether the set of pods changes.
     fn adopt(&self, look: &mut Look) -> bool {
+        let generated = LabelSelector {
+            match_labels: [(CONTROLLER_UID.to_owned(), self.meta.uid.clone())].into(),
+            ..LabelSelector::default()
+        };
+        let template = job::template(self.job);
         let taker = Taker {
             view: self.view,
             key: self.key,
             meta: self.meta,
-            selector: self.spec.selector.as_ref(),
-            template: self.spec.template.as_ref(),
+            selector: match self.spec.manual_selector {
+                true => self.spec.selector.as_ref(),
+                false => Some(&generated),
+            },
+            template: Some(&template),
         };
-        let adopted = taker.adopt(look);
+        // An Indexed Job counts by index, and two pods must not work on the same one.
+        let is_usable = |pod: &PodRecord| {
+            let is_free =
+                |index| active_pods(self.view.state, &self.meta.uid).all(|(_, own)| own.index != Some(index));
+            !job::is_indexed(self.spec) || pod.index.is_some_and(is_free)
+        };
+        let adopted = taker.adopt_if(look, is_usable);
         taker.release(look) || adopted
     }
 
@@ -254,7 +269,7 @@ impl Turn<'_> {
         if spec.is_none_or(|spec| spec.restart_policy != "OnFailure") {
             return false;
         }
-        let active = pods(self.view.state, &self.meta.uid).filter(|(_, pod)| pod.active());
+        let active = active_pods(self.view.state, &self.meta.uid);
         let restarts = active.map(|(_, pod)| i64::from(pod.status.restarts));
         restarts.sum::<i64>() >= i64::from(job::backoff_limit(self.spec).max(1))
     }
@@ -288,7 +303,7 @@ impl Turn<'_> {
             return 0;
         }
         let end = self.spec.completions.unwrap_or(0);
-        let active = pods(self.view.state, &self.meta.uid).filter(|(_, pod)| pod.active());
+        let active = active_pods(self.view.state, &self.meta.uid);
         let beyond = active.filter(|(_, pod)| pod.index.is_some_and(|index| index >= end));
         i32::try_from(beyond.count()).unwrap_or(i32::MAX)
     }
@@ -309,7 +324,8 @@ impl Turn<'_> {
     /// leader makes nothing twice.
     fn create_indexed(&self, look: &mut Look, status: &JobStatus, missing: usize) {
         let state = self.view.state;
-        let there = pods(state, &self.meta.uid).filter(|(_, pod)| job::has_its_place(Some(self.spec), pod));
+        let there = unfinished_pods(state, &self.meta.uid)
+            .filter(|(_, pod)| job::has_its_place(Some(self.spec), pod));
         let taken: BTreeSet<i32> = there.filter_map(|(_, pod)| pod.index).collect();
         let most = missing.min(OPERATIONS_MAX);
         let (due, again) = job::due(self.spec, status, &taken, most, self.view.now);
@@ -348,7 +364,7 @@ impl Turn<'_> {
     /// said about why (kubernetes/kubernetes#74848).
     fn give_up(&self, look: &mut Look, (reason, message): (&str, &str)) {
         let state = self.view.state;
-        let active = pods(state, &self.meta.uid).filter(|(_, pod)| pod.active() && !pod.status.given_up);
+        let active = active_pods(state, &self.meta.uid).filter(|(_, pod)| !pod.status.given_up);
         let active: Vec<_> = active.take(OPERATIONS_MAX).collect();
         for pods in active.chunks(BATCH_MAX) {
             let (kept, gone): (Vec<_>, Vec<_>) = pods.iter().partition(|(_, pod)| state.keeps_given_up(pod));
@@ -394,7 +410,7 @@ impl Turn<'_> {
         if count == 0 || !job::is_indexed(self.spec) {
             return victims::of(self.view, self.meta, count);
         }
-        let active = pods(self.view.state, &self.meta.uid).filter(|(_, pod)| pod.active());
+        let active = active_pods(self.view.state, &self.meta.uid);
         let mut active: Vec<_> = active.collect();
         active.sort_by_key(|(key, pod)| (Reverse(pod.index), *key));
         active.truncate(count);
