@@ -1,24 +1,55 @@
-//! The wall clock, for what people read, for plans and for certificates: times come into the deciding parts as values.
+//! The controller's time, for timestamps, reconcilers, tokens and certificates. Pure code receives it as a value.
+//!
+//! It is the machine's wall clock, protected against jumps. A leader that followed a jump ahead would reject the certificates of healthy
+//! nodes, evict their pods, and run deadlines and CronJobs early. So after a jump the time continues by the monotonic clock, until
+//! [`guard()`] finds that the rest of the cluster has jumped too.
+
+mod guard;
+
+pub(crate) use guard::{Reading, guard};
 
 use std::time::Duration;
-#[cfg(not(test))]
-use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Since 1970.
-#[cfg(not(test))]
-pub(crate) fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
-}
+use rustls::pki_types::UnixTime;
+use rustls::time_provider::TimeProvider;
 
-/// Since 1970; in a simulation by the clock of the member that runs.
 #[cfg(test)]
+use crate::simulated::{now as wall, set_steady_ms as set, steady_ms};
+#[cfg(not(test))]
+use machine::{set, steady_ms, wall};
+
+/// The time follows smaller steps of the wall clock at once, and clocks that differ by less agree. Synchronized clocks are far closer.
+const JUMP_MS_MAX: u64 = 5_000;
+
+/// Returns the time since 1970.
 pub(crate) fn now() -> Duration {
-    crate::simulated::now()
+    let wall = wall();
+    match steady_ms() {
+        Some(steady) if steady.abs_diff(millis(wall)) > JUMP_MS_MAX => {
+            Duration::from_millis(steady.max(0).unsigned_abs())
+        }
+        _ => wall,
+    }
 }
 
-/// Milliseconds since 1970.
+/// Returns the time in milliseconds since 1970.
 pub(crate) fn now_ms() -> i64 {
-    i64::try_from(now().as_millis()).unwrap_or(i64::MAX)
+    millis(now())
+}
+
+/// Returns the machine's uncorrected wall clock, in milliseconds since 1970.
+pub(crate) fn wall_ms() -> i64 {
+    millis(wall())
+}
+
+/// Makes rustls validate certificates by [`now`].
+#[derive(Debug)]
+pub(crate) struct TlsClock;
+
+impl TimeProvider for TlsClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(now()))
+    }
 }
 
 /// As people and programs read it: `2026-01-31T10:00:00.5Z`.
@@ -32,5 +63,38 @@ pub(crate) fn timestamp(now_ms: i64) -> proto::Timestamp {
     proto::Timestamp {
         seconds: now_ms.div_euclid(1000),
         nanos,
+    }
+}
+
+fn millis(time: Duration) -> i64 {
+    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// The machine's clocks. Tests replace them with `simulated`.
+#[cfg(not(test))]
+mod machine {
+    use std::sync::LazyLock;
+    use std::sync::atomic::{AtomicI64, Ordering};
+    use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+    use super::millis;
+
+    const UNSET: i64 = i64::MIN;
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    /// The controller's time at [`ORIGIN`], in milliseconds since 1970.
+    static ORIGIN_MS: AtomicI64 = AtomicI64::new(UNSET);
+
+    pub(super) fn wall() -> Duration {
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    }
+
+    /// Returns the time that was last set, advanced by the monotonic clock.
+    pub(super) fn steady_ms() -> Option<i64> {
+        let origin = ORIGIN_MS.load(Ordering::Relaxed);
+        (origin != UNSET).then(|| origin.saturating_add(millis(ORIGIN.elapsed())))
+    }
+
+    pub(super) fn set(now_ms: i64) {
+        ORIGIN_MS.store(now_ms.saturating_sub(millis(ORIGIN.elapsed())), Ordering::Relaxed);
     }
 }

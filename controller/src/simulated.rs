@@ -24,6 +24,8 @@ struct World {
     random: Random,
     /// By how many milliseconds the wall clock of a host is wrong.
     wrong_ms: BTreeMap<u64, i64>,
+    /// The time that each host's controller last set, and when.
+    steady: BTreeMap<u64, (Instant, i64)>,
     /// How long a thread of a host works at most.
     busy: BTreeMap<u64, Duration>,
 }
@@ -69,6 +71,7 @@ pub(crate) fn enter(seed: u64) -> Entered {
         began: Instant::now(),
         random: Random::new(seed),
         wrong_ms: BTreeMap::new(),
+        steady: BTreeMap::new(),
         busy: BTreeMap::new(),
     };
     WORLD.set(Some(world));
@@ -126,6 +129,23 @@ pub(crate) fn now() -> Duration {
             }
         }
     })
+}
+
+/// Returns the time that the running host last set, advanced by the monotonic clock; `None` outside a simulation.
+pub(crate) fn steady_ms() -> Option<i64> {
+    WORLD.with_borrow(|world| {
+        let (at, time) = world.as_ref()?.steady.get(&host())?;
+        Some(time + i64::try_from(at.elapsed().as_millis()).ok()?)
+    })
+}
+
+/// Sets the time that [`steady_ms`] counts from.
+pub(crate) fn set_steady_ms(now_ms: i64) {
+    WORLD.with_borrow_mut(|world| {
+        if let Some(world) = world {
+            world.steady.insert(host(), (Instant::now(), now_ms));
+        }
+    });
 }
 
 /// Of the world's own sequence.

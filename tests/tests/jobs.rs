@@ -1,5 +1,6 @@
 //! Work that ends: what of it failed can be read afterwards, and each piece of it is done once.
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -159,4 +160,110 @@ spec:
         std::fs::read_to_string(&ran).expect("the pieces").lines().count(),
         pieces
     );
+}
+
+#[test]
+fn job_readopts_its_pod_and_counts_pods_that_the_garbage_collector_deletes() {
+    let name = "job_readopts_its_pod_and_counts_pods_that_the_garbage_collector_deletes";
+    if !can_run(name, &["ip", "nft"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.stop("controller-1");
+    let output = cluster.bring_up_with(&[("BULKHEAD_TERMINATED_POD_GC_THRESHOLD", "3")]);
+    assert_eq!(output.code, 0, "{output:?}");
+    cluster.apply(&job("long", "Never", "", "sleep 3600"));
+    let pods = cluster.all_ready("job-name=long", 1, MINUTE);
+    let pod = format!("pod/{}", text(&pods[0], "/metadata/name"));
+    cluster.ok(&[
+        "patch",
+        &pod,
+        "--type",
+        "merge",
+        "-p",
+        r#"{"metadata": {"ownerReferences": null}}"#,
+    ]);
+    wait_for("the pod's adoption", MINUTE / 4, || {
+        (cluster.get(&pod)["metadata"]["ownerReferences"][0]["name"] == "long").then_some(())
+    });
+    assert_eq!(cluster.list("pods", "job-name=long").len(), 1);
+
+    cluster.apply(&job("many", "Never", "completions: 12\n  parallelism: 4", "true"));
+    assert_eq!(end(&cluster, "many"), "CompletionsReached");
+    wait_for("3 finished pods", MINUTE / 4, || {
+        (cluster.list("pods", "job-name=many").len() == 3).then_some(())
+    });
+    let status = &cluster.get("job/many")["status"];
+    assert_eq!(
+        (
+            status["succeeded"].as_u64(),
+            status["failed"].as_u64().unwrap_or(0)
+        ),
+        (Some(12), 0)
+    );
+}
+
+/// Restarts the controllers under libfaketime, each with a file that holds the offset of its wall clock.
+fn fake_clocks(cluster: &Cluster, library: &str) {
+    let controllers = cluster
+        .processes()
+        .into_iter()
+        .filter(|process| process.role == "controller");
+    for controller in controllers {
+        let offset = cluster.manifest(&controller.name, "+0");
+        cluster.stop(&controller.name);
+        let output = cluster.bring_up_with(&[
+            ("LD_PRELOAD", library),
+            ("FAKETIME_TIMESTAMP_FILE", &offset.display().to_string()),
+            ("FAKETIME_NO_CACHE", "1"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ]);
+        assert_eq!(output.code, 0, "{output:?}");
+    }
+}
+
+#[test]
+fn leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early() {
+    let name = "leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early";
+    let library = format!(
+        "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
+        std::env::consts::ARCH
+    );
+    if !can_run(name, &["ip", "nft"])
+        || !(Path::new(&library).exists() || machine::skip(name, "needs libfaketime"))
+    {
+        return;
+    }
+    let cluster = Cluster::up(3, 2);
+    fake_clocks(&cluster, &library);
+    // The Job outlasts a lease of 6 s, and the jump passes its deadline, the CronJob's next time and the nodes' certificates.
+    let words = [
+        "create",
+        "cronjob",
+        "daily",
+        "--image",
+        "hello:1",
+        "--schedule",
+        "@every 24h",
+        "--",
+        "true",
+    ];
+    cluster.ok(&words);
+    cluster.apply(&job("witness", "Never", "activeDeadlineSeconds: 3600", "sleep 9"));
+    cluster.all_ready("job-name=witness", 1, MINUTE);
+    let readiness = || -> Vec<Value> {
+        let nodes = cluster.list("nodes", "");
+        let conditions = nodes
+            .iter()
+            .flat_map(|node| node["status"]["conditions"].as_array())
+            .flatten();
+        conditions.filter(|it| it["type"] == "Ready").cloned().collect()
+    };
+    let before = readiness();
+    let offset = cluster.manifest("offset", "+2d");
+    std::fs::rename(offset, cluster.directory().join(cluster.leader())).expect("the offset's file");
+
+    assert_eq!(end(&cluster, "witness"), "CompletionsReached");
+    assert_eq!(readiness(), before);
+    assert_eq!(cluster.list("jobs", "").len(), 1, "the CronJob ran early");
 }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::calls::Call;
+use crate::clock::Reading;
 use crate::status::Reports;
 
 /// Calls that wait to be told to one agent; it takes them faster than people make them.
@@ -90,6 +91,8 @@ struct Entry {
     calls: HashMap<String, oneshot::Sender<Call>>,
     /// What its node used when the agent said so last.
     usage: Option<(Instant, Usage)>,
+    /// The node's wall clock at its last heartbeat.
+    clock: Option<Reading>,
 }
 
 /// What a session hears from the rest of the member.
@@ -106,6 +109,11 @@ impl Inbox {
     /// The agent has reached this revision.
     pub(super) fn reached(&self, revision: u64) {
         self.place.reached(revision);
+    }
+
+    /// Records the node's wall clock from a heartbeat.
+    pub(super) fn record_clock(&self, wall_ms: i64) {
+        self.place.change(|entry| entry.clock = Reading::new(wall_ms));
     }
 
     /// The node and its pods use this.
@@ -143,6 +151,13 @@ impl Sessions {
     /// How many there are.
     pub(crate) fn count(&self) -> usize {
         self.inner().open.len()
+    }
+
+    /// Returns the current wall clocks of the nodes that report theirs, in milliseconds since 1970.
+    pub(crate) fn clocks(&self) -> Vec<i64> {
+        let inner = self.inner();
+        let readings = inner.open.values().filter_map(|entry| entry.clock);
+        readings.map(Reading::now_ms).collect()
     }
 
     /// The least that a node with a session here has reached; none without sessions.
@@ -208,6 +223,7 @@ impl Sessions {
             end,
             calls: HashMap::new(),
             usage: None,
+            clock: None,
         };
         self.reports.enter(node);
         self.moved.notify_one();

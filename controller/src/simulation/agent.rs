@@ -239,7 +239,8 @@ impl Agent {
                     sequence += 1;
                     all = sequence % REPORT_ALL == 0;
                     sent.insert(sequence, Instant::now());
-                    if let Err(why) = say(&up, Up::Heartbeat(Heartbeat { sequence })) {
+                    let wall_clock_ms = crate::clock::wall_ms();
+                    if let Err(why) = say(&up, Up::Heartbeat(Heartbeat { sequence, wall_clock_ms })) {
                         return why;
                     }
                 }

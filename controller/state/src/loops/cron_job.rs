@@ -24,6 +24,8 @@ use crate::{conditions, identity};
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// A clock that is set back by less shows again what has been (cron(8): "less than 3 hours"); by more, it was wrong before.
 const SET_BACK_SECONDS_MAX: i64 = 3 * 3600;
+/// The clocks of two controllers may differ by this much without one of them being wrong.
+const CLOCK_SKEW_SECONDS_MAX: i64 = 30;
 /// So many of the newest Jobs are told as active; nobody reads more, and status is replicated.
 const ACTIVE_MAX: usize = 100;
 
@@ -94,6 +96,8 @@ impl Turn<'_> {
             let made = ObjectKey::new(Kind::Job, self.key.namespace(), &meta.name);
             status.last_schedule_time = Some(timestamp(time * 1000));
             match self.view.state.records.get(&made) {
+                // This time ran before the clock was set back.
+                Some(_) if jobs.iter().any(|job| *job.key == made) => {}
                 // Somebody has made one of this name: that time is had.
                 Some(_) => {
                     let message = format!("{} is there already and is not its own", made.name());
@@ -167,14 +171,31 @@ impl Turn<'_> {
             status.counts_from = Some(now);
         }
         status.counts_for = counts_for;
-        let is_to_come = |time: &proto::Timestamp| time.seconds > self.now + SET_BACK_SECONDS_MAX;
-        if status.last_schedule_time.as_ref().is_some_and(is_to_come)
-            || status.counts_from.as_ref().is_some_and(is_to_come)
+        let marks = [status.last_schedule_time, status.counts_from];
+        if marks
+            .into_iter()
+            .flatten()
+            .any(|mark| self.is_from_wrong_clock(mark.seconds))
         {
             status.last_schedule_time = None;
             status.counts_from = Some(now);
         }
         status
+    }
+
+    /// Whether a time in the status was written by a clock that ran ahead, and would suppress runs until it is reached.
+    /// A time that suppresses only its own run stays, so a daily Job does not run twice when the clock is set back.
+    fn is_from_wrong_clock(&self, time: i64) -> bool {
+        if time <= self.now + CLOCK_SKEW_SECONDS_MAX {
+            return false;
+        }
+        // Validation has accepted both.
+        let schedule = Schedule::parse(&self.spec.schedule).ok();
+        let zone = schedule::zone(&self.spec.time_zone).ok();
+        let next = schedule
+            .zip(zone)
+            .and_then(|(schedule, zone)| schedule.next(self.now, &zone));
+        time > self.now + SET_BACK_SECONDS_MAX || next.is_some_and(|next| next < time)
     }
 
     /// The time for which a Job is to come now, and how its zone shows it.
@@ -263,7 +284,10 @@ impl Turn<'_> {
             ("Failed", self.spec.failed_jobs_history_limit.unwrap_or(FAILED)),
         ] {
             let ended = jobs.iter().filter(|job| job.ended == Some(end) && !job.is_going);
-            let ended: Vec<&Made> = ended.collect();
+            let mut ended: Vec<&Made> = ended.collect();
+            // A Job that a fast clock created would otherwise displace the history of later runs.
+            let latest = (self.now + CLOCK_SKEW_SECONDS_MAX) * 1000;
+            ended.sort_by_key(|job| millis(job.meta.creation_timestamp.as_ref()) <= latest);
             let surplus = ended.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
             self.delete(look, &ended[..surplus], "Background");
         }

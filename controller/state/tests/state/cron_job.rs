@@ -223,6 +223,22 @@ fn a_clock_that_was_wrong_holds_nothing_up_and_one_that_is_corrected_repeats_not
 }
 
 #[test]
+fn schedule_resumes_at_once_when_a_clock_that_ran_ahead_is_corrected() {
+    let mut leader = begun(CronJobSpec {
+        successful_jobs_history_limit: Some(1),
+        ..spec("*/10 * * * *")
+    });
+    leader.now = BEGIN + 2 * HOUR;
+    now(&mut leader);
+    end(&mut leader, 120, "Complete");
+    leader.now = BEGIN + MINUTE;
+    until(&mut leader, BEGIN + 10 * MINUTE);
+    assert_eq!(minutes(&leader), [10, 120]);
+    end(&mut leader, 10, "Complete");
+    assert_eq!(minutes(&leader), [10], "the history keeps the run that came last");
+}
+
+#[test]
 fn a_nightly_one_comes_once_in_the_nights_in_which_clocks_are_set() {
     const DAY: i64 = 24 * HOUR;
     // Berlin skips 02:00 to 03:00 on 29 March 2026, and has it twice on 25 October. Times are of UTC.
