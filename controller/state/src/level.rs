@@ -82,6 +82,8 @@ pub(crate) const RESIZE: u32 = 12;
 const RULES: u32 = 12;
 /// The level of what a node's status says of its images.
 pub const IMAGES: u32 = 14;
+/// From this level on, `metadata.generation` rises when the deletion of an object begins.
+pub(crate) const GENERATION_ON_DELETION: u32 = 16;
 /// The level of pods that are made with their node.
 pub(crate) const BORN_BOUND: u32 = 15;
 /// From this level on a node's status has its certificate's expiry time, and a node's revocation outlasts the renewal window.

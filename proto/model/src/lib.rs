@@ -21,6 +21,7 @@ pub mod extended;
 pub mod huge_pages;
 pub mod image;
 pub mod indexes;
+pub mod json_size;
 pub mod jsonpath;
 mod kind;
 pub mod kinds;

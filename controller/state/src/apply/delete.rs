@@ -115,6 +115,7 @@ impl Trial {
         let mut ending = pod.clone();
         if ending.deleted.is_none() {
             ending.deleted = Some(self.time);
+            ending.generation = self.generation_when_deleted(ending.generation);
             ending.turned_revision = self.state.revision + 1;
         }
         ending.grace = Some(grace);
@@ -140,13 +141,23 @@ impl Trial {
         }
         let mut object = record.object(key);
         let meta = object::meta_mut(&mut object);
-        meta.deletion_timestamp.get_or_insert(self.time);
+        if meta.deletion_timestamp.is_none() {
+            meta.deletion_timestamp = Some(self.time);
+            meta.generation = self.generation_when_deleted(meta.generation);
+        }
         meta.deletion_grace_period_seconds = Some(0);
         meta.finalizers = finalizers;
         if let Some(Any::Namespace(namespace)) = &mut object.object {
             "Terminating".clone_into(&mut namespace.status.get_or_insert_default().phase);
         }
         self.store(key.clone(), object);
+    }
+
+    /// Operators that react only to new generations must notice a deletion (Kubernetes,
+    /// apiserver/pkg/registry/generic/registry/store.go, `markAsDeleting`). Kinds without a generation keep 0.
+    fn generation_when_deleted(&self, generation: i32) -> i32 {
+        let rises = generation > 0 && self.state.level() >= level::GENERATION_ON_DELETION;
+        generation.saturating_add(i32::from(rises))
     }
 
     /// Takes an owner off everything that it owns.
@@ -206,7 +217,10 @@ impl Trial {
             Record::Whole(_) if key.kind == Kind::PersistentVolume => self.remove_volume(key, &record)?,
             Record::Pod(pod) if !pod.template.finalizers().is_empty() => {
                 let mut ending = pod.as_ref().clone();
-                ending.deleted.get_or_insert(self.time);
+                if ending.deleted.is_none() {
+                    ending.deleted = Some(self.time);
+                    ending.generation = self.generation_when_deleted(ending.generation);
+                }
                 ending.grace = Some(0);
                 self.finish_pod(key, pod, ending);
             }
