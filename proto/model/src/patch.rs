@@ -7,16 +7,16 @@
 //! | json | RFC 6902: a list of operations |
 
 mod implied;
+mod json;
+mod strategic;
 
 pub use implied::{Adjustment, renew_defaults};
+pub use json::OPERATIONS_MAX;
 
-use std::collections::HashMap;
-
-use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use proto::v1::Object;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::merge::keys;
+use crate::json_size::JsonSize;
 use crate::{Kind, object, schema, write};
 
 /// How a patch is meant.
@@ -29,13 +29,6 @@ pub enum Patch {
     /// RFC 6902.
     Json,
 }
-
-/// What says of a message in a strategic patch that it is no part of the object.
-const DIRECTIVE: &str = "$patch";
-const RETAIN: &str = "$retainKeys";
-const DELETE_WORDS: &str = "$deleteFromPrimitiveList/";
-/// Says in which order the items of a list are to stand, by their keys or as words. Nearly every patch of `kubectl apply` has it.
-const ORDER: &str = "$setElementOrder/";
 
 /// Why a patch can't be carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,184 +60,19 @@ pub fn patched_json(
     how: Patch,
 ) -> Result<Value, PatchError> {
     match how {
-        Patch::Json => {
-            let steps: json_patch::Patch = serde_json::from_value(patch.clone())
-                .or_else(|cause| refuse("", format!("is no list of operations (RFC 6902): {cause}")))?;
-            json_patch::patch(&mut document, &steps).or_else(|cause| refuse("", cause.to_string()))?;
-        }
+        Patch::Json => json::apply(&mut document, patch)?,
         Patch::Merge | Patch::Strategic if !patch.is_object() => {
             return refuse("", "must be a part of the object: {\"spec\": ...}");
         }
         Patch::Merge => json_patch::merge(&mut document, patch),
         Patch::Strategic => {
             let message = kind.and_then(|kind| schema::message(&kind.message()));
-            merge(&mut document, patch, message.as_ref(), "")?;
+            strategic::apply(&mut document, patch, message.as_ref())?;
         }
     }
-    Ok(document)
-}
-
-fn merge(
-    target: &mut Value,
-    patch: &Value,
-    message: Option<&MessageDescriptor>,
-    path: &str,
-) -> Result<(), PatchError> {
-    let Value::Object(patch) = patch else {
-        *target = patch.clone();
-        return Ok(());
-    };
-    if !target.is_object() {
-        *target = Value::Object(Map::new());
-    }
-    let Value::Object(fields) = target else {
-        return Ok(()); // it is one now
-    };
-    match patch.get(DIRECTIVE).map(Value::as_str) {
-        None | Some(Some("merge")) => {}
-        Some(Some("replace")) => fields.clear(),
-        Some(Some("delete")) => {
-            fields.clear();
-            return Ok(());
-        }
-        Some(_) => return refuse(&below(path, DIRECTIVE), "must be merge, replace or delete"),
-    }
-    for (name, value) in patch {
-        let path = below(path, name);
-        if name == DIRECTIVE || name == RETAIN || name.starts_with(ORDER) {
-            continue;
-        }
-        if let Some(list) = name.strip_prefix(DELETE_WORDS) {
-            let words = value.as_array();
-            let words = words.map_or_else(|| refuse(&path, "must be a list"), Ok)?;
-            if let Some(Value::Array(there)) = fields.get_mut(list) {
-                there.retain(|word| !words.contains(word));
-            }
-            continue;
-        }
-        if name.starts_with('$') {
-            return refuse(&path, "this directive is not supported");
-        }
-        if value.is_null() {
-            fields.remove(name);
-            continue;
-        }
-        let field = message.and_then(|message| message.get_field_by_name(name));
-        let there = fields.entry(name.clone()).or_insert(Value::Null);
-        match &field {
-            Some(field) if field.is_list() => list(there, value, field, &path)?,
-            _ => merge(there, value, field.as_ref().and_then(inner).as_ref(), &path)?,
-        }
-    }
-    let orders = patch
-        .iter()
-        .filter_map(|(name, order)| Some((name, name.strip_prefix(ORDER)?, order)));
-    for (name, list, order) in orders {
-        let order = order.as_array();
-        let order = order.map_or_else(|| refuse(&below(path, name), "must be a list"), Ok)?;
-        if let Some(Value::Array(items)) = fields.get_mut(list) {
-            let field = message.and_then(|message| message.get_field_by_name(list));
-            let key = field
-                .as_ref()
-                .and_then(keys)
-                .and_then(|keys| keys.first().copied());
-            sort(items, order, key);
-        }
-    }
-    if let Some(kept) = patch.get(RETAIN) {
-        let kept = kept.as_array();
-        let kept = kept.map_or_else(|| refuse(&below(path, RETAIN), "must be a list"), Ok)?;
-        fields.retain(|name, _| kept.iter().any(|other| other == name));
-    }
-    Ok(())
-}
-
-/// The message that a field holds; none for a map, whose entries have names that the schema does not know.
-fn inner(field: &FieldDescriptor) -> Option<MessageDescriptor> {
-    let kind = field.kind();
-    kind.as_message().filter(|_| !field.is_map()).cloned()
-}
-
-fn list(target: &mut Value, patch: &Value, field: &FieldDescriptor, path: &str) -> Result<(), PatchError> {
-    let Value::Array(items) = patch else {
-        *target = patch.clone(); // whoever reads it says that it is no list
-        return Ok(());
-    };
-    let mut there = match target.take() {
-        Value::Array(there) => there,
-        _ => Vec::new(),
-    };
-    if schema::facts(field).set {
-        there.extend(
-            items
-                .iter()
-                .filter(|word| !there.contains(word))
-                .cloned()
-                .collect::<Vec<_>>(),
-        );
-        *target = Value::Array(there);
-        return Ok(());
-    }
-    // Kubernetes' lists are merged by one key, also where an apply looks at two.
-    let Some(key) = keys(field).and_then(|keys| keys.first().copied()) else {
-        *target = patch.clone();
-        return Ok(());
-    };
-    let whole = |item: &&Value| item.get(DIRECTIVE).and_then(Value::as_str) == Some("replace");
-    if items.iter().any(|item| whole(&item)) {
-        let rest = items.iter().filter(|item| !whole(item)).cloned();
-        *target = Value::Array(rest.collect());
-        return Ok(());
-    }
-    for (index, item) in items.iter().enumerate() {
-        let path = format!("{path}[{index}]");
-        let Some(own) = item.get(key) else {
-            return refuse(
-                &below(&path, key),
-                "is missing: by it the items of this list are told apart",
-            );
-        };
-        let is_it = |other: &Value| other.get(key) == Some(own);
-        if item.get(DIRECTIVE).and_then(Value::as_str) == Some("delete") {
-            there.retain(|other| !is_it(other));
-            continue;
-        }
-        let place = there.iter().position(is_it).unwrap_or_else(|| {
-            there.push(Value::Null);
-            there.len() - 1
-        });
-        merge(&mut there[place], item, inner(field).as_ref(), &path)?;
-    }
-    *target = Value::Array(there);
-    Ok(())
-}
-
-/// Puts the items that `order` names in that order, into the places that they have among the others.
-fn sort(items: &mut [Value], order: &[Value], key: Option<&str>) {
-    let own = |item: &Value| match key {
-        Some(key) => item.get(key).cloned(),
-        None => Some(item.clone()),
-    };
-    let ranks: HashMap<String, usize> = order
-        .iter()
-        .enumerate()
-        .filter_map(|(rank, item)| Some((own(item)?.to_string(), rank)))
-        .collect();
-    let rank = |item: &Value| ranks.get(&own(item)?.to_string()).copied();
-    let places: Vec<usize> = (0..items.len())
-        .filter(|place| rank(&items[*place]).is_some())
-        .collect();
-    let mut named: Vec<Value> = places.iter().map(|place| items[*place].take()).collect();
-    named.sort_by_key(rank);
-    for (place, item) in places.into_iter().zip(named) {
-        items[place] = item;
-    }
-}
-
-fn below(path: &str, name: &str) -> String {
-    match path {
-        "" => name.to_owned(),
-        path => format!("{path}.{name}"),
+    match JsonSize::of_value(&document).check() {
+        Ok(()) => Ok(document),
+        Err(cause) => refuse("", format!("the result {cause}")),
     }
 }
 
@@ -281,7 +109,7 @@ mod tests {
         });
         let patched = web(Patch::Strategic, patch).unwrap();
         assert_eq!(patched["metadata"]["labels"], json!({ "c": "d" }));
-        assert_eq!(patched["metadata"]["finalizers"], json!(["x/a", "x/b"]));
+        assert_eq!(patched["metadata"]["finalizers"], json!(["x/b", "x/a"]));
         assert_eq!(patched["spec"]["replicas"], 3);
         let containers = &pod(&patched)["containers"];
         let names: Vec<&str> = containers
@@ -353,6 +181,38 @@ mod tests {
             "containers": [{ "name": "main", "image": "web:3" }],
         } } } });
         assert_eq!(names(&web(Patch::Strategic, some).unwrap()), ["main", "side"]);
+    }
+
+    /// Each order follows from `mergeSortedSlice` in Kubernetes' strategicpatch/patch.go. A scenario compares with kubectl's own merge.
+    #[test]
+    fn patched_lists_have_the_order_that_kubernetes_gives_them() {
+        let items = |names: &str| Value::from_iter(names.chars().map(|name| json!({ "name": name })));
+        for (patched, order, expected) in [
+            ("x", None, "xabc"),
+            ("bx", None, "abxc"),
+            ("xb", None, "xabc"),
+            ("ca", None, "bca"),
+            ("x", Some("axc"), "axbc"),
+            ("", Some("ca"), "bca"),
+        ] {
+            let live = json!({ "spec": { "initContainers": items("abc") } });
+            let mut patch = json!({ "spec": { "initContainers": items(patched) } });
+            if let Some(order) = order {
+                patch["spec"]["$setElementOrder/initContainers"] = items(order);
+            }
+            let result = patched_json(live, Some(Kind::Pod), &patch, Patch::Strategic).unwrap();
+            assert_eq!(result["spec"]["initContainers"], items(expected), "{patch}");
+        }
+    }
+
+    #[test]
+    fn strategic_patch_that_revisits_a_list_is_stopped() {
+        let variable = |index: usize| json!({ "name": format!("{index:01000}") });
+        let variables = Value::from_iter((0..100).map(variable));
+        let live = json!({ "spec": { "containers": [{ "name": "a", "env": variables }] } });
+        let patch = json!({ "spec": { "containers": vec![json!({ "name": "a", "env": [] }); 400] } });
+        let error = patched_json(live, Some(Kind::Pod), &patch, Patch::Strategic).unwrap_err();
+        assert!(error.message.contains("visits more than"), "{error}");
     }
 
     #[test]

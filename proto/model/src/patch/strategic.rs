@@ -1,0 +1,280 @@
+//! Strategic merge patch (Kubernetes, apimachinery/pkg/util/strategicpatch/patch.go). Lists are merged through hash maps, so the cost is
+//! linear in their length.
+
+use std::collections::{HashMap, HashSet};
+
+use prost_reflect::{FieldDescriptor, MessageDescriptor};
+use serde_json::{Map, Value};
+
+use super::{PatchError, refuse};
+use crate::merge::keys;
+use crate::schema;
+
+/// Selects how an object or a list is patched: `merge`, `replace` or `delete`.
+const DIRECTIVE: &str = "$patch";
+const RETAIN: &str = "$retainKeys";
+const DELETE_SCALARS: &str = "$deleteFromPrimitiveList/";
+/// Sets the order of a list, by merge keys or by scalar values. Nearly every patch of `kubectl apply` has it.
+const ORDER: &str = "$setElementOrder/";
+/// Maximum number of list items and members that one patch visits. A patch can name the same item many times, and each time the lists
+/// inside that item are visited again. A patch that names each item once stays below this.
+const STEPS_MAX: usize = 1_000_000;
+/// So many bytes of a key count as one more step.
+const STEP_BYTES: usize = 64;
+
+/// Merges a patch into a document of the type `message`.
+pub(super) fn apply(
+    document: &mut Value,
+    patch: &Value,
+    message: Option<&MessageDescriptor>,
+) -> Result<(), PatchError> {
+    Merger { steps: 0 }.merge(document, patch, message, "")
+}
+
+/// The position of the first item with each key.
+type Positions = HashMap<String, usize>;
+
+struct Merger {
+    steps: usize,
+}
+
+impl Merger {
+    fn merge(
+        &mut self,
+        target: &mut Value,
+        patch: &Value,
+        message: Option<&MessageDescriptor>,
+        path: &str,
+    ) -> Result<(), PatchError> {
+        let Value::Object(patch) = patch else {
+            *target = patch.clone();
+            return Ok(());
+        };
+        let mut fields = match target.take() {
+            Value::Object(fields) => fields,
+            _ => Map::new(),
+        };
+        match patch.get(DIRECTIVE).map(Value::as_str) {
+            None | Some(Some("merge")) => self.merge_fields(&mut fields, patch, message, path)?,
+            Some(Some("replace")) => {
+                fields.clear();
+                self.merge_fields(&mut fields, patch, message, path)?;
+            }
+            Some(Some("delete")) => fields.clear(),
+            Some(_) => return refuse(&below(path, DIRECTIVE), "must be merge, replace or delete"),
+        }
+        *target = Value::Object(fields);
+        Ok(())
+    }
+
+    fn merge_fields(
+        &mut self,
+        fields: &mut Map<String, Value>,
+        patch: &Map<String, Value>,
+        message: Option<&MessageDescriptor>,
+        path: &str,
+    ) -> Result<(), PatchError> {
+        let field = |name: &str| message.and_then(|message| message.get_field_by_name(name));
+        // `$setElementOrder` needs the order that each list had before the patch.
+        let mut orders = Vec::new();
+        for (name, order) in patch {
+            let Some(list) = name.strip_prefix(ORDER) else {
+                continue;
+            };
+            let key = field(list).as_ref().and_then(merge_key);
+            let wanted = self.positions(items(order, &below(path, name))?, key)?;
+            let before = fields.get(list).and_then(Value::as_array);
+            let before = self.positions(before.map_or(&[][..], Vec::as_slice), key)?;
+            orders.push((list, key, wanted, before));
+        }
+        for (name, value) in patch {
+            let path = below(path, name);
+            if name == DIRECTIVE || name == RETAIN || name.starts_with(ORDER) {
+                continue;
+            }
+            if let Some(list) = name.strip_prefix(DELETE_SCALARS) {
+                let deleted = self.positions(items(value, &path)?, None)?;
+                if let Some(Value::Array(list)) = fields.get_mut(list) {
+                    self.remove_items(list, None, &deleted)?;
+                }
+                continue;
+            }
+            if name.starts_with('$') {
+                return refuse(&path, "this directive is not supported");
+            }
+            if value.is_null() {
+                fields.remove(name);
+                continue;
+            }
+            let target = fields.entry(name.clone()).or_insert(Value::Null);
+            match field(name) {
+                Some(field) if field.is_list() => self.merge_list(target, value, &field, &path)?,
+                field => self.merge(target, value, field.as_ref().and_then(inner).as_ref(), &path)?,
+            }
+        }
+        for (list, key, wanted, before) in orders {
+            if let Some(Value::Array(list)) = fields.get_mut(list) {
+                self.reorder(list, key, &wanted, &before)?;
+            }
+        }
+        if let Some(retained) = patch.get(RETAIN) {
+            let retained = items(retained, &below(path, RETAIN))?;
+            let retained: HashSet<&str> = retained.iter().filter_map(Value::as_str).collect();
+            self.count(fields.keys().map(|name| 1 + name.len() / STEP_BYTES).sum())?;
+            fields.retain(|name, _| retained.contains(name.as_str()));
+        }
+        Ok(())
+    }
+
+    /// Kubernetes' `mergeSlice`.
+    fn merge_list(
+        &mut self,
+        target: &mut Value,
+        patch: &Value,
+        field: &FieldDescriptor,
+        path: &str,
+    ) -> Result<(), PatchError> {
+        let key = merge_key(field);
+        let is_merged = key.is_some() || schema::facts(field).set;
+        let Some(patch_items) = patch.as_array().filter(|_| is_merged) else {
+            *target = patch.clone(); // validation rejects a value that is not a list
+            return Ok(());
+        };
+        let has = |item: &Value, directive: &str| item[DIRECTIVE] == directive;
+        if patch_items.iter().any(|item| has(item, "replace")) {
+            let plain = patch_items.iter().filter(|item| item.get(DIRECTIVE).is_none());
+            *target = plain.cloned().collect();
+            return Ok(());
+        }
+        if let Some(key) = key
+            && let Some(index) = patch_items.iter().position(|item| item.get(key).is_none())
+        {
+            let message = "is missing: it is the merge key of this list";
+            return refuse(&format!("{path}[{index}].{key}"), message);
+        }
+        let mut list = match target.take() {
+            Value::Array(list) => list,
+            _ => Vec::new(),
+        };
+        let deleted = self.positions(patch_items.iter().filter(|item| has(item, "delete")), key)?;
+        self.remove_items(&mut list, key, &deleted)?;
+        let before = self.positions(&list, key)?;
+        let (mut present, mut wanted) = (before.clone(), Positions::new());
+        let merged = patch_items.iter().enumerate();
+        for (index, item) in merged.filter(|(_, item)| !has(item, "delete")) {
+            let identity = self.identity(item, key)?;
+            wanted.entry(identity.clone()).or_insert(index);
+            let place = *present.entry(identity).or_insert_with(|| {
+                list.push(Value::Null);
+                list.len() - 1
+            });
+            let path = format!("{path}[{index}]");
+            self.merge(&mut list[place], item, inner(field).as_ref(), &path)?;
+        }
+        self.reorder(&mut list, key, &wanted, &before)?;
+        *target = Value::Array(list);
+        Ok(())
+    }
+
+    /// Kubernetes' `normalizeElementOrder`: the items in `wanted` get that order. Any other item precedes one of them only if it did so
+    /// `before`. So a new item comes as early as possible.
+    fn reorder(
+        &mut self,
+        list: &mut Vec<Value>,
+        key: Option<&str>,
+        wanted: &Positions,
+        before: &Positions,
+    ) -> Result<(), PatchError> {
+        let (mut named, mut others) = (Vec::new(), Vec::new());
+        for item in std::mem::take(list) {
+            let identity = self.identity(&item, key)?;
+            let previous = before.get(&identity).copied();
+            match wanted.get(&identity) {
+                Some(rank) => named.push((*rank, previous, item)),
+                None => others.push((previous, item)),
+            }
+        }
+        named.sort_by_key(|(rank, ..)| *rank);
+        others.sort_by_key(|(previous, _)| *previous);
+        let mut others = others.into_iter().peekable();
+        for (_, previous, item) in named {
+            let precedes = |(other, _): &(Option<usize>, Value)| other.is_some() && *other < previous;
+            list.extend(std::iter::from_fn(|| others.next_if(precedes)).map(|(_, other)| other));
+            list.push(item);
+        }
+        list.extend(others.map(|(_, other)| other));
+        Ok(())
+    }
+
+    fn remove_items(
+        &mut self,
+        list: &mut Vec<Value>,
+        key: Option<&str>,
+        removed: &Positions,
+    ) -> Result<(), PatchError> {
+        if removed.is_empty() {
+            return Ok(());
+        }
+        for item in std::mem::take(list) {
+            if !removed.contains_key(&self.identity(&item, key)?) {
+                list.push(item);
+            }
+        }
+        Ok(())
+    }
+
+    fn positions<'a>(
+        &mut self,
+        items: impl IntoIterator<Item = &'a Value>,
+        key: Option<&str>,
+    ) -> Result<Positions, PatchError> {
+        let mut positions = Positions::new();
+        for (index, item) in items.into_iter().enumerate() {
+            positions.entry(self.identity(item, key)?).or_insert(index);
+        }
+        Ok(positions)
+    }
+
+    /// Returns the merge key of an item, or the whole item in a list without one, as JSON text.
+    fn identity(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
+        let identity = key.map_or(item, |key| &item[key]).to_string();
+        self.count(1 + identity.len() / STEP_BYTES)?;
+        Ok(identity)
+    }
+
+    fn count(&mut self, steps: usize) -> Result<(), PatchError> {
+        self.steps += steps;
+        match self.steps > STEPS_MAX {
+            true => refuse(
+                "",
+                format!("visits more than {STEPS_MAX} list items; name each item only once"),
+            ),
+            false => Ok(()),
+        }
+    }
+}
+
+/// A strategic merge uses one key, even where server-side apply uses two.
+fn merge_key(field: &FieldDescriptor) -> Option<&'static str> {
+    keys(field)?.first().copied()
+}
+
+/// Returns the message type of a field. A map has none, because the schema does not know its keys.
+fn inner(field: &FieldDescriptor) -> Option<MessageDescriptor> {
+    let kind = field.kind();
+    kind.as_message().filter(|_| !field.is_map()).cloned()
+}
+
+fn items<'a>(directive: &'a Value, path: &str) -> Result<&'a [Value], PatchError> {
+    match directive {
+        Value::Array(items) => Ok(items),
+        _ => refuse(path, "must be a list"),
+    }
+}
+
+fn below(path: &str, name: &str) -> String {
+    match path {
+        "" => name.to_owned(),
+        path => format!("{path}.{name}"),
+    }
+}
