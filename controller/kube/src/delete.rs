@@ -1,12 +1,14 @@
-//! DELETE: of one object, or of all that selectors mean, in one transaction.
+//! DELETE of one object or of a collection.
 
-use std::sync::Arc;
+use std::collections::HashSet;
 
 use http::{Response, StatusCode};
-use model::object;
+use model::{Kind, object};
 use proto::state::v1::{DeleteOp, Evict};
 use proto::v1::Object;
-use rpc::v1::{DeleteRequest, EvictRequest, ListRequest};
+use proto::v1::object::Object as Any;
+use proto::{Message, Timestamp};
+use rpc::v1::{DeleteRequest, EvictRequest, ListRequest, Refusals};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
@@ -14,6 +16,22 @@ use crate::call::Call;
 use crate::failure::{self, Failure};
 use crate::place::Target;
 use crate::{list, shown};
+
+/// Kinds that Kubernetes always marks as terminating before it removes them, so that DELETE returns the object.
+const DELETED_IN_TWO_STEPS: [Kind; 5] = [
+    Kind::Pod,
+    Kind::Namespace,
+    Kind::PersistentVolumeClaim,
+    Kind::PersistentVolume,
+    Kind::CustomResourceDefinition,
+];
+/// The other kinds with `ReturnDeletedObject` (Kubernetes, pkg/registry/*/*/storage/storage.go).
+const RETURNED_WHEN_DELETED: [Kind; 4] = [
+    Kind::Service,
+    Kind::ServiceAccount,
+    Kind::ResourceQuota,
+    Kind::StorageClass,
+];
 
 /// How something is to be deleted.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -97,26 +115,71 @@ impl Options {
     }
 }
 
-/// The answer is the object as long as something of it is there. Else it has its uid, by which `kubectl delete` knows that this one is
-/// gone.
+/// Deletes one object. As in Kubernetes (apiserver/pkg/registry/generic/registry/store.go, `Delete`), the response is the object if it is
+/// terminating or if its kind always returns it. Otherwise it is a `Status` with the uid, which `kubectl delete` waits for.
 pub(crate) async fn one(call: &Call, target: &Target, options: &Options) -> Result<Response<Body>, Failure> {
-    // Who may delete and not read is not told which one it was. Whether it is there at all is told behind the right to delete it.
+    // A missing object is reported only after the permission to delete it was checked.
     let before = readable(list::get(call, target, false).await)?;
     delete(call, target, options).await?;
-    let uid = before.as_ref().map_or("", |before| &object::meta(before).uid);
-    let after = readable(list::get(call, target, false).await)?;
-    let left = after.filter(|after| object::meta(after).uid == uid);
-    if let Some(left) = left {
-        return Ok(shown::response(
-            StatusCode::OK,
-            "application/json",
-            target.shown(call, left),
-        ));
+    let Some(before) = before else {
+        return Ok(without_content(target));
+    };
+    let uid = object::meta(&before).uid.clone();
+    let after = match options.dry_run {
+        true => None,
+        false => readable(list::get(call, target, false).await)?,
+    };
+    let terminating = after.filter(|after| object::meta(after).uid == uid);
+    Ok(
+        match terminating.or_else(|| last_state(before, options, call.now())) {
+            Some(object) => shown::response(StatusCode::OK, "application/json", target.shown(call, object)),
+            None => deleted(target, &uid),
+        },
+    )
+}
+
+/// Returns the object for the response to a deletion that is already complete, or was a dry run. None: the response is a `Status`.
+fn last_state(mut object: Object, options: &Options, now: i64) -> Option<Object> {
+    let kind = object::kind(&object);
+    let meta = object::meta_mut(&mut object);
+    let has_finalizer =
+        !meta.finalizers.is_empty() || matches!(&*options.propagation, "Foreground" | "Orphan");
+    if !has_finalizer && !DELETED_IN_TWO_STEPS.contains(&kind) {
+        return RETURNED_WHEN_DELETED.contains(&kind).then_some(object);
     }
+    if meta.deletion_timestamp.is_none() {
+        meta.deletion_timestamp = Some(Timestamp {
+            seconds: now,
+            nanos: 0,
+        });
+        meta.deletion_grace_period_seconds = Some(0);
+        meta.generation = meta.generation.saturating_add(i32::from(meta.generation > 0));
+    }
+    if let Some(Any::Namespace(namespace)) = &mut object.object {
+        "Terminating".clone_into(&mut namespace.status.get_or_insert_default().phase);
+    }
+    Some(object)
+}
+
+/// The response for a user who may delete the object but not read it. Typed clients still need the right kind.
+fn without_content(target: &Target) -> Response<Body> {
+    if !DELETED_IN_TWO_STEPS.contains(&target.kind) && !RETURNED_WHEN_DELETED.contains(&target.kind) {
+        return deleted(target, "");
+    }
+    let mut object = json!({
+        "kind": target.kind.as_str(), "apiVersion": target.kind.api_version(), "metadata": { "name": target.name },
+    });
+    if target.kind.namespaced() {
+        object["metadata"]["namespace"] = target.namespace.as_str().into();
+    }
+    shown::json(StatusCode::OK, &object)
+}
+
+fn deleted(target: &Target, uid: &str) -> Response<Body> {
     let subject = target.subject();
     let details =
         json!({ "name": target.name, "group": subject.group(), "kind": subject.plural(), "uid": uid });
-    Ok(success(StatusCode::OK, details))
+    success(StatusCode::OK, details)
 }
 
 fn readable(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> {
@@ -164,43 +227,65 @@ pub(crate) async fn evict(call: &Call, target: &Target, options: &Options) -> Re
     }
 }
 
-pub(crate) async fn many(
-    call: &Arc<Call>,
-    target: &Target,
-    options: &Options,
-) -> Result<Response<Body>, Failure> {
+/// Deletes a collection page by page. The response lists the objects as they were, like Kubernetes' `DeleteCollection`. For more than
+/// one page it is a `Status`, so that the request never holds more than one page.
+pub(crate) async fn many(call: &Call, target: &Target, options: &Options) -> Result<Response<Body>, Failure> {
     if target.kind.namespaced() && target.namespace.is_empty() {
         return Err(failure::method(&http::Method::DELETE)); // as in Kubernetes: of one namespace at a time
     }
-    let mut targets = Vec::new();
-    let mut next = list::request(call, target)?;
-    loop {
-        let page = list::page(call, target, next.clone()).await?.into_inner();
-        targets.extend(page.items.iter().map(|object| {
-            let uid = &object::meta(object).uid;
-            options.of(object::key(object), uid)
-        }));
-        if page.r#continue.is_empty() {
-            break;
-        }
-        next = ListRequest {
-            r#continue: page.r#continue,
-            ..next
-        };
+    let limit = call.query.number("limit")?.unwrap_or_default();
+    let mut request = ListRequest {
+        limit: u32::try_from(limit).unwrap_or(u32::MAX),
+        r#continue: call.query.text("continue").to_owned(),
+        ..list::request(call, target)?
+    };
+    let first = list::page(call, target, request.clone()).await?;
+    delete_all(call, &first.get_ref().items, options).await?;
+    if limit > 0 || first.get_ref().r#continue.is_empty() {
+        return list::one_page(call, target, first).await;
     }
-    if !targets.is_empty() {
-        let request = DeleteRequest {
-            targets,
-            dry_run: options.dry_run,
-            ..DeleteRequest::default()
-        };
-        call.api().delete(call.ask(request)).await?;
+    request.r#continue = first.into_inner().r#continue;
+    while !request.r#continue.is_empty() {
+        let page = list::page(call, target, request.clone()).await?;
+        delete_all(call, &page.get_ref().items, options).await?;
+        request.r#continue = page.into_inner().r#continue;
     }
     let subject = target.subject();
     Ok(success(
         StatusCode::OK,
         json!({ "group": subject.group(), "kind": subject.plural() }),
     ))
+}
+
+/// Deletes objects in one transaction. Objects that were deleted or recreated since they were listed are skipped.
+async fn delete_all(call: &Call, objects: &[Object], options: &Options) -> Result<(), Failure> {
+    let operation = |object| options.of(object::key(object), &object::meta(object).uid);
+    let mut targets: Vec<DeleteOp> = objects.iter().map(operation).collect();
+    // Each further attempt has fewer targets.
+    while !targets.is_empty() {
+        let request = DeleteRequest {
+            targets: targets.clone(),
+            dry_run: options.dry_run,
+            ..DeleteRequest::default()
+        };
+        let Err(status) = call.api().delete(call.ask(request)).await else {
+            break;
+        };
+        let refusals = Refusals::decode(status.details()).unwrap_or_default().refusals;
+        let gone = refusals
+            .iter()
+            .filter(|refusal| matches!(&*refusal.reason, "NotFound" | "Conflict"));
+        let gone: HashSet<usize> = gone.map(|refusal| refusal.item as usize).collect();
+        if !gone.iter().any(|item| *item < targets.len()) {
+            return Err(status.into());
+        }
+        let remaining = targets
+            .into_iter()
+            .enumerate()
+            .filter(|(item, _)| !gone.contains(item));
+        targets = remaining.map(|(_, target)| target).collect();
+    }
+    Ok(())
 }
 
 /// That something was done of which nothing is left to show.

@@ -12,6 +12,11 @@ use tonic::{Code, Status};
 use crate::custom::Custom;
 use crate::shown;
 
+/// Clients search the message of a conflict for this (Kubernetes, apiserver/pkg/registry/generic/registry/store.go,
+/// `OptimisticLockErrorMsg`).
+const MODIFIED: &str =
+    "the object has been modified; please apply your changes to the latest version and try again";
+
 /// Why a request is refused.
 #[derive(Debug)]
 pub(crate) struct Failure(Box<Said>);
@@ -175,6 +180,15 @@ impl From<Status> for Failure {
     }
 }
 
+/// Returns whether the API rejected a write because another write came first.
+fn is_outdated(refusals: &[Refusal]) -> bool {
+    refusals.iter().any(|refusal| {
+        let phrases = [" has changed", " kept changing"];
+        refusal.path == "metadata.resourceVersion"
+            || phrases.iter().any(|phrase| refusal.message.contains(phrase))
+    })
+}
+
 fn cause(refusal: &Refusal) -> Value {
     let says = |words: &str| refusal.message.contains(words);
     let reason = match refusal.reason.as_str() {
@@ -238,6 +252,7 @@ impl Subject<'_> {
                     if count == 1 { "" } else { "s" }
                 )
             }
+            "Conflict" if is_outdated(&refusals) => return self.modified(),
             "Conflict" => format!("Operation cannot be fulfilled on {what}: {said}"),
             "Forbidden" => format!("{what} is forbidden: {said}"),
             "Invalid" => return self.invalid(failure, &said),
@@ -247,6 +262,17 @@ impl Subject<'_> {
             .with("name", self.name)
             .with("group", self.group())
             .with("kind", self.plural())
+    }
+
+    /// The conflict of a write that is based on an outdated `resourceVersion`.
+    pub(crate) fn modified(&self) -> Failure {
+        conflict(format!(
+            "Operation cannot be fulfilled on {}: {MODIFIED}",
+            self.words()
+        ))
+        .with("name", self.name)
+        .with("group", self.group())
+        .with("kind", self.plural())
     }
 
     fn invalid(&self, mut failure: Failure, said: &str) -> Failure {

@@ -38,9 +38,7 @@ pub(crate) async fn write_status(
             answer => return answer,
         }
     }
-    Err(failure::conflict(
-        "the object kept changing while its status was patched; try again",
-    ))
+    Err(target.subject().modified())
 }
 
 /// As in Kubernetes, of the rest of the object nothing counts but which one it is, and in which form.

@@ -144,27 +144,19 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
         r#continue: go_on.to_owned(),
         ..request(call, target)?
     };
-    let (_, first, count) = page(call, target, request.clone()).await?.into_parts();
+    let first = page(call, target, request.clone()).await?;
     // A page that follows is of the revision of the first, whatever else is said.
     if go_on.is_empty() {
-        wanted.check(first.revision)?;
+        wanted.check(first.get_ref().revision)?;
     }
-    // Whoever names no limit looks for no further pages.
-    let (shown_on, rest) = match limit {
-        0 => (String::new(), first.r#continue.clone()),
-        _ => (first.r#continue.clone(), String::new()),
-    };
-    let opening = match &target.custom {
-        Some(custom) => custom.opening(call.form, first.revision, &shown_on),
-        None => call.form.opening(target.kind, first.revision, &shown_on),
-    };
-    let mut text = opening.into_bytes();
+    if limit > 0 || first.get_ref().r#continue.is_empty() {
+        return one_page(call, target, first).await;
+    }
+    // A client that sets no limit expects all objects in one response.
+    let (_, first, count) = first.into_parts();
+    let rest = first.r#continue;
+    let mut text = opening(call, target, first.revision, "");
     text.extend(items(call, target, first.items, true).await?);
-    if rest.is_empty() {
-        text.extend(b"]}");
-        let text = Unsent::bytes(text, count);
-        return Ok(shown::response(StatusCode::OK, "application/json", text));
-    }
     // The next pages are read as the client reads them.
     let (call, target) = (call.clone(), target.clone());
     let begun = stream::once(async move { Ok(Frame::data(Unsent::bytes(text, count))) });
@@ -186,6 +178,31 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
         begun, more,
     ))));
     Ok(shown::with_body(StatusCode::OK, "application/json", body))
+}
+
+/// The response that consists of one page, with its `continue` token.
+pub(crate) async fn one_page(
+    call: &Call,
+    target: &Target,
+    page: tonic::Response<ListResponse>,
+) -> Result<Response<Body>, Failure> {
+    let (_, page, count) = page.into_parts();
+    let mut text = opening(call, target, page.revision, &page.r#continue);
+    text.extend(items(call, target, page.items, true).await?);
+    text.extend(b"]}");
+    Ok(shown::response(
+        StatusCode::OK,
+        "application/json",
+        Unsent::bytes(text, count),
+    ))
+}
+
+fn opening(call: &Call, target: &Target, revision: u64, token: &str) -> Vec<u8> {
+    let text = match &target.custom {
+        Some(custom) => custom.opening(call.form, revision, token),
+        None => call.form.opening(target.kind, revision, token),
+    };
+    text.into_bytes()
 }
 
 /// Deviation: the tables of `kubectl get` come in the largest pages that the API has, where nobody chose their size. kubectl asks for no

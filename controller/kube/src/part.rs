@@ -332,11 +332,7 @@ async fn rescale(
     let version = &wanted["metadata"]["resourceVersion"];
     let named = version.as_str().is_some_and(|version| !version.is_empty());
     if named && *version != before["metadata"]["resourceVersion"] {
-        return Err(failure::conflict(format!(
-            "Operation cannot be fulfilled on {} {:?}: the object has been modified",
-            target.kind.plural(),
-            target.name
-        )));
+        return Err(target.subject().modified());
     }
     let number = |scale: &Value| {
         let replicas = match &scale["spec"]["replicas"] {
@@ -371,10 +367,11 @@ async fn rescale(
         current_replicas: number(&before).filter(|_| named && !is_patch),
     };
     let answer = call.api().scale(call.ask(request)).await;
-    let object = answer
-        .map_err(|status| target.subject().failure(status))?
-        .into_inner();
-    Ok(shown::json(StatusCode::OK, &scale(&object)))
+    let object = answer.map_err(|status| match status.code() {
+        Code::Aborted => target.subject().modified(),
+        _ => target.subject().failure(status),
+    })?;
+    Ok(shown::json(StatusCode::OK, &scale(object.get_ref())))
 }
 
 async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {

@@ -97,9 +97,7 @@ pub(crate) async fn patch(
             }
         }
     }
-    Err(failure::conflict(
-        "the object kept changing while it was patched; try again",
-    ))
+    Err(target.subject().modified())
 }
 
 /// What a patch makes of an object as clients see it: with its defaults, and without what nobody but the cluster writes. And which

@@ -106,9 +106,7 @@ pub(crate) async fn write_status(
             answer => return written(call, target, answer?, StatusCode::OK),
         }
     }
-    Err(failure::conflict(
-        "the object kept changing while its status was patched; try again",
-    ))
+    Err(target.subject().modified())
 }
 
 /// What stands at a path of fields, as .spec.replicas.
@@ -173,7 +171,7 @@ pub(crate) async fn rescale(
         let named = wanted["metadata"]["resourceVersion"].as_str().unwrap_or_default();
         let is_named = !named.is_empty() && change.value()["metadata"]["resourceVersion"].is_string();
         if is_named && *named != before["metadata"]["resourceVersion"] {
-            return Err(failure::conflict("the object has been modified; read it again"));
+            return Err(target.subject().modified());
         }
         let replicas = match &wanted["spec"]["replicas"] {
             Value::Null => 0, // as typed clients leave a zero out
@@ -205,7 +203,5 @@ pub(crate) async fn rescale(
             }
         }
     }
-    Err(failure::conflict(
-        "the object kept changing while it was scaled; try again",
-    ))
+    Err(target.subject().modified())
 }
