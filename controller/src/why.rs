@@ -2,8 +2,10 @@
 
 mod autoscaler;
 mod budget;
+mod certificate;
 mod cron_job;
 mod ingress;
+mod ingress_backend;
 mod job;
 mod node;
 mod node_certificate;

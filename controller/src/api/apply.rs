@@ -177,6 +177,8 @@ fn advised(state: &State, who: &Who, results: Vec<ApplyResult>, revision: u64) -
         message: advice.message,
     };
     let warnings = advice::on(state, who, &applied).into_iter().map(warning);
+    let certificates = super::certificate_warnings::check(state, who, &applied);
+    let warnings = warnings.chain(certificates.into_iter().map(warning));
     ApplyResponse {
         warnings: warnings.collect(),
         results,

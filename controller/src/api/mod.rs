@@ -8,6 +8,7 @@ pub(crate) mod authorize;
 mod backup;
 pub(crate) mod bearer;
 mod carry;
+mod certificate_warnings;
 mod change;
 mod cluster;
 mod delete;

@@ -5,7 +5,7 @@ use model::kinds::service::EXTERNAL_NAME;
 use model::{Kind, object};
 use proto::v1::{Ingress, IngressServiceBackend, Secret, Service, ServicePort};
 use x509_parser::extensions::GeneralName;
-use x509_parser::pem::parse_x509_pem;
+use x509_parser::parse_x509_certificate;
 use x509_parser::prelude::X509Certificate;
 
 use super::{Cause, Look, Severity, cause, span};
@@ -56,11 +56,7 @@ impl Look<'_> {
         };
         let spec = service.spec.clone().unwrap_or_default();
         if spec.r#type == EXTERNAL_NAME {
-            let message = format!(
-                "service {name} stands for {}, and only pods can answer visitors: they get 503",
-                spec.external_name
-            );
-            return vec![cause(Severity::Error, subject, "NoEndpoint", message)];
+            return self.external_backend(subject, backend, &spec);
         }
         let wanted = backend.port.clone().unwrap_or_default();
         let is_it = |port: &&ServicePort| match wanted.name.as_str() {
@@ -110,14 +106,11 @@ impl Look<'_> {
             );
             return vec![error("NoCertificate", message)];
         }
-        let text = secret.data.get("tls.crt").map_or(&[][..], Vec::as_slice);
-        let Ok((_, pem)) = parse_x509_pem(text) else {
-            return vec![error(
-                "NoCertificate",
-                format!("tls.crt of secret {name} is no certificate"),
-            )];
+        let leaf = match super::certificate::served(subject, name, &secret) {
+            Ok(leaf) => leaf,
+            Err(cause) => return vec![*cause],
         };
-        let Ok(certificate) = pem.parse_x509() else {
+        let Ok((_, certificate)) = parse_x509_certificate(&leaf) else {
             return vec![error(
                 "NoCertificate",
                 format!("tls.crt of secret {name} is no certificate"),

@@ -3,6 +3,7 @@
 //! [`items`] says all of it by a look at the whole state. A member has a [`View`] instead, which follows the state and costs what
 //! has changed; its [`Items`] are what sessions compare with what their agents know. Both say the same.
 
+mod certificates;
 mod ending;
 pub(crate) mod endpoints;
 mod ingress;
@@ -12,6 +13,7 @@ pub mod slices;
 mod tunnels;
 mod zones;
 
+pub use certificates::Certificates;
 pub use endpoints::selected;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +25,6 @@ use imbl::{OrdMap, OrdSet};
 use model::Kind;
 use model::kinds::network_policy::selects;
 use model::kinds::persistent_volume::home;
-use model::uses::Used;
 use proto::Message;
 use proto::node::v1::{Item, ServiceView, VolumeRemoval, item};
 use proto::v1::PersistentVolume;
@@ -263,7 +264,7 @@ pub struct Items {
     changes: OrdSet<(u64, Arc<str>)>,
     gone: usize,
     /// Secrets that have the certificates of Ingresses.
-    certificates: Arc<BTreeSet<Used>>,
+    certificates: Certificates,
 }
 
 #[derive(Clone, Debug)]
@@ -290,11 +291,11 @@ impl Items {
     }
 
     /// Secrets that a node needs to serve Ingresses; none for one that serves none.
-    pub fn certificates(&self, node: &str) -> Arc<BTreeSet<Used>> {
+    pub fn certificates(&self, node: &str) -> Certificates {
         let excluded = self.by_key.get(format!("Node/{node}").as_str());
         match excluded.is_some_and(|entry| entry.item.is_some()) {
-            true => Arc::default(),
-            false => Arc::clone(&self.certificates),
+            true => Certificates::default(),
+            false => self.certificates.clone(),
         }
     }
 

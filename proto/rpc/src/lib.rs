@@ -2,6 +2,8 @@
 //! what every caller needs before its first call: a TLS channel and the text form of join tokens.
 
 mod codec;
+pub mod external_name;
+pub mod key_pair;
 mod secret;
 pub mod tls;
 pub mod token;
