@@ -2,7 +2,9 @@
 //! the agent they come with the controller's first word.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use imbl::OrdMap;
 use model::Kind;
 use proto::v1::{ConfigMap, ObjectMeta, Secret};
 
@@ -12,7 +14,8 @@ use crate::ledger::Change;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Configs {
     maps: BTreeMap<String, ConfigMap>,
-    secrets: BTreeMap<String, Secret>,
+    /// Includes the certificates of all Ingresses, so a copy must share its memory.
+    secrets: OrdMap<String, Arc<Secret>>,
     /// Names of the Secrets by which images are pulled, by service account.
     pullers: BTreeMap<String, Vec<String>>,
     /// A controller has spoken since the agent began.
@@ -30,7 +33,7 @@ impl Configs {
     pub(crate) fn new(maps: BTreeMap<String, ConfigMap>) -> Self {
         Self {
             maps,
-            secrets: BTreeMap::new(),
+            secrets: OrdMap::new(),
             pullers: BTreeMap::new(),
             told: false,
         }
@@ -63,7 +66,7 @@ impl Configs {
 
     /// A Secret with its type.
     pub(crate) fn secret(&self, key: &str) -> Option<&Secret> {
-        self.secrets.get(key)
+        self.secrets.get(key).map(Arc::as_ref)
     }
 
     /// Names of the Secrets that a service account brings for images of its pods, by NAMESPACE/NAME.
@@ -90,9 +93,9 @@ impl Configs {
         after
             .maps
             .retain(|key, _| !change.removed_config_maps.contains(key));
-        after
-            .secrets
-            .retain(|key, _| !change.removed_secrets.contains(key));
+        for key in &change.removed_secrets {
+            after.secrets.remove(key);
+        }
         let maps = change.config_maps.iter().cloned();
         after
             .maps
@@ -100,7 +103,7 @@ impl Configs {
         let secrets = change.secrets.iter().cloned();
         after
             .secrets
-            .extend(secrets.map(|secret| (key_of(secret.metadata.as_ref()), secret)));
+            .extend(secrets.map(|secret| (key_of(secret.metadata.as_ref()), Arc::new(secret))));
         Some(after)
     }
 }

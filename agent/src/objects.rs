@@ -38,12 +38,12 @@ pub struct Services {
     /// Where nodes are that say it, by the keys of their items, `Zone/NODE`.
     pub zones: Arc<BTreeMap<String, String>>,
     /// Ingresses that nodes serve, by the keys of their items.
-    pub ingresses: BTreeMap<String, Arc<Ingress>>,
+    pub ingresses: OrdMap<String, Arc<Ingress>>,
     /// `Node/NAME` of the nodes that serve no Ingress.
     pub excluded: BTreeSet<String>,
     /// Secrets with certificates by NAMESPACE/NAME; none where there is no such Secret. Of others nothing was told since the agent
     /// began. They are in memory alone.
-    pub certificates: BTreeMap<String, Option<Arc<Secret>>>,
+    pub certificates: OrdMap<String, Option<Arc<Secret>>>,
     /// Who may reach which pods. A policy may be here before `revision` has it: pods that were told after it need it at once.
     pub policies: Arc<Policies>,
     /// Whether what pods send to other nodes is encrypted; none: it is not.
@@ -243,9 +243,14 @@ impl Objects {
 
     /// Takes over the certificates among Secrets that came, and those that are gone.
     pub(crate) fn certify(&self, new: &[Secret], gone: &[String]) {
-        let new = new.iter().filter(|secret| secret.r#type == TLS_SECRET);
-        let new = new.map(|secret| (key_of(secret.metadata.as_ref()), Some(Arc::new(secret.clone()))));
-        let told: BTreeMap<_, _> = gone.iter().map(|key| (key.clone(), None)).chain(new).collect();
+        let new = new.iter().map(|secret| {
+            let certificate = (secret.r#type == TLS_SECRET).then(|| Arc::new(secret.clone()));
+            (key_of(secret.metadata.as_ref()), certificate)
+        });
+        let mut told: BTreeMap<_, _> = gone.iter().map(|key| (key.clone(), None)).collect();
+        // A Secret of another type matters only if it replaces a certificate.
+        let known = self.services.borrow().certificates.clone();
+        told.extend(new.filter(|(key, certificate)| certificate.is_some() || known.contains_key(key)));
         self.services.send_if_modified(|services| {
             let is_news = told
                 .iter()

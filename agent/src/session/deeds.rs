@@ -179,9 +179,11 @@ impl Reach {
 
     async fn desired(&self, mut desired: Desired) -> Result<(), SessionError> {
         let objects = self.objects.change(&mut desired);
+        // Only a complete message removes unlisted Secrets, and listing them reads every Ingress.
+        let kept = desired.complete.then(|| self.objects.kept());
         let change = Change {
             objects,
-            ..self.pods.change(desired, self.objects.kept())
+            ..self.pods.change(desired, kept.unwrap_or_default())
         };
         tracing::debug!(
             revision = change.revision,

@@ -13,6 +13,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Node, Object, Pod, Secret};
 use rpc::v1::{Desired, HeldPod, Leaving, Peer, Puller};
 use state::State;
+use state::view::Certificates;
 
 use self::pods::SentPods;
 use super::account;
@@ -52,8 +53,10 @@ pub(super) struct Known {
     pods: SentPods,
     /// ConfigMaps and Secrets, with their resourceVersions; None: told that there is none.
     used: BTreeMap<Used, Option<String>>,
-    /// Secrets that the node needs besides, with certificates of Ingresses.
-    certificates: Arc<BTreeSet<Used>>,
+    /// The TLS Secrets that the node needs for Ingresses.
+    certificates: Certificates,
+    /// `certificates` as of the last difference.
+    sent_certificates: Certificates,
     /// Service accounts by whose Secrets images are pulled.
     pullers: Vec<Puller>,
     /// None before the first difference.
@@ -67,14 +70,15 @@ impl Known {
             revision,
             pods: SentPods::new(held),
             used: BTreeMap::new(),
-            certificates: Arc::default(),
+            certificates: Certificates::default(),
+            sent_certificates: Certificates::default(),
             pullers: Vec::new(),
             peers: None,
         }
     }
 
-    /// Says which Secrets with certificates the node needs. Whether there is something to compare now.
-    pub(super) fn certify(&mut self, certificates: Arc<BTreeSet<Used>>) -> bool {
+    /// Sets the TLS Secrets that the node needs, and returns whether they changed.
+    pub(super) fn certify(&mut self, certificates: Certificates) -> bool {
         let is_new = self.certificates != certificates;
         self.certificates = certificates;
         is_new
@@ -157,19 +161,27 @@ impl Known {
         let of_pods = self.pods.used();
         let of_pods = of_pods.filter(|(kind, _)| *kind != Kind::ServiceAccount);
         let of_pods: BTreeSet<&Used> = of_pods.chain(&of_accounts).collect();
-        let used: BTreeSet<&Used> = of_pods.iter().copied().chain(&*self.certificates).collect();
-        self.used.retain(|one, _| used.contains(one));
+        self.used.retain(|one, _| of_pods.contains(one));
         let (mut send, mut gone) = (Vec::new(), Vec::new());
-        for one in used {
+        for key in self.certificates.changed_since(&self.sent_certificates) {
+            let one = (Kind::Secret, key.to_owned());
+            if of_pods.contains(&one) {
+                self.used.remove(&one); // the loop below sends it
+                continue;
+            }
+            // An Ingress must not bring a Secret of another type to the nodes.
+            match look_up(state, &one).filter(is_certificate) {
+                Some(secret) => send.push(secret),
+                None => gone.push(one),
+            }
+        }
+        self.sent_certificates = self.certificates.clone();
+        for one in of_pods {
             let known = self.used.get(one);
             if known.is_some() && !all {
                 continue;
             }
             let found = look_up(state, one);
-            // Whoever writes an Ingress names a certificate by it, and no other Secret.
-            if !of_pods.contains(one) && found.as_ref().is_some_and(|found| !is_certificate(found)) {
-                continue;
-            }
             let version = found
                 .as_ref()
                 .map(|object| object::meta(object).resource_version.clone());

@@ -550,9 +550,9 @@ fn an_ingress_brings_nodes_its_certificate_and_no_other_secret() {
     world.tell();
     // As an Ingress names them.
     let named = ["default/tls", "default/password", "default/coming"];
-    let named = named.map(|key| (Kind::Secret, key.to_owned()));
-    assert!(world.known.certify(Arc::new(named.clone().into())));
-    assert!(!world.known.certify(Arc::new(named.into())));
+    let at = |version| named.map(|key| (key.to_owned(), version)).into_iter().collect();
+    assert!(world.known.certify(at(1)));
+    assert!(!world.known.certify(at(1)));
     let told = world.compare();
     let names: Vec<&str> = told
         .iter()
@@ -560,5 +560,9 @@ fn an_ingress_brings_nodes_its_certificate_and_no_other_secret() {
         .map(|secret| &*secret.metadata.as_ref().unwrap().name)
         .collect();
     assert_eq!(names, ["tls"]);
-    assert_eq!(told[0].removed_secrets, ["default/coming"]);
+    assert_eq!(told[0].removed_secrets, ["default/coming", "default/password"]);
+    world.used_changed = true;
+    assert_eq!(world.compare(), [], "an unchanged certificate is sent once");
+    assert!(world.known.certify(at(2)));
+    assert_eq!(world.compare()[0].secrets.len(), 1);
 }

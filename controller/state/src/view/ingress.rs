@@ -2,11 +2,9 @@
 //! there are few, or none.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use model::kinds::ingress::{NODE_LABEL, certificates};
 use model::object;
-use model::uses::Used;
 use model::{Kind, wellknown};
 use proto::Message;
 use proto::node::v1::{Item, item};
@@ -26,6 +24,10 @@ pub(super) struct Ingresses {
     is_class_new: bool,
     /// Secrets, by the Ingress that names them.
     secrets: BTreeMap<ObjectKey, BTreeSet<String>>,
+    /// The number of Ingresses that reference each Secret, by NAMESPACE/NAME.
+    references: BTreeMap<String, usize>,
+    /// Secrets that changed, or gained or lost a reference, since the last `renew`.
+    due_secrets: BTreeSet<String>,
 }
 
 impl Ingresses {
@@ -39,13 +41,20 @@ impl Ingresses {
     }
 
     pub(super) fn is_due(&self) -> bool {
-        self.is_class_new || !self.due.is_empty()
+        self.is_class_new || !self.due.is_empty() || !self.due_secrets.is_empty()
     }
 
     pub(super) fn follow(&mut self, change: &Change) {
         match change.kind() {
             Some(Kind::Ingress) => self.due.extend(ObjectKey::of(change.object())),
             Some(Kind::IngressClass) => self.is_class_new = true,
+            Some(Kind::Secret) => {
+                let meta = object::meta(change.object());
+                let secret = format!("{}/{}", meta.namespace, meta.name);
+                if self.references.contains_key(&secret) {
+                    self.due_secrets.insert(secret);
+                }
+            }
             Some(Kind::Node) => {
                 let is_out = |node: &Object| object::meta(node).labels.get(NODE_LABEL).cloned();
                 if change.before().map(is_out) != Some(is_out(change.object())) {
@@ -64,7 +73,6 @@ impl Ingresses {
             due.extend(all.map(|(key, _)| key.clone()));
         }
         let mut news = false;
-        let mut are_secrets_new = false;
         for key in due {
             let object = state.records.get(&key).and_then(|record| match key.kind {
                 Kind::Node => excluded(record.node()?),
@@ -74,10 +82,7 @@ impl Ingresses {
                     .map(told),
             });
             let secrets = object.as_ref().map(secrets).unwrap_or_default();
-            are_secrets_new |= match secrets.is_empty() {
-                true => self.secrets.remove(&key).is_some(),
-                false => self.secrets.insert(key.clone(), secrets.clone()).as_ref() != Some(&secrets),
-            };
+            self.reference(&key, secrets);
             let name = match key.namespace() {
                 "" => format!("{}/{}", key.kind.as_str(), key.name()),
                 namespace => format!("{}/{namespace}/{}", key.kind.as_str(), key.name()),
@@ -90,13 +95,39 @@ impl Ingresses {
             });
             news |= items.put(&name, item);
         }
-        if are_secrets_new {
-            let all = self.secrets.values().flatten();
-            let all: BTreeSet<Used> = all.map(|secret| (Kind::Secret, secret.clone())).collect();
-            items.certificates = Arc::new(all);
+        for secret in std::mem::take(&mut self.due_secrets) {
+            let is_referenced = self.references.contains_key(&secret);
+            let version = is_referenced.then(|| secret_version(state, &secret));
+            news |= items.certificates.set(&secret, version);
         }
-        news || are_secrets_new
+        news
     }
+
+    /// Replaces the set of Secrets that an Ingress references.
+    fn reference(&mut self, ingress: &ObjectKey, secrets: BTreeSet<String>) {
+        let before = self.secrets.remove(ingress).unwrap_or_default();
+        for secret in secrets.difference(&before) {
+            *self.references.entry(secret.clone()).or_default() += 1;
+        }
+        for secret in before.difference(&secrets) {
+            match self.references.get_mut(secret) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => drop(self.references.remove(secret)),
+            }
+        }
+        self.due_secrets
+            .extend(secrets.symmetric_difference(&before).cloned());
+        if !secrets.is_empty() {
+            self.secrets.insert(ingress.clone(), secrets);
+        }
+    }
+}
+
+/// Returns the resourceVersion of the Secret NAMESPACE/NAME; 0 if it does not exist.
+fn secret_version(state: &State, secret: &str) -> u64 {
+    let (namespace, name) = secret.split_once('/').unwrap_or_default();
+    let record = state.records.get(&ObjectKey::new(Kind::Secret, namespace, name));
+    record.map_or(0, |record| record.resource_version())
 }
 
 /// NAMESPACE/NAME of the Secrets that it names.

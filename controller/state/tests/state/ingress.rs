@@ -297,11 +297,8 @@ fn nodes_that_serve_ingresses_are_told_of_them_and_need_their_certificates() {
     let keys: Vec<&str> = items.all().map(|item| item.key.as_str()).collect();
     assert_eq!(keys, ["Ingress/default/shop", "Node/n2"]);
     let secrets = |node: &str| {
-        items
-            .certificates(node)
-            .iter()
-            .map(|one| one.1.clone())
-            .collect::<Vec<_>>()
+        let (needed, none) = (items.certificates(node), Default::default());
+        needed.changed_since(&none).map(str::to_owned).collect::<Vec<_>>()
     };
     assert_eq!(secrets("n1"), ["default/shop-tls"]);
     assert!(secrets("n2").is_empty());
@@ -332,8 +329,9 @@ fn whoever_applies_an_ingress_is_told_that_nobody_serves_it_or_trusts_its_certif
         assert_eq!(told(&ingress("shop", class)), []);
     }
     run(&mut state, 1, vec![put(open)]);
-    assert!(
-        View::of(&state).items().certificates("n1").is_empty(),
+    assert_eq!(
+        View::of(&state).items().certificates("n1"),
+        Default::default(),
         "a Secret without a name is asked for"
     );
 }
