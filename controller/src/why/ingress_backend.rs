@@ -1,0 +1,53 @@
+//! Checks an ExternalName Service that is the backend of an Ingress.
+
+use std::net::IpAddr;
+
+use model::{Kind, object};
+use proto::v1::{IngressServiceBackend, ServiceSpec};
+use rpc::external_name::{cluster_service, is_allowed};
+
+use super::{Cause, Look, Severity, cause};
+
+impl Look<'_> {
+    /// Returns the faults that the cluster's state shows. The nodes resolve other names, and report failures as events.
+    pub(super) fn external_backend(
+        &self,
+        subject: &str,
+        backend: &IngressServiceBackend,
+        spec: &ServiceSpec,
+    ) -> Vec<Cause> {
+        let (name, target) = (&backend.name, spec.external_name.trim_end_matches('.'));
+        let error = |reason, problem: String| {
+            let message = format!("service {name} {problem}: its clients get 503");
+            vec![cause(Severity::Error, subject, reason, message)]
+        };
+        let port = backend.port.as_ref().map_or("", |port| &port.name);
+        if !port.is_empty() && !spec.ports.iter().any(|declared| declared.name == port) {
+            return error("NoPort", format!("has no port named {port}"));
+        }
+        if target == "localhost" || target.parse::<IpAddr>().is_ok_and(|address| !is_allowed(address)) {
+            let problem = format!(
+                "is an alias of {target}, and loopback, link-local and metadata addresses are refused"
+            );
+            return error("NoEndpoint", problem);
+        }
+        let domain = self
+            .state
+            .settings()
+            .map_or("", |settings| &settings.cluster_domain);
+        let Some(found) = cluster_service(target, domain) else {
+            return Vec::new();
+        };
+        // The reader may lack access to the target's namespace, so this reveals no more than cluster DNS does.
+        match self
+            .state
+            .get(&object::key_of(Kind::Service, found.namespace, found.name))
+        {
+            Some(_) => Vec::new(),
+            None => error(
+                "NoEndpoint",
+                format!("is an alias of {target}, which does not exist"),
+            ),
+        }
+    }
+}
