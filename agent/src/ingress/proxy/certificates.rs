@@ -1,83 +1,95 @@
-//! Which certificate a visitor is shown.
+//! Selects the certificate for a TLS handshake.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use arc_swap::ArcSwap;
+use imbl::OrdMap;
 use model::kinds::ingress::certificates;
 use proto::v1::{Ingress, Secret};
 use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::PrivatePkcs8KeyDer;
 
+use super::ranked::{Edit, Ranked};
 use super::table::Table;
+use crate::configs::key_of;
 
 /// Whom the certificate names that a visitor gets who asks for a host without one: each browser says what is wrong with it.
 const NOBODY: &str = "no-certificate.invalid";
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
-/// By host.
-#[derive(Debug, Default)]
+/// The certificates of all Ingresses. A clone shares its memory with the original.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Certificates {
-    /// Whole names, and such with a star.
-    hosts: BTreeMap<String, Arc<CertifiedKey>>,
-    /// For all others.
-    any: Option<Arc<CertifiedKey>>,
+    /// NAMESPACE/NAME of the Secrets for each host or wildcard. The empty host stands for all other hosts.
+    hosts: Ranked<Arc<str>>,
+    /// By NAMESPACE/NAME.
+    secrets: OrdMap<String, Arc<KeyPair>>,
+}
+
+/// A Secret that is parsed at its first use, so that starting with many RSA keys does not delay all hosts.
+#[derive(Debug)]
+struct KeyPair {
+    secret: Secret,
+    loaded: OnceLock<Option<Arc<CertifiedKey>>>,
 }
 
 impl Certificates {
-    /// `ingresses`: the oldest first. Of two certificates for a host its counts.
-    pub(super) fn of(ingresses: &[&Ingress], secrets: &BTreeMap<String, Secret>) -> Self {
-        let mut all = Self::default();
-        for ingress in ingresses {
-            let namespace = ingress.metadata.as_ref().map_or("", |meta| &meta.namespace);
-            for (name, hosts) in ingress.spec.iter().flat_map(certificates) {
-                let key = format!("{namespace}/{name}");
-                let Some(secret) = secrets.get(&key) else { continue };
-                let certificate = match read(secret) {
-                    Ok(certificate) => Arc::new(certificate),
-                    Err(cause) => {
-                        tracing::warn!(secret = key, cause, "a certificate can't be used");
-                        continue;
-                    }
-                };
-                if hosts.is_empty() {
-                    all.any.get_or_insert_with(|| certificate.clone());
-                }
-                for host in hosts {
-                    all.hosts
-                        .entry(host.to_owned())
-                        .or_insert_with(|| certificate.clone());
-                }
+    /// Adds or removes the hosts of an Ingress.
+    pub(super) fn edit(&mut self, edit: &mut Edit, ingress: &Ingress) {
+        let namespace = ingress.metadata.as_ref().map_or("", |meta| &meta.namespace);
+        for (name, hosts) in ingress.spec.iter().flat_map(certificates) {
+            let secret: Arc<str> = format!("{namespace}/{name}").into();
+            let any = hosts.is_empty().then_some("");
+            for host in hosts.into_iter().chain(any) {
+                self.hosts.edit(edit, host.into(), secret.clone());
             }
         }
-        all
     }
 
-    /// That of a host in lower case.
+    /// Forgets all hosts and keeps the Secrets.
+    pub(super) fn clear_hosts(&mut self) {
+        self.hosts = Ranked::default();
+    }
+
+    pub(super) fn insert_secret(&mut self, secret: Secret) {
+        let key = key_of(secret.metadata.as_ref());
+        let loaded = OnceLock::new();
+        self.secrets.insert(key, Arc::new(KeyPair { secret, loaded }));
+    }
+
+    pub(super) fn remove_secret(&mut self, key: &str) {
+        self.secrets.remove(key);
+    }
+
+    /// Returns the usable certificate of the oldest Ingress for a lower-case host.
     pub(super) fn find(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
-        let star = || {
-            let (_, rest) = host.split_once('.')?;
-            self.hosts.get(&format!("*.{rest}"))
+        let usable = |host: &str| {
+            let mut secrets = self.hosts.all(host.as_bytes());
+            secrets.find_map(|secret| self.secrets.get(&**secret)?.load())
         };
-        self.hosts.get(host).or_else(star).or(self.any.as_ref())
+        let wildcard = || usable(&format!("*.{}", host.split_once('.')?.1));
+        usable(host).or_else(wildcard).or_else(|| usable(""))
     }
 }
 
-/// The certificate of a Secret with its key, which has to be the one that it is for.
-fn read(secret: &Secret) -> Result<CertifiedKey, String> {
-    let get = |name: &str| secret.data.get(name).map_or(&[][..], Vec::as_slice);
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(get("tls.crt")).collect();
-    let chain = chain.map_err(|error| format!("tls.crt: {error}"))?;
-    if chain.is_empty() {
-        return Err("tls.crt has no certificate".to_owned());
+impl KeyPair {
+    fn load(&self) -> Option<&Arc<CertifiedKey>> {
+        let loaded = self
+            .loaded
+            .get_or_init(|| match rpc::key_pair::load(&self.secret) {
+                Ok(pair) => Some(Arc::new(pair)),
+                Err(cause) => {
+                    let secret = key_of(self.secret.metadata.as_ref());
+                    tracing::warn!(secret, %cause, "cannot serve a certificate");
+                    None
+                }
+            });
+        loaded.as_ref()
     }
-    let key = PrivateKeyDer::from_pem_slice(get("tls.key")).map_err(|error| format!("tls.key: {error}"))?;
-    CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|error| error.to_string())
 }
 
 /// Chooses by the name that a visitor asks for.

@@ -1,18 +1,21 @@
 //! Which Ingress takes a request, by its host and path. Pure.
 //!
-//! As Kubernetes documents it ("Path types", "Multiple matches", "Hostname wildcards"): a host is compared with the rules' whole names
-//! first, then with those that begin with a star, then with rules that name none. Of that host's paths the longest that fits counts, an
-//! exact one before a prefix of the same length. What no path takes goes to the default backend: that of the Ingress whose host it is,
-//! else the cluster's. Where two Ingresses say something of the same path, the older one counts.
+//! The order is that of Kubernetes' documentation ("Path types", "Multiple matches", "Hostname wildcards"). A host matches an exact
+//! name, else a wildcard, else the rules without a host. The longest matching path of that host wins, and `Exact` wins over `Prefix`.
+//! If two Ingresses define the same path, the older one wins.
+//!
+//! A host belongs to the namespace of its oldest Ingress. An unmatched request, with its cookies, never goes to a `defaultBackend` of
+//! another namespace.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::kinds::ingress::pattern::{Pattern, with_rest};
 use model::kinds::ingress::{EXACT, Wishes, certificates, is_of};
 use proto::v1::{Ingress, IngressBackend, ServiceBackendPort};
 
-use super::super::told::service_key;
+use super::super::updates::service_key;
+use super::path::{normalize, remainder};
+use super::ranked::{Edit, Ranked};
 
 /// Where a request goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,10 +46,7 @@ impl Route {
         match with_rest(target) {
             // What is its rule's own path already stays (ingress-nginx, buildProxyPass).
             None => (target != self.path).then(|| target.to_owned()),
-            Some((before, _)) => {
-                let rest = asked.strip_prefix(&self.path).unwrap_or_default();
-                Some(format!("{before}{}", rest.strip_prefix('/').unwrap_or(rest)))
-            }
+            Some((before, _)) => Some(format!("{before}{}", remainder(asked, &self.path))),
         }
     }
 
@@ -57,115 +57,121 @@ impl Route {
     }
 }
 
-/// All routes.
-#[derive(Debug, Default)]
+/// The routes of all Ingresses. A clone shares its memory with the original.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Routes {
-    /// By whole names, and by what follows a star.
-    hosts: BTreeMap<String, Paths>,
-    stars: BTreeMap<String, Paths>,
-    others: Paths,
-    fallback: Option<Arc<Route>>,
-}
-
-#[derive(Debug, Default)]
-struct Paths {
-    exact: BTreeMap<String, Arc<Route>>,
-    /// Without a slash at their end.
-    prefixes: BTreeMap<String, Arc<Route>>,
+    /// The namespaces that have rules for each host or wildcard.
+    hosts: Ranked<Arc<str>>,
+    /// By host and normalized path, concatenated. Rules without a host have the empty host.
+    exact: Ranked<Arc<Route>>,
+    /// As `exact`, without a trailing slash.
+    prefixes: Ranked<Arc<Route>>,
+    /// An upper bound for the length of the paths in `prefixes`. It limits the lookups for one request.
     longest: usize,
-    fallback: Option<Arc<Route>>,
+    /// The default backends of Ingresses with rules, by `NAMESPACE/HOST`; for a rule without a host by the empty key.
+    host_defaults: Ranked<Arc<Route>>,
+    /// The default backends of Ingresses without rules, by namespace and also by the empty key.
+    catch_alls: Ranked<Arc<Route>>,
 }
 
 impl Routes {
-    /// `ingresses`: the oldest first.
-    pub(super) fn of<'a>(ingresses: impl Iterator<Item = &'a Ingress>) -> Self {
-        let mut routes = Self::default();
-        // Of an Ingress without rules the default backend is all that it says.
-        let mut fallbacks = (None, None);
-        for ingress in ingresses {
-            let (Some(meta), Some(spec)) = (&ingress.metadata, &ingress.spec) else {
-                continue;
-            };
-            let named: Vec<(&str, Vec<&str>)> = certificates(spec).collect();
-            let hosts = named.iter().flat_map(|(_, hosts)| hosts);
-            let is_for_all = named.iter().any(|(_, hosts)| hosts.is_empty());
-            let secured = (!is_for_all).then(|| hosts.map(|host| (*host).to_owned()).collect());
-            let wishes = Arc::new(Wishes::of(&meta.annotations));
-            let name: Arc<str> = format!("{}/{}", meta.namespace, meta.name).into();
-            let route = |backend: &IngressBackend, path: &str| {
-                let service = backend.service.as_ref()?;
-                Some(Arc::new(Route {
-                    ingress: name.clone(),
-                    service: service_key(&meta.namespace, &service.name),
-                    port: port_name(service.port.as_ref()?),
-                    path: path.to_owned(),
-                    wishes: wishes.clone(),
-                    secured: secured.clone(),
-                }))
-            };
-            let fallback = spec
-                .default_backend
-                .as_ref()
-                .and_then(|backend| route(backend, "/"));
-            for rule in &spec.rules {
-                let paths = match (rule.host.as_str(), rule.host.strip_prefix("*.")) {
-                    ("", _) => &mut routes.others,
-                    (_, Some(rest)) => routes.stars.entry(rest.to_owned()).or_default(),
-                    (host, None) => routes.hosts.entry(host.to_owned()).or_default(),
+    /// Adds or removes the routes of an Ingress.
+    pub(super) fn edit(&mut self, edit: &mut Edit, ingress: &Ingress) {
+        let (Some(meta), Some(spec)) = (&ingress.metadata, &ingress.spec) else {
+            return;
+        };
+        let named: Vec<(&str, Vec<&str>)> = certificates(spec).collect();
+        let hosts = named.iter().flat_map(|(_, hosts)| hosts);
+        let is_for_all = named.iter().any(|(_, hosts)| hosts.is_empty());
+        let secured = (!is_for_all).then(|| hosts.map(|host| (*host).to_owned()).collect());
+        let wishes = Arc::new(Wishes::of(&meta.annotations));
+        let name: Arc<str> = format!("{}/{}", meta.namespace, meta.name).into();
+        let namespace: Arc<str> = meta.namespace.as_str().into();
+        let route = |backend: Option<&IngressBackend>, path: &str| {
+            let service = backend?.service.as_ref()?;
+            Some(Arc::new(Route {
+                ingress: name.clone(),
+                service: service_key(&meta.namespace, &service.name),
+                port: port_name(service.port.as_ref()?),
+                path: path.to_owned(),
+                wishes: wishes.clone(),
+                secured: secured.clone(),
+            }))
+        };
+        let default = route(spec.default_backend.as_ref(), "/");
+        if let Some(default) = default.as_ref().filter(|_| spec.rules.is_empty()) {
+            for key in [&*namespace, ""] {
+                self.catch_alls.edit(edit, key.into(), default.clone());
+            }
+        }
+        for rule in &spec.rules {
+            let host = rule.host.as_str();
+            let mut default_key = String::new();
+            if !host.is_empty() {
+                self.hosts.edit(edit, host.into(), namespace.clone());
+                default_key = format!("{namespace}/{host}");
+            }
+            if let Some(default) = &default {
+                self.host_defaults.edit(edit, default_key.into(), default.clone());
+            }
+            for path in rule.http.iter().flat_map(|http| &http.paths) {
+                let pattern = Pattern::of(&path.path).filter(|_| wishes.has_patterns);
+                let text = pattern.map_or(path.path.as_str(), |pattern| pattern.prefix);
+                let Some(route) = route(path.backend.as_ref(), text) else {
+                    continue;
                 };
-                paths.fallback = paths.fallback.take().or_else(|| fallback.clone());
-                for path in rule.http.iter().flat_map(|http| &http.paths) {
-                    let pattern = Pattern::of(&path.path).filter(|_| wishes.has_patterns);
-                    let text = pattern.map_or(path.path.as_str(), |pattern| pattern.prefix);
-                    let backend = path.backend.as_ref();
-                    if let Some(route) = backend.and_then(|backend| route(backend, text)) {
-                        paths.add(text, path.path_type == EXACT, route);
-                    }
+                let mut key = path_key(host, text);
+                if path.path_type == EXACT {
+                    self.exact.edit(edit, key, route);
+                } else {
+                    key.pop_if(|last| *last == b'/');
+                    self.longest = self.longest.max(key.len() - host.len());
+                    self.prefixes.edit(edit, key, route);
                 }
             }
-            let place = match spec.rules.is_empty() {
-                true => &mut fallbacks.0,
-                false => &mut fallbacks.1,
-            };
-            *place = place.take().or(fallback);
         }
-        routes.fallback = fallbacks.0.or(fallbacks.1);
-        routes
     }
 
-    /// `host`: in lower case, without a port.
+    /// Returns the route for a lower-case host without a port, and a path as the client sent it.
     pub(super) fn find(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
-        let star = || host.split_once('.').and_then(|(_, rest)| self.stars.get(rest));
-        let paths = self.hosts.get(host).or_else(star).unwrap_or(&self.others);
-        let found = paths.find(path).or(paths.fallback.as_ref());
-        found.or(self.fallback.as_ref())
+        let wildcard;
+        let (host, owner) = match (self.hosts.first(host.as_bytes()), host.split_once('.')) {
+            (Some(owner), _) => (host, Some(owner)),
+            (None, Some((_, parent))) => {
+                wildcard = format!("*.{parent}");
+                let owner = self.hosts.first(wildcard.as_bytes());
+                (owner.map_or("", |_| wildcard.as_str()), owner)
+            }
+            (None, None) => ("", None),
+        };
+        self.find_path(host, path).or_else(|| {
+            let key = owner.map(|owner| format!("{owner}/{host}"));
+            let default = self.host_defaults.first(key.unwrap_or_default().as_bytes());
+            default.or_else(|| {
+                self.catch_alls
+                    .first(owner.map_or("", |owner| &**owner).as_bytes())
+            })
+        })
+    }
+
+    fn find_path(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
+        // Any other target, such as `*`, would become a part of the host in the key.
+        if !path.starts_with('/') {
+            return None;
+        }
+        let key = path_key(host, path);
+        let ends = (host.len()..=key.len().min(host.len() + self.longest)).rev();
+        let mut ends = ends.filter(|end| key.get(*end).is_none_or(|next| *next == b'/'));
+        let exact = self.exact.first(&key);
+        exact.or_else(|| ends.find_map(|end| self.prefixes.first(&key[..end])))
     }
 }
 
-impl Paths {
-    fn add(&mut self, path: &str, is_exact: bool, route: Arc<Route>) {
-        if is_exact {
-            self.exact.entry(path.to_owned()).or_insert(route);
-            return;
-        }
-        let prefix = path.strip_suffix('/').unwrap_or(path);
-        self.longest = self.longest.max(prefix.len());
-        self.prefixes.entry(prefix.to_owned()).or_insert(route);
-    }
-
-    fn find(&self, path: &str) -> Option<&Arc<Route>> {
-        if let Some(route) = self.exact.get(path) {
-            return Some(route);
-        }
-        // The whole path, then as many elements less as it has; none that is longer than any rule.
-        let ends = path.match_indices('/').map(|(at, _)| at);
-        let ends = ends.take_while(|at| *at <= self.longest);
-        let whole = (path.len() <= self.longest).then_some(path.len());
-        let ends: Vec<usize> = ends.chain(whole).collect();
-        ends.into_iter()
-            .rev()
-            .find_map(|end| self.prefixes.get(&path[..end]))
-    }
+fn path_key(host: &str, path: &str) -> Vec<u8> {
+    let mut key = Vec::with_capacity(host.len() + path.len());
+    key.extend_from_slice(host.as_bytes());
+    normalize(path, &mut key);
+    key
 }
 
 fn port_name(port: &ServiceBackendPort) -> PortName {
@@ -203,8 +209,16 @@ mod tests {
         ingress
     }
 
+    fn routes(ingresses: &[Ingress]) -> Routes {
+        let mut routes = Routes::default();
+        for ingress in ingresses {
+            routes.edit(&mut Edit::insert(ingress), ingress);
+        }
+        routes
+    }
+
     fn found(ingresses: &[Ingress], host: &str, path: &str) -> Option<String> {
-        let routes = Routes::of(ingresses.iter());
+        let routes = routes(ingresses);
         let route = routes.find(host, path)?;
         Some(route.service.trim_start_matches("Service/default/").to_owned())
     }
@@ -292,6 +306,69 @@ mod tests {
         assert_eq!(found(&all, "x.com", "/").as_deref(), Some("one"));
     }
 
+    #[test]
+    fn default_backend_gets_no_request_for_a_host_of_another_namespace() {
+        let with_default = |mut ingress: Ingress, namespace: &str| {
+            let meta = ingress.metadata.as_mut().unwrap();
+            meta.namespace = namespace.to_owned();
+            meta.creation_timestamp = Some(proto::Timestamp { seconds: 1, nanos: 0 });
+            ingress.spec.get_or_insert_default().default_backend = Some(backend(&meta.name));
+            ingress
+        };
+        let mut all = vec![
+            ingress("shop", "shop.test", "/api", "api"),
+            with_default(ingress("blog", "blog.test", "/blog", "x"), "other"),
+            with_default(ingress("guest", "shop.test", "/guest", "x"), "other"),
+        ];
+        assert_eq!(found(&all, "blog.test", "/").unwrap(), "Service/other/blog");
+        assert_eq!(found(&all, "unknown.test", "/"), None);
+        all.push(with_default(named("rest"), "other"));
+        assert_eq!(found(&all, "unknown.test", "/").unwrap(), "Service/other/rest");
+        all.push(with_default(ingress("hostless", "", "/x", "x"), "other"));
+        assert_eq!(
+            found(&all, "unknown.test", "/").unwrap(),
+            "Service/other/hostless"
+        );
+        assert_eq!(found(&all, "shop.test", "/login"), None);
+        all.push(with_default(named("own"), "default"));
+        assert_eq!(found(&all, "shop.test", "/login").unwrap(), "own");
+    }
+
+    #[test]
+    fn paths_match_with_merged_slashes_and_decoded_escapes() {
+        let rules = ["/", "/api/v1", "/~team", "/café", "/a%20b", "/100%"].map(|path| ("Prefix", path));
+        let all = [with_paths(&[&rules[..], &[("Exact", "/x/y")]].concat())];
+        for (path, rule) in [
+            ("//api///v1/users", "1"),
+            ("/%61pi/v1", "1"),
+            ("/%7Eteam", "2"),
+            ("/%7eteam/", "2"),
+            ("/caf%C3%A9", "3"),
+            ("/a%20b", "4"),
+            ("/100%25", "5"),
+            ("/x//%79", "6"),
+            ("/api%2Fv1", "0"),
+            ("/%2561pi/v1", "0"),
+            ("/%ff%", "0"),
+        ] {
+            assert_eq!(found(&all, "", path).as_deref(), Some(rule), "{path}");
+        }
+    }
+
+    #[test]
+    fn removing_an_ingress_restores_the_routes_that_it_shadowed() {
+        let all = [
+            ingress("a", "x.com", "/", "one"),
+            ingress("b", "x.com", "/", "two"),
+            ingress("c", "", "/", "any"),
+        ];
+        let mut routes = routes(&all);
+        for (removed, next) in all.iter().zip([Some("default/b"), Some("default/c"), None]) {
+            routes.edit(&mut Edit::remove(removed), removed);
+            assert_eq!(routes.find("x.com", "/").map(|route| &*route.ingress), next);
+        }
+    }
+
     /// ingress-nginx, docs/examples/rewrite, "Rewrite Target".
     #[test]
     fn what_follows_the_path_of_a_rule_is_what_its_program_is_asked_for() {
@@ -306,7 +383,7 @@ mod tests {
             let key = "nginx.ingress.kubernetes.io/rewrite-target".to_owned();
             let meta = all[0].metadata.as_mut().unwrap();
             meta.annotations.insert(key, target.to_owned());
-            Routes::of(all.iter())
+            routes(&all)
         };
         for (target, asked, wanted) in [
             ("/$2", "/something", Some("/")),
@@ -314,6 +391,7 @@ mod tests {
             ("/$2", "/something/new", Some("/new")),
             ("/v1/$2", "/something/new/", Some("/v1/new/")),
             ("/$2", "/somethingelse", Some("/somethingelse")),
+            ("/$2", "//%73omething//a%20b", Some("/a%20b")),
             ("/$2", "/plain/a", None),
         ] {
             let routes = all(target);

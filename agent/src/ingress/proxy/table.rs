@@ -1,6 +1,6 @@
-//! What the process was told, and what follows for visitors: routes, the pods behind them, certificates. Pure.
+//! The routes, backends and certificates that follow from the agent's messages. Pure.
 //!
-//! A change of endpoints, which is what happens most, leaves the rest as it is.
+//! The maps are persistent, so the cost of a message is proportional to its size.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,22 +8,25 @@ use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use model::kinds::ingress::certificates;
+use imbl::OrdMap;
+use proto::v1::Ingress;
 use proto::v1::object::Object as Any;
-use proto::v1::{Ingress, Secret};
 use rpc::v1::{Desired, ServiceView, item};
 
+use super::super::references::References;
+use super::super::updates::secret_keys;
 use super::certificates::Certificates;
+use super::ranked::Edit;
 use super::routes::{PortName, Route, Routes};
 use crate::configs::key_of;
 
-/// What is true for visitors now. A clone shares everything with the original.
+/// The current configuration. A clone shares its memory with the original.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Table {
-    pub(super) routes: Arc<Routes>,
-    pub(super) certificates: Arc<Certificates>,
+    pub(super) routes: Routes,
+    pub(super) certificates: Certificates,
     /// By the keys of their items.
-    services: BTreeMap<String, Arc<Backend>>,
+    services: OrdMap<String, Arc<Backend>>,
 }
 
 /// How pods are spoken to.
@@ -40,6 +43,14 @@ struct Backend {
     ports: Vec<BackendPort>,
     /// A client stays with its pod.
     is_sticky: bool,
+    external: Option<External>,
+}
+
+/// The target of an ExternalName Service, outside the cluster.
+#[derive(Debug, PartialEq, Eq)]
+struct External {
+    name: Arc<str>,
+    addresses: Vec<IpAddr>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -58,16 +69,28 @@ pub(super) struct Choice {
     pub(super) speech: Speech,
     /// They are spoken to by TLS.
     pub(super) is_secure: bool,
+    /// The DNS name of a backend outside the cluster.
+    pub(super) external_name: Option<Arc<str>>,
 }
 
 impl Table {
     /// Who can take a request: the first of the pods is the one of this turn, or that of the client where clients stay.
     pub(super) fn choose(&self, route: &Route, client: IpAddr, turn: usize, most: usize) -> Option<Choice> {
         let service = self.services.get(&route.service)?;
-        let port = service.ports.iter().find(|port| match &route.port {
+        let declared = service.ports.iter().find(|port| match &route.port {
             PortName::Name(name) => port.name == *name,
             PortName::Number(number) => port.number == *number,
-        })?;
+        });
+        let undeclared;
+        let port = match (declared, &service.external, &route.port) {
+            (Some(port), ..) => port,
+            // An ExternalName Service need not declare ports (ingress-nginx, externalNamePorts).
+            (None, Some(external), PortName::Number(number)) => {
+                undeclared = external.port(*number)?;
+                &undeclared
+            }
+            (None, ..) => return None,
+        };
         let count = port.pods.len();
         let pods = match service.is_sticky {
             false => (0..count.min(most))
@@ -93,17 +116,39 @@ impl Table {
             pods,
             speech,
             is_secure: port.is_secure || route.wishes.is_secure,
+            external_name: service.external.as_ref().map(|external| external.name.clone()),
         })
     }
+}
 
-    /// All pods that some Service has.
-    pub(super) fn pods(&self) -> BTreeSet<SocketAddr> {
-        let ports = self.services.values().flat_map(|service| &service.ports);
-        ports.flat_map(|port| &port.pods).copied().collect()
+impl External {
+    fn port(&self, number: u32) -> Option<BackendPort> {
+        let port = u16::try_from(number).ok()?;
+        Some(BackendPort {
+            name: String::new(),
+            number,
+            speech: Speech::Http1,
+            is_secure: false,
+            pods: self
+                .addresses
+                .iter()
+                .map(|address| SocketAddr::new(*address, port))
+                .collect(),
+        })
     }
 }
 
 impl Backend {
+    fn pods(&self) -> impl Iterator<Item = SocketAddr> {
+        self.ports.iter().flat_map(|port| &port.pods).copied()
+    }
+
+    /// Returns whether `view` is the same ExternalName, which a restarted agent has not resolved yet.
+    fn is_pending_in(&self, view: &ServiceView) -> bool {
+        let name = self.external.as_ref().map(|external| &*external.name);
+        view.endpoints.is_empty() && name == Some(view.external_name.as_str())
+    }
+
     fn of(view: &ServiceView) -> Self {
         let ports = view.ports.iter().enumerate();
         let ports = ports.filter(|(_, port)| port.protocol == "TCP");
@@ -129,73 +174,97 @@ impl Backend {
         Self {
             ports: ports.collect(),
             is_sticky: view.affinity_seconds > 0,
+            external: (!view.external_name.is_empty()).then(|| External {
+                name: view.external_name.as_str().into(),
+                addresses: view
+                    .endpoints
+                    .iter()
+                    .filter_map(|endpoint| endpoint.address.parse().ok())
+                    .collect(),
+            }),
         }
     }
 }
 
-/// All that was told.
+/// Applies the agent's messages to a table.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
+pub(super) struct TableBuilder {
+    /// By the keys of their items.
     ingresses: BTreeMap<String, Ingress>,
-    secrets: BTreeMap<String, Secret>,
+    secrets: References,
     pub(super) table: Table,
 }
 
-impl Heard {
-    /// Takes over a message.
-    pub(super) fn hear(&mut self, message: Desired) {
-        let mut is_routed_anew = false;
-        let mut is_certified_anew = !(message.secrets.is_empty() && message.removed_secrets.is_empty());
+impl TableBuilder {
+    /// Applies a message, and returns the endpoints that a Service has lost.
+    pub(super) fn apply(&mut self, message: Desired) -> BTreeSet<SocketAddr> {
+        let before = self.table.services.clone();
+        let mut services = message.removed_items.clone();
+        // Secrets that may have no reference after this message.
+        let mut secrets = Vec::new();
         if message.items_complete {
-            // An agent that begins says everything, but for certificates that it has not heard of yet.
-            self.ingresses.clear();
-            self.table.services.clear();
-            is_routed_anew = true;
+            // A restarted agent sends everything again, except for certificates that it has not received yet.
+            secrets.extend(self.ingresses.values().flat_map(secret_keys));
+            services.extend(before.keys().cloned());
+            (self.ingresses, self.secrets) = Default::default();
+            (self.table.routes, self.table.services) = Default::default();
+            self.table.certificates.clear_hosts();
         }
         for key in &message.removed_items {
-            is_routed_anew |= self.ingresses.remove(key).is_some();
+            secrets.extend(self.remove_ingress(key));
             self.table.services.remove(key);
         }
         for item in message.items {
             match item.item {
                 Some(item::Item::Service(view)) => {
-                    self.table.services.insert(item.key, Arc::new(Backend::of(&view)));
+                    let kept = before.get(&item.key).filter(|old| old.is_pending_in(&view));
+                    let backend = kept.cloned().unwrap_or_else(|| Arc::new(Backend::of(&view)));
+                    self.table.services.insert(item.key.clone(), backend);
+                    services.push(item.key);
                 }
                 Some(item::Item::Object(object)) => {
                     if let Some(Any::Ingress(ingress)) = object.object {
-                        self.ingresses.insert(item.key, *ingress);
-                        is_routed_anew = true;
+                        secrets.extend(self.remove_ingress(&item.key));
+                        self.insert_ingress(item.key, *ingress);
                     }
                 }
                 _ => {}
             }
         }
         for key in &message.removed_secrets {
-            self.secrets.remove(key);
+            self.table.certificates.remove_secret(key);
         }
-        let secrets = message.secrets.into_iter();
-        self.secrets
-            .extend(secrets.map(|secret| (key_of(secret.metadata.as_ref()), secret)));
-        is_certified_anew |= is_routed_anew;
-        if !is_certified_anew {
-            return;
+        for secret in message.secrets {
+            secrets.push(key_of(secret.metadata.as_ref()));
+            self.table.certificates.insert_secret(secret);
         }
-        let mut all: Vec<&Ingress> = self.ingresses.values().collect();
-        all.sort_by_cached_key(|ingress| {
-            let meta = ingress.metadata.clone().unwrap_or_default();
-            let made = meta.creation_timestamp.map(|made| (made.seconds, made.nanos));
-            (made, meta.namespace, meta.name)
-        });
-        if is_routed_anew {
-            self.table.routes = Arc::new(Routes::of(all.iter().copied()));
+        for key in secrets.iter().filter(|key| !self.secrets.contains(key)) {
+            self.table.certificates.remove_secret(key);
         }
-        self.table.certificates = Arc::new(Certificates::of(&all, &self.secrets));
-        let named = all.iter().flat_map(|ingress| {
-            let namespace = ingress.metadata.as_ref().map_or("", |meta| &meta.namespace);
-            let named = ingress.spec.iter().flat_map(certificates);
-            named.map(move |(secret, _)| format!("{namespace}/{secret}"))
-        });
-        let named: BTreeSet<String> = named.collect();
-        self.secrets.retain(|key, _| named.contains(key)); // nobody needs the others' keys any more
+        let pods = |all: &OrdMap<String, Arc<Backend>>| -> BTreeSet<SocketAddr> {
+            let backends = services.iter().filter_map(|key| all.get(key));
+            backends.flat_map(|backend| backend.pods()).collect()
+        };
+        &pods(&before) - &pods(&self.table.services)
+    }
+
+    fn insert_ingress(&mut self, key: String, ingress: Ingress) {
+        let mut edit = Edit::insert(&ingress);
+        self.table.routes.edit(&mut edit, &ingress);
+        self.table.certificates.edit(&mut edit, &ingress);
+        secret_keys(&ingress).for_each(|secret| self.secrets.add(&secret));
+        self.ingresses.insert(key, ingress);
+    }
+
+    /// Returns the Secrets that the removed Ingress referenced.
+    fn remove_ingress(&mut self, key: &str) -> Vec<String> {
+        let Some(ingress) = self.ingresses.remove(key) else {
+            return Vec::new();
+        };
+        let mut edit = Edit::remove(&ingress);
+        self.table.routes.edit(&mut edit, &ingress);
+        self.table.certificates.edit(&mut edit, &ingress);
+        let secrets = secret_keys(&ingress);
+        secrets.inspect(|secret| self.secrets.remove(secret)).collect()
     }
 }

@@ -10,7 +10,7 @@ use proto::v1::{
 };
 use rpc::v1::{Desired, Endpoint, Item, ServiceView, ServiceViewPort, item};
 
-use super::table::{Heard, Speech};
+use super::table::{Speech, TableBuilder};
 
 fn meta(name: &str) -> Option<ObjectMeta> {
     Some(ObjectMeta {
@@ -130,45 +130,45 @@ fn sticky(mut item: Item) -> Item {
 
 #[test]
 fn pods_take_turns_unless_clients_stay_with_theirs() {
-    let mut heard = Heard::default();
+    let mut builder = TableBuilder::default();
     let web = ingress("web", "", "/", "web");
-    heard.hear(Desired {
+    builder.apply(Desired {
         items: vec![told(&web), service("web", "kubernetes.io/h2c", &[1, 2, 3])],
         ..Desired::default()
     });
-    let route = heard.table.routes.find("", "/").unwrap().clone();
-    let first = |heard: &Heard, turn| {
-        let choice = heard.table.choose(&route, CLIENT, turn, 2).unwrap();
+    let route = builder.table.routes.find("", "/").unwrap().clone();
+    let first = |builder: &TableBuilder, turn| {
+        let choice = builder.table.choose(&route, CLIENT, turn, 2).unwrap();
         assert_eq!((choice.pods.len(), choice.speech), (2, Speech::Http2));
         choice.pods[0].port()
     };
-    assert_eq!([0, 1, 2, 3].map(|turn| first(&heard, turn)), [1, 2, 3, 1]);
+    assert_eq!([0, 1, 2, 3].map(|turn| first(&builder, turn)), [1, 2, 3, 1]);
 
-    heard.hear(Desired {
+    builder.apply(Desired {
         items: vec![sticky(service("web", "grpc", &[1, 2, 3]))],
         ..Desired::default()
     });
-    let own = first(&heard, 0);
-    assert!((1..9).all(|turn| first(&heard, turn) == own));
+    let own = first(&builder, 0);
+    assert!((1..9).all(|turn| first(&builder, turn) == own));
     // Another pod goes: the client notices nothing.
     let others: Vec<u16> = [1, 2, 3].into_iter().filter(|port| *port != own).collect();
-    heard.hear(Desired {
+    builder.apply(Desired {
         items: vec![sticky(service("web", "grpc", &[own, others[0]]))],
         ..Desired::default()
     });
-    assert_eq!(first(&heard, 5), own);
+    assert_eq!(first(&builder, 5), own);
 }
 
 #[test]
 fn an_older_ingress_keeps_its_host_and_its_certificate_when_another_names_them() {
-    let mut heard = Heard::default();
+    let mut builder = TableBuilder::default();
     let aged = |name: &str, seconds| {
         let mut ingress = ingress(name, "a.example.com", "/", name);
         ingress.metadata.as_mut().unwrap().creation_timestamp = Some(Timestamp { seconds, nanos: 0 });
         ingress.spec.as_mut().unwrap().tls[0].secret_name = name.to_owned();
         told(&ingress)
     };
-    heard.hear(Desired {
+    builder.apply(Desired {
         items: vec![aged("a", 20), aged("b", 10)],
         secrets: vec![
             certificate("a", &["a.example.com"]),
@@ -177,8 +177,8 @@ fn an_older_ingress_keeps_its_host_and_its_certificate_when_another_names_them()
         items_complete: true,
         ..Desired::default()
     });
-    let route = |heard: &Heard| {
-        heard
+    let route = |builder: &TableBuilder| {
+        builder
             .table
             .routes
             .find("a.example.com", "/")
@@ -186,25 +186,25 @@ fn an_older_ingress_keeps_its_host_and_its_certificate_when_another_names_them()
             .ingress
             .clone()
     };
-    let shown = |heard: &Heard| heard.table.certificates.find("a.example.com").cloned();
-    assert_eq!(&*route(&heard), "default/b");
-    let of_b = shown(&heard).unwrap();
+    let shown = |builder: &TableBuilder| builder.table.certificates.find("a.example.com").cloned();
+    assert_eq!(&*route(&builder), "default/b");
+    let of_b = shown(&builder).unwrap();
     // Of a new agent, which has not heard of certificates yet.
-    heard.hear(Desired {
+    builder.apply(Desired {
         items: vec![aged("a", 20), aged("b", 10)],
         items_complete: true,
         ..Desired::default()
     });
-    assert_eq!(shown(&heard).unwrap().cert, of_b.cert);
-    heard.hear(Desired {
+    assert_eq!(shown(&builder).unwrap().cert, of_b.cert);
+    builder.apply(Desired {
         removed_items: vec!["Ingress/default/b".to_owned()],
         ..Desired::default()
     });
-    assert_eq!(&*route(&heard), "default/a");
-    assert_ne!(shown(&heard).unwrap().cert, of_b.cert);
-    heard.hear(Desired {
+    assert_eq!(&*route(&builder), "default/a");
+    assert_ne!(shown(&builder).unwrap().cert, of_b.cert);
+    builder.apply(Desired {
         removed_secrets: vec!["default/a".to_owned()],
         ..Desired::default()
     });
-    assert!(shown(&heard).is_none());
+    assert!(shown(&builder).is_none());
 }

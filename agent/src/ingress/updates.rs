@@ -1,0 +1,317 @@
+//! Computes the messages that keep the proxy up to date. Pure.
+//!
+//! The cost of a message is proportional to the change, not to the number of Ingresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use model::kinds::ingress::{backends, certificates};
+use proto::v1::object::Object as Any;
+use proto::v1::{Ingress, Object, Secret};
+use rpc::v1::{Desired, Item, ServiceView, item};
+
+use super::external::{self, Addresses, Dependency};
+use super::references::References;
+use crate::objects::Services;
+
+/// The state that one connection has sent to the proxy.
+#[derive(Debug, Default)]
+pub(super) struct Updates {
+    is_started: bool,
+    /// The inputs of the last message.
+    ingresses: OrdMap<String, Arc<Ingress>>,
+    services: OrdMap<String, Arc<ServiceView>>,
+    certificates: OrdMap<String, Option<Arc<Secret>>>,
+    addresses: Addresses,
+    /// The Services and Secrets that Ingresses reference.
+    backends: References,
+    secrets: References,
+    sent_backends: BTreeMap<String, Arc<ServiceView>>,
+    sent_secrets: BTreeMap<String, Option<Arc<Secret>>>,
+    /// The inputs of each ExternalName backend, and the reverse index.
+    dependencies: BTreeMap<String, Vec<Dependency>>,
+    dependents: BTreeMap<Dependency, BTreeSet<String>>,
+}
+
+impl Updates {
+    /// Returns the next message, or `None` if the proxy is up to date. `domain` is the cluster's DNS domain.
+    ///
+    /// The first message is complete except for certificates: the proxy may hold some that this agent has not received yet.
+    pub(super) fn next(&mut self, now: &Services, addresses: &Addresses, domain: &str) -> Option<Desired> {
+        let mut message = Desired {
+            items_complete: !std::mem::replace(&mut self.is_started, true),
+            ..Desired::default()
+        };
+        let (mut backends, mut secrets) = self.add_ingresses(&mut message, now);
+        let dependents = |dependency| self.dependents.get(&dependency).into_iter().flatten().cloned();
+        for key in changed_keys(&self.services, &now.by_key) {
+            backends.insert(key.clone());
+            backends.extend(dependents(Dependency::Service(key.clone())));
+        }
+        for name in changed_keys(&self.addresses, addresses) {
+            backends.extend(dependents(Dependency::Name(name.clone())));
+        }
+        secrets.extend(changed_keys(&self.certificates, &now.certificates).cloned());
+        for key in backends {
+            let service = now.by_key.get(&key).filter(|_| self.backends.contains(&key));
+            let resolved = service.map(|service| external::resolve(service, &now.by_key, addresses, domain));
+            let (view, dependencies) = resolved.unzip();
+            self.set_dependencies(&key, dependencies.unwrap_or_default());
+            self.add_backend(&mut message, key, view);
+        }
+        for key in secrets {
+            self.add_secret(&mut message, key, now);
+        }
+        self.ingresses = now.ingresses.clone();
+        self.services = now.by_key.clone();
+        self.certificates = now.certificates.clone();
+        self.addresses = addresses.clone();
+        (message != Desired::default()).then_some(message)
+    }
+
+    /// Returns whether a backend needs the addresses of this DNS name.
+    pub(super) fn needs(&self, name: &str) -> bool {
+        self.dependents.contains_key(&Dependency::Name(name.to_owned()))
+    }
+
+    /// Adds the changed Ingresses, and returns the keys of the Services and Secrets that they reference now or referenced before.
+    fn add_ingresses(
+        &mut self,
+        message: &mut Desired,
+        now: &Services,
+    ) -> (BTreeSet<String>, BTreeSet<String>) {
+        let (mut backends, mut secrets) = (BTreeSet::new(), BTreeSet::new());
+        for key in changed_keys(&self.ingresses, &now.ingresses) {
+            if let Some(old) = self.ingresses.get(key) {
+                backends.extend(backend_keys(old).inspect(|key| self.backends.remove(key)));
+                secrets.extend(secret_keys(old).inspect(|key| self.secrets.remove(key)));
+            }
+            let Some(new) = now.ingresses.get(key) else {
+                message.removed_items.push(key.clone());
+                continue;
+            };
+            backends.extend(backend_keys(new).inspect(|key| self.backends.add(key)));
+            secrets.extend(secret_keys(new).inspect(|key| self.secrets.add(key)));
+            let object = Some(Any::Ingress(Box::new(Ingress::clone(new))));
+            message.items.push(Item {
+                key: key.clone(),
+                item: Some(item::Item::Object(Box::new(Object { object }))),
+                ..Item::default()
+            });
+        }
+        (backends, secrets)
+    }
+
+    fn add_backend(&mut self, message: &mut Desired, key: String, view: Option<Arc<ServiceView>>) {
+        if self.sent_backends.get(&key) == view.as_ref() {
+            return;
+        }
+        let Some(view) = view else {
+            self.sent_backends.remove(&key);
+            return message.removed_items.push(key);
+        };
+        message.items.push(Item {
+            key: key.clone(),
+            item: Some(item::Item::Service(ServiceView::clone(&view))),
+            ..Item::default()
+        });
+        self.sent_backends.insert(key, view);
+    }
+
+    fn add_secret(&mut self, message: &mut Desired, key: String, now: &Services) {
+        // The proxy drops an unreferenced Secret by itself, and keeps one of which this agent knows nothing.
+        let Some(secret) = now.certificates.get(&key).filter(|_| self.secrets.contains(&key)) else {
+            self.sent_secrets.remove(&key);
+            return;
+        };
+        if self.sent_secrets.get(&key) == Some(secret) {
+            return;
+        }
+        match secret {
+            Some(secret) => message.secrets.push(Secret::clone(secret)),
+            None => message.removed_secrets.push(key.clone()),
+        }
+        self.sent_secrets.insert(key, secret.clone());
+    }
+
+    fn set_dependencies(&mut self, backend: &str, dependencies: Vec<Dependency>) {
+        for old in self.dependencies.remove(backend).unwrap_or_default() {
+            if let Some(dependents) = self.dependents.get_mut(&old) {
+                dependents.remove(backend);
+                if dependents.is_empty() {
+                    self.dependents.remove(&old);
+                }
+            }
+        }
+        for new in &dependencies {
+            let dependents = self.dependents.entry(new.clone()).or_default();
+            dependents.insert(backend.to_owned());
+        }
+        if !dependencies.is_empty() {
+            self.dependencies.insert(backend.to_owned(), dependencies);
+        }
+    }
+}
+
+/// Returns the key of a Service's item.
+pub(super) fn service_key(namespace: &str, name: &str) -> String {
+    format!("Service/{namespace}/{name}")
+}
+
+/// Returns NAMESPACE/NAME of each Secret that an Ingress references, once per reference.
+pub(super) fn secret_keys(ingress: &Ingress) -> impl Iterator<Item = String> {
+    let entries = ingress.spec.iter().flat_map(certificates);
+    entries.map(|(name, _)| format!("{}/{name}", namespace(ingress)))
+}
+
+fn backend_keys(ingress: &Ingress) -> impl Iterator<Item = String> {
+    let all = ingress.spec.iter().flat_map(backends);
+    all.map(|backend| service_key(namespace(ingress), &backend.name))
+}
+
+fn namespace(ingress: &Ingress) -> &str {
+    ingress.metadata.as_ref().map_or("", |meta| &meta.namespace)
+}
+
+fn changed_keys<'a, V: PartialEq>(
+    old: &'a OrdMap<String, V>,
+    new: &'a OrdMap<String, V>,
+) -> impl Iterator<Item = &'a String> {
+    old.diff(new).map(|change| match change {
+        DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rpc::v1::{Endpoint, ServiceViewPort};
+
+    use super::super::proxy::table_test::{ingress, secret};
+    use super::*;
+
+    fn set_service(now: &mut Services, name: &str, view: ServiceView) {
+        now.by_key.insert(service_key("default", name), Arc::new(view));
+    }
+
+    fn set_ingress(now: &mut Services, name: &str) {
+        let ingress = Arc::new(ingress(name, "a.example.com", "/", "web"));
+        now.ingresses.insert(format!("Ingress/default/{name}"), ingress);
+    }
+
+    fn keys(message: &Desired) -> Vec<&str> {
+        message.items.iter().map(|item| item.key.as_str()).collect()
+    }
+
+    fn backend(message: Option<Desired>) -> ServiceView {
+        match message.unwrap().items.pop().unwrap().item {
+            Some(item::Item::Service(view)) => view,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn alias(target: &str) -> ServiceView {
+        ServiceView {
+            external_name: target.to_owned(),
+            ports: vec![port("mine", 80)],
+            ..ServiceView::default()
+        }
+    }
+
+    fn port(name: &str, port: u32) -> ServiceViewPort {
+        ServiceViewPort {
+            name: name.to_owned(),
+            protocol: "TCP".to_owned(),
+            port,
+            ..ServiceViewPort::default()
+        }
+    }
+
+    #[test]
+    fn only_referenced_services_and_certificates_are_sent_and_each_once() {
+        let (mut now, mut updates) = (Services::default(), Updates::default());
+        let mut next = |now: &Services| updates.next(now, &Addresses::new(), "cluster.local");
+        set_ingress(&mut now, "web");
+        for (service, name) in [("web", "tls"), ("other", "other")] {
+            set_service(&mut now, service, ServiceView::default());
+            now.certificates
+                .insert(format!("default/{name}"), Some(Arc::new(secret(name))));
+        }
+        let first = next(&now).unwrap();
+        assert_eq!(keys(&first), ["Ingress/default/web", "Service/default/web"]);
+        assert!(first.items_complete);
+        assert_eq!(first.secrets, [secret("tls")]);
+        assert_eq!(next(&now), None);
+
+        set_ingress(&mut now, "second");
+        let second = next(&now).unwrap();
+        assert_eq!(
+            (keys(&second), second.secrets.len()),
+            (vec!["Ingress/default/second"], 0)
+        );
+
+        // The proxy forgets a Secret with its last reference.
+        now.ingresses.clear();
+        assert_eq!(next(&now).unwrap().removed_items.len(), 3);
+        set_ingress(&mut now, "web");
+        assert_eq!(next(&now).unwrap().secrets, [secret("tls")]);
+
+        now.by_key.remove("Service/default/web");
+        now.certificates.insert("default/tls".to_owned(), None);
+        let last = next(&now).unwrap();
+        assert_eq!(last.removed_items, ["Service/default/web"]);
+        assert_eq!(last.removed_secrets, ["default/tls"]);
+        assert!(!last.items_complete && last.items.is_empty());
+    }
+
+    #[test]
+    fn external_name_follows_the_endpoints_of_a_cluster_service() {
+        let (mut now, mut updates) = (Services::default(), Updates::default());
+        let mut next = |now: &Services| backend(updates.next(now, &Addresses::new(), "cluster.local"));
+        set_ingress(&mut now, "web");
+        set_service(&mut now, "web", alias("target.default.svc.cluster.local."));
+        assert_eq!(next(&now).endpoints, []);
+        let target = ServiceView {
+            cluster_ip: "10.96.0.9".to_owned(),
+            ports: vec![port("theirs", 80)],
+            endpoints: vec![Endpoint {
+                address: "10.244.0.9".to_owned(),
+                ports: vec![8080],
+                ..Endpoint::default()
+            }],
+            ..ServiceView::default()
+        };
+        set_service(&mut now, "target", target.clone());
+        let view = next(&now);
+        assert_eq!(
+            (view.endpoints, view.ports),
+            (target.endpoints, vec![port("mine", 80)])
+        );
+        set_service(&mut now, "target", alias("web.default.svc"));
+        assert_eq!(next(&now).endpoints, [], "a cycle of aliases");
+    }
+
+    #[test]
+    fn external_name_never_yields_loopback_link_local_or_metadata_addresses() {
+        let (mut now, mut updates) = (Services::default(), Updates::default());
+        set_ingress(&mut now, "web");
+        set_service(&mut now, "web", alias("a.test"));
+        let pending = backend(updates.next(&now, &Addresses::new(), "cluster.local"));
+        assert_eq!((&*pending.external_name, pending.endpoints.len()), ("a.test", 0));
+        assert!(updates.needs("a.test"));
+        let answer = "127.0.0.1 127.8.8.8 0.0.0.0 169.254.169.254 224.0.0.1 255.255.255.255 100.100.100.200 \
+                      :: ::1 ::ffff:127.0.0.1 ::ffff:169.254.0.1 fe80::1 fd00:ec2::254 192.0.2.1";
+        let answer = answer
+            .split(' ')
+            .map(|address| address.parse().unwrap())
+            .collect();
+        let addresses = Addresses::unit("a.test".to_owned(), answer);
+        let view = backend(updates.next(&now, &addresses, "cluster.local"));
+        let sent: Vec<&str> = view.endpoints.iter().map(|endpoint| &*endpoint.address).collect();
+        assert_eq!(sent, ["192.0.2.1"]);
+        now.ingresses.clear();
+        updates.next(&now, &addresses, "cluster.local");
+        assert!(!updates.needs("a.test"));
+    }
+}
