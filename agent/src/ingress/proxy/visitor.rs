@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hyper::service::service_fn;
@@ -12,10 +11,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::Server;
+use super::clients::Connection;
 use super::flow::{Felt, Pulse};
 
 /// How long a connection without a request stays open, or one with half a request's head: longer than browsers' own.
@@ -28,6 +28,8 @@ const STUCK_MAX: Duration = Duration::from_secs(60);
 const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// All headers of a request together, in HTTP/1 with its first line.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// Header fields of an HTTP/1 message. hyper's default of 100 is below what nginx accepts.
+pub(super) const FIELDS_MAX: usize = 1_000;
 /// Requests that one HTTP/2 connection may have open.
 const STREAMS_MAX: u32 = 256;
 /// After an error of a port: it could come at once again.
@@ -38,43 +40,17 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Visitor {
     pub(super) address: IpAddr,
     pub(super) is_secure: bool,
-    pub(super) presence: Arc<Presence>,
+    pub(super) connection: Arc<Connection>,
 }
 
-/// Whether a connection is in use. It has one of the places that there are.
-pub(super) struct Presence {
-    requests: AtomicUsize,
-    /// When a request has begun or ended last.
-    pulse: Arc<Pulse>,
-    _place: OwnedSemaphorePermit,
-}
-
-/// A request that is being answered.
-pub(super) struct Busy(Arc<Presence>);
-
-impl Presence {
-    pub(super) fn busy(self: &Arc<Self>) -> Busy {
-        self.requests.fetch_add(1, Ordering::Relaxed);
-        self.pulse.beat();
-        Busy(self.clone())
-    }
-
-    /// Returns once nothing was asked for too long.
-    async fn idle(&self) {
-        loop {
-            self.pulse.silent(IDLE_MAX).await;
-            if self.requests.load(Ordering::Relaxed) == 0 {
-                return;
-            }
-            self.pulse.beat();
+/// Returns once a connection has had no request for `IDLE_MAX`.
+async fn idle(connection: &Connection) {
+    loop {
+        connection.pulse.silent(IDLE_MAX).await;
+        if connection.is_idle() {
+            return;
         }
-    }
-}
-
-impl Drop for Busy {
-    fn drop(&mut self) {
-        self.0.requests.fetch_sub(1, Ordering::Relaxed);
-        self.0.pulse.beat();
+        connection.pulse.beat();
     }
 }
 
@@ -92,25 +68,33 @@ impl Server {
     pub(super) async fn take(self: &Arc<Self>, port: TcpListener, is_secure: bool) {
         let mut leaves = self.leaves.subscribe();
         loop {
-            let next = async {
-                // Never closed.
-                let place = self.places.clone().acquire_owned().await.ok()?;
-                Some((place, port.accept().await))
-            };
-            tokio::select! {
+            let accepted = tokio::select! {
+                biased;
                 () = told(&mut leaves) => return,
-                next = next => match next {
-                    Some((place, Ok((stream, address)))) => {
-                        let server = self.clone();
-                        tokio::spawn(async move { server.serve(stream, address, is_secure, place).await });
-                    }
-                    Some((_, Err(error))) => {
-                        tracing::warn!(%error, "a visitor could not be let in");
-                        sleep(PAUSE).await;
-                    }
-                    None => return,
+                accepted = port.accept() => accepted,
+            };
+            let (stream, address) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    sleep(PAUSE).await;
+                    continue;
                 }
-            }
+            };
+            let Some(client) = self.clients.admit(address.ip()) else {
+                tracing::debug!(%address, "closed a connection above the limits");
+                continue;
+            };
+            let server = self.clone();
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = client.evicted() => tracing::debug!(%address, "closed a connection to make room"),
+                    () = server.serve(stream, address, is_secure, client.clone()) => {}
+                }
+            });
+            // Lets the evicted connection close, and lets this one read its request before a burst of others evicts it.
+            tokio::task::yield_now().await;
         }
     }
 
@@ -119,7 +103,7 @@ impl Server {
         stream: TcpStream,
         address: SocketAddr,
         is_secure: bool,
-        place: OwnedSemaphorePermit,
+        client: Arc<Connection>,
     ) {
         if let Err(error) = stream.set_nodelay(true) {
             return tracing::debug!(%address, %error, "a visitor has gone");
@@ -134,46 +118,55 @@ impl Server {
                 Err(_) => return,
             },
         };
-        let presence = Arc::new(Presence {
-            requests: AtomicUsize::new(0),
-            pulse: Pulse::new(),
-            _place: place,
-        });
         let visitor = Visitor {
             address: address.ip().to_canonical(),
             is_secure,
-            presence: presence.clone(),
+            connection: client.clone(),
         };
-        let server = self.clone();
+        let requested = Arc::new(Notify::new());
+        let (server, notify) = (self.clone(), requested.clone());
         let service = service_fn(move |request| {
+            notify.notify_one();
             let (server, visitor) = (server.clone(), visitor.clone());
             async move { Ok::<_, Infallible>(server.answer(request, visitor).await) }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder.http1().max_buf_size(HEAD_BYTES_MAX as usize);
+        builder
+            .http1()
+            .max_buf_size(HEAD_BYTES_MAX as usize)
+            .max_headers(FIELDS_MAX)
+            .preserve_header_case(true);
         builder
             .http2()
             .max_header_list_size(HEAD_BYTES_MAX)
             .max_concurrent_streams(STREAMS_MAX);
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(wire), service));
         let mut leaves = self.leaves.subscribe();
+        let handed_over = async {
+            told(&mut leaves).await;
+            // Clients retry when a reused connection closes, but not when a new one does.
+            tokio::select! {
+                () = requested.notified() => {}
+                () = sleep(LEAVE_MAX) => {}
+            }
+        };
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
             () = pulse.stuck(STUCK_MAX) => return, // it takes nothing, not even a farewell
-            () = presence.idle() => {
+            () = idle(&client) => {
                 connection.as_mut().graceful_shutdown();
                 match timeout(LEAVE_MAX, connection).await {
                     Ok(ended) => ended,
                     Err(_) => return,
                 }
             }
-            () = told(&mut leaves) => {
+            () = handed_over => {
                 // What is under way is answered.
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection => ended,
                     () = pulse.stuck(STUCK_MAX) => return,
-                    () = presence.idle() => return,
+                    () = idle(&client) => return,
                 }
             }
         };
