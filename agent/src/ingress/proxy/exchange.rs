@@ -1,10 +1,11 @@
 //! One request and its answer.
 
-use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use http::header::CONTENT_LENGTH;
+use http::request::Parts;
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Method, Request, Response, StatusCode, Version};
@@ -13,21 +14,29 @@ use model::kinds::ingress::Redirect;
 use tokio::io::copy_bidirectional;
 
 use super::Server;
-use super::flow::{Cut, Felt, Flow, Pulse};
-use super::headers::{Host, address, climbs, introduce, say, strip, switch, to_https};
-use super::pods::Failure;
+use super::clients::Busy;
+use super::flow::{Felt, Flow, Pulse};
+use super::framing::{frame_request, frame_response, has_unknown_coding};
+use super::headers::{
+    Host, address, count_external_hop, head_bytes, introduce, is_grpc, say, strip, switch, to_https,
+};
+use super::path::has_dot_segment;
+use super::pods::{Failure, Reuse, StreamSlot, Target};
+use super::replay::Replay;
 use super::routes::Route;
 use super::table::{Choice, Speech, Table};
-use super::visitor::{Busy, Visitor};
+use super::visitor::Visitor;
 
 /// Pods that are tried for one request.
 const TRIES_MAX: usize = 3;
-/// How long a pod may take to begin its answer, from the last piece that it was sent; unless the Ingress says otherwise. nginx' own.
+/// Attempts at one pod. A pod that shuts down a connection can refuse several in a row.
+const ATTEMPTS_EACH_MAX: usize = 3;
+/// Bytes of a request body that are kept until the response begins, to resend the request after a GOAWAY.
+const REPLAY_BYTES_MAX: usize = 64 << 10;
+/// How long an exchange may be silent before the response begins, unless the Ingress sets a timeout. nginx's default.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// How long an answer, or what is spoken in place of HTTP, may be silent: events come when there are some.
+/// How long a response, an upgraded connection or a gRPC call may be silent in both directions.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
-/// How long a visitor may take for the next piece of what it sends.
-const VISITOR_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// What a visitor is told. Reasons are for whoever runs the cluster: `ctl why` has them.
 const NO_ROUTE: &str = "nothing is served here";
@@ -37,17 +46,41 @@ const TOO_LARGE: &str = "the request is too large";
 const BROKEN: &str = "the answer did not come through";
 
 impl Server {
-    /// Never fails: what goes wrong is an answer too.
+    /// Returns the response to a request. An error becomes a response too.
     pub(super) async fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
         visitor: Visitor,
     ) -> Response<Flow> {
-        let busy = visitor.presence.busy();
-        let host = match Host::of(&request) {
-            Some(host) if request.method() != Method::CONNECT && !climbs(request.uri().path()) => host,
-            _ => return say(StatusCode::BAD_REQUEST, UNREADABLE),
+        let is_head = request.method() == Method::HEAD;
+        let mut response = match visitor.connection.begin_request(head_bytes(&request)) {
+            Some(busy) => self.route(request, visitor, busy).await,
+            None => say(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many requests from this address are in progress",
+            ),
         };
+        // hyper would send the text of an error over HTTP/2, where clients treat it as a protocol error.
+        if is_head && !response.body().is_end_stream() {
+            let length = std::mem::replace(response.body_mut(), Flow::text("")).size_hint();
+            response
+                .headers_mut()
+                .insert(CONTENT_LENGTH, length.lower().into());
+        }
+        response
+    }
+
+    async fn route(&self, request: Request<Incoming>, visitor: Visitor, busy: Busy) -> Response<Flow> {
+        let is_invalid = request.method() == Method::CONNECT || has_dot_segment(request.uri().path());
+        let Some(host) = Host::of(&request).filter(|_| !is_invalid) else {
+            return say(StatusCode::BAD_REQUEST, UNREADABLE);
+        };
+        if has_unknown_coding(request.headers()) {
+            return say(
+                StatusCode::NOT_IMPLEMENTED,
+                "the transfer coding is not supported",
+            );
+        }
         let table = self.table.load_full();
         let Some(route) = table.routes.find(&host.name, request.uri().path()) else {
             return say(StatusCode::NOT_FOUND, NO_ROUTE);
@@ -80,9 +113,16 @@ impl Server {
         choice: &Choice,
         busy: Busy,
     ) -> Response<Flow> {
+        let version = request.version();
         let asked = strip(request.headers_mut());
+        if choice.external_name.is_some() && !count_external_hop(request.headers_mut()) {
+            return say(
+                StatusCode::LOOP_DETECTED,
+                "the backend routes back to this Ingress",
+            );
+        }
         // Programs that speak HTTP/2 know nothing else.
-        let asked = asked.filter(|_| choice.speech == Speech::Http1 && request.version() == Version::HTTP_11);
+        let asked = asked.filter(|_| choice.speech == Speech::Http1 && version == Version::HTTP_11);
         let switches = asked.as_ref().map(|_| upgrade::on(&mut request));
         introduce(
             request.headers_mut(),
@@ -92,69 +132,106 @@ impl Server {
             request_id(),
         );
         let rewrite = route.rewritten(request.uri().path());
-        if address(&mut request, choice.speech, host, rewrite.as_deref()).is_err() {
+        if address(&mut request, choice, host, rewrite.as_deref()).is_err() {
             return say(StatusCode::BAD_REQUEST, UNREADABLE);
         }
         if let Some(asked) = asked {
             switch(request.headers_mut(), asked);
         }
+        frame_request(&mut request, choice.speech);
         let own = route.wishes.silence_seconds;
         let own = own.map(|seconds| Duration::from_secs(seconds.into()));
-        let pulse = Pulse::new();
-        let request = request.map(|body| {
-            let body = Flow::of(body, VISITOR_SILENCE_MAX).felt(pulse.clone());
-            body.at_most(route.wishes.body_bytes_max)
-        });
-        let sent = tokio::select! {
-            sent = self.send(request, route, choice) => sent,
-            () = pulse.silent(own.unwrap_or(ANSWER_MAX)) => {
-                Err((StatusCode::GATEWAY_TIMEOUT, "no answer came in time"))
-            }
-        };
         let silence = own.unwrap_or(SILENCE_MAX);
-        match sent {
-            Err((status, text)) => say(status, text),
-            Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                switched(response, switches, silence, busy)
-            }
-            Ok(mut response) => {
-                strip(response.headers_mut());
-                *response.version_mut() = Version::HTTP_11;
-                response.map(|body| Flow::of(body, silence).with(busy))
-            }
+        // A gRPC server sends its response head with the first message, and a call carries its own deadline.
+        let head_silence = match choice.speech == Speech::Http2 && is_grpc(request.headers()) {
+            true => silence,
+            false => own.unwrap_or(ANSWER_MAX),
+        };
+        let (pulse, busy) = (Pulse::new(), Arc::new(busy));
+        let (head, body) = request.into_parts();
+        let body = Flow::of(body, version, pulse.clone(), silence);
+        let body = body.at_most(route.wishes.body_bytes_max).with(busy.clone());
+        let recorded_max = match choice.speech {
+            Speech::Http1 => 0,
+            Speech::Http2 => REPLAY_BYTES_MAX,
+        };
+        let body = Replay::new(body, recorded_max);
+        let sent = tokio::select! {
+            sent = self.send(&head, &body, route, choice) => sent,
+            () = pulse.silent(head_silence) => Err(match body.is_waiting() {
+                true => StatusCode::REQUEST_TIMEOUT,
+                false => StatusCode::GATEWAY_TIMEOUT,
+            }),
+        };
+        let (mut response, slot) = match sent {
+            Ok(sent) => sent,
+            Err(status) => return failure(body.fault().unwrap_or(status)),
+        };
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return switched(response, switches, silence, busy);
         }
+        if has_unknown_coding(response.headers()) {
+            return failure(StatusCode::BAD_GATEWAY);
+        }
+        strip(response.headers_mut());
+        let has_body = frame_response(&mut response, &head.method);
+        let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
+        response.map(|body| match has_body {
+            true => Flow::of(body, version, pulse, silence).with((busy, slot)),
+            false => Flow::text(""),
+        })
     }
 
-    /// To the first pod that takes it. One that may have begun with it is the last.
+    /// Sends a request to the first pod that accepts it. A request that a pod may have processed goes to no other pod.
     async fn send(
         &self,
-        mut request: Request<Flow>,
+        head: &Parts,
+        body: &Replay,
         route: &Route,
         choice: &Choice,
-    ) -> Result<Response<Incoming>, (StatusCode, &'static str)> {
+    ) -> Result<(Response<Incoming>, Option<StreamSlot>), StatusCode> {
         for pod in &choice.pods {
-            match self
-                .pods
-                .send((*pod, choice.is_secure), choice.speech, request)
-                .await
-            {
-                Ok(response) => return Ok(response),
-                Err(Failure::Unsent(unsent, cause)) => {
-                    tracing::debug!(ingress = &*route.ingress, %pod, cause, "a pod takes no request");
-                    request = *unsent;
-                }
-                Err(Failure::Sent(error)) => {
-                    tracing::debug!(ingress = &*route.ingress, %pod, %error, "a pod does not answer");
-                    return Err(match cut(&error) {
-                        Some(Cut::TooLarge) => (StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE),
-                        Some(Cut::Silent) => (StatusCode::REQUEST_TIMEOUT, "the request did not end"),
-                        _ => (StatusCode::BAD_GATEWAY, BROKEN),
-                    });
+            let target = Target {
+                address: *pod,
+                is_secure: choice.is_secure,
+                name: choice.external_name.clone(),
+            };
+            let mut reuse = Reuse::Pooled;
+            for _ in 0..ATTEMPTS_EACH_MAX {
+                let request =
+                    Request::from_parts(head.clone(), body.attempt().ok_or(StatusCode::BAD_GATEWAY)?);
+                match self.pods.send(&target, choice.speech, reuse, request).await {
+                    Ok(sent) => return Ok(sent),
+                    Err(Failure::Unreachable(cause)) => {
+                        tracing::debug!(ingress = &*route.ingress, %pod, cause, "cannot connect to a pod");
+                        break;
+                    }
+                    Err(Failure::Retryable(error)) => {
+                        tracing::debug!(ingress = &*route.ingress, %pod, %error, "retrying a request");
+                        reuse = Reuse::Never;
+                    }
+                    Err(Failure::Sent(error)) => {
+                        tracing::debug!(ingress = &*route.ingress, %pod, %error, "a pod did not respond");
+                        return Err(StatusCode::BAD_GATEWAY);
+                    }
                 }
             }
         }
-        Err((StatusCode::SERVICE_UNAVAILABLE, NO_POD))
+        Err(StatusCode::SERVICE_UNAVAILABLE)
     }
+}
+
+/// Returns the response for an exchange that failed with this status.
+fn failure(status: StatusCode) -> Response<Flow> {
+    let text = match status {
+        StatusCode::BAD_REQUEST => UNREADABLE,
+        StatusCode::REQUEST_TIMEOUT => "the request did not end",
+        StatusCode::PAYLOAD_TOO_LARGE => TOO_LARGE,
+        StatusCode::SERVICE_UNAVAILABLE => NO_POD,
+        StatusCode::GATEWAY_TIMEOUT => "no answer came in time",
+        _ => BROKEN,
+    };
+    say(status, text)
 }
 
 /// Not before there is a certificate: whoever makes it may ask for the host without.
@@ -166,24 +243,12 @@ fn is_sent_to_https(table: &Table, route: &Route, host: &Host) -> bool {
     }
 }
 
-/// Why the visitor's own part broke off, if that is why the pod's did.
-fn cut(error: &hyper::Error) -> Option<&Cut> {
-    let mut source = error.source();
-    while let Some(cause) = source {
-        if let Some(cut) = cause.downcast_ref() {
-            return Some(cut);
-        }
-        source = cause.source();
-    }
-    None
-}
-
 /// From here on each side hears what the other says, whatever that is.
 fn switched(
     mut response: Response<Incoming>,
     visitor: Option<OnUpgrade>,
     silence: Duration,
-    busy: Busy,
+    busy: Arc<Busy>,
 ) -> Response<Flow> {
     let pod = upgrade::on(&mut response);
     let (Some(visitor), Some(spoken)) = (visitor, strip(response.headers_mut())) else {
@@ -202,8 +267,8 @@ fn switched(
                 tracing::debug!(%error, "a visitor's conversation has broken");
             },
             () = pulse.silent(silence) => {}
+            () = busy.connection.evicted() => {}
         }
-        drop(busy);
     });
     switch(response.headers_mut(), spoken);
     response.map(|_| Flow::text(""))

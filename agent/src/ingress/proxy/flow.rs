@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -45,10 +46,14 @@ impl Pulse {
         self.since + Duration::from_millis(millis)
     }
 
+    fn last(&self) -> Instant {
+        self.time(self.last.load(Ordering::Relaxed))
+    }
+
     /// Returns once nothing has moved for this time.
     pub(super) async fn silent(&self, most: Duration) {
         loop {
-            let end = self.time(self.last.load(Ordering::Relaxed)) + most;
+            let end = self.last() + most;
             if end <= Instant::now() {
                 return;
             }
@@ -154,6 +159,12 @@ pub(super) enum Cut {
     /// Nothing came for too long.
     #[error("nothing came for too long")]
     Silent,
+    /// The peer reset an HTTP/2 stream before END_STREAM.
+    #[error("the stream was reset before the end of the body")]
+    Truncated,
+    /// A later attempt sends the body.
+    #[error("the request is sent again")]
+    Superseded,
     /// The connection.
     #[error(transparent)]
     Broken(#[from] hyper::Error),
@@ -164,24 +175,61 @@ pub(super) struct Flow {
     source: Source,
     /// Bytes that may still come.
     left: Option<u64>,
-    silence: Duration,
-    timer: Option<Pin<Box<Sleep>>>,
-    pulse: Option<Arc<Pulse>>,
     /// What ends with the body.
     _until_the_end: Option<Box<dyn Send>>,
 }
 
 enum Source {
     Own(Option<Bytes>),
-    Other(Incoming),
+    Other(Forwarded),
+}
+
+struct Forwarded {
+    body: Incoming,
+    version: Version,
+    /// Shared by the request and its response: a stream is silent only if no data moves in either direction.
+    pulse: Arc<Pulse>,
+    silence: Duration,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Forwarded {
+    fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Cut>> {
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+            let silence = self.silence;
+            let timer = self
+                .timer
+                .get_or_insert_with(|| Box::pin(tokio::time::sleep(silence)));
+            loop {
+                ready!(timer.as_mut().poll(context));
+                let end = self.pulse.last() + silence;
+                if end <= Instant::now() {
+                    return Poll::Ready(Err(Cut::Silent));
+                }
+                timer.as_mut().reset(end);
+            }
+        };
+        self.timer = None;
+        self.pulse.beat();
+        // hyper reports RST_STREAM with NO_ERROR as a regular end. Forwarding that would present a partial body as complete.
+        if frame.is_none() && self.version == Version::HTTP_2 && !self.body.is_end_stream() {
+            return Poll::Ready(Err(Cut::Truncated));
+        }
+        Poll::Ready(Ok(frame.transpose()?))
+    }
 }
 
 impl Flow {
-    /// Which may be silent for so long.
-    pub(super) fn of(body: Incoming, silence: Duration) -> Self {
+    /// Forwards a body that arrives in this HTTP version. It fails once `pulse` has not beaten for `silence`.
+    pub(super) fn of(body: Incoming, version: Version, pulse: Arc<Pulse>, silence: Duration) -> Self {
         Self {
-            source: Source::Other(body),
-            silence,
+            source: Source::Other(Forwarded {
+                body,
+                version,
+                pulse,
+                silence,
+                timer: None,
+            }),
             ..Self::text("")
         }
     }
@@ -192,9 +240,6 @@ impl Flow {
                 Some(Bytes::copy_from_slice(text.as_bytes())).filter(|text| !text.is_empty()),
             ),
             left: None,
-            silence: Duration::MAX,
-            timer: None,
-            pulse: None,
             _until_the_end: None,
         }
     }
@@ -202,12 +247,6 @@ impl Flow {
     /// Ends with an error after so many bytes.
     pub(super) fn at_most(mut self, bytes: Option<u64>) -> Self {
         self.left = bytes;
-        self
-    }
-
-    /// Each piece is a sign of life.
-    pub(super) fn felt(mut self, pulse: Arc<Pulse>) -> Self {
-        self.pulse = Some(pulse);
         self
     }
 
@@ -231,19 +270,7 @@ impl Body for Flow {
             Source::Own(text) => return Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
             Source::Other(body) => body,
         };
-        let Poll::Ready(frame) = Pin::new(body).poll_frame(context) else {
-            let silence = this.silence;
-            let timer = this
-                .timer
-                .get_or_insert_with(|| Box::pin(tokio::time::sleep(silence)));
-            ready!(timer.as_mut().poll(context));
-            return Poll::Ready(Some(Err(Cut::Silent)));
-        };
-        this.timer = None;
-        if let Some(pulse) = &this.pulse {
-            pulse.beat();
-        }
-        let Some(frame) = frame.transpose()? else {
+        let Some(frame) = ready!(body.poll_frame(context))? else {
             return Poll::Ready(None);
         };
         if let (Some(left), Some(data)) = (&mut this.left, frame.data_ref()) {
@@ -258,14 +285,14 @@ impl Body for Flow {
     fn is_end_stream(&self) -> bool {
         match &self.source {
             Source::Own(text) => text.is_none(),
-            Source::Other(body) => body.is_end_stream(),
+            Source::Other(forwarded) => forwarded.body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
             Source::Own(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
-            Source::Other(body) => body.size_hint(),
+            Source::Other(forwarded) => forwarded.body.size_hint(),
         }
     }
 }

@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use http::header::{
-    CONNECTION, CONTENT_TYPE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION,
+    TE, TRANSFER_ENCODING, UPGRADE,
 };
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{Request, Response, StatusCode, Uri, Version};
 
 use super::flow::Flow;
-use super::table::Speech;
+use super::table::{Choice, Speech};
 
 /// What is for one connection alone, besides what `Connection` names (RFC 9110, section 7.6.1).
 static OF_THE_CONNECTION: [HeaderName; 6] = [
@@ -25,6 +25,11 @@ static OF_THE_CONNECTION: [HeaderName; 6] = [
 /// Whatever begins so says who was there before: nobody but us knows.
 const FORWARDED_FAMILY: &str = "x-forwarded-";
 const REQUEST_ID: &str = "x-request-id";
+/// The field that detects forwarding loops (RFC 8586), and the proxy's entry in it.
+const LOOP_FIELD: &str = "cdn-loop";
+const LOOP_ENTRY: &str = "bulkhead";
+/// ExternalName backends that one request may pass. A name can resolve to the nodes themselves.
+const EXTERNAL_HOPS_MAX: usize = 4;
 
 /// The host that a request is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,13 +65,60 @@ impl Host {
     }
 }
 
-/// Whether a path leads out of another one: rules are compared element by element, and programs may think otherwise. No browser sends one.
-pub(super) fn climbs(path: &str) -> bool {
-    let is_dots = |element: &str| {
-        let plain = element.to_ascii_lowercase().replace("%2e", ".");
-        plain == "." || plain == ".."
+/// Returns the size of a request's target and header fields.
+pub(super) fn head_bytes<T>(request: &Request<T>) -> usize {
+    // RFC 9113, 6.5.2 counts this much overhead for each field.
+    let fields = request.headers().iter();
+    let fields = fields.map(|(name, value)| name.as_str().len() + value.len() + 32);
+    let target = request.uri().path_and_query();
+    fields.sum::<usize>() + target.map_or(0, |target| target.as_str().len())
+}
+
+/// Returns whether a request is a gRPC call (gRPC over HTTP2, "Requests").
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Records that a request leaves the cluster. Returns false if it has done so too often.
+pub(super) fn count_external_hop(headers: &mut HeaderMap) -> bool {
+    let values = headers.get_all(LOOP_FIELD).iter();
+    let entries = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let hops = entries
+        .filter(|entry| entry.trim_ascii() == LOOP_ENTRY.as_bytes())
+        .count();
+    headers.append(LOOP_FIELD, HeaderValue::from_static(LOOP_ENTRY));
+    hops < EXTERNAL_HOPS_MAX
+}
+
+/// Removes the fields that only the proxy may set.
+///
+/// CGI, WSGI and PHP map `-` and `_` in a name to the same variable, and map `Proxy` to `HTTP_PROXY` (RFC 3875, 4.1.18).
+pub(super) fn remove_forwarded(headers: &mut HeaderMap) {
+    let is_reserved = |name: &str| {
+        name.starts_with(FORWARDED_FAMILY) || name == FORWARDED || matches!(name, "x-real-ip" | "proxy")
     };
-    (path.contains("/.") || path.contains("/%2")) && path.split('/').any(is_dots)
+    let reserved = headers.keys().filter(|name| match name.as_str() {
+        name if name.contains('_') => is_reserved(&name.replace('_', "-")),
+        name => is_reserved(name),
+    });
+    for name in reserved.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
+/// RFC 9113, 8.2.3: HTTP/2 clients may split `cookie`; HTTP/1.1 servers expect one line.
+fn join_cookies(headers: &mut HeaderMap) -> Result<(), http::Error> {
+    let cookies: Vec<&[u8]> = headers
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
+    if cookies.len() > 1 {
+        let joined = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))?;
+        headers.insert(COOKIE, joined);
+    }
+    Ok(())
 }
 
 /// Takes out what is for the connection alone. What is to be spoken in place of HTTP, if something is.
@@ -98,14 +150,7 @@ pub(super) fn switch(headers: &mut HeaderMap, upgrade: HeaderValue) {
 
 /// What a pod is told of the visitor. `id`: for a request that has none yet.
 pub(super) fn introduce(headers: &mut HeaderMap, address: IpAddr, is_secure: bool, host: &Host, id: String) {
-    let strange: Vec<HeaderName> = headers
-        .keys()
-        .filter(|name| name.as_str().starts_with(FORWARDED_FAMILY) || **name == FORWARDED)
-        .cloned()
-        .collect();
-    for name in strange {
-        headers.remove(name);
-    }
+    remove_forwarded(headers);
     headers.remove(EXPECT); // it was answered here
     let (scheme, port) = match is_secure {
         true => ("https", "443"),
@@ -132,19 +177,18 @@ pub(super) fn introduce(headers: &mut HeaderMap, address: IpAddr, is_secure: boo
 /// Addresses a request to a pod. `rewrite`: the path in place of its own.
 pub(super) fn address<T>(
     request: &mut Request<T>,
-    speech: Speech,
+    choice: &Choice,
     host: &Host,
     rewrite: Option<&str>,
 ) -> Result<(), http::Error> {
-    let asked = request.uri().path_and_query();
-    let asked = asked.map_or("/", PathAndQuery::as_str);
-    let path = match (rewrite, asked.split_once('?')) {
-        (None, _) => asked.to_owned(),
-        (Some(path), None) => path.to_owned(),
-        (Some(path), Some((_, query))) => format!("{path}?{query}"),
+    let path = rewrite.unwrap_or(request.uri().path());
+    let path = match request.uri().query() {
+        None => PathAndQuery::from_str(path)?,
+        Some(query) => PathAndQuery::try_from(format!("{path}?{query}"))?,
     };
-    let path = PathAndQuery::from_str(&path)?;
-    match speech {
+    // Also for an HTTP/2 backend: servers that join the fields themselves accept one, and the others need it.
+    join_cookies(request.headers_mut())?;
+    match choice.speech {
         Speech::Http1 => {
             *request.uri_mut() = Uri::from(path);
             *request.version_mut() = Version::HTTP_11;
@@ -155,7 +199,11 @@ pub(super) fn address<T>(
         Speech::Http2 => {
             let authority = Authority::from_str(&host.written)?;
             *request.uri_mut() = Uri::builder()
-                .scheme(Scheme::HTTP)
+                .scheme(if choice.is_secure {
+                    Scheme::HTTPS
+                } else {
+                    Scheme::HTTP
+                })
                 .authority(authority)
                 .path_and_query(path)
                 .build()?;
@@ -225,6 +273,9 @@ mod tests {
             ("x-forwarded-prefix", "/admin"),
             ("forwarded", "for=10.0.0.1"),
             ("x-real-ip", "10.0.0.1"),
+            ("x_forwarded_for", "10.0.0.1"),
+            ("x-real_ip", "10.0.0.1"),
+            ("proxy", "http://10.0.0.1"),
             ("x-request-id", "mine"),
         ]);
         let host = Host {
@@ -247,23 +298,6 @@ mod tests {
             ("x-request-id", "mine"),
         ]);
         assert_eq!(it, wanted);
-    }
-
-    #[test]
-    fn a_path_that_leads_out_of_another_is_found_however_it_is_written() {
-        for path in ["/a/../b", "/..", "/%2e%2E/b", "/a/.%2e/", "/./a"] {
-            assert!(climbs(path), "{path}");
-        }
-        for path in [
-            "/",
-            "/a.b/c",
-            "/.well-known/acme-challenge/x",
-            "/a/%20/b",
-            "/...",
-            "*",
-        ] {
-            assert!(!climbs(path), "{path}");
-        }
     }
 
     #[test]

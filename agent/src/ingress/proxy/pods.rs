@@ -1,6 +1,7 @@
 //! Connections to pods.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -16,8 +17,9 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::flow::Flow;
+use super::replay::Attempt;
 use super::table::Speech;
+use super::visitor::FIELDS_MAX;
 use crate::unverified;
 
 /// How long a pod may take to accept a connection.
@@ -26,9 +28,36 @@ const CONNECT_MAX: Duration = Duration::from_secs(3);
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Idle connections to one pod.
 const IDLE_EACH_MAX: usize = 64;
+/// How long an HTTP/2 connection without a new request stays in the pool.
+const SHARED_IDLE_MAX: Duration = Duration::from_secs(60);
+/// Requests on one HTTP/2 connection. Servers should allow this many (RFC 9113, 6.5.2); more could wait behind long streams.
+const STREAMS_MAX: usize = 100;
+/// Response bytes that the proxy buffers for one slow client.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// Covers the windows of all streams. Otherwise a few slow clients would stall every response on the connection.
+const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_MAX as u32 + 1);
+/// The head of a response, in both HTTP versions. In HTTP/1 this is also the size of the buffers.
+const HEAD_BYTES_MAX: u32 = 128 << 10;
 
-/// Where a pod takes requests, and whether it does by TLS.
-pub(super) type Place = (SocketAddr, bool);
+/// The address of a backend and the way to connect to it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Target {
+    pub(super) address: SocketAddr,
+    pub(super) is_secure: bool,
+    /// The TLS server name of a backend outside the cluster.
+    pub(super) name: Option<Arc<str>>,
+}
+
+/// Whether a request may use a connection from the pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reuse {
+    Pooled,
+    Never,
+}
+
+/// Counts a request against the streams of its HTTP/2 connection until it is dropped.
+#[derive(Clone, Debug, Default)]
+pub(super) struct StreamSlot(Arc<()>);
 
 /// A connection, with TLS or without.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -50,69 +79,73 @@ pub(super) struct Pods(Mutex<Open>);
 #[derive(Default)]
 struct Open {
     /// Each takes one request at a time.
-    idle: BTreeMap<Place, Vec<(Instant, http1::SendRequest<Flow>)>>,
-    /// One for each pod, which takes all.
-    shared: BTreeMap<Place, http2::SendRequest<Flow>>,
+    idle: BTreeMap<Target, Vec<(Instant, http1::SendRequest<Attempt>)>>,
+    shared: BTreeMap<Target, Vec<Shared>>,
 }
 
-/// Why there is no answer.
+/// An HTTP/2 connection.
+struct Shared {
+    sender: http2::SendRequest<Attempt>,
+    /// Each request in progress holds a clone.
+    slots: StreamSlot,
+    used: Instant,
+}
+
+/// Why there is no response.
 pub(super) enum Failure {
-    /// Nothing was sent: another pod can have the request.
-    Unsent(Box<Request<Flow>>, String),
-    /// It may have been carried out.
+    /// No connection was established.
+    Unreachable(String),
+    /// Sending the request again is safe.
+    Retryable(hyper::Error),
+    /// The pod may have processed the request.
     Sent(hyper::Error),
 }
 
 impl Pods {
-    /// Sends a request, and returns the head of its answer.
+    /// Sends a request, and returns the head of its response.
     pub(super) async fn send(
         self: &Arc<Self>,
-        pod: Place,
+        pod: &Target,
         speech: Speech,
-        request: Request<Flow>,
-    ) -> Result<Response<Incoming>, Failure> {
+        reuse: Reuse,
+        request: Request<Attempt>,
+    ) -> Result<(Response<Incoming>, Option<StreamSlot>), Failure> {
         match speech {
-            Speech::Http1 => self.send_http1(pod, request).await,
-            Speech::Http2 => self.send_http2(pod, request).await,
+            Speech::Http1 => Ok((self.send_http1(pod, reuse, request).await?, None)),
+            Speech::Http2 => self.send_http2(pod, reuse, request).await,
         }
     }
 
     async fn send_http1(
         self: &Arc<Self>,
-        pod: Place,
-        mut request: Request<Flow>,
+        pod: &Target,
+        reuse: Reuse,
+        request: Request<Attempt>,
     ) -> Result<Response<Incoming>, Failure> {
-        loop {
-            let idle = self.open().take_idle(pod);
-            let is_old = idle.is_some();
-            let mut sender = match idle {
-                Some(sender) => sender,
-                None => match connect_http1(pod).await {
-                    Ok(sender) => sender,
-                    Err(cause) => return Err(Failure::Unsent(Box::new(request), cause)),
-                },
-            };
-            match sender.try_send_request(request).await {
-                Ok(response) => {
-                    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                        self.keep(pod, sender);
-                    }
-                    return Ok(response);
-                }
-                Err(mut error) => match error.take_message() {
-                    // The pod has closed it meanwhile.
-                    Some(unsent) if is_old => request = unsent,
-                    Some(unsent) => {
-                        return Err(Failure::Unsent(Box::new(unsent), error.into_error().to_string()));
-                    }
-                    None => return Err(Failure::Sent(error.into_error())),
-                },
+        let idle = (reuse == Reuse::Pooled)
+            .then(|| self.open().take_idle(pod))
+            .flatten();
+        // RFC 9112, 9.3.1: a server may close an idle connection while a request is on its way.
+        let may_repeat = idle.is_some() && request.method().is_safe();
+        let mut sender = match idle {
+            Some(sender) => sender,
+            None => connect_http1(pod).await.map_err(Failure::Unreachable)?,
+        };
+        let response = sender.try_send_request(request).await.map_err(|mut error| {
+            let (is_unsent, error) = (error.take_message().is_some(), error.into_error());
+            match is_unsent || (may_repeat && is_closed(&error)) {
+                true => Failure::Retryable(error),
+                false => Failure::Sent(error),
             }
+        })?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            self.keep(pod.clone(), sender);
         }
+        Ok(response)
     }
 
     /// Once the answer has been read, the connection can take another request.
-    fn keep(self: &Arc<Self>, pod: Place, mut sender: http1::SendRequest<Flow>) {
+    fn keep(self: &Arc<Self>, pod: Target, mut sender: http1::SendRequest<Attempt>) {
         let pods = self.clone();
         tokio::spawn(async move {
             if sender.ready().await.is_ok() {
@@ -125,45 +158,62 @@ impl Pods {
         });
     }
 
-    async fn send_http2(&self, pod: Place, request: Request<Flow>) -> Result<Response<Incoming>, Failure> {
-        let shared = self
-            .open()
-            .shared
-            .get(&pod)
-            .filter(|sender| !sender.is_closed())
-            .cloned();
-        let mut sender = match shared {
-            Some(sender) => sender,
-            None => match connect_http2(pod).await {
-                Ok(sender) => {
-                    self.open().shared.insert(pod, sender.clone());
-                    sender
-                }
-                Err(cause) => return Err(Failure::Unsent(Box::new(request), cause)),
-            },
+    async fn send_http2(
+        &self,
+        pod: &Target,
+        reuse: Reuse,
+        request: Request<Attempt>,
+    ) -> Result<(Response<Incoming>, Option<StreamSlot>), Failure> {
+        let pooled = (reuse == Reuse::Pooled)
+            .then(|| self.open().take_stream(pod))
+            .flatten();
+        let (mut sender, slot) = match pooled {
+            Some(pooled) => pooled,
+            None => {
+                let sender = connect_http2(pod).await.map_err(Failure::Unreachable)?;
+                let slot = StreamSlot::default();
+                self.open().shared.entry(pod.clone()).or_default().push(Shared {
+                    sender: sender.clone(),
+                    slots: slot.clone(),
+                    used: Instant::now(),
+                });
+                (sender, slot)
+            }
         };
-        sender
-            .try_send_request(request)
-            .await
-            .map_err(|mut error| match error.take_message() {
-                Some(unsent) => Failure::Unsent(Box::new(unsent), error.into_error().to_string()),
-                None => Failure::Sent(error.into_error()),
-            })
+        let mut error = match sender.try_send_request(request).await {
+            Ok(response) => return Ok((response, Some(slot))),
+            Err(error) => error,
+        };
+        let (is_unsent, error) = (error.take_message().is_some(), error.into_error());
+        if !is_unsent && !is_unprocessed(&error) {
+            return Err(Failure::Sent(error));
+        }
+        if let Some(shared) = self.open().shared.get_mut(pod) {
+            shared.retain(|shared| !Arc::ptr_eq(&shared.slots.0, &slot.0));
+        }
+        Err(Failure::Retryable(error))
     }
 
-    /// Closes what was idle for too long.
+    /// Removes connections from the pool that were idle for too long.
     pub(super) fn expire(&self) {
-        self.open().idle.retain(|_, idle| {
+        let mut open = self.open();
+        open.idle.retain(|_, idle| {
             idle.retain(|(since, _)| since.elapsed() < IDLE_MAX);
             !idle.is_empty()
         });
+        open.shared.retain(|_, shared| {
+            shared.retain(|shared| !shared.sender.is_closed() && shared.used.elapsed() < SHARED_IDLE_MAX);
+            !shared.is_empty()
+        });
     }
 
-    /// Uses no connection again but those to these pods. What is under way there goes on.
-    pub(super) fn retain(&self, pods: &BTreeSet<SocketAddr>) {
-        let mut open = self.open();
-        open.idle.retain(|pod, _| pods.contains(&pod.0));
-        open.shared.retain(|pod, _| pods.contains(&pod.0));
+    /// Removes the connections to these addresses from the pool. Requests in progress continue.
+    pub(super) fn close(&self, addresses: &BTreeSet<SocketAddr>) {
+        if !addresses.is_empty() {
+            let mut open = self.open();
+            open.idle.retain(|pod, _| !addresses.contains(&pod.address));
+            open.shared.retain(|pod, _| !addresses.contains(&pod.address));
+        }
     }
 
     fn open(&self) -> MutexGuard<'_, Open> {
@@ -174,8 +224,8 @@ impl Pods {
 
 impl Open {
     /// The one that was used last.
-    fn take_idle(&mut self, pod: Place) -> Option<http1::SendRequest<Flow>> {
-        let idle = self.idle.get_mut(&pod)?;
+    fn take_idle(&mut self, pod: &Target) -> Option<http1::SendRequest<Attempt>> {
+        let idle = self.idle.get_mut(pod)?;
         while let Some((since, sender)) = idle.pop() {
             if since.elapsed() < IDLE_MAX && sender.is_ready() {
                 return Some(sender);
@@ -183,18 +233,46 @@ impl Open {
         }
         None
     }
+
+    /// Reserves a stream on the first HTTP/2 connection that has one free.
+    fn take_stream(&mut self, pod: &Target) -> Option<(http2::SendRequest<Attempt>, StreamSlot)> {
+        let mut all = self.shared.get_mut(pod)?.iter_mut();
+        let shared = all
+            .find(|shared| !shared.sender.is_closed() && Arc::strong_count(&shared.slots.0) <= STREAMS_MAX)?;
+        shared.used = Instant::now();
+        Some((shared.sender.clone(), shared.slots.clone()))
+    }
 }
 
-async fn connect((pod, is_secure): Place, speech: Speech) -> Result<TokioIo<Box<dyn Stream>>, String> {
+/// Returns whether the pod guarantees that it has not processed a request (RFC 9113, 8.7).
+///
+/// h2 reports a received GOAWAY only for streams above its last stream identifier.
+fn is_unprocessed(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<h2::Error>());
+    cause.is_some_and(|cause| {
+        cause.is_remote() && (cause.is_go_away() || cause.reason() == Some(h2::Reason::REFUSED_STREAM))
+    })
+}
+
+/// Returns whether the pod closed or reset an HTTP/1 connection instead of responding.
+fn is_closed(error: &hyper::Error) -> bool {
+    error.is_incomplete_message() || error.source().is_some_and(|cause| cause.is::<io::Error>())
+}
+
+async fn connect(pod: &Target, speech: Speech) -> Result<TokioIo<Box<dyn Stream>>, String> {
     let connecting = async {
-        let stream = TcpStream::connect(pod).await?;
+        let stream = TcpStream::connect(pod.address).await?;
         stream.set_nodelay(true)?;
-        if !is_secure {
+        if !pod.is_secure {
             return Ok(Box::new(stream) as Box<dyn Stream>);
         }
         let [http1, http2] = &*SECURE;
         let connector = if speech == Speech::Http1 { http1 } else { http2 };
-        let name = ServerName::IpAddress(pod.ip().into());
+        let name = pod
+            .name
+            .as_deref()
+            .and_then(|name| ServerName::try_from(name.to_owned()).ok());
+        let name = name.unwrap_or_else(|| ServerName::IpAddress(pod.address.ip().into()));
         Ok(Box::new(connector.connect(name, stream).await?) as Box<dyn Stream>)
     };
     let connected: io::Result<_> = timeout(CONNECT_MAX, connecting)
@@ -203,27 +281,42 @@ async fn connect((pod, is_secure): Place, speech: Speech) -> Result<TokioIo<Box<
     connected.map(TokioIo::new).map_err(|error| error.to_string())
 }
 
-async fn connect_http1(pod: Place) -> Result<http1::SendRequest<Flow>, String> {
+async fn connect_http1(pod: &Target) -> Result<http1::SendRequest<Attempt>, String> {
     let stream = connect(pod, Speech::Http1).await?;
-    let (sender, connection) = http1::handshake(stream)
+    let mut builder = http1::Builder::new();
+    // Field names are case-insensitive, but some programs compare them exactly. nginx keeps their case too.
+    builder.preserve_header_case(true).title_case_headers(true);
+    builder
+        .max_headers(FIELDS_MAX)
+        .max_buf_size(HEAD_BYTES_MAX as usize);
+    let (sender, connection) = builder
+        .handshake(stream)
         .await
         .map_err(|error| error.to_string())?;
+    let pod = pod.address;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(pod = %pod.0, %error, "a connection to a pod has broken");
+            tracing::debug!(%pod, %error, "a connection to a pod has broken");
         }
     });
     Ok(sender)
 }
 
-async fn connect_http2(pod: Place) -> Result<http2::SendRequest<Flow>, String> {
+async fn connect_http2(pod: &Target) -> Result<http2::SendRequest<Attempt>, String> {
     let stream = connect(pod, Speech::Http2).await?;
-    let (sender, connection) = http2::handshake(TokioExecutor::new(), stream)
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(HEAD_BYTES_MAX);
+    let (sender, connection) = builder
+        .handshake(stream)
         .await
         .map_err(|error| error.to_string())?;
+    let pod = pod.address;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::debug!(pod = %pod.0, %error, "a connection to a pod has broken");
+            tracing::debug!(%pod, %error, "a connection to a pod has broken");
         }
     });
     Ok(sender)

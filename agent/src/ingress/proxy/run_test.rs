@@ -21,7 +21,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::table::Heard;
+use super::clients::Limits;
+use super::table::TableBuilder;
 use super::table_test::{certificate, ingress, service, told};
 use super::{Server, begin};
 use crate::apart::Apart;
@@ -111,7 +112,7 @@ fn dead() -> u16 {
 
 struct Entrance {
     server: Arc<Server>,
-    heard: Heard,
+    builder: TableBuilder,
     plain: SocketAddr,
     secure: SocketAddr,
     _thread: Apart,
@@ -124,11 +125,11 @@ impl Entrance {
         for port in &ports {
             port.set_nonblocking(true).unwrap();
         }
-        let server = Server::new().unwrap();
+        let server = Server::new(Limits::new(None)).unwrap();
         let thread = begin(&server, &ports.map(OwnedFd::from)).unwrap();
         let mut entrance = Self {
             server,
-            heard: Heard::default(),
+            builder: TableBuilder::default(),
             plain,
             secure,
             _thread: thread,
@@ -138,12 +139,12 @@ impl Entrance {
     }
 
     fn tell(&mut self, items: Vec<Item>, secrets: Vec<Secret>) {
-        self.heard.hear(Desired {
+        let message = Desired {
             items,
             secrets,
             ..Desired::default()
-        });
-        self.server.take_over(&self.heard.table);
+        };
+        self.server.apply(&mut self.builder, message);
     }
 
     async fn visitor(&self) -> hyper::client::conn::http1::SendRequest<Body> {
@@ -173,7 +174,7 @@ async fn read(response: Response<Incoming>) -> (StatusCode, String) {
 }
 
 /// Without a certificate, and with these annotations.
-fn plain(name: &str, path: &str, service: &str, annotations: &[(&str, &str)]) -> Ingress {
+pub(super) fn plain(name: &str, path: &str, service: &str, annotations: &[(&str, &str)]) -> Ingress {
     let mut ingress = ingress(name, "a.example.com", path, service);
     ingress.spec.as_mut().unwrap().tls.clear();
     let annotations = annotations
@@ -421,7 +422,7 @@ async fn who_leaves_answers_what_was_asked_and_takes_nobody_new() {
     let answer = visitor.send_request(asking("a.example.com", "/")).await.unwrap();
     assert_eq!(read(answer).await.0, StatusCode::OK);
     entrance.server.leaves.send_replace(true);
-    let places = entrance.server.places.acquire_many(super::CONNECTIONS_MAX);
-    let all = tokio::time::timeout(Duration::from_secs(5), places).await;
+    let drained = entrance.server.clients.drained();
+    let all = tokio::time::timeout(Duration::from_secs(5), drained).await;
     assert!(all.is_ok(), "an idle connection ends at once");
 }
