@@ -1,20 +1,24 @@
 //! Ingresses: visitors from outside reach Services by HTTP, at the ports 80 and 443 of the node.
 //!
-//! What visitors send is read by a process of its own, `bulkhead-agent ingress`: this same program, without root and with nothing of the
-//! machine in reach. The agent opens the ports, starts it, and tells it Ingresses, endpoints and certificates; it is there only while
-//! there is an Ingress. It goes on while no agent runs, and the next one finds it again. One of another version hands its ports over and
-//! ends with its last connection, so that an upgrade costs nobody a request.
+//! A separate process, `bulkhead-agent ingress`, is the proxy. It runs this same program without root, in an empty directory. The agent
+//! opens the ports, starts the proxy while an Ingress exists, and sends it Ingresses, endpoints and certificates. The proxy keeps
+//! running without an agent, and the next agent adopts it. A proxy of another version hands its ports over and exits with its last
+//! connection. Certificates exist only in memory, so that handover waits until a controller has sent them to the new agent.
 //!
-//! | file | what |
+//! | file | job |
 //! |---|---|
-//! | `told.rs` | what the process has to hear, as a difference; pure |
-//! | `process.rs` | starting it, finding it again, replacing it |
-//! | `words.rs` | how the two speak |
-//! | `proxy/` | the process itself |
+//! | `updates.rs` | computes the messages to the proxy; pure |
+//! | `external.rs`, `resolver.rs` | the endpoints of ExternalName backends |
+//! | `process.rs` | starts, adopts and replaces the proxy |
+//! | `words.rs` | the protocol between agent and proxy |
+//! | `proxy/` | the proxy |
 
+mod external;
 mod process;
 pub(crate) mod proxy;
-mod told;
+mod references;
+mod resolver;
+mod updates;
 mod words;
 
 use std::io;
@@ -24,6 +28,7 @@ use std::time::Duration;
 
 use model::kinds::ingress::NODE_TROUBLE;
 use proto::v1::Condition;
+use rpc::v1::{Desired, item};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -31,7 +36,8 @@ use crate::events::now;
 use crate::node::Node;
 use crate::objects::Services;
 use process::Process;
-use told::Told;
+use resolver::Resolver;
+use updates::Updates;
 
 pub use proxy::{ServeError, serve};
 
@@ -41,6 +47,8 @@ const PAUSE: Duration = Duration::from_secs(5);
 const RESTART: Duration = Duration::from_millis(100);
 /// How long the process may take to take over what it is told. Pods that end wait for it, and no longer than this.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// The additional time for each object of a message: the first message contains all of them.
+const ANSWER_EACH_MAX: Duration = Duration::from_millis(1);
 
 /// Has this node serve Ingresses, and says up to which revision no visitor is led elsewhere.
 pub(crate) async fn run(
@@ -80,46 +88,80 @@ async fn follow(
     services: &mut watch::Receiver<Arc<Services>>,
     reached: &watch::Sender<u64>,
 ) -> io::Result<()> {
-    let mut process: Option<(Process, Told)> = None;
+    let mut proxy: Option<(Process, Updates)> = None;
+    let mut resolver = Resolver::default();
+    let mut lease = node.lease.clone();
     loop {
+        // A controller grants the first lease after it has sent all certificates, so this is read before them.
+        let has_certificates = *lease.borrow_and_update() > 0;
         let now = services.borrow_and_update().clone();
         let is_out = now.excluded.contains(&format!("Node/{}", node.name));
-        // Nobody has told yet what there is: what serves goes on.
+        // At revision 0 the Ingresses are unknown, and a running proxy keeps serving.
         if now.revision > 0 {
             if now.ingresses.is_empty() || is_out {
-                process = None;
+                proxy = None;
                 Process::end(directory).await?;
-                trouble(node, None);
             } else {
-                if process.is_none() {
-                    process = Some((Process::open(directory).await?, Told::default()));
-                    trouble(node, None);
+                let (mut process, mut updates) = match proxy.take() {
+                    Some(connected) => connected,
+                    None => (Process::open(directory).await?, Updates::default()),
+                };
+                if process.is_outdated() && has_certificates {
+                    (process, updates) = (process.replace(directory).await?, Updates::default());
                 }
-                if let Some((process, told)) = &mut process
-                    && let Some(news) = told.difference(&now)
-                {
-                    let answer = timeout(ANSWER_MAX, process.tell(&news)).await;
-                    answer
-                        .map_err(|_| io::Error::other("the process that serves them does not answer"))??;
+                let domain = node.cluster.borrow().as_ref().map(|facts| facts.domain.clone());
+                if let Some(message) = updates.next(&now, &resolver.addresses, &domain.unwrap_or_default()) {
+                    external_names(&message).for_each(|name| resolver.add(name));
+                    send(&mut process, &message).await?;
+                    if message.items_complete {
+                        tracing::info!(
+                            is_outdated = process.is_outdated(),
+                            "sent all Ingresses to the proxy"
+                        );
+                    }
                 }
+                proxy = Some((process, updates));
             }
+            trouble(node, None);
         }
         reached.send_replace(now.revision);
-        let ended = async {
-            match &process {
+        let exited = async {
+            match &proxy {
                 Some((process, _)) => process.ended().await,
                 None => std::future::pending().await,
             }
         };
+        let is_needed = |name: &str| proxy.as_ref().is_some_and(|(_, updates)| updates.needs(name));
         tokio::select! {
             changed = services.changed() => if changed.is_err() { return Ok(()) },
-            () = ended => {
-                tracing::warn!("the process that serves Ingresses has ended; starting it anew");
-                process = None;
+            Ok(()) = lease.changed(), if !has_certificates => {}
+            warning = resolver.refresh(is_needed) => if let Some(warning) = warning {
+                tracing::warn!("{warning}");
+                node.events.warn_of_node("ExternalNameUnresolved", warning);
+            },
+            () = exited => {
+                tracing::warn!("the ingress proxy has exited; restarting it");
+                proxy = None;
                 sleep(RESTART).await;
             }
         }
     }
+}
+
+async fn send(process: &mut Process, message: &Desired) -> io::Result<()> {
+    let objects = u32::try_from(message.items.len() + message.secrets.len()).unwrap_or(u32::MAX);
+    let sent = timeout(ANSWER_MAX + ANSWER_EACH_MAX * objects, process.tell(message)).await;
+    sent.map_err(|_| io::Error::other("the process that serves them does not answer"))?
+}
+
+/// Returns the DNS names outside the cluster that the backends in a message refer to.
+fn external_names(message: &Desired) -> impl Iterator<Item = &str> {
+    message.items.iter().filter_map(|item| match &item.item {
+        Some(item::Item::Service(view)) if !view.external_name.is_empty() => {
+            Some(view.external_name.as_str())
+        }
+        _ => None,
+    })
 }
 
 /// Says whether Ingresses can be served here: by a condition of the node, which the cluster leaves out of their addresses then. Whether

@@ -31,22 +31,39 @@ const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
 /// A connection to it.
 pub(super) struct Process {
     stream: UnixStream,
+    is_outdated: bool,
 }
 
 impl Process {
-    /// The one that is there, or a new one: with the ports of one that another version has left, or with new ones.
+    /// Adopts the running proxy, of any version, or starts one.
     pub(super) async fn open(directory: &Path) -> io::Result<Self> {
-        let ports = match UnixStream::connect(directory.join(SOCKET)).await {
-            Ok(stream) if is_of_this_program(&stream)? => {
-                words::greet(&stream, Greeting::GoOn, &[]).await?;
-                return Ok(Self { stream });
-            }
-            Ok(stream) => hand_over(&stream).await?,
-            Err(_) => [port(PORTS[0])?, port(PORTS[1])?], // nobody is there
+        let Ok(stream) = UnixStream::connect(directory.join(SOCKET)).await else {
+            return Self::serve(directory, [port(PORTS[0])?, port(PORTS[1])?]).await;
         };
+        let is_outdated = !is_of_this_program(&stream)?;
+        words::greet(&stream, Greeting::GoOn, &[]).await?;
+        Ok(Self { stream, is_outdated })
+    }
+
+    /// Returns whether the proxy runs another executable than this agent.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    /// Starts a new proxy with the ports of this one. The new proxy has no routes and no certificates.
+    pub(super) async fn replace(self, directory: &Path) -> io::Result<Self> {
+        drop(self); // the proxy reads one connection at a time
+        let stream = UnixStream::connect(directory.join(SOCKET)).await?;
+        Self::serve(directory, hand_over(&stream).await?).await
+    }
+
+    async fn serve(directory: &Path, ports: [OwnedFd; 2]) -> io::Result<Self> {
         let stream = start(directory).await?;
         words::greet(&stream, Greeting::Serve, &[ports[0].as_fd(), ports[1].as_fd()]).await?;
-        Ok(Self { stream })
+        Ok(Self {
+            stream,
+            is_outdated: false,
+        })
     }
 
     /// Has one that is there close its ports, and end with its last connection.
@@ -84,7 +101,10 @@ async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
     given.map_err(|_| io::Error::other("the process that serves Ingresses does not hand its ports over"))?
 }
 
-/// Whether the other side runs the very file that this agent runs.
+/// Returns whether the proxy runs the same file as this agent.
+///
+/// The peer's pid is that of the last process that called `listen` (unix(7), `SO_PEERCRED`), so the proxy repeats that call. A proxy of
+/// schema level 15 does not: the pid is that of the agent that started it, which has exited.
 fn is_of_this_program(stream: &UnixStream) -> io::Result<bool> {
     let file = |process: &str| {
         let file = fs::metadata(format!("/proc/{process}/exe"))?; // the file itself, replaced or not

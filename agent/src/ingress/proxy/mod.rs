@@ -2,26 +2,37 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `table.rs` | what it was told, and what follows; pure |
-//! | `routes.rs` | which Ingress takes a request; pure |
-//! | `certificates.rs` | which certificate a visitor is shown |
-//! | `visitor.rs` | a visitor's connection, from its first byte to its last |
-//! | `exchange.rs` | one request and its answer |
-//! | `headers.rs` | what each side is told of the other |
-//! | `flow.rs` | bodies, and when something has stood still for too long |
-//! | `pods.rs` | connections to pods |
+//! | `table.rs` | applies the agent's messages; pure |
+//! | `routes.rs`, `path.rs` | select the rule for a request; pure |
+//! | `ranked.rs` | resolves conflicts between Ingresses by age; pure |
+//! | `certificates.rs` | selects the certificate for a handshake |
+//! | `clients.rs` | limits connections and requests per source address |
+//! | `visitor.rs` | serves one client connection |
+//! | `exchange.rs` | forwards one request and its response |
+//! | `headers.rs`, `framing.rs` | translate header fields and message framing between HTTP versions; pure |
+//! | `flow.rs`, `replay.rs` | stream bodies, with timeouts and retries |
+//! | `pods.rs` | pools connections to backends |
 
 mod certificates;
+mod clients;
 mod exchange;
 mod flow;
+mod framing;
 mod headers;
+mod path;
 mod pods;
+mod ranked;
+mod replay;
+#[cfg(test)]
+mod retry_test;
 mod routes;
 #[cfg(test)]
 mod run_test;
 mod table;
 #[cfg(test)]
 pub(crate) mod table_test;
+#[cfg(test)]
+mod translation_test;
 mod visitor;
 
 use std::io;
@@ -33,19 +44,21 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use nix::sys::socket::{Backlog, listen};
+use rpc::v1::Desired;
+use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::words::{self, Greeting};
 use crate::apart::Apart;
 use crate::limits;
+use clients::{Clients, Limits};
 use pods::Pods;
-use table::{Heard, Table};
+use table::{Table, TableBuilder};
 
-/// Connections of visitors; more wait until one ends. Each takes two descriptors, and some ten KiB.
-const CONNECTIONS_MAX: u32 = 16_384;
 /// Threads that serve visitors.
 const THREADS_MAX: usize = 8;
 /// How long connections go on that another process has taken over from, or whose Ingress is gone: whoever still streams then begins anew.
@@ -72,13 +85,13 @@ struct Server {
     tls: TlsAcceptor,
     /// Whose turn it is.
     turn: AtomicUsize,
-    places: Arc<Semaphore>,
+    clients: Arc<Clients>,
     /// No new connections are taken, and those that there are end when they can.
     leaves: watch::Sender<bool>,
 }
 
 impl Server {
-    fn new() -> io::Result<Arc<Self>> {
+    fn new(limits: Limits) -> io::Result<Arc<Self>> {
         let table: Arc<ArcSwap<Table>> = Arc::default();
         let tls = certificates::config(table.clone()).map_err(io::Error::other)?;
         Ok(Arc::new(Self {
@@ -86,15 +99,26 @@ impl Server {
             pods: Arc::default(),
             tls: TlsAcceptor::from(Arc::new(tls)),
             turn: AtomicUsize::new(0),
-            places: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
+            clients: Clients::new(limits),
             leaves: watch::Sender::new(false),
         }))
     }
 
-    /// Makes a table true for every request from now on.
-    fn take_over(&self, table: &Table) {
-        self.table.store(Arc::new(table.clone()));
-        self.pods.retain(&table.pods());
+    /// Applies a message of the agent to all later requests.
+    fn apply(&self, builder: &mut TableBuilder, message: Desired) {
+        let removed = builder.apply(message);
+        self.table.store(Arc::new(builder.table.clone()));
+        self.pods.close(&removed);
+    }
+
+    /// Closes idle backend connections. It does not return.
+    async fn expire_connections(&self) {
+        let mut ticks = interval(Duration::from_secs(1));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.pods.expire();
+        }
     }
 }
 
@@ -107,6 +131,8 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     agents
         .set_nonblocking(true)
         .map_err(failed("take the agent's socket"))?;
+    // Later agents now get the pid of this process from `SO_PEERCRED`, and recognize their own version by it.
+    listen(&agents, Backlog::MAXALLOWABLE).map_err(|errno| failed("listen to agents")(errno.into()))?;
     if let Err(cause) = limits::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
@@ -115,11 +141,13 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
         tracing::warn!(%cause, "the kernel spares this process before pods");
     }
     confine(directory).map_err(failed("give up root's rights"))?;
-    let server = Server::new().map_err(failed("set up TLS"))?;
+    let server =
+        Server::new(Limits::new(getrlimit(Resource::Nofile).current)).map_err(failed("set up TLS"))?;
     let agents = UnixListener::from_std(agents).map_err(failed("listen to agents"))?;
-    follow(&server, &agents, threads.min(THREADS_MAX))
-        .await
-        .map_err(failed("serve Ingresses"))
+    tokio::select! {
+        served = follow(&server, &agents, threads.min(THREADS_MAX)) => served.map_err(failed("serve Ingresses")),
+        () = server.expire_connections() => Ok(()),
+    }
 }
 
 /// Before there is any other thread: these calls are for one alone.
@@ -135,27 +163,24 @@ fn confine(directory: &Path) -> io::Result<()> {
 
 /// Listens to one agent after the other.
 async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> io::Result<()> {
-    let mut heard = Heard::default();
+    let mut builder = TableBuilder::default();
     let mut ports: Option<[OwnedFd; 2]> = None;
     let mut serving = Vec::new();
     loop {
         let (mut agent, _) = agents.accept().await?;
         match words::greeted(&agent).await {
-            Ok((Greeting::Serve, given)) => {
-                let given = words::both(given)?;
-                for _ in 0..threads {
-                    serving.push(begin(server, &given)?);
-                }
-                ports = Some(given);
-            }
+            Ok((Greeting::Serve, given)) => ports = Some(words::both(given)?),
             Ok((Greeting::GoOn, _)) => {}
             Ok((Greeting::HandOver, _)) => {
                 let given: Vec<_> = ports.iter().flatten().map(AsFd::as_fd).collect();
                 words::greet(&agent, Greeting::Serve, &given).await?;
                 drop(ports);
                 server.leaves.send_replace(true);
-                // All places are free once the last connection has ended.
-                let ended = timeout(LEAVE_MAX, server.places.acquire_many(CONNECTIONS_MAX)).await;
+                let drained = async {
+                    server.leaves.closed().await; // until then a thread may still accept a connection
+                    server.clients.drained().await;
+                };
+                let ended = timeout(LEAVE_MAX, drained).await;
                 if ended.is_err() {
                     tracing::info!(
                         "connections are ended that went on for long after others were served elsewhere"
@@ -171,8 +196,18 @@ async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> 
                 continue;
             }
         }
-        if let Err(error) = hear(server, &mut heard, &mut agent).await {
-            tracing::warn!(%error, "an agent can't be understood");
+        while let Some(message) = receive(&mut agent).await {
+            server.apply(&mut builder, message);
+            // Clients wait in the listen queue until the first message: without it they would get 404 or the default certificate.
+            if let Some(ports) = &ports {
+                while serving.len() < threads {
+                    serving.push(begin(server, ports)?);
+                }
+            }
+            if let Err(error) = words::done(&mut agent).await {
+                tracing::warn!(%error, "cannot acknowledge a message of the agent");
+                break;
+            }
         }
         if ports.is_none() {
             return Ok(()); // it ended before there was anything to do
@@ -180,25 +215,12 @@ async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> 
     }
 }
 
-/// Until the agent ends: what it has said stays true.
-async fn hear(server: &Server, heard: &mut Heard, agent: &mut UnixStream) -> io::Result<()> {
-    let mut ticks = interval(Duration::from_secs(1));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            ready = agent.readable() => ready?,
-            _ = ticks.tick() => {
-                server.pods.expire();
-                continue;
-            }
-        }
-        let Some(message) = words::hear(agent).await? else {
-            return Ok(());
-        };
-        heard.hear(message);
-        server.take_over(&heard.table);
-        words::done(agent).await?;
-    }
+/// Returns the agent's next message, or `None` if the connection is closed or unusable.
+async fn receive(agent: &mut UnixStream) -> Option<Desired> {
+    words::hear(agent).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read a message of the agent");
+        None
+    })
 }
 
 /// A thread that takes connections at both ports.
