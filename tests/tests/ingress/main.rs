@@ -1,4 +1,9 @@
-//! Visitors from outside, who know a name and the address of a node.
+//! The built-in ingress controller, tested with clients outside the cluster.
+
+mod browser;
+mod certificates;
+mod external_name;
+mod limits;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
@@ -7,10 +12,52 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tests::cluster::{run, text};
-use tests::{Cluster, SetAtEnd, can_run, wait_for};
+use tests::{Cluster, SetAtEnd, can_run, kernel, leaks, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOST: &str = "hello.example.com";
+/// The address of the first node of a development cluster.
+const NODE: &str = "10.89.0.11";
+
+/// The pod `web` on the first node, its Service, and an Ingress that routes `HOST` to it with the certificate `hello-tls`.
+const SITE: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec:
+  nodeName: node-1
+  terminationGracePeriodSeconds: 1
+  containers: [{name: web, image: 'hello:1', command: [httpd, -f, -p, '8080', -h, /www]}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: hello}
+spec:
+  tls: [{secretName: hello-tls}]
+  rules: [{host: hello.example.com, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]
+";
+
+/// Returns the pids of the ingress proxies of the first node.
+fn proxies(cluster: &Cluster) -> Vec<i32> {
+    let directory = format!("{}/node-1", leaks::directories(&cluster.name)[0]);
+    let is_proxy = |pid: &i32| matches!(&kernel::command_line(*pid)[..], [_, verb, path] if verb == "ingress" && path.starts_with(&directory));
+    kernel::processes().into_iter().filter(is_proxy).collect()
+}
+
+/// Waits until the first node serves `path` with status 200.
+fn wait_until_served(scheme: &str, path: &str, options: &[&str]) {
+    wait_for(&format!("a response to {scheme} {path}"), MINUTE, || {
+        curl(NODE, scheme, path, options)
+            .1
+            .ends_with(" 200")
+            .then_some(())
+    });
+}
 
 /// A certificate for the host, which trusts itself, as the Secret `hello-tls`; its file.
 fn certify(cluster: &Cluster, number: u32) -> PathBuf {

@@ -1,0 +1,70 @@
+//! One client opens more connections than its share.
+
+use std::io::{ErrorKind, Write};
+use std::net::TcpStream;
+use std::process::Command;
+
+use tests::cluster::run;
+use tests::{Cluster, MemoryCap, can_run, wait_for};
+
+use super::{MINUTE, NODE, SITE, curl, proxies, wait_until_served};
+
+/// Without a limit, their unfinished heads take 240 MB.
+const CONNECTIONS: usize = 4_000;
+const HEAD_BYTES: usize = 60_000;
+const MEMORY_MIB: u64 = 192;
+/// The documented limit.
+const SOURCE_IDLE_MAX: usize = 1_024;
+const SECOND_CLIENT: &str = "10.89.0.200";
+
+fn is_open(stream: &TcpStream) -> bool {
+    stream
+        .peek(&mut [0])
+        .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
+
+#[test]
+fn idle_connections_of_one_client_exhaust_neither_memory_nor_the_proxy() {
+    let name = "idle_connections_of_one_client_exhaust_neither_memory_nor_the_proxy";
+    if !can_run(name, &["ip", "nft", "curl", "prlimit"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    let setup = format!(
+        "ip address add {SECOND_CLIENT}/32 dev lo && prlimit --pid {} --nofile=8192:",
+        std::process::id()
+    );
+    let setup = run(Command::new("sh").args(["-c", &setup]));
+    assert_eq!(setup.code, 0, "{}", setup.stderr);
+    cluster.apply(SITE);
+    let second = ["--interface", SECOND_CLIENT];
+    wait_until_served("http", "/", &second);
+    let cap = MemoryCap::new(proxies(&cluster)[0], MEMORY_MIB);
+
+    let head = format!("GET / HTTP/1.1\r\nX-Long: {}", "x".repeat(HEAD_BYTES));
+    let mut streams = Vec::new();
+    for number in 0..CONNECTIONS {
+        let mut stream = TcpStream::connect((NODE, 80)).expect("the proxy accepts");
+        stream
+            .write_all(head.as_bytes())
+            .expect("the newest connection stays open");
+        stream.set_nonblocking(true).expect("a socket");
+        streams.push(stream);
+        if number % 200 == 0 {
+            let (_, page) = curl(NODE, "http", "/", &second);
+            assert!(page.ends_with(" 200"), "after {number} connections: {page}");
+        }
+    }
+    wait_for("the closing of idle connections", MINUTE, || {
+        assert!(cap.process_runs(), "the proxy exceeded {MEMORY_MIB} MiB");
+        (streams.iter().filter(|stream| is_open(stream)).count() <= SOURCE_IDLE_MAX).then_some(())
+    });
+    assert!(
+        !is_open(&streams[0]) && is_open(&streams[CONNECTIONS - 1]),
+        "the oldest is closed first"
+    );
+    for options in [&second[..], &[]] {
+        assert!(curl(NODE, "http", "/", options).1.ends_with(" 200"));
+    }
+    assert!(cap.process_runs());
+}
