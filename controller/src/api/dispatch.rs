@@ -28,6 +28,7 @@ use super::{Service, access};
 #[tonic::async_trait]
 impl Api for Service {
     async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ApplyResponse>, Status> {
+        self.reserve_for_stored(&request.get_ref().items).await?;
         self.answer_apply(request).await.map(Response::new)
     }
 

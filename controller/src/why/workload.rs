@@ -32,7 +32,7 @@ impl Look<'_> {
                 .hint("apply it with spec.paused false"),
             );
         }
-        if status.observed_generation < meta.generation {
+        if status.observed_generation < meta.generation && meta.deletion_timestamp.is_none() {
             causes.push(
                 cause(
                     Severity::Waiting,
@@ -123,7 +123,7 @@ impl Look<'_> {
         let wanted = status.desired_number_scheduled;
         let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
         let on_delete = strategy.is_some_and(|strategy| strategy.r#type == "OnDelete");
-        if status.observed_generation < meta.generation {
+        if status.observed_generation < meta.generation && meta.deletion_timestamp.is_none() {
             let message = "its last change was not looked at yet";
             causes.push(
                 cause(Severity::Waiting, &subject, "NotObserved", message)

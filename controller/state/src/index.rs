@@ -25,6 +25,7 @@ use crate::load::Load;
 use crate::place::Slots;
 use crate::quota::Quotas;
 use crate::record::{PodRecord, Record, Template, controller};
+use crate::select::RequestedNodes;
 use crate::services::Services;
 use crate::store::State;
 
@@ -44,6 +45,8 @@ pub(crate) struct Tenants {
 pub(crate) struct Indices {
     /// What Services have and select.
     pub(crate) services: Services,
+    /// Unbound pods by the node in their spec.
+    pub(crate) requested_nodes: RequestedNodes,
     /// What budgets count.
     pub(crate) budgets: Budgets,
     /// What quotas count, and where there are bounds.
@@ -66,12 +69,14 @@ impl Indices {
     ) {
         let Indices {
             services,
+            requested_nodes,
             budgets,
             quotas,
             definitions,
             slots,
         } = self;
         services.exchange(key, old, new);
+        requested_nodes.exchange(key, old, new);
         budgets.exchange(records, key, old, new);
         quotas.exchange(records, key, old, new);
         definitions::exchange(definitions, key, new);

@@ -45,6 +45,7 @@ mod record;
 mod recovery;
 mod replies;
 mod said;
+mod select;
 pub mod services;
 mod snapshot;
 mod storage;
@@ -63,6 +64,7 @@ pub use index::PodVersions;
 pub use loops::{Lease, offer_encryption};
 pub use quantity::show_bytes;
 pub use said::{MANAGER_BYTES_MAX, MANAGERS_MAX};
+pub use select::{Names, Scope, Stored};
 pub use snapshot::{CHUNK_BYTES_MAX, DecodeError};
 pub use store::{Revocations, State};
 

@@ -53,6 +53,9 @@ impl std::fmt::Display for FieldError {
     }
 }
 
+/// Maximum number of errors that are collected for one object. Each invalid list item of two bytes would add a path and a message.
+const ERRORS_MAX: usize = 2048;
+
 /// What is gathered.
 #[derive(Default)]
 pub(crate) struct Errors {
@@ -61,6 +64,9 @@ pub(crate) struct Errors {
 
 impl Errors {
     pub(crate) fn add(&mut self, path: impl Into<String>, message: impl Into<String>) {
+        if self.list.len() >= ERRORS_MAX {
+            return;
+        }
         self.list.push(FieldError {
             path: path.into(),
             message: message.into(),

@@ -4,6 +4,7 @@
 mod codec;
 pub mod external_name;
 pub mod key_pair;
+pub mod load;
 mod secret;
 pub mod tls;
 pub mod token;

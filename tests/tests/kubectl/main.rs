@@ -2,6 +2,7 @@
 
 mod charts;
 mod definitions;
+mod exhaustion;
 mod libraries;
 mod limits;
 mod reading;

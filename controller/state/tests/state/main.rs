@@ -40,6 +40,7 @@ mod revoke;
 mod rollout;
 mod rotation;
 mod schedule;
+mod select;
 mod service;
 mod simulation;
 mod stateful_set;

@@ -71,10 +71,11 @@ impl Rules for NetworkPolicy {
             let path = format!("spec.egress[{index}]");
             check_rule(errors, &path, "to", &rule.ports, &rule.to);
         }
+        let mut seen = std::collections::BTreeSet::new();
         for (index, direction) in spec.policy_types.iter().enumerate() {
             let path = format!("spec.policyTypes[{index}]");
             match direction.as_str() {
-                INGRESS | EGRESS if spec.policy_types[..index].contains(direction) => {
+                INGRESS | EGRESS if !seen.insert(direction) => {
                     errors.add(path, format!("{direction} is there twice"));
                 }
                 INGRESS | EGRESS => {}

@@ -286,9 +286,10 @@ fn addresses(errors: &mut Errors, spec: &ServiceSpec) {
             format!("`{}` is not an IPv4 address", shown(wish)),
         );
     }
+    let mut seen = std::collections::BTreeSet::new();
     for (index, text) in spec.external_i_ps.iter().enumerate() {
         let path = format!("spec.externalIPs[{index}]");
-        if spec.external_i_ps[..index].contains(text) {
+        if !seen.insert(text) {
             errors.add(path, format!("{} is there twice", shown(text)));
             continue;
         }

@@ -165,6 +165,9 @@ impl Reader<'_> {
             self.refusals.push(refusal(self.file, *at, path, message.clone()));
         }
         let Some(message) = message else { return };
+        if let Err(cause) = crate::plain::check_object(&kind.message(), &message) {
+            return self.refuse(root.at, "", cause.to_string());
+        }
         let mut object = schema::decoded(&message, kind);
         horizontal_pod_autoscaler::read_older(&mut object);
         job::forget_made_selector(&mut object);

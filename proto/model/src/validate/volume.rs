@@ -290,7 +290,10 @@ pub(super) fn mounts(errors: &mut Errors, path: &str, container: &Container, pod
         if errors.required(format!("{path}.name"), &mount.name)
             && !pod.volumes.iter().any(|volume| volume.name == mount.name)
         {
-            let names = pod.volumes.iter().map(|volume| volume.name.as_str());
+            // A hint costs an edit distance for each volume, so errors that are only counted get none.
+            let is_shown = errors.list.len() < crate::read::REFUSALS_MAX;
+            let volumes = if is_shown { &pod.volumes[..] } else { &[] };
+            let names = volumes.iter().map(|volume| volume.name.as_str());
             let hint = crate::schema::hint(crate::schema::nearest(&mount.name, names).as_deref());
             errors.add(
                 format!("{path}.name"),
