@@ -13,6 +13,10 @@ pub(crate) const ROWS: &[Row] = &[
     ("create -f, replace", replace),
     ("create", create),
     ("patch, label, annotate, set, edit", patch),
+    (
+        "patches give the same result as kubectl's own merge",
+        same_as_local_patch,
+    ),
     ("defaults follow a change", defaults),
     ("the type of a service", service_type),
     ("scale", scale),
@@ -36,6 +40,47 @@ fn variables(deployment: &Value) -> Vec<String> {
     let all = all.and_then(Value::as_array).into_iter().flatten();
     all.map(|one| format!("{}={}", one["name"], one["value"]).replace('"', ""))
         .collect()
+}
+
+/// `kubectl patch --local` runs the libraries that kube-apiserver uses.
+fn same_as_local_patch(tools: &Tools) {
+    let items =
+        |names: &str| Value::from_iter(names.chars().map(|name| json!({ "name": name, "value": "1" })));
+    let strategic = |patched: &str, order: Option<&str>| {
+        let mut container = json!({ "name": "main", "env": items(patched) });
+        if let Some(order) = order {
+            container["$setElementOrder/env"] = items(order);
+        }
+        (
+            "strategic",
+            json!({ "spec": { "template": { "spec": { "containers": [container] } } } }),
+        )
+    };
+    let list = "/spec/template/spec/containers/0/env";
+    let operations = json!([
+        { "op": "test", "path": "/metadata/finalizers", "value": null },
+        { "op": "replace", "path": "/metadata/labels", "value": { "a": "b" } },
+        { "op": "move", "from": format!("{list}/-1"), "path": format!("{list}/-2") },
+    ]);
+    let manifest =
+        deployment("ordered", 0).replace("env: [", "env: [{name: A, value: a}, {name: B, value: b}, ");
+    tools.write("ordered", &manifest);
+    tools.kubectl("create -f ordered");
+    for (kind, patch) in [
+        strategic("X", None),
+        strategic("BXA", None),
+        strategic("X", Some("BX")),
+        ("json", operations),
+    ] {
+        let patched = |option: &str| {
+            let text = tools.kubectl(&format!(
+                "patch -f ordered {option} --type {kind} -p '{patch}' -o json"
+            ));
+            variables(&serde_json::from_str(&text).expect("JSON"))
+        };
+        assert_eq!(patched("--dry-run=server"), patched("--local"), "{patch}");
+    }
+    tools.kubectl("delete -f ordered");
 }
 
 fn apply(tools: &Tools) {
