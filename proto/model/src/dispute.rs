@@ -3,7 +3,7 @@
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
 use proto::v1::Object;
 
-use crate::merge::{held, keyed, said};
+use crate::merge::{held, keyed, positions, said};
 use crate::schema::{self, facts, is_atomic};
 
 /// Paths of the fields that `new` mentions and `other`, what another manager's last apply said, has otherwise; only those that are still
@@ -77,13 +77,16 @@ fn value(
                 }
                 return;
             };
+            let (in_live, in_other) = (positions(&live), positions(&other));
             for (index, (key, item)) in new.iter().enumerate() {
-                let of = |items: &[(String, &DynamicMessage)]| {
-                    let found = items.iter().find(|(its, _)| its == key);
-                    found.map(|(_, item)| (*item).clone())
-                };
-                if let (Some(live), Some(other)) = (of(&live), of(&other)) {
-                    message(&live, item, &other, &format!("{path}[{index}]"), paths);
+                if let (Some(first), Some(second)) = (in_live.get(key.as_str()), in_other.get(key.as_str())) {
+                    message(
+                        live[*first].1,
+                        item,
+                        other[*second].1,
+                        &format!("{path}[{index}]"),
+                        paths,
+                    );
                 }
             }
         }

@@ -384,17 +384,19 @@ impl Merge<'_> {
                 before,
             );
         };
-        let find = |key: &str| there.iter().position(|(other, _)| other == key);
-        let item = |message, key: &str| item(message, field, key);
+        let (places, wanted_places) = (positions(&there), positions(&wanted));
+        let by_key = |message| items_by_key(message, field);
+        let (said, implied) = (before.said.map(by_key), before.implied.map(by_key));
+        let others: Vec<_> = before.others.iter().copied().map(by_key).collect();
         let stays = there.iter().enumerate().filter(|(_, (key, _))| {
-            let ours = before.said.is_some_and(|said| item(said, key).is_some());
-            let theirs = before.others.iter().any(|other| item(other, key).is_some());
-            wanted.iter().all(|(other, _)| other != key) && (!ours || theirs)
+            let ours = said.as_ref().is_some_and(|said| said.contains_key(key));
+            let theirs = others.iter().any(|other| other.contains_key(key));
+            !wanted_places.contains_key(key.as_str()) && (!ours || theirs)
         });
         let mut stays = stays.map(|(place, (_, message))| (place, *message)).peekable();
         let mut merged = Vec::new();
         for (index, (key, new)) in wanted.iter().enumerate() {
-            let place = find(key);
+            let place = places.get(key.as_str()).copied();
             while let Some((_, message)) =
                 stays.next_if(|(other, _)| place.is_some_and(|place| *other < place))
             {
@@ -403,7 +405,14 @@ impl Merge<'_> {
             let message = match place.and_then(|place| there.get(place)) {
                 None => (*new).clone(),
                 Some((_, live)) => {
-                    let before = before.below(|message| item(message, key));
+                    let before = Before {
+                        said: said.as_ref().and_then(|items| items.get(key).copied()),
+                        implied: implied.as_ref().and_then(|items| items.get(key).copied()),
+                        others: others
+                            .iter()
+                            .filter_map(|items| items.get(key).copied())
+                            .collect(),
+                    };
                     self.mentioned(live, new, &before, &format!("{path}[{index}]"))
                 }
             };
@@ -494,17 +503,20 @@ fn inner<'a>(message: &'a DynamicMessage, field: &FieldDescriptor) -> Option<&'a
     held(message, field)?.as_message()
 }
 
-/// The item of a list with this key.
-fn item<'a>(
+/// Returns the items of a list by their keys. Of several items with one key, the first counts.
+fn items_by_key<'a>(
     message: &'a DynamicMessage,
     field: &FieldDescriptor,
-    wanted: &str,
-) -> Option<&'a DynamicMessage> {
-    let keys = keys(field)?;
-    let items = held(message, field)?.as_list()?.iter();
-    items
-        .filter_map(Value::as_message)
-        .find(|item| key(item, keys) == wanted)
+) -> HashMap<String, &'a DynamicMessage> {
+    let keys = keys(field).unwrap_or_default();
+    let items = held(message, field).and_then(Value::as_list).unwrap_or_default();
+    let items = items.iter().rev().filter_map(Value::as_message);
+    items.map(|item| (key(item, keys), item)).collect()
+}
+
+/// Returns the position of each key in the result of [`keyed`].
+pub(crate) fn positions<'a>(items: &'a [(String, &DynamicMessage)]) -> HashMap<&'a str, usize> {
+    items.iter().map(|(key, _)| key.as_str()).zip(0..).collect()
 }
 
 /// The fields by which items of this list are told apart.

@@ -194,10 +194,8 @@ fn settle(field: &FieldDescriptor, new: &mut Value, live: &Value) {
             let (Some(wanted), Some(there)) = (keyed(field, new), keyed(field, live)) else {
                 return;
             };
-            let places: Vec<Option<usize>> = wanted
-                .iter()
-                .map(|(key, _)| there.iter().position(|(other, _)| other == key))
-                .collect();
+            let there = crate::merge::positions(&there);
+            let places = Vec::from_iter(wanted.iter().map(|(key, _)| there.get(key.as_str()).copied()));
             for (new, place) in new.iter_mut().zip(places) {
                 if let Some(live) = place.and_then(|place| live.get(place)) {
                     settle(field, new, live);
