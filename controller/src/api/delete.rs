@@ -98,10 +98,11 @@ fn decide(
             refusals.push(refusal(item, "", Reason::Invalid, "events go by themselves"));
             continue;
         }
-        let Some(object) = state.get(&key) else {
+        let Some(stored) = state.stored(&key) else {
             refusals.push(refusal(item, "", Reason::NotFound, not_found(kind, &key)));
             continue;
         };
+        let object = stored.object();
         let ObjectMeta {
             uid,
             resource_version,

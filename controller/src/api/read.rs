@@ -5,19 +5,19 @@ use std::net::SocketAddrV4;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use model::selector::{Fields, Labels};
 use model::{Kind, object};
 use proto::Message;
 use proto::state::v1::Key;
 use proto::v1::Object;
+use rpc::load::{self, Quota};
 use rpc::v1::{GetRequest, ListRequest, ListResponse, WhyResponse};
 use state::State;
-use state::view::slices::{self, Slices};
-use tokio::sync::Semaphore;
+use state::view::slices::{self, PodCache, Slices};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::delete::missing;
+use super::filter::Filter;
 use super::{Service, blocking};
 use crate::session::controllers;
 use crate::{clock, why};
@@ -28,60 +28,19 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 const PAGE_OBJECTS_MAX: usize = 10_000;
 /// Pages that are put together at a time: each is a copy of its objects, which counts against nobody before it is an answer.
 const MADE_MAX: usize = 4;
+/// The share of one user in [`MADE_MAX`].
+const MADE_OF_USER_MAX: usize = 2;
+/// A larger page is encoded on the blocking thread pool.
+const IN_PLACE_BYTES_MAX: usize = 64 << 10;
 /// Lists that can be gone on with at the revision at which they began.
 const PAGES_MAX: usize = 32;
 /// How long: a page follows the other within seconds.
 pub(super) const PAGES_LIFE: Duration = Duration::from_secs(120);
 
-/// Which objects a list or a watch shows.
-#[derive(Clone, Debug)]
-pub(super) struct Filter {
-    pub(super) kind: Kind,
-    /// None: all.
-    namespace: Option<String>,
-    labels: Labels,
-    fields: Fields,
-}
-
-impl Filter {
-    pub(super) fn parse(kind: &str, namespace: &str, labels: &str, fields: &str) -> Result<Self, Status> {
-        let kind = super::kind(kind)?;
-        let wrong = |what: &str, cause: &dyn std::fmt::Display| {
-            Status::invalid_argument(format!("the {what} selector is not one: {cause}"))
-        };
-        Ok(Self {
-            kind,
-            namespace: (kind.namespaced() && !namespace.is_empty()).then(|| namespace.to_owned()),
-            labels: Labels::parse(labels).map_err(|cause| wrong("label", &cause))?,
-            fields: {
-                let fields = Fields::parse(fields).map_err(|cause| wrong("field", &cause))?;
-                fields.fits(kind).map_err(|cause| wrong("field", &cause))?;
-                fields
-            },
-        })
-    }
-
-    pub(super) fn namespace(&self) -> Option<&str> {
-        self.namespace.as_deref()
-    }
-
-    pub(super) fn matches(&self, object: &Object) -> bool {
-        if object::try_kind(object) != Some(self.kind) {
-            return false;
-        }
-        let meta = object::meta(object);
-        self.namespace
-            .as_ref()
-            .is_none_or(|namespace| *namespace == meta.namespace)
-            && self.labels.matches(&meta.labels)
-            && self.fields.matches(object)
-    }
-}
-
 /// What a list is read from: it does not change.
 #[derive(Clone)]
 enum Source {
-    State(Box<State>),
+    State(Box<State>, Arc<PodCache>),
     /// All events, by namespace and name.
     Events(Arc<Vec<Arc<Object>>>, u64),
 }
@@ -89,7 +48,7 @@ enum Source {
 impl Source {
     fn revision(&self) -> u64 {
         match self {
-            Self::State(state) => state.revision(),
+            Self::State(state, _) => state.revision(),
             Self::Events(_, revision) => *revision,
         }
     }
@@ -106,23 +65,25 @@ impl Source {
         limit: usize,
         controllers: &[SocketAddrV4],
     ) -> (Vec<Object>, Option<Key>) {
-        let is_next = |object: &Object| {
-            let meta = object::meta(object);
-            after.is_none_or(|after| (&meta.namespace, &meta.name) > (&after.namespace, &after.name))
-        };
         match self {
-            Self::State(state) if slices::is_made(filter.kind) => {
-                let all = Slices { state, controllers }.list(filter.kind, filter.namespace());
-                let wanted = all.into_iter().filter(is_next);
-                page(wanted.filter(|object| filter.matches(object)), limit)
-            }
-            Self::State(state) => {
-                let objects = state.list(filter.kind, filter.namespace(), after);
+            Self::State(state, pods) if slices::is_made(filter.kind) => {
+                let objects =
+                    Slices { state, controllers }.select(filter.scope(), filter.service(), after, pods);
                 page(objects.filter(|object| filter.matches(object)), limit)
             }
+            Self::State(state, _) => {
+                let wanted = state
+                    .select(filter.scope(), after)
+                    .filter(|stored| filter.matches_stored(stored));
+                page(wanted.map(|stored| stored.object().into_owned()), limit)
+            }
             Self::Events(events, _) => {
-                let objects = events.iter().filter(|event| is_next(event));
-                let wanted = objects.filter(|event| filter.matches(event));
+                let start = events.partition_point(|event| {
+                    let meta = object::meta(event);
+                    after
+                        .is_some_and(|after| (&meta.namespace, &meta.name) <= (&after.namespace, &after.name))
+                });
+                let wanted = events[start..].iter().filter(|event| filter.matches(event));
                 page(wanted.map(|event| event.as_ref().clone()), limit)
             }
         }
@@ -149,19 +110,30 @@ fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>
 #[derive(Clone)]
 pub(super) struct Pages {
     kept: Arc<Mutex<VecDeque<(Instant, Source)>>>,
-    turns: Arc<Semaphore>,
+    turns: Quota,
 }
 
 impl Default for Pages {
     fn default() -> Self {
         Self {
             kept: Arc::default(),
-            turns: Arc::new(Semaphore::new(MADE_MAX)),
+            turns: Quota::new(MADE_OF_USER_MAX, MADE_MAX),
         }
     }
 }
 
 impl Pages {
+    /// Runs a scan of many objects on the blocking thread pool when it is the current user's turn.
+    pub(super) async fn scan<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.turns.acquire_in_time(&load::user(), 1).await?;
+        // The scan continues if the client disconnects, so it holds the turn.
+        let (result, _turn) = blocking(move || (scan(), turn)).await?;
+        Ok(result)
+    }
+
     fn keep(&self, source: Source) {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         kept.retain(|(since, other)| {
@@ -227,11 +199,15 @@ impl Service {
         };
         let read = source.clone();
         let controllers = controllers(&self.node);
-        let turn = self.pages.turns.clone().acquire_owned().await;
-        let turn = turn.expect("never closed");
-        // The turn goes with the work, which goes on when its caller has gone.
-        let make = move || (read.page(&filter, after.as_ref(), limit, &controllers), turn);
-        let ((items, last), _turn) = blocking(make).await?;
+        let make = move || {
+            let (items, last) = read.page(&filter, after.as_ref(), limit, &controllers);
+            let bytes: usize = items.iter().map(Message::encoded_len).sum();
+            (items, last, bytes)
+        };
+        let (items, last, bytes) = self.pages.scan(make).await?;
+        if bytes > IN_PLACE_BYTES_MAX {
+            load::leave_serving_thread().await;
+        }
         let revision = source.revision();
         let next = last.map_or_else(String::new, |key| go_on(revision, &key));
         if !next.is_empty() {
@@ -291,7 +267,9 @@ impl Service {
             let (events, revision) = self.events.list();
             return Ok(Source::Events(Arc::new(events), revision));
         }
-        Ok(Source::State(Box::new(self.read(stale).await?)))
+        let state = self.read(stale).await?;
+        let kept = self.pages.find(false, state.revision());
+        Ok(kept.unwrap_or_else(|| Source::State(Box::new(state), Arc::default())))
     }
 
     /// What the list began with; also another member's, when nothing changed since.
@@ -302,7 +280,7 @@ impl Service {
         }
         let state = self.node.stale();
         if !events && state.revision() == revision {
-            return Ok(Source::State(Box::new(state)));
+            return Ok(Source::State(Box::new(state), Arc::default()));
         }
         Err(Status::out_of_range(format!(
             "the list at revision {revision} is no longer kept here: list again"
@@ -365,23 +343,6 @@ mod tests {
         for damaged in ["", "1:", "1:x:a/b", "1:5:ab", "2:5:a/b"] {
             assert_eq!(gone_on(damaged, Kind::Pod), None, "{damaged}");
         }
-    }
-
-    #[test]
-    fn a_selector_that_is_none_is_refused_with_its_reason() {
-        let refused = Filter::parse("Pod", "", "a in (", "").unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::InvalidArgument);
-        assert!(
-            refused.message().contains("label selector"),
-            "{}",
-            refused.message()
-        );
-        let refused = Filter::parse("Gateway", "", "", "").unwrap_err();
-        assert!(
-            refused.message().contains("not supported"),
-            "{}",
-            refused.message()
-        );
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tonic::{Request, Status};
 
 use super::admit::{Asker, Call};
 use super::delete::missing;
-use super::read::Filter;
+use super::filter::Filter;
 use super::status::{Reason, refused_one};
 use super::{Service, access, blocking};
 
@@ -34,10 +34,11 @@ impl Service {
         }
         let state = self.state().await?;
         let listed = blocking(move || {
-            let objects = state.list(kind, filter.namespace(), None);
-            let metas = objects.filter(|object| filter.matches(object));
-            metas
-                .map(|object| {
+            let objects = state.select(filter.scope(), None);
+            objects
+                .filter(|stored| filter.matches_stored(stored))
+                .map(|stored| {
+                    let object = stored.object();
                     let meta = object::meta(&object);
                     (meta.uid.clone(), meta.namespace.clone(), meta.name.clone())
                 })

@@ -4,10 +4,11 @@ mod nodes;
 
 pub use nodes::{NAME, Nodes};
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use proto::v1::{LabelSelector, Object};
+use proto::v1::{Event, LabelSelector, Object, Secret};
 use serde_json::Value;
 
 use crate::{Kind, custom, name, schema, text, write};
@@ -328,8 +329,26 @@ impl Fields {
 
     /// The one name that it asks for, if it does.
     pub fn name(&self) -> Option<&str> {
-        let named = |(path, equal, _): &&(Vec<String>, bool, String)| *equal && *path == ["metadata", "name"];
-        self.terms.iter().find(named).map(|(_, _, name)| name.as_str())
+        self.required(&["metadata", "name"])
+    }
+
+    /// Returns the value that the selector requires of a field, if it has such a term.
+    pub fn required(&self, field: &[&str]) -> Option<&str> {
+        let term = self.terms.iter().find(|(path, equal, _)| *equal && path == field);
+        term.map(|(_, _, value)| value.as_str())
+    }
+
+    /// Evaluates the selector with the fields that `known` returns. None: the result depends on another field.
+    pub fn matches_known<'a>(&self, known: impl Fn(&[&str]) -> Option<Cow<'a, str>>) -> Option<bool> {
+        let mut result = Some(true);
+        for (path, equal, wanted) in &self.terms {
+            match known(&Vec::from_iter(path.iter().map(String::as_str))) {
+                Some(value) if (value == *wanted) != *equal => return Some(false),
+                Some(_) => {}
+                None => result = None,
+            }
+        }
+        result
     }
 
     /// Whether this object is meant. An absent field is the empty text; a number or a flag that is not written has its zero too.
@@ -344,6 +363,8 @@ impl Fields {
         // The usual fields without making JSON of a whole object.
         let mut tree = None;
         let pod = crate::object::of::<proto::v1::Pod>(object);
+        let secret = crate::object::of::<Secret>(object);
+        let involved = crate::object::of::<Event>(object).and_then(|event| event.involved_object.as_ref());
         self.terms.iter().all(|(path, equal, wanted)| {
             let path = meant(kind, path);
             let found = match (path.as_slice(), pod) {
@@ -356,6 +377,13 @@ impl Fields {
                 (["status", "phase"], Some(pod)) => {
                     pod.status.as_ref().map_or("", |status| &status.phase) == wanted
                 }
+                (["type"], _) if let Some(secret) = secret => secret.r#type == *wanted,
+                (["involvedObject", "name"], _) if let Some(involved) = involved => involved.name == *wanted,
+                (["involvedObject", "namespace"], _) if let Some(involved) = involved => {
+                    involved.namespace == *wanted
+                }
+                (["involvedObject", "kind"], _) if let Some(involved) = involved => involved.kind == *wanted,
+                (["involvedObject", "uid"], _) if let Some(involved) = involved => involved.uid == *wanted,
                 (path, _) => {
                     let text = text_at(tree.get_or_insert_with(|| write::json(object)), path);
                     text == *wanted || (text.is_empty() && zero(kind, path) == Some(wanted))

@@ -1,6 +1,10 @@
 //! EndpointSlices and Endpoints, as Kubernetes has them. What follows from Services and pods is stored nowhere and put together
 //! when somebody reads it; beside it stand those that people have written.
 
+mod listing;
+
+pub use listing::PodCache;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
@@ -35,18 +39,19 @@ pub fn is_made(kind: Kind) -> bool {
     matches!(kind, Kind::EndpointSlice | Kind::Endpoints)
 }
 
-/// Whether an object is made of this Service, or would be.
-pub fn is_of(object: &Object, namespace: &str, service: &str) -> bool {
-    service_of(object).is_some_and(|key| key.namespace() == namespace && key.name() == service)
+/// Returns the name of the Service that an object was generated from.
+pub fn service_name(generated: &Object) -> &str {
+    let meta = object::meta(generated);
+    match object::try_kind(generated) {
+        Some(Kind::EndpointSlice) => meta.labels.get(SERVICE).map_or("", String::as_str),
+        _ => &meta.name,
+    }
 }
 
 /// The name of the EndpointSlice with this number that is made of a Service: the same at every member.
 pub fn name(namespace: &str, service: &str, index: usize) -> String {
     identity::name(&format!("{service}-"), &[namespace, service, &index.to_string()])
 }
-
-/// The pods of Services, whether they count or not.
-type Pods = BTreeMap<ObjectKey, BTreeSet<ObjectKey>>;
 
 /// Reads a state. `controllers` serve the Service that leads to them: they are in no state.
 #[derive(Clone, Copy, Debug)]
@@ -58,64 +63,6 @@ pub struct Slices<'a> {
 }
 
 impl Slices<'_> {
-    /// All of a kind that there are in a namespace, or in all, by their keys: those that are made, and the others.
-    pub fn list(&self, kind: Kind, namespace: Option<&str>) -> Vec<Object> {
-        let mut all: Vec<Object> = self.state.list(kind, namespace, None).collect();
-        all.extend(self.made(kind, namespace));
-        all.sort_by_cached_key(|object| {
-            let meta = object::meta(object);
-            (meta.namespace.clone(), meta.name.clone())
-        });
-        all
-    }
-
-    /// All that nobody has written.
-    pub fn made(&self, kind: Kind, namespace: Option<&str>) -> Vec<Object> {
-        let pods = self.pods(namespace);
-        let none = BTreeSet::new();
-        let services = self.services(namespace).into_iter();
-        let made = services.flat_map(|service| self.of(kind, &service, pods.get(&service).unwrap_or(&none)));
-        made.collect()
-    }
-
-    /// One look at all pods, however many Services there are.
-    fn pods(&self, namespace: Option<&str>) -> Pods {
-        let mut all = Pods::new();
-        for (key, record) in self.state.entries(Kind::Pod, namespace, None) {
-            let Some(pod) = record.pod() else { continue };
-            let labels = pod.labels(key);
-            for service in self.state.services().selectors.of(key.namespace(), &labels) {
-                all.entry(service.clone()).or_default().insert(key.clone());
-            }
-        }
-        all
-    }
-
-    fn services(&self, namespace: Option<&str>) -> BTreeSet<ObjectKey> {
-        let services = self.state.entries(Kind::Service, namespace, None);
-        let own = Some(kubernetes_key());
-        let own = own.filter(|own| namespace.is_none_or(|namespace| namespace == own.namespace()));
-        services.map(|(key, _)| key.clone()).chain(own).collect()
-    }
-
-    /// One of them.
-    pub fn get(&self, kind: Kind, key: &Key) -> Option<Object> {
-        if let Some(written) = self.state.get(key) {
-            return Some(written);
-        }
-        // Of a long name the end is cut.
-        let first = match kind {
-            Kind::Endpoints => key.name.as_str(),
-            _ => key.name.rsplit_once('-')?.0,
-        };
-        let services = self.services(Some(&key.namespace));
-        let services = services
-            .iter()
-            .filter(|service| service.name().starts_with(first));
-        let mut made = services.flat_map(|service| self.of_one(kind, service));
-        made.find(|object| object::meta(object).name == key.name)
-    }
-
     /// Services of which something else may be made since a change.
     pub fn touched(&self, change: &Change) -> Vec<Key> {
         if let Some((key, before, after)) = change.pod() {
