@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use model::{Kind, object};
+use model::Kind;
 use proto::v1::Object;
 use state::{Change, Happened};
 use tokio::sync::broadcast::error::RecvError;
@@ -25,24 +25,24 @@ const CROWD: usize = 32;
 const CROWD_WAIT: Duration = Duration::from_millis(2);
 const _: () = assert!(CHANGES_MAX > state::OPERATIONS_MAX);
 
-/// What a reader who is shown the objects that `matches` accepts is shown of a change: what happened to its set of objects,
-/// and the object.
-pub(crate) fn shown(change: &Change, matches: impl Fn(&Object) -> bool) -> Option<(Happened, Object)> {
+/// Returns the event type of a change for a watch whose selector is `matches`, or none if the watch does not see the change.
+pub(crate) fn happened(change: &Change, matches: impl Fn(&Object) -> bool) -> Option<Happened> {
     let object = change.object();
     match (change.happened, change.before()) {
         (Happened::Modified, Some(before)) => match (matches(before), matches(object)) {
-            (true, true) => Some((Happened::Modified, object.clone())),
-            (false, true) => Some((Happened::Added, object.clone())),
-            (true, false) => {
-                // As it was when it last belonged, with the revision at which it left.
-                let mut left = before.clone();
-                object::meta_mut(&mut left).resource_version = change.revision.to_string();
-                Some((Happened::Deleted, left))
-            }
+            (true, true) => Some(Happened::Modified),
+            (false, true) => Some(Happened::Added),
+            (true, false) => Some(Happened::Deleted),
             (false, false) => None,
         },
-        (happened, _) => matches(object).then(|| (happened, object.clone())),
+        (happened, _) => matches(object).then_some(happened),
     }
+}
+
+/// Returns the object of such an event. An object that stops matching is reported in its last matching state.
+pub(crate) fn shown(change: &Change, happened: Happened) -> &Object {
+    let left = change.before().filter(|_| happened == Happened::Deleted);
+    left.unwrap_or_else(|| change.object())
 }
 
 /// The changes after this revision are no longer all there.

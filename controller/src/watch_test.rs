@@ -1,5 +1,6 @@
 //! What watchers are shown, whatever the order in which states and changes arrive.
 
+use model::object;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, Put, Transaction};
@@ -35,7 +36,7 @@ fn red(object: &Object) -> bool {
 
 #[test]
 fn an_object_that_begins_to_match_is_added_and_one_that_stops_is_deleted() {
-    let happened = |change: &Change| shown(change, red).map(|(happened, _)| happened);
+    let happened = |change: &Change| happened(change, red);
     let added = |colour: &str| happened(&put(7, map("a", colour), None));
     let modified = |before: &str, now: &str| happened(&put(7, map("a", now), Some(map("a", before))));
     let deleted = |colour: &str| happened(&Change::of_erased(7, Arc::new(map("a", colour))));
@@ -48,9 +49,7 @@ fn an_object_that_begins_to_match_is_added_and_one_that_stops_is_deleted() {
     assert_eq!(deleted("red"), Some(Happened::Deleted));
     assert_eq!(deleted("blue"), None);
     let left = put(9, map("a", "blue"), Some(map("a", "red")));
-    let (_, object) = shown(&left, red).unwrap();
-    assert!(red(&object), "it is shown as it was");
-    assert_eq!(object::meta(&object).resource_version, "9");
+    assert!(red(shown(&left, Happened::Deleted)), "it is shown as it was");
 }
 
 #[test]

@@ -5,7 +5,9 @@ use std::time::Duration;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use http_body_util::BodyExt;
+use model::json_size::{JsonSize, NODES_MAX};
 use model::patch;
+use rpc::load::{self, COST_OF_SENT_BYTE, LIGHT_BYTES_MAX, USER_BYTES_MAX};
 use serde_json::Value;
 use tonic::body::Body;
 
@@ -17,6 +19,25 @@ use crate::protobuf;
 const BYTES_MAX: usize = 8 << 20;
 /// It has to be here whole within this time.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Memory for each key and value: the parsed body, the manifest reader's tree with its positions, and the typed object.
+const COST_OF_NODE: usize = 400;
+/// Memory for each byte of YAML or protobuf, whose values cannot be counted before parsing.
+const COST_OF_UNSCANNED_BYTE: usize = 48;
+/// The minimum reservation of an expensive patch. The size of the patched object is not known yet, and a request reserves only once.
+const PATCH_BYTES_MIN: usize = USER_BYTES_MAX / 2;
+
+#[derive(Clone, Copy)]
+enum Format {
+    Json,
+    Yaml,
+    Protobuf,
+}
+
+/// A complete body, and its charge against the user's limit for bodies in progress.
+struct Collected {
+    bytes: Vec<u8>,
+    hold: Held,
+}
 
 /// A patch, and how it is meant.
 pub(crate) struct Patch {
@@ -45,11 +66,22 @@ impl Patch {
                 )));
             }
         };
-        let bytes = collect(request.into_body(), hold).await?;
-        let value = match how {
-            How::Apply => yaml(&bytes)?,
-            How::Patch(_) => json(&bytes)?,
+        let (format, least) = match how {
+            How::Apply => (Format::Yaml, 0),
+            How::Patch(_) => (Format::Json, PATCH_BYTES_MIN),
         };
+        let value = parse(collect(request.into_body(), hold).await?, format, least).await?;
+        if let (How::Patch(patch::Patch::Json), Value::Array(operations)) = (how, &value) {
+            if operations.len() > patch::OPERATIONS_MAX {
+                let (count, limit) = (operations.len(), patch::OPERATIONS_MAX);
+                return Err(failure::too_large(format!(
+                    "the JSON patch has {count} operations, the limit is {limit}"
+                )));
+            }
+            if operations.iter().any(|operation| operation["op"] == "copy") {
+                load::reserve(USER_BYTES_MAX).await?;
+            }
+        }
         Ok(Self { how, value })
     }
 }
@@ -63,21 +95,22 @@ pub(crate) async fn read(request: Request<Body>, hold: Held) -> Result<Value, Fa
 /// An object, if there is one.
 pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Option<Value>, Failure> {
     let media_type = media_type(request.headers());
-    let bytes = collect(request.into_body(), hold).await?;
-    if bytes.is_empty() {
+    let body = collect(request.into_body(), hold).await?;
+    if body.bytes.is_empty() {
         return Ok(None);
     }
-    let value = match media_type.as_str() {
+    let format = match media_type.as_str() {
         // Some clients say nothing, and mean JSON.
-        "" | "application/json" | "*/*" => json(&bytes)?,
-        "application/yaml" => yaml(&bytes)?,
-        "application/vnd.kubernetes.protobuf" => protobuf::object(&bytes)?,
+        "" | "application/json" | "*/*" => Format::Json,
+        "application/yaml" => Format::Yaml,
+        "application/vnd.kubernetes.protobuf" => Format::Protobuf,
         other => {
             return Err(failure::media_type(format!(
                 "a body is application/json, application/yaml or application/vnd.kubernetes.protobuf, not `{other}`"
             )));
         }
     };
+    let value = parse(body, format, 0).await?;
     match value.is_object() {
         true => Ok(Some(value)),
         false => Err(failure::bad("the body is no object")),
@@ -91,16 +124,17 @@ fn media_type(headers: &HeaderMap<HeaderValue>) -> String {
     text.trim().to_ascii_lowercase()
 }
 
-async fn collect(mut body: Body, mut hold: Held) -> Result<Vec<u8>, Failure> {
+async fn collect(mut body: Body, mut hold: Held) -> Result<Collected, Failure> {
     let collecting = async {
         let mut bytes = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|cause| failure::bad(format!("the body broke off: {cause}")))?;
             let Ok(more) = frame.into_data() else { continue };
             if bytes.len() + more.len() > BYTES_MAX {
-                let message = format!("the body has more than {} MiB", BYTES_MAX >> 20);
-                let code = StatusCode::PAYLOAD_TOO_LARGE;
-                return Err(Failure::new(code, "RequestEntityTooLarge", message));
+                return Err(failure::too_large(format!(
+                    "the body has more than {} MiB",
+                    BYTES_MAX >> 20
+                )));
             }
             hold(more.len())?;
             bytes.extend_from_slice(&more);
@@ -115,7 +149,45 @@ async fn collect(mut body: Body, mut hold: Held) -> Result<Vec<u8>, Failure> {
             "the body did not come whole in time",
         )
     };
-    collected.map_err(late)?
+    let bytes = collected.map_err(late)??;
+    Ok(Collected { bytes, hold })
+}
+
+/// Reserves the memory for the request and parses its body. `least` is the minimum reservation if the request needs one.
+async fn parse(body: Collected, format: Format, least: usize) -> Result<Value, Failure> {
+    let Collected { bytes, mut hold } = body;
+    let copies = bytes.len() * COST_OF_SENT_BYTE;
+    if copies > LIGHT_BYTES_MAX {
+        load::leave_serving_thread().await;
+    }
+    let values = match format {
+        Format::Json => {
+            let size = JsonSize::of_text(&bytes);
+            check(size)?;
+            size.nodes * COST_OF_NODE + size.path_bytes
+        }
+        // An alias can repeat any amount of text.
+        Format::Yaml if bytes.contains(&b'&') && bytes.contains(&b'*') => USER_BYTES_MAX,
+        Format::Yaml | Format::Protobuf => bytes.len() * COST_OF_UNSCANNED_BYTE,
+    };
+    match copies + values {
+        // The parsed body takes about a quarter of this while the request waits for a quorum.
+        cost @ ..=LIGHT_BYTES_MAX => hold(cost / 4)?,
+        cost => load::reserve(cost.max(least)).await?,
+    }
+    load::hold_until_done(hold);
+    let value = match format {
+        Format::Json => return json(&bytes),
+        Format::Yaml => yaml(&bytes)?,
+        Format::Protobuf => protobuf::object(&bytes)?,
+    };
+    check(JsonSize::of_value(&value))?;
+    Ok(value)
+}
+
+fn check(size: JsonSize) -> Result<(), Failure> {
+    size.check()
+        .map_err(|cause| failure::too_large(format!("the body {cause}")))
 }
 
 fn json(bytes: &[u8]) -> Result<Value, Failure> {
@@ -125,5 +197,25 @@ fn json(bytes: &[u8]) -> Result<Value, Failure> {
 fn yaml(bytes: &[u8]) -> Result<Value, Failure> {
     let text =
         std::str::from_utf8(bytes).map_err(|cause| failure::bad(format!("the body is no text: {cause}")))?;
-    serde_saphyr::from_str(text).map_err(|cause| failure::bad(format!("the body is no YAML: {cause}")))
+    // Both limits count the expansion of aliases too.
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! {
+            max_nodes: NODES_MAX,
+            max_total_scalar_bytes: BYTES_MAX,
+        },
+    };
+    let value = serde_saphyr::from_str_with_options(text, options);
+    value.map_err(|cause| failure::bad(format!("the body is no YAML: {cause}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn yaml_aliases_cannot_expand_beyond_the_body_limit() {
+        let aliases = |count: usize| format!("a: &a {}\nb: [{}]", "x".repeat(100 << 10), "*a,".repeat(count));
+        assert!(yaml(aliases(5).as_bytes()).is_ok());
+        assert!(yaml(aliases(90).as_bytes()).is_err());
+    }
 }

@@ -8,6 +8,7 @@ use rpc::v1::api_client::ApiClient;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 
+use crate::convert::Converter;
 use crate::failure::{self, Failure};
 use crate::lines::Lines;
 use crate::query::Query;
@@ -55,6 +56,14 @@ impl Call {
 
     pub(crate) fn api(&self) -> ApiClient<Channel> {
         self.door.api.clone()
+    }
+
+    pub(crate) fn channel(&self) -> Channel {
+        self.door.channel.clone()
+    }
+
+    pub(crate) fn converter(&self) -> &Converter {
+        &self.door.converter
     }
 
     pub(crate) fn lines(&self) -> &Lines {

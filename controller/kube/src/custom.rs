@@ -18,7 +18,7 @@ use crate::part::{self as parts};
 use crate::place::{Place, Target};
 use crate::query::decode;
 use crate::shown::{self, Form, Included, META};
-use crate::write::fit;
+use crate::write::{WARNINGS_MAX, fit};
 
 pub(crate) use discovery::{answer, with_groups};
 pub(crate) use part::{read_scale, rescale, strategic, write_status};
@@ -144,7 +144,8 @@ impl Custom {
         let metadata = write::value_json(&body["metadata"].take());
         let metadata = read::metadata("body", metadata.as_bytes());
         let metadata = metadata.map_err(|refusals| target.subject().refused(&refusals))?;
-        let unknown = self.version().prune(&mut body);
+        let mut unknown = self.version().prune(&mut body);
+        unknown.truncate(WARNINGS_MAX);
         let named = |path: &String| format!("unknown field \"{path}\"");
         let unknown = match call.query.text("fieldValidation") {
             "Ignore" => Vec::new(),

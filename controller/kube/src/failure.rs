@@ -108,6 +108,10 @@ pub(crate) fn conflict(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::CONFLICT, "Conflict", message)
 }
 
+pub(crate) fn too_large(message: impl Into<String>) -> Failure {
+    Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", message)
+}
+
 pub(crate) fn expired(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::GONE, "Expired", message)
 }

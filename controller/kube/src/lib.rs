@@ -11,6 +11,7 @@
 mod amendment;
 mod body;
 mod call;
+mod convert;
 mod custom;
 mod delete;
 mod discovery;
@@ -41,8 +42,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
+use http_body_util::BodyExt;
 use model::Kind;
 use model::custom::Definitions;
+use rpc::load::{self, BlockingPool, Share};
 use rpc::v1::WhoAmIRequest;
 use rpc::v1::api_client::ApiClient;
 use serde_json::json;
@@ -67,6 +70,9 @@ pub type Held = Box<dyn FnMut(usize) -> Result<(), tonic::Status> + Send>;
 #[derive(Clone)]
 pub struct Door {
     api: ApiClient<Channel>,
+    /// The service behind `api`.
+    channel: Channel,
+    converter: convert::Converter,
     process: Arc<dyn Process>,
     lines: Arc<lines::Lines>,
 }
@@ -88,7 +94,9 @@ impl Door {
     pub fn new(api: Channel, process: impl Process + 'static) -> Self {
         Self {
             // Both ends are in this process, and the API has limits of its own.
-            api: ApiClient::new(api).max_decoding_message_size(usize::MAX),
+            api: ApiClient::new(api.clone()).max_decoding_message_size(usize::MAX),
+            channel: api,
+            converter: convert::Converter::default(),
             process: Arc::new(process),
             lines: Arc::default(),
         }
@@ -96,6 +104,16 @@ impl Door {
 
     /// Answers a request. Its extensions hold what the API needs to know of its connection.
     pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
+        let door = self.clone();
+        let serving = Box::pin(async move { door.translate_or_refuse(request).await });
+        match load::run::<BlockingPool, _>(serving).await {
+            Ok((answer, None)) => answer,
+            Ok((answer, Some(share))) => answer.map(|body| hold_until_sent(body, share)),
+            Err(status) => Failure::from(status).into_response(),
+        }
+    }
+
+    async fn translate_or_refuse(&self, request: Request<Body>) -> Response<Body> {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         match self.translate(request).await {
             Ok(answer) => answer,
@@ -202,13 +220,13 @@ impl Door {
             (&Method::POST | &Method::PATCH, _) if target.kind == Kind::Event => {
                 event::write(call, target, request, hold).await
             }
-            (&Method::POST, true) => write::create(call, target, &body::read(request, hold).await?).await,
+            (&Method::POST, true) => write::create(call, target, body::read(request, hold).await?).await,
             (&Method::PUT, false) => {
-                write::replace(call, target, &body::read(request, hold).await?, "REPLACE").await
+                write::replace(call, target, body::read(request, hold).await?, "REPLACE").await
             }
             (&Method::PATCH, false) => {
                 let patch = body::Patch::read(request, hold).await?;
-                write::patch(call, target, &patch, "PATCH").await
+                write::patch(call, target, patch, "PATCH").await
             }
             (&Method::DELETE, named) => {
                 let options = delete::Options::read(call, body::optional(request, hold).await?)?;
@@ -220,6 +238,12 @@ impl Door {
             _ => Err(failure::method(&method)),
         }
     }
+}
+
+/// Keeps a request's share of the memory quota until the server has sent the response body or dropped it.
+pub fn hold_until_sent(body: Body, share: Share) -> Body {
+    let share = Arc::new(share);
+    Body::new(body.map_frame(move |frame| frame.map_data(|data| load::hold_until_sent(data, share.clone()))))
 }
 
 fn only(wanted: &Method, method: &Method) -> Result<(), Failure> {

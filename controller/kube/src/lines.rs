@@ -3,6 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use proto::Message;
 use rpc::v1::WatchEvent;
 
 use crate::shown::Form;
@@ -30,6 +31,10 @@ impl Default for Lines {
 impl Lines {
     /// What `write` makes of an event, which has to follow from that and its form alone.
     pub(crate) fn of(&self, form: Form, event: WatchEvent, write: impl FnOnce(WatchEvent) -> Bytes) -> Bytes {
+        // Writing a large event under the lock would block other threads.
+        if event.encoded_len() > LINE_BYTES_MAX {
+            return write(event);
+        }
         let place = &self.0[event.revision as usize % LINES_MAX];
         let mut place = place.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(written) = place.as_ref().filter(|it| it.form == form && it.event == event) {

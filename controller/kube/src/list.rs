@@ -8,7 +8,9 @@ use futures_util::stream;
 use http::{Extensions, Response, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use proto::Message;
 use proto::v1::Object;
+use rpc::load::{self, COST_OF_STORED_BYTE};
 use rpc::v1::{GetRequest, ListRequest, ListResponse};
 use tonic::Status;
 use tonic::body::Body;
@@ -19,8 +21,6 @@ use crate::place::Target;
 use crate::query::Query;
 use crate::shown::{self, Form, Included};
 
-/// Objects that are written in place; more take the processor for a while, off the threads that serve connections.
-const IN_PLACE_MAX: usize = 50;
 /// How often, and how far apart, a page in the middle of an answer is asked for while too much is not read, or nobody leads.
 const TRIES_MAX: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
@@ -28,23 +28,10 @@ const PASSING: [StatusCode; 2] = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SER
 /// What `kubectl get` asks for unless `--chunk-size` says otherwise.
 const KUBECTL_LIMIT: u64 = 500;
 
-/// Text that was made of an answer of the API. That counts against its caller for as long as there are its extensions: until this is sent.
-struct Unsent {
-    text: Vec<u8>,
-    _count: Extensions,
-}
-
-impl Unsent {
-    fn bytes(mut text: Vec<u8>, count: Extensions) -> Bytes {
-        text.shrink_to_fit();
-        Bytes::from_owner(Self { text, _count: count })
-    }
-}
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        &self.text
-    }
+/// The API's response counts against its caller for as long as its extensions exist. So they are kept until the text is sent.
+fn unsent(mut text: Vec<u8>, count: Extensions) -> Bytes {
+    text.shrink_to_fit();
+    load::hold_until_sent(text, count)
 }
 
 /// Which state of the cluster a client wants to see (Kubernetes, "API Concepts", resource versions).
@@ -99,15 +86,24 @@ impl Wanted {
     }
 }
 
-pub(crate) async fn one(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
+pub(crate) async fn one(call: &Arc<Call>, target: &Target) -> Result<Response<Body>, Failure> {
     let stale = Wanted::parse(&call.query)? == Wanted::Any;
     let (_, object, count) = ask_one(call, target, stale).await?.into_parts();
-    let text = Unsent::bytes(target.shown(call, object), count);
+    let (bytes, owner, target) = (object.encoded_len(), call.clone(), target.clone());
+    let text = call
+        .converter()
+        .run(bytes, move || target.shown(&owner, object))
+        .await?;
+    let text = unsent(text, count);
     Ok(shown::response(StatusCode::OK, "application/json", text))
 }
 
+/// Reads an object that the request changes or converts, and reserves the memory for that.
 pub(crate) async fn get(call: &Call, target: &Target, stale: bool) -> Result<Object, Failure> {
-    Ok(ask_one(call, target, stale).await?.into_inner())
+    // The response counts against the caller while the request waits.
+    let response = ask_one(call, target, stale).await?;
+    load::reserve(response.get_ref().encoded_len() * COST_OF_STORED_BYTE).await?;
+    Ok(response.into_inner())
 }
 
 async fn ask_one(call: &Call, target: &Target, stale: bool) -> Result<tonic::Response<Object>, Failure> {
@@ -159,7 +155,7 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
     text.extend(items(call, target, first.items, true).await?);
     // The next pages are read as the client reads them.
     let (call, target) = (call.clone(), target.clone());
-    let begun = stream::once(async move { Ok(Frame::data(Unsent::bytes(text, count))) });
+    let begun = stream::once(async move { Ok(Frame::data(unsent(text, count))) });
     let more = stream::unfold(Some(rest), move |rest| {
         let (call, target, request) = (call.clone(), target.clone(), request.clone());
         async move {
@@ -193,7 +189,7 @@ pub(crate) async fn one_page(
     Ok(shown::response(
         StatusCode::OK,
         "application/json",
-        Unsent::bytes(text, count),
+        unsent(text, count),
     ))
 }
 
@@ -234,7 +230,7 @@ async fn following(
     if rest.is_none() {
         text.extend(b"]}");
     }
-    Ok((Unsent::bytes(text, count), rest))
+    Ok((unsent(text, count), rest))
 }
 
 pub(crate) async fn page(
@@ -249,7 +245,7 @@ pub(crate) async fn page(
 async fn items(call: &Call, target: &Target, objects: Vec<Object>, first: bool) -> Result<Vec<u8>, Failure> {
     let custom = target.custom.clone();
     let (form, now) = (call.form, call.now());
-    let few = objects.len() <= IN_PLACE_MAX;
+    let bytes = objects.iter().map(Message::encoded_len).sum();
     let write = move || {
         let mut text = Vec::new();
         for (index, object) in objects.into_iter().enumerate() {
@@ -263,11 +259,7 @@ async fn items(call: &Call, target: &Target, objects: Vec<Object>, first: bool) 
         }
         text
     };
-    if few {
-        return Ok(write());
-    }
-    let written = tokio::task::spawn_blocking(write).await;
-    written.map_err(|cause| Failure::from(Status::internal(format!("writing a list ended badly: {cause}"))))
+    Ok(call.converter().run(bytes, write).await?)
 }
 
 #[cfg(test)]

@@ -205,10 +205,10 @@ pub(crate) async fn write(
             target.kind
         ))),
         (Does::Change(mode), &Method::PATCH) => {
-            write::patch(call, target, &Patch::read(request, hold).await?, mode).await
+            write::patch(call, target, Patch::read(request, hold).await?, mode).await
         }
         (Does::Change(mode), &Method::PUT) => {
-            write::replace(call, target, &body::read(request, hold).await?, mode).await
+            write::replace(call, target, body::read(request, hold).await?, mode).await
         }
         (Does::Scale, &Method::PUT | &Method::PATCH) => rescale(call, target, request, hold).await,
         (Does::Eviction, &Method::POST) => {

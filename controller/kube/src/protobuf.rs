@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::explain::{self, Explained};
+use model::json_size::{NODES_MAX, TooLarge};
 use model::{Kind, age};
 use proto::Timestamp;
 use serde_json::{Map, Value};
@@ -61,7 +62,7 @@ pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
     let mut object = Map::new();
     object.insert("apiVersion".to_owned(), api_version.into());
     object.insert("kind".to_owned(), kind.into());
-    read(&message, raw, schema.as_ref(), &mut object, 0)?;
+    read(&message, raw, schema.as_ref(), &mut object, 0, &mut 0)?;
     Ok(Value::Object(object))
 }
 
@@ -96,6 +97,7 @@ fn read(
     schema: Option<&Explained>,
     object: &mut Map<String, Value>,
     depth: usize,
+    nodes: &mut usize,
 ) -> Result<(), Failure> {
     if depth > DEPTH_MAX {
         return Err(failure::bad("the body has too many messages within each other"));
@@ -107,20 +109,22 @@ fn read(
         let [name, word, of] =
             found.ok_or_else(|| failure::bad(format!("unknown field #{number} of {message}")))?;
         if let ("-", Wire::Bytes(inner)) = (name, wire) {
-            read(word, inner, schema, object, depth + 1)?;
+            read(word, inner, schema, object, depth + 1, nodes)?;
             continue;
         }
         let below = schema.and_then(|schema| schema.field(name));
         match (word, wire) {
             ("list", wire) => {
-                let item = value(of, wire, below.as_ref(), depth)?.unwrap_or_default();
+                count(nodes, 1)?;
+                let item = value(of, wire, below.as_ref(), depth, nodes)?.unwrap_or_default();
                 match object.entry(name).or_insert_with(|| Value::Array(Vec::new())) {
                     Value::Array(items) => items.push(item),
                     _ => return Err(failure::bad(format!("{message}.{name} is no list"))),
                 }
             }
             ("map", Wire::Bytes(entry)) => {
-                let (key, item) = pair(of, entry, depth)?;
+                count(nodes, 2)?;
+                let (key, item) = pair(of, entry, depth, nodes)?;
                 match object.entry(name).or_insert_with(|| Value::Object(Map::new())) {
                     Value::Object(entries) => drop(entries.insert(key, item)),
                     _ => return Err(failure::bad(format!("{message}.{name} is no map"))),
@@ -132,10 +136,11 @@ fn read(
                 let is_pointer = of == "intstr.IntOrString" && !["port", "targetPort"].contains(&name);
                 let means =
                     schema.is_none() || is_pointer || below.as_ref().is_some_and(Explained::is_optional);
-                let Some(value) = value(of, wire, below.as_ref(), depth)? else {
+                let Some(value) = value(of, wire, below.as_ref(), depth, nodes)? else {
                     continue;
                 };
                 if means || !is_zero(&value) {
+                    count(nodes, 2)?;
                     object.insert(name.to_owned(), value);
                 }
             }
@@ -150,6 +155,7 @@ fn value(
     wire: Wire<'_>,
     schema: Option<&Explained>,
     depth: usize,
+    nodes: &mut usize,
 ) -> Result<Option<Value>, Failure> {
     Ok(Some(match (of, wire) {
         ("string", Wire::Bytes(bytes)) => text(bytes)?.into(),
@@ -195,7 +201,7 @@ fn value(
         }
         (message, Wire::Bytes(bytes)) if message.contains('.') => {
             let mut object = Map::new();
-            read(message, bytes, schema, &mut object, depth + 1)?;
+            read(message, bytes, schema, &mut object, depth + 1, nodes)?;
             Value::Object(object)
         }
         (of, _) => {
@@ -207,17 +213,26 @@ fn value(
 }
 
 /// An entry of a map, whose keys are texts.
-fn pair(of: &str, entry: &[u8], depth: usize) -> Result<(String, Value), Failure> {
+fn pair(of: &str, entry: &[u8], depth: usize, nodes: &mut usize) -> Result<(String, Value), Failure> {
     let of = if of.is_empty() { "string" } else { of };
     let (mut key, mut item) = (String::new(), None);
     for field in Fields(entry) {
         match field? {
             (1, Wire::Bytes(bytes)) => key = text(bytes)?,
-            (2, wire) => item = value(of, wire, None, depth)?,
+            (2, wire) => item = value(of, wire, None, depth, nodes)?,
             _ => {}
         }
     }
     Ok((key, item.unwrap_or_else(|| "".into())))
+}
+
+/// Counts the keys and values that are created.
+fn count(nodes: &mut usize, more: usize) -> Result<(), Failure> {
+    *nodes += more;
+    match *nodes > NODES_MAX {
+        true => Err(failure::too_large(format!("the body {}", TooLarge::Nodes))),
+        false => Ok(()),
+    }
 }
 
 fn is_zero(value: &Value) -> bool {

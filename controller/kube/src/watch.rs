@@ -1,7 +1,10 @@
 //! Watches: a line of JSON for each event, for as long as the client stays.
 
+mod events;
+
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,11 +13,12 @@ use http::{Response, StatusCode, Uri};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use model::object;
+use rpc::load;
 use rpc::v1::{ListRequest, WatchEvent, WatchRequest};
 use serde_json::Value;
 use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use crate::call::Call;
 use crate::failure::{self, Failure};
@@ -22,6 +26,7 @@ use crate::list;
 use crate::place::Target;
 use crate::query::Query;
 use crate::shown::{self, Form};
+use events::{Encoded, Events};
 
 /// `/api/v1/watch/pods` is the old way to say `/api/v1/pods?watch=true`, which Ruby's client still goes (Kubernetes, apiserver,
 /// pkg/endpoints/request/requestinfo.go). None for other paths.
@@ -101,11 +106,18 @@ impl Asked {
 
 /// A watch that is open.
 struct Watching {
+    writer: Arc<Writer>,
+    events: Events,
+    end: Option<Instant>,
+}
+
+/// Converts the events of one watch to lines of JSON.
+struct Writer {
     call: Arc<Call>,
     target: Target,
-    asked: Asked,
-    events: Streaming<WatchEvent>,
-    end: Option<Instant>,
+    wants_bookmarks: bool,
+    /// The client waits for the bookmark that ends the initial events.
+    awaits_initial_end: AtomicBool,
 }
 
 pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<Body>, Failure> {
@@ -139,13 +151,16 @@ pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<
         field_selector,
         revision,
     };
-    let events = call.api().watch(call.ask(request)).await;
+    let events = Events::open(call, request).await;
     let events = events.map_err(|status| target.subject().failure(status))?;
     let watching = Watching {
-        call: call.clone(),
-        target: target.clone(),
-        asked,
-        events: events.into_inner(),
+        writer: Arc::new(Writer {
+            call: call.clone(),
+            target: target.clone(),
+            wants_bookmarks: asked.bookmarks,
+            awaits_initial_end: asked.initial_end.into(),
+        }),
+        events,
         end: seconds.and_then(|seconds| Instant::now().checked_add(Duration::from_secs(seconds))),
     };
     let lines = stream::unfold(Some(watching), |watching| async move {
@@ -170,15 +185,16 @@ impl Watching {
             let event = tokio::select! {
                 biased;
                 () = timeout => return None,
-                event = self.events.message() => event,
+                event = self.events.next() => event,
             };
-            match event {
-                Ok(Some(event)) => {
-                    if let Some(line) = self.shown(event) {
-                        return Some((line, Some(self)));
-                    }
-                }
+            let converted = match event {
+                Ok(Some(event)) => self.convert(event).await,
                 Ok(None) => return None,
+                Err(status) => Err(status),
+            };
+            match converted {
+                Ok(Some(line)) => return Some((line, Some(self))),
+                Ok(None) => {}
                 // This member stops, or the credentials have ended: the client goes on elsewhere, or is told when it asks again.
                 Err(status) if matches!(status.code(), Code::Unavailable | Code::Unauthenticated) => {
                     return None;
@@ -191,12 +207,23 @@ impl Watching {
         }
     }
 
+    /// Returns the line of an event, which counts as unread until that line is sent. None: the client did not ask for this event.
+    async fn convert(&mut self, event: Encoded) -> Result<Option<Bytes>, Status> {
+        let Encoded { message, last_frame } = event;
+        let (bytes, writer) = (message.len(), self.writer.clone());
+        let line = move || events::decode(&message).map(|event| writer.shown(event));
+        let line = self.writer.call.converter().run(bytes, line).await??;
+        Ok(line.map(|line| load::hold_until_sent(line, last_frame)))
+    }
+}
+
+impl Writer {
     /// None: it is of no interest.
-    fn shown(&mut self, event: WatchEvent) -> Option<Bytes> {
+    fn shown(&self, event: WatchEvent) -> Option<Bytes> {
         let form = self.call.form;
         if event.object.is_none() {
-            let over = std::mem::take(&mut self.asked.initial_end);
-            if !over && !self.asked.bookmarks {
+            let over = self.awaits_initial_end.swap(false, Ordering::Relaxed);
+            if !over && !self.wants_bookmarks {
                 return None;
             }
             let mark = match &self.target.custom {

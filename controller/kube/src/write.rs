@@ -28,14 +28,16 @@ const SET_BY_CLUSTER: [&str; 6] = [
     "managedFields",
     "selfLink",
 ];
+/// Maximum number of warnings in a response, and of unknown fields in a message. Further ones are omitted.
+pub(crate) const WARNINGS_MAX: usize = 64;
 /// Longest warning that goes into a header; there may be several.
 const WARNING_BYTES_MAX: usize = 1 << 10;
 
-pub(crate) async fn create(call: &Call, target: &Target, body: &Value) -> Result<Response<Body>, Failure> {
+pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<Response<Body>, Failure> {
     if target.kind.namespaced() && target.namespace.is_empty() {
         return Err(failure::method(&Method::POST)); // the path of all namespaces is for reading
     }
-    let (object, warnings) = given(call, target, body.clone(), None)?;
+    let (object, warnings) = given(call, target, body, None)?;
     let name = &object::meta(&object).name;
     let target = Target {
         name: match &target.custom {
@@ -53,10 +55,9 @@ pub(crate) async fn create(call: &Call, target: &Target, body: &Value) -> Result
 pub(crate) async fn replace(
     call: &Call,
     target: &Target,
-    body: &Value,
+    mut body: Value,
     mode: &str,
 ) -> Result<Response<Body>, Failure> {
-    let mut body = body.clone();
     let (object, warnings) = if target.kind == Kind::Service {
         amendment::read_back_service(&mut body);
         // Only the cluster can tell whether it is right: a new type loses the node ports that came with the old one.
@@ -73,12 +74,12 @@ pub(crate) async fn replace(
 pub(crate) async fn patch(
     call: &Call,
     target: &Target,
-    patch: &Patch,
+    patch: Patch,
     mode: &str,
 ) -> Result<Response<Body>, Failure> {
     let how = match patch.how {
         How::Patch(how) => how,
-        How::Apply => return merge(call, target, &patch.value).await,
+        How::Apply => return merge(call, target, patch.value).await,
     };
     let mut before = String::new();
     for _ in 0..ATTEMPTS_MAX {
@@ -137,7 +138,7 @@ fn patched(
 }
 
 /// Server-side apply: what one manager says of the object, maybe a part of it, merged by the cluster into what is there.
-async fn merge(call: &Call, target: &Target, manifest: &Value) -> Result<Response<Body>, Failure> {
+async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response<Body>, Failure> {
     let manager = call.query.text("fieldManager");
     if manager.is_empty() {
         return Err(failure::bad(
@@ -146,11 +147,11 @@ async fn merge(call: &Call, target: &Target, manifest: &Value) -> Result<Respons
     }
     let (object, empty, warnings) = match &target.custom {
         Some(custom) => {
-            let (object, warnings) = custom.read(call, target, manifest.clone())?;
+            let (object, warnings) = custom.read(call, target, manifest)?;
             (object, Vec::new(), warnings)
         }
         None => {
-            let part = part(target, manifest.clone())?;
+            let part = part(target, manifest)?;
             (part.object, part.empty, Vec::new())
         }
     };
@@ -340,7 +341,7 @@ pub(crate) fn written(
     let object = results.next().and_then(|result| result.object);
     let object = object.ok_or_else(|| Status::new(Code::Internal, "the answer has no object"))?;
     let mut response = shown::response(code, "application/json", target.shown(call, object));
-    for warning in answer.warnings {
+    for warning in answer.warnings.into_iter().take(WARNINGS_MAX) {
         let text = match warning.path.as_str() {
             "" => warning.message,
             path => format!("{path}: {}", warning.message),

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 
 use http::{Request, Response};
 use http_body_util::Full;
+use rpc::load::{self, Quota};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -16,8 +17,9 @@ use tower::Service;
 
 use super::bearer::{self, Bearers, Cut, End};
 use super::intake::{Held, Intake, collect, streamed};
+use super::watch_body::{self, Outlet};
 use super::wire::{self, Input, MESSAGE_BYTES_MAX};
-use super::{authorize, impersonate, unread};
+use super::{authorize, cost, impersonate, read, unread};
 use crate::audit::{Audit, Entry};
 use crate::figures::Figures;
 use crate::security::identity::Identity;
@@ -38,6 +40,9 @@ struct Shared {
     intake: Intake,
     /// Apart from requests: who does not read can still write.
     answers: Intake,
+    /// The memory of expensive requests in progress, including those of the Kubernetes endpoint.
+    work: Quota,
+    watches: watch_body::Limits,
 }
 
 impl<S> Guard<S> {
@@ -49,6 +54,8 @@ impl<S> Guard<S> {
             figures,
             intake: Intake::default(),
             answers: Intake::default(),
+            work: Quota::new(load::USER_BYTES_MAX, load::ALL_BYTES_MAX),
+            watches: watch_body::Limits::default(),
         });
         Self { inner, shared }
     }
@@ -74,43 +81,69 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // The one that is ready is the one that is called.
         let next = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, next);
+        let inner = std::mem::replace(&mut self.inner, next);
         let shared = self.shared.clone();
         Box::pin(async move {
-            let Shared {
-                bearers,
-                audit,
-                figures,
-                intake,
-                answers,
-            } = &*shared;
             let (began, input) = (Instant::now(), wire::input(request.uri().path()));
-            let call = input.map(|input| input.call.as_str());
-            let answer = match admit(request, input, bearers, audit, intake).await {
-                Ok((request, end, held)) => {
-                    let reader = request.extensions().get::<Identity>();
-                    let reader = reader.filter(|_| call.is_some_and(unread::counts));
-                    let reader = reader.zip(request.extensions().get::<Caller>());
-                    let room =
-                        reader.map(|(who, caller)| (answers.hold(who.to_string()), caller.dismissed.clone()));
-                    let answer = inner.call(request).await?;
-                    drop(held);
-                    match (end, room) {
-                        (Some(end), _) => answer.map(|body| bearer::cut(body, end, Cut::Answer)),
-                        (None, Some((room, dismissed))) => unread::counted(answer, room, dismissed)
-                            .await
-                            .unwrap_or_else(Status::into_http),
-                        (None, None) => answer,
-                    }
-                }
-                Err(status) => status.into_http(),
+            let serving = Box::pin(serve(inner, request, input, shared.clone()));
+            let answer = match load::run::<cost::Threads, _>(serving).await {
+                Ok((Ok(answer), None)) => answer,
+                Ok((Ok(answer), Some(share))) => answer.map(|body| kube::hold_until_sent(body, share)),
+                Ok((Err(status), _)) | Err(status) => status.into_http(),
             };
             // One that is refused has its status in front.
             let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code());
-            figures.answered(call.unwrap_or("unknown"), code, began.elapsed());
+            let call = input.map_or("unknown", |input| input.call.as_str());
+            shared.figures.answered(call, code, began.elapsed());
             Ok(answer)
         })
     }
+}
+
+/// Admits a request, calls the service, and applies the limits for unread responses.
+async fn serve<S>(
+    mut inner: S,
+    request: Request<Body>,
+    input: Option<&'static Input>,
+    shared: Arc<Shared>,
+) -> Result<Response<Body>, Status>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+{
+    let (mut request, end, held) = admit(request, input, &shared).await?;
+    let call = input.map_or("", |input| input.call.as_str());
+    let reader = request.extensions().get::<Identity>();
+    let reader = reader.filter(|_| call == "Watch" || unread::counts(call));
+    let reader = reader.zip(request.extensions().get::<Caller>());
+    let reader = reader.map(|(who, caller)| (who.to_string(), caller.dismissed.clone()));
+    let answer = match reader {
+        Some((user, dismissed)) if call == "Watch" => {
+            let (backlog, outlet) = (shared.watches.admit(&user, dismissed)?, Outlet::default());
+            request.extensions_mut().insert(outlet.clone());
+            let Ok(answer) = inner.call(request).await;
+            match outlet.take() {
+                Some(events) => answer.map(|_| backlog.into_body(events)),
+                None => answer,
+            }
+        }
+        Some((user, dismissed)) => {
+            let (answer, held) = (inner.call(request), shared.answers.hold(user));
+            let counted = async move {
+                let Ok(answer) = answer.await;
+                unread::counted(answer, held, dismissed).await
+            };
+            read::keeping_turn(counted).await?
+        }
+        None => {
+            let Ok(answer) = inner.call(request).await;
+            answer
+        }
+    };
+    drop(held);
+    Ok(match end {
+        Some(end) => answer.map(|body| bearer::cut(body, end, Cut::Answer)),
+        None => answer,
+    })
 }
 
 /// The request, checked, and what ends its answers: that of the token or certificate which was shown. With it what is held
@@ -118,10 +151,9 @@ where
 async fn admit(
     mut request: Request<Body>,
     input: Option<&'static Input>,
-    bearers: &Bearers,
-    audit: &Audit,
-    intake: &Intake,
+    shared: &Shared,
 ) -> Result<(Request<Body>, Option<End>, Option<Held>), Status> {
+    let Shared { bearers, audit, .. } = shared;
     let recognised = bearers.recognise(&mut request).await;
     let path = request.uri().path();
     let checked = recognised
@@ -143,7 +175,9 @@ async fn admit(
         Some(bearer) => Some(bearer.end()),
         None => certificate.clone().map(bearer::end_of),
     };
-    let mut held = intake.hold(identity.to_string());
+    let user = identity.to_string();
+    load::identify(&user, &shared.work);
+    let mut held = shared.intake.hold(user);
     parts.extensions.insert(identity);
     if let Some(real) = real {
         parts.extensions.insert(real);
@@ -182,6 +216,7 @@ fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry 
 async fn whole(body: Body, input: &Input, held: &mut Held) -> Result<Body, Status> {
     let bytes = collect(body, MESSAGE_BYTES_MAX, held).await?;
     let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;
+    cost::reserve_for_body(input, &bytes, held).await?;
     wire::check_all(input, &bytes)?;
     Ok(Body::new(Full::new(bytes)))
 }

@@ -24,9 +24,9 @@ use crate::security::listen::Caller;
 /// A request that is one message has to be here whole within this time.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of all callers together.
-const BYTES_MAX: usize = 256 << 20;
+pub(super) const BYTES_MAX: usize = 256 << 20;
 /// Of one caller: nobody's requests take the place of all others.
-const BYTES_OF_ONE_MAX: usize = 64 << 20;
+pub(super) const BYTES_OF_ONE_MAX: usize = 64 << 20;
 /// Of one caller, whatever the others have: a few that take all there is keep out large requests only.
 const BYTES_OF_ONE_SURE: usize = 1 << 20;
 

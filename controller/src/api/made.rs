@@ -1,19 +1,21 @@
 //! Watches of kinds that are made of others: EndpointSlices and Endpoints. What follows from a change is put together anew, and
 //! compared with what the reader was shown.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddrV4;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::{EndpointSlice, Object, ObjectMeta};
-use rpc::v1::WatchEvent;
 use state::services::KUBERNETES;
-use state::view::slices::{self, Slices};
+use state::view::slices::{self, PodCache, Slices};
 use state::{Change, Happened, State};
 use tonic::Status;
 
 use super::Service;
+use super::filter::Filter;
+use super::watch_body::{Content, Queued};
 use crate::session::controllers;
 
 /// Of one reader.
@@ -22,61 +24,70 @@ pub(super) struct Made {
     kind: Kind,
     /// Who serves the Service that leads to them: no change says so.
     controllers: Vec<SocketAddrV4>,
-    /// What there is of what nobody has written, by namespace and name, as the reader was shown it.
-    shown: BTreeMap<(String, String), Object>,
+    /// The generated objects that the reader knows, by the namespace and name of their Service. Their `resourceVersion` is empty.
+    shown: BTreeMap<(String, String), Vec<Arc<Object>>>,
     /// `shown` has what followed from changes up to here. A reader that goes on where it was may not have seen them.
     since: u64,
 }
 
-fn key(object: &Object) -> (String, String) {
-    let meta = object::meta(object);
-    (meta.namespace.clone(), meta.name.clone())
+/// The latest version of each generated object that some watch holds, by uid. All watches share one copy.
+static INTERNED: LazyLock<Mutex<HashMap<String, Weak<Object>>>> = LazyLock::new(Mutex::default);
+
+fn intern(mut object: Object) -> Arc<Object> {
+    object::meta_mut(&mut object).resource_version.clear();
+    let mut interned = INTERNED.lock().unwrap_or_else(PoisonError::into_inner);
+    let uid = object::meta(&object).uid.clone();
+    let known = interned.get(&uid).and_then(Weak::upgrade);
+    known.filter(|known| **known == object).unwrap_or_else(|| {
+        if interned.len() == interned.capacity() {
+            interned.retain(|_, object| object.strong_count() > 0);
+        }
+        let object = Arc::new(object);
+        interned.insert(uid, Arc::downgrade(&object));
+        object
+    })
 }
 
-/// At the revision that a reader has reached: it may go on from there, whatever the object was made of.
-fn at(mut object: Object, revision: u64) -> Object {
-    object::meta_mut(&mut object).resource_version = revision.to_string();
-    object
+fn name(object: &Object) -> &str {
+    &object::meta(object).name
 }
 
-fn event(happened: Happened, revision: u64, object: Object) -> WatchEvent {
-    WatchEvent {
-        r#type: happened.as_str().to_owned(),
-        revision,
-        object: Some(at(object, revision)),
-    }
+/// The object gets the revision that the reader has reached: the reader can resume from there, whatever the object was generated from.
+fn event(happened: Happened, revision: u64, object: Arc<Object>) -> Queued {
+    Queued::new(revision, Content::Generated(happened, object, revision))
 }
 
 impl Made {
-    /// For a reader that goes on where it was.
-    pub(super) fn new(service: Service, kind: Kind, matches: impl Fn(&Object) -> bool) -> Self {
-        let state = service.node.stale();
-        let mut made = Self {
-            controllers: controllers(&service.node),
-            service,
-            kind,
-            shown: BTreeMap::new(),
-            since: 0,
+    /// Begins with the generated objects of `state` that match the filter.
+    pub(super) fn new(service: Service, state: &State, filter: &Filter) -> Self {
+        let (controllers, pods) = (controllers(&service.node), PodCache::default());
+        let slices = Slices {
+            state,
+            controllers: &controllers,
         };
-        made.begin(&state, matches);
-        made
+        let mut shown: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let generated = slices.generated(filter.scope(), filter.service(), None, &pods);
+        for object in generated.filter(|object| filter.matches(object)) {
+            let namespace = object::meta(&object).namespace.clone();
+            let service = (namespace, slices::service_name(&object).to_owned());
+            shown.entry(service).or_default().push(intern(object));
+        }
+        Self {
+            service,
+            kind: filter.kind,
+            controllers,
+            shown,
+            since: state.revision(),
+        }
     }
 
-    /// All that nobody has written, for a reader that begins.
-    pub(super) fn begin(&mut self, state: &State, matches: impl Fn(&Object) -> bool) -> Vec<WatchEvent> {
-        let mut all = self.slices(state).made(self.kind, None);
-        all.retain(matches);
-        self.since = state.revision();
-        self.shown = all
-            .iter()
-            .map(|object| (key(object), at(object.clone(), 0)))
-            .collect();
-        let events = all.into_iter().map(|object| WatchEvent {
-            r#type: Happened::Added.as_str().to_owned(),
-            revision: 0,
-            object: Some(object),
-        });
-        events.collect()
+    /// Returns the initial events of a new watch.
+    pub(super) fn initial_events(&self) -> impl Iterator<Item = Queued> {
+        let added = |object: &Arc<Object>| Content::Generated(Happened::Added, object.clone(), self.since);
+        self.shown
+            .values()
+            .flatten()
+            .map(move |object| Queued::new(0, added(object)))
     }
 
     fn slices<'a>(&'a self, state: &'a State) -> Slices<'a> {
@@ -87,11 +98,7 @@ impl Made {
     }
 
     /// What follows from changes. The state may be newer: then the next ones bring nothing new.
-    pub(super) fn events(
-        &mut self,
-        changes: &[Change],
-        matches: impl Fn(&Object) -> bool,
-    ) -> Result<Vec<WatchEvent>, Status> {
+    pub(super) fn events(&mut self, changes: &[Change], filter: &Filter) -> Result<Vec<Queued>, Status> {
         let Some(last) = changes.last() else {
             return Ok(Vec::new());
         };
@@ -114,31 +121,29 @@ impl Made {
         let again = of(unseen);
         let mut touched = of(changes);
         touched.extend(own.map(|key| (key.namespace, key.name)));
-        let mut made: Vec<_> = Vec::new();
+        let watched = filter.scope().namespace;
+        touched.retain(|(namespace, _)| watched.is_none_or(|watched| watched == namespace));
+        let mut events = Vec::new();
         for (namespace, name) in touched {
             let service = object::key_of(Kind::Service, &namespace, &name);
-            let now = slices.of_service(self.kind, &service);
+            let now = self.slices(&state).of_service(self.kind, &service);
             let is_again = again.contains(&(namespace, name));
-            made.push((service, now, is_again));
-        }
-        let mut events = Vec::new();
-        for (service, now, is_again) in made {
             if is_again {
                 events.extend(self.fewer(&service, now.len(), unseen.len(), last.revision));
             }
             let now = now
                 .into_iter()
-                .filter(&matches)
-                .map(|object| at(object, 0))
+                .filter(|object| filter.matches(object))
+                .map(intern)
                 .collect();
-            events.extend(self.differ(&service, now, is_again, last.revision));
+            events.extend(self.differ(service, now, is_again, last.revision));
         }
         Ok(events)
     }
 
     /// A reader that has not seen some changes may know of EndpointSlices that there are no more: each change has taken one at most.
     /// Who is told of the end of what it does not know passes it over.
-    fn fewer(&self, service: &Key, count: usize, unseen: usize, revision: u64) -> Vec<WatchEvent> {
+    fn fewer(&self, service: &Key, count: usize, unseen: usize, revision: u64) -> Vec<Queued> {
         if self.kind != Kind::EndpointSlice {
             return Vec::new();
         }
@@ -151,31 +156,30 @@ impl Made {
                 }),
                 ..EndpointSlice::default()
             });
-            event(Happened::Deleted, revision, slice)
+            event(Happened::Deleted, revision, Arc::new(slice))
         });
         gone.collect()
     }
 
     /// What is made of a Service now, against what the reader was shown.
-    fn differ(&mut self, service: &Key, now: Vec<Object>, is_again: bool, revision: u64) -> Vec<WatchEvent> {
-        let mut events = Vec::new();
-        let now: BTreeMap<_, _> = now.into_iter().map(|object| (key(&object), object)).collect();
-        let gone = self.shown.iter().filter(|(key, object)| {
-            !now.contains_key(*key) && slices::is_of(object, &service.namespace, &service.name)
-        });
-        let gone: Vec<_> = gone.map(|(key, _)| key.clone()).collect();
-        for key in gone {
-            let object = self.shown.remove(&key);
-            events.extend(object.map(|object| event(Happened::Deleted, revision, object)));
-        }
-        for (key, object) in now {
-            let happened = match self.shown.get(&key) {
-                Some(before) if *before == object && !is_again => continue,
+    fn differ(&mut self, service: Key, now: Vec<Arc<Object>>, is_again: bool, revision: u64) -> Vec<Queued> {
+        let service = (service.namespace, service.name);
+        let before = self.shown.remove(&service).unwrap_or_default();
+        let gone = before
+            .iter()
+            .filter(|old| now.iter().all(|new| name(new) != name(old)));
+        let mut events =
+            Vec::from_iter(gone.map(|object| event(Happened::Deleted, revision, object.clone())));
+        for object in &now {
+            let happened = match before.iter().find(|old| name(old) == name(object)) {
+                Some(old) if old == object && !is_again => continue,
                 Some(_) => Happened::Modified,
                 None => Happened::Added,
             };
-            self.shown.insert(key, object.clone());
-            events.push(event(happened, revision, object));
+            events.push(event(happened, revision, object.clone()));
+        }
+        if !now.is_empty() {
+            self.shown.insert(service, now);
         }
         events
     }

@@ -1,5 +1,6 @@
 //! Get, List, Why.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::net::SocketAddrV4;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +10,7 @@ use model::{Kind, object};
 use proto::Message;
 use proto::state::v1::Key;
 use proto::v1::Object;
-use rpc::load::{self, Quota};
+use rpc::load::{self, Quota, Share};
 use rpc::v1::{GetRequest, ListRequest, ListResponse, WhyResponse};
 use state::State;
 use state::view::slices::{self, PodCache, Slices};
@@ -36,6 +37,16 @@ const IN_PLACE_BYTES_MAX: usize = 64 << 10;
 const PAGES_MAX: usize = 32;
 /// How long: a page follows the other within seconds.
 pub(super) const PAGES_LIFE: Duration = Duration::from_secs(120);
+
+tokio::task_local! {
+    /// The turn of the current call's scan.
+    static TURN: Cell<Option<Share>>;
+}
+
+/// Runs a call and keeps the turn of its scan until `call` completes. So pages cannot pile up while they wait to be encoded and counted.
+pub(super) fn keeping_turn<F: Future>(call: F) -> impl Future<Output = F::Output> {
+    TURN.scope(Cell::new(None), call)
+}
 
 /// What a list is read from: it does not change.
 #[derive(Clone)]
@@ -130,7 +141,10 @@ impl Pages {
     ) -> Result<T, Status> {
         let turn = self.turns.acquire_in_time(&load::user(), 1).await?;
         // The scan continues if the client disconnects, so it holds the turn.
-        let (result, _turn) = blocking(move || (scan(), turn)).await?;
+        let (result, turn) = blocking(move || (scan(), turn)).await?;
+        if TURN.try_with(|held| held.set(Some(turn))).is_err() {
+            tracing::trace!("the turn of a scan ends before its response is encoded");
+        }
         Ok(result)
     }
 

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use model::{Kind, object};
+use futures_util::{StreamExt, TryStreamExt};
+use model::Kind;
 use proto::state::v1::Key;
 use proto::v1::Object;
 use rpc::v1::{WatchEvent, WatchRequest};
@@ -18,19 +18,21 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status};
 
 use super::admit::{self, Asker, Call};
+use super::filter::Filter;
 use super::made::Made;
-use super::read::{Filter, PAGES_LIFE};
+use super::read::PAGES_LIFE;
+use super::watch_body::{Content, Events, Outlet, Queued};
 use super::{Service, access};
-use crate::watch::{Part, Ring, shown};
+use crate::watch::{Part, Ring, happened};
 
 /// Changes or objects looked at in one step.
 const STEP: usize = 256;
+/// A step also ends when its events have this size. They keep their objects alive until the reader takes them.
+const STEP_BYTES: usize = 16 << 10;
 /// A reader who is shown nothing hears this often how far it is, so that it can go on from there.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(30);
 /// While a watch is open, whether its reader may still have it, and from this member, is looked at this often.
 const RIGHTS_INTERVAL: Duration = Duration::from_secs(30);
-
-type Events = BoxStream<'static, Result<WatchEvent, Status>>;
 
 /// What there was at the beginning and is still to be shown.
 enum Listing {
@@ -72,7 +74,7 @@ struct Watching {
     revision: u64,
     /// The last revision that the reader was told.
     told: u64,
-    next: VecDeque<WatchEvent>,
+    next: VecDeque<Queued>,
     /// Of a kind that is made of others.
     made: Option<Made>,
     /// How often it hears at least how far it is.
@@ -82,7 +84,11 @@ struct Watching {
 }
 
 impl Service {
-    pub(super) async fn answer_watch(&self, request: Request<WatchRequest>) -> Result<Events, Status> {
+    pub(super) async fn answer_watch(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> Result<BoxStream<'static, Result<WatchEvent, Status>>, Status> {
+        let outlet = request.extensions().get::<Outlet>().cloned();
         let asker = Asker::of(request.extensions())?;
         let request = request.into_inner();
         let (kind, namespace, fields) = (&request.kind, &request.namespace, &request.field_selector);
@@ -101,7 +107,12 @@ impl Service {
             }
             admit::check(&node.stale(), &who, &needed)
         };
-        Ok(while_allowed(events, RIGHTS_INTERVAL, allowed))
+        let events = while_allowed(events, RIGHTS_INTERVAL, allowed);
+        let Some(outlet) = outlet else {
+            return Ok(events.map_ok(Queued::into_event).boxed());
+        };
+        outlet.put(events);
+        Ok(stream::empty().boxed())
     }
 
     async fn do_watch(&self, request: WatchRequest) -> Result<Events, Status> {
@@ -113,20 +124,38 @@ impl Service {
         )?;
         let events = filter.kind == Kind::Event;
         let ring = if events { self.events.ring() } else { &self.ring };
-        let made = slices::is_made(filter.kind)
-            .then(|| Made::new(self.clone(), filter.kind, |object| filter.matches(object)));
-        let (listing, revision) = match (request.revision, events) {
-            (0, true) => {
+        let is_new = request.revision == 0;
+        let state = match is_new && !events {
+            true => self.state().await?,
+            false => self.node.stale(),
+        };
+        let made = match slices::is_made(filter.kind) {
+            true => {
+                let (service, state, filter) = (self.clone(), state.clone(), filter.clone());
+                Some(
+                    self.pages
+                        .scan(move || Made::new(service, &state, &filter))
+                        .await?,
+                )
+            }
+            false => None,
+        };
+        let (listing, revision) = match (is_new, events) {
+            (true, true) => {
                 let (events, revision) = self.events.list();
                 (Some(Listing::Events(events.into())), revision)
             }
-            (0, false) => {
-                let state = self.state().await?;
+            (true, false) => {
                 let revision = state.revision();
                 (Some(Listing::of(state, PAGES_LIFE)), revision)
             }
-            (revision, _) => (None, revision),
+            (false, _) => (None, request.revision),
         };
+        let next = made
+            .iter()
+            .filter(|_| is_new)
+            .flat_map(Made::initial_events)
+            .collect();
         let kind = made.is_none().then_some(filter.kind);
         let watching = Watching {
             ring: ring.clone(),
@@ -136,7 +165,7 @@ impl Service {
             listing,
             revision,
             told: revision,
-            next: VecDeque::new(),
+            next,
             made,
             bookmarks: BOOKMARK_INTERVAL,
             stopped: self.stopped.clone(),
@@ -186,17 +215,22 @@ fn stopping() -> Status {
 }
 
 /// The next event and the watch after it; no watch after the last.
-async fn step(watching: Option<Watching>) -> Option<(Result<WatchEvent, Status>, Option<Watching>)> {
+async fn step(watching: Option<Watching>) -> Option<(Result<Queued, Status>, Option<Watching>)> {
     let mut watching = watching?;
     let mut mark = Instant::now() + watching.bookmarks;
     loop {
-        if let Some(event) = watching.next.pop_front() {
+        if let Some(mut event) = watching.next.pop_front() {
+            event.is_last = watching.next.is_empty();
             watching.told = event.revision;
             return Some((Ok(event), Some(watching)));
         }
         if watching.listing.is_some() {
             if let Err(status) = watching.list() {
                 return Some((Err(status), None));
+            }
+            if watching.next.is_empty() {
+                // A selector that matches few of many objects must not occupy the thread.
+                tokio::task::yield_now().await;
             }
             continue;
         }
@@ -227,17 +261,25 @@ async fn step(watching: Option<Watching>) -> Option<(Result<WatchEvent, Status>,
 }
 
 impl Watching {
-    /// Some of what there was at the beginning.
+    /// Queues the next initial events. It examines at most [`STEP`] objects.
     fn list(&mut self) -> Result<(), Status> {
-        let mut objects = Vec::new();
+        let mut bytes = 0;
+        // They are ordered by name. So they have no revision: a reader that resumed from one would miss others.
+        let mut queue = |content| {
+            let event = Queued::new(0, content);
+            bytes += event.bytes();
+            self.next.push_back(event);
+            bytes >= STEP_BYTES
+        };
         match self.listing.take() {
             None => {}
             Some(Listing::Events(mut events)) => {
-                let some = events.drain(..events.len().min(STEP));
-                objects.extend(some.map(|event| event.as_ref().clone()));
-                if !events.is_empty() {
-                    self.listing = Some(Listing::Events(events));
+                for event in std::iter::from_fn(|| events.pop_front()).take(STEP) {
+                    if self.filter.matches(&event) && queue(Content::ListedEvent(event)) {
+                        break;
+                    }
                 }
+                self.listing = (!events.is_empty()).then_some(Listing::Events(events));
             }
             Some(Listing::State { state, after, kept }) => {
                 let Some(whole) = state.upgrade() else {
@@ -245,62 +287,56 @@ impl Watching {
                         "what there was at the beginning was not read in time: list again",
                     ));
                 };
-                if let Some(made) = self.made.as_mut().filter(|_| after.is_none()) {
-                    let made = made.begin(&whole, |object| self.filter.matches(object));
-                    self.next.extend(made);
-                }
-                let all = whole.list(self.filter.kind, self.filter.namespace(), after.as_ref());
-                objects.extend(all.take(STEP));
-                if objects.len() == STEP {
-                    let after = objects.last().map(object::key);
-                    self.listing = Some(Listing::State { state, after, kept });
+                for (count, stored) in (1..).zip(whole.select(self.filter.scope(), after.as_ref())) {
+                    let is_full =
+                        self.filter.matches_stored(&stored) && queue(Content::Listed(stored.clone()));
+                    if is_full || count == STEP {
+                        let after = Some(stored.key());
+                        self.listing = Some(Listing::State { state, after, kept });
+                        break;
+                    }
                 }
             }
         }
-        let wanted = objects.into_iter().filter(|object| self.filter.matches(object));
-        self.next.extend(wanted.map(|object| WatchEvent {
-            r#type: "ADDED".to_owned(),
-            // By name and not by revision: whoever went on from one of these would miss others.
-            revision: 0,
-            object: Some(object),
-        }));
         if self.listing.is_none() {
             self.next.push_back(bookmark(self.revision));
         }
         Ok(())
     }
 
-    /// Some of what changed; whether there was anything.
+    /// Queues the events of the next changes, and returns whether there were any changes.
     fn look(&mut self) -> Result<bool, Status> {
-        let Part { changes, reached } = self.ring.after(self.revision, self.kind, STEP).map_err(expired)?;
+        let Part { mut changes, reached } =
+            self.ring.after(self.revision, self.kind, STEP).map_err(expired)?;
         self.revision = reached;
-        if let Some(made) = &mut self.made {
-            let events = made.events(&changes, |object| self.filter.matches(object))?;
-            self.next.extend(events);
-        }
-        for change in &changes {
-            if let Some((happened, object)) = shown(change, |object| self.filter.matches(object)) {
-                self.next.push_back(WatchEvent {
-                    r#type: happened.as_str().to_owned(),
-                    revision: change.revision,
-                    object: Some(object),
-                });
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        let last = changes.iter().position(|change| {
+            if let Some(happened) = happened(change, |object| self.filter.matches(object)) {
+                let event = Queued::new(change.revision, Content::Changed(happened, change.clone()));
+                bytes += event.bytes();
+                events.push(event);
             }
+            bytes >= STEP_BYTES
+        });
+        if let Some(last) = last {
+            self.revision = changes[last].revision;
+            changes.truncate(last + 1);
         }
+        if let Some(made) = &mut self.made {
+            self.next.extend(made.events(&changes, &self.filter)?);
+        }
+        self.next.extend(events);
         Ok(!changes.is_empty())
     }
 }
 
-fn bookmark(revision: u64) -> WatchEvent {
-    WatchEvent {
-        r#type: "BOOKMARK".to_owned(),
-        revision,
-        object: None,
-    }
+fn bookmark(revision: u64) -> Queued {
+    Queued::new(revision, Content::Bookmark)
 }
 
 #[cfg(test)]
 mod tests {
+    use model::object;
     use proto::v1::{ConfigMap, ObjectMeta};
     use state::Change;
     use tonic::Code;
@@ -344,11 +380,11 @@ mod tests {
         ring.push(vec![added(11, "web"), added(12, "other")]);
         let (watch, _stop) = watching(&ring, 10, "web");
         let (first, watch) = step(Some(watch)).await.unwrap();
-        let first = first.unwrap();
+        let first = first.unwrap().into_event();
         assert_eq!((first.r#type.as_str(), first.revision), ("ADDED", 11));
         // Nothing of its own comes: after a while it hears that it may go on at 12.
         let (told, watch) = step(watch).await.unwrap();
-        let told = told.unwrap();
+        let told = told.unwrap().into_event();
         assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 12));
         ring.push(vec![added(13, "web")]);
         let (next, _) = step(watch).await.unwrap();
@@ -367,7 +403,7 @@ mod tests {
             }
         };
         let told = tokio::select! {
-            told = step(Some(watch)) => told.unwrap().0.unwrap(),
+            told = step(Some(watch)) => told.unwrap().0.unwrap().into_event(),
             () = others => panic!("it says nothing"),
         };
         assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 13));
@@ -421,6 +457,21 @@ mod tests {
                 seen.extend(rest);
                 assert_eq!(seen, wanted, "after {cut} events, the other at {ahead}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn large_events_are_queued_one_at_a_time_and_none_is_skipped() {
+        let ring = Ring::new(10);
+        let large = "x".repeat(STEP_BYTES);
+        ring.push((11..=13).map(|revision| added(revision, &large)));
+        let (watch, _stop) = watching(&ring, 10, "");
+        let mut watch = Some(watch);
+        for revision in 11..=13 {
+            let (event, next) = step(watch).await.unwrap();
+            let event = event.unwrap();
+            assert_eq!((event.revision, event.is_last), (revision, true));
+            watch = next;
         }
     }
 

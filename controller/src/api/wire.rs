@@ -12,6 +12,12 @@ use tonic::Status;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Flag and length before each message (the gRPC protocol over HTTP/2, Length-Prefixed-Message).
 pub(super) const PREFIX_BYTES: usize = 5;
+/// Maximum decoded size of a request, without the content of its strings: an apply of 10,000 Deployments fits.
+const DECODED_BYTES_MAX: usize = 96 << 20;
+/// The same for a message of a client stream. Such messages are decoded on the serving thread and have hardly any lists.
+const STREAMED_DECODED_BYTES_MAX: usize = 1 << 20;
+/// Maximum decoded size of a request in which unknown fields are located. That takes about ten times the memory of decoding it.
+const EXAMINED_BYTES_MAX: usize = 4 << 20;
 /// Unknown fields that are named; one is enough to refuse.
 const NAMED_MAX: usize = 10;
 
@@ -66,11 +72,43 @@ pub(crate) fn input(path: &str) -> Option<&'static Input> {
     CALLS.inputs.get(path)
 }
 
+/// Estimates the memory of the decoded messages of a body, and rejects a body that exceeds a limit.
+pub(super) fn decoded_size(input: &Input, mut body: &[u8]) -> Result<usize, Status> {
+    let mut size = 0;
+    while let Some(end) = first_end(body)? {
+        size += decoded_size_of_one(input, &body[PREFIX_BYTES..end])?;
+        body = &body[end..];
+    }
+    let limit = match input.streamed {
+        true => STREAMED_DECODED_BYTES_MAX,
+        false => DECODED_BYTES_MAX,
+    };
+    if size > limit {
+        return Err(Status::invalid_argument(format!(
+            "the request has too many list items: it would take more than {} MiB of memory; split it",
+            limit >> 20
+        )));
+    }
+    Ok(size)
+}
+
+fn decoded_size_of_one(input: &Input, message: &[u8]) -> Result<usize, Status> {
+    let size = CALLS.shapes.decoded_size(&input.message, message);
+    size.map_err(|cause| Status::invalid_argument(cause.to_string()))
+}
+
 /// Refuses a message of which a part would be dropped: fields that this version does not know, or the first of two cases that
 /// exclude each other.
 pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
     if CALLS.shapes.is_plain(&input.message, bytes) {
         return Ok(());
+    }
+    if decoded_size_of_one(input, bytes)? > EXAMINED_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "the {} request has fields that are malformed, duplicated or unknown to this version of the controller; \
+             send fewer objects at once to find out which",
+            input.call
+        )));
     }
     let descriptor = POOL.get_message_by_name(&input.message);
     let descriptor = &descriptor.expect("the name is of the same descriptors");
@@ -137,6 +175,7 @@ impl Frames {
     /// The next whole message with its prefix, checked.
     pub(crate) fn next(&mut self, input: &Input) -> Result<Option<Bytes>, Status> {
         let frame = self.cut()?;
+        decoded_size(input, frame.as_deref().unwrap_or_default())?;
         check_all(input, frame.as_deref().unwrap_or_default())?;
         Ok(frame)
     }
@@ -198,6 +237,23 @@ mod tests {
         assert_eq!(refused.code(), Code::InvalidArgument);
         let place = "items[0].object.pod.spec.volumes[0]: emptyDir and secret exclude each other";
         assert_eq!(refused.message(), place);
+    }
+
+    #[test]
+    fn decoded_size_of_a_request_is_limited() {
+        // Field 1 is the list of items or targets, and field 99 is unknown.
+        let apply = input("/bulkhead.rpc.v1.Api/Apply").unwrap();
+        let too_many = framed(&[1 << 3 | 2, 0].repeat(DECODED_BYTES_MAX / 64));
+        let status = decoded_size(apply, &too_many).unwrap_err();
+        assert!(status.message().contains("too many list items"), "{status}");
+        let status = check(apply, &[0x98, 0x06, 0].repeat(EXAMINED_BYTES_MAX / 32)).unwrap_err();
+        assert!(status.message().contains("send fewer objects"), "{status}");
+        let mut frames = Frames::default();
+        frames.push(&framed(&[0x98, 0x06, 0].repeat(STREAMED_DECODED_BYTES_MAX / 32))[..]);
+        let status = frames
+            .next(input("/bulkhead.rpc.v1.Api/Exec").unwrap())
+            .unwrap_err();
+        assert!(status.message().contains("too many list items"), "{status}");
     }
 
     #[test]

@@ -1,11 +1,18 @@
 //! A quick look at an encoded message, for whether decoding would keep all of it. Nearly every request is of that sort; only the others
 //! are taken apart, by [`crate::unknown`] and [`crate::cases`], which say what is wrong and where.
 
+mod decoded_size;
+
+pub(crate) use decoded_size::check_object;
+pub use decoded_size::{OBJECT_DECODED_BYTES_MAX, TooManyItems};
+
 use std::collections::HashMap;
 
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
+use crate::schema;
 use crate::wire::{Fields, Value};
+use decoded_size::StructSizes;
 
 /// Levels of messages within each other that are looked at; prost takes twice as many.
 const DEPTH_MAX: usize = 50;
@@ -15,6 +22,9 @@ const DEPTH_MAX: usize = 50;
 pub struct Shapes {
     places: HashMap<String, usize>,
     messages: Vec<Vec<Option<Field>>>,
+    /// The places of `Object` and `Json`.
+    object: Option<usize>,
+    json: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +33,8 @@ struct Field {
     /// What it shares with the other cases of its `oneof`, or has by itself; none of a list. Bits may stand for several: that only
     /// makes a message take the long way.
     once: u128,
+    /// The memory that each occurrence adds to the decoded message.
+    heap_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -43,13 +55,20 @@ impl Shapes {
         let all: Vec<MessageDescriptor> = pool.all_messages().filter(is_used).collect();
         let names = all.iter().map(|message| message.full_name().to_owned());
         let places: HashMap<String, usize> = names.zip(0..).collect();
+        let mut sizes = StructSizes::default();
         let shape = |message: &MessageDescriptor| {
             let last = message.fields().map(|field| field.number()).max().unwrap_or(0);
-            let numbered = (0..=last).map(|number| Field::of(&message.get_field(number)?, &places));
+            let numbered =
+                (0..=last).map(|number| Field::of(&message.get_field(number)?, &places, &mut sizes));
             numbered.collect()
         };
         let messages = all.iter().map(shape).collect();
-        Self { places, messages }
+        Self {
+            object: places.get(schema::OBJECT).copied(),
+            json: places.get(schema::JSON).copied(),
+            places,
+            messages,
+        }
     }
 
     /// Whether these bytes are the message of this full name, with known fields alone, each of them once. False says nothing.
@@ -69,6 +88,7 @@ impl Shapes {
             };
             let fits = match (field.holds, value) {
                 (Holds::Number, Value::Number(_)) | (Holds::Bytes, Value::Bytes(_)) => true,
+                (Holds::Number, Value::Bytes(list)) => field.once == 0 && is_packed(list),
                 (Holds::Text, Value::Bytes(text)) => str::from_utf8(text).is_ok(),
                 (Holds::Message(below), Value::Bytes(bytes)) => {
                     depth > 0 && self.walk(below, bytes, depth - 1)
@@ -85,7 +105,7 @@ impl Shapes {
 }
 
 impl Field {
-    fn of(field: &FieldDescriptor, places: &HashMap<String, usize>) -> Option<Self> {
+    fn of(field: &FieldDescriptor, places: &HashMap<String, usize>, sizes: &mut StructSizes) -> Option<Self> {
         let holds = match field.kind() {
             Kind::Bool | Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 => Holds::Number,
             Kind::String => Holds::Text,
@@ -96,8 +116,23 @@ impl Field {
         let first = field.containing_oneof().and_then(|oneof| oneof.fields().next());
         let number = first.as_ref().unwrap_or(field).number();
         let once = u128::from(!field.is_list() && !field.is_map()) << (number % u128::BITS);
-        Some(Self { holds, once })
+        Some(Self {
+            holds,
+            once,
+            heap_bytes: sizes.heap_bytes(field),
+        })
     }
+}
+
+/// Returns whether bytes are a packed list of varints that each fit 64 bits.
+fn is_packed(list: &[u8]) -> bool {
+    let mut numbers = list.split_inclusive(|byte| *byte < 0x80);
+    numbers.all(|number| {
+        matches!(
+            (number.len(), number.last().copied()),
+            (..10, Some(..0x80)) | (10, Some(1))
+        )
+    })
 }
 
 #[cfg(test)]
