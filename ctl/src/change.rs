@@ -7,6 +7,7 @@ use tonic::Code;
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
+use crate::output::Output;
 use crate::target::shown;
 use crate::verb::apply;
 
@@ -82,7 +83,10 @@ async fn write(
     // It is the cluster's, and the resourceVersion says that nothing of it has changed.
     object::clear_status(&mut object);
     match apply::send(cluster, vec![object], mode, verb, dry_run).await {
-        Ok(_) => Ok(true),
+        Ok(response) => {
+            apply::warn(&[], &response, &mut Output::new());
+            Ok(true)
+        }
         Err(status) if status.code() == Code::Aborted => Ok(false),
         Err(status) => Err(cluster.error(status)),
     }

@@ -116,15 +116,19 @@ impl Service {
         })
     }
 
-    pub(super) async fn do_rollback(&self, request: &RollbackRequest, by: &By) -> Result<Object, Status> {
+    pub(super) async fn do_rollback(&self, request: &RollbackRequest, who: &Who) -> Result<Object, Status> {
         let (kind, key) = super::key(request.key.as_ref())?;
         if !matches!(kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet) {
             let message =
                 format!("only Deployments, StatefulSets and DaemonSets have revisions, not a {kind}");
             return Err(refused_one(Reason::Invalid, message));
         }
-        self.change_one(&key, by, |state| rollback(state, kind, &key, request.revision))
-            .await
+        let decide = |state: &State| {
+            let change = rollback(state, kind, &key, request.revision)?;
+            crate::admission::tenant::check(state, who, &change.transaction, &[], "")?;
+            Ok(change)
+        };
+        self.change_one(&key, &By::new(who, "rollout undo"), decide).await
     }
 }
 

@@ -109,11 +109,8 @@ impl Api for Service {
         let request = request.into_inner();
         let needs = access::rollback(&request)?;
         let admitted = self.admit(Call::writes("Rollback"), asker, |_| Ok(needs)).await?;
-        let by = By::new(&admitted.who, "rollout undo");
-        admitted
-            .done(self.do_rollback(&request, &by).await)
-            .await
-            .map(Response::new)
+        let answer = self.do_rollback(&request, &admitted.who).await;
+        admitted.done(answer).await.map(Response::new)
     }
 
     async fn why(&self, request: Request<GetRequest>) -> Result<Response<WhyResponse>, Status> {

@@ -86,6 +86,7 @@ impl Service {
             let (decision, revision) = decided;
             // Once more: what is to come back may be another form by now.
             admit::check(&state, who, &needs(&state, &request)?)?;
+            admission::tenant::check(&state, who, &decision.transaction, &[], &id)?;
             let result = decision.results.into_iter().next().unwrap_or_default();
             let answer = |object: Option<Object>| UndoResponse {
                 object: object.map(without_values),

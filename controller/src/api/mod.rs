@@ -188,6 +188,8 @@ mod lease_test;
 #[cfg(test)]
 mod rest_clients_test;
 #[cfg(test)]
+mod pod_security_test;
+#[cfg(test)]
 mod rest_test;
 #[cfg(test)]
 mod rest_writes_test;
@@ -195,5 +197,7 @@ mod rest_writes_test;
 mod rights_test;
 #[cfg(test)]
 pub(crate) mod service_test;
+#[cfg(test)]
+mod tenant_test;
 #[cfg(test)]
 pub(crate) mod wire_test;

@@ -44,6 +44,10 @@ pub(crate) const PORTS_BY_ADDRESS: u32 = 7;
 pub const VOLUMES: u32 = 9;
 /// From this level on, nodes report the claims of volumes from before a restore, and those claims are reattached.
 pub const VOLUME_REATTACHMENT: u32 = 16;
+/// From this level on every controller enforces Pod Security labels.
+pub const POD_SECURITY: u32 = 16;
+/// From this level on no controller serves an Ingress whose annotations it cannot enforce, so other classes may use any annotation.
+pub const INGRESS_FEATURES_BY_CLASS: u32 = 16;
 /// The level of evictions that ask budgets.
 pub const BUDGETS: u32 = 10;
 /// From this level on pods end for more important ones.

@@ -216,6 +216,8 @@ pub(crate) struct Look {
     pub(crate) settles: Option<u64>,
     /// It has fewer pods than it is to have, for want of room in a quota: it is looked at again when there is some.
     pub(crate) is_short: bool,
+    /// A `FailedCreate` event. It is sent with the next status update, so a blocked workload does not repeat it at every reconcile.
+    failed_create: Option<Notice>,
     /// Objects that the steps change beside its own: nobody looks at those before the steps are applied.
     pub(crate) changed: Vec<ObjectKey>,
 }
@@ -232,7 +234,10 @@ pub(crate) struct Step {
 }
 
 impl Look {
-    fn step(&mut self, preconditions: Vec<Precondition>, operations: Vec<Op>, events: Vec<Notice>) {
+    fn step(&mut self, preconditions: Vec<Precondition>, operations: Vec<Op>, mut events: Vec<Notice>) {
+        if matches!(operations.first(), Some(Op::SetStatus(_))) {
+            events.extend(self.failed_create.take());
+        }
         self.steps.push(Step {
             preconditions,
             operations,

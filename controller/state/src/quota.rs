@@ -405,12 +405,13 @@ impl State {
         least
     }
 
-    /// Why no pod more of what makes them can be made in its namespace, as far as LimitRanges and quotas are concerned.
+    /// The reason why Pod Security, a LimitRange or a quota rejects the next pod of a workload.
     pub fn keeps_from(&self, maker: &proto::v1::Object) -> Option<String> {
         let mut maker = maker.clone();
         let namespace = object::meta(&maker).namespace.clone();
         let template = object::pods(&mut maker)?.template.clone()?;
-        self.allowance(&namespace, &template, 1).now
+        let violation = self.pod_security_error(&namespace, &object::meta(&maker).name, &template);
+        violation.or_else(|| self.allowance(&namespace, &template, 1).now)
     }
 }
 

@@ -117,6 +117,7 @@ pub(crate) fn warn(manifests: &[Manifest], response: &ApplyResponse, out: &mut O
                 let line = manifest.refusal(&warning.path, &warning.message);
                 out.note(format_args!("warning: {line}"));
             }
+            (None, _) if warning.path.is_empty() => out.note(format_args!("warning: {}", warning.message)),
             (None, Some(object)) => {
                 let shown = target::shown(&object::key(object));
                 out.note(format_args!(

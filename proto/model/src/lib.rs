@@ -32,6 +32,7 @@ pub mod object;
 pub mod oom_kill;
 pub mod patch;
 pub mod plain;
+pub mod pod_security;
 pub mod quantity;
 mod rbac;
 pub mod read;

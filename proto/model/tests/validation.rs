@@ -412,18 +412,23 @@ fn metadata_is_checked() {
 }
 
 #[test]
-fn a_namespace_promises_no_pod_security() {
+fn pod_security_labels_are_validated() {
     let labelled = |label: &str| {
         format!(
             "{{apiVersion: v1, kind: Namespace, metadata: {{name: a, labels: {{pod-security.kubernetes.io/{label}}}}}}}\n"
         )
     };
     check(
-        &labelled("enforce: restricted"),
+        &labelled("enforce: strict"),
         "metadata.labels[pod-security.kubernetes.io/enforce]",
-        "pod security admission is not supported yet",
+        "Invalid value: \"strict\": must be one of privileged, baseline, restricted",
     );
-    for label in ["enforce: privileged", "warn: restricted"] {
+    check(
+        &labelled("warn-version: v1.05"),
+        "metadata.labels[pod-security.kubernetes.io/warn-version]",
+        "Invalid value: \"v1.05\": must be \"latest\" or \"v1.x\"",
+    );
+    for label in ["enforce: restricted", "warn: baseline", "audit-version: v1.30"] {
         assert!(
             model::read::manifests("f.yaml", labelled(label).as_bytes()).is_ok(),
             "{label}"

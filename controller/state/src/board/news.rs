@@ -16,7 +16,8 @@
 //! | of a claim, a volume or a storage class | itself, pods that wait for claims, and the StatefulSet that may have the claim |
 //! | a volume is free, or of a storage class | claims |
 //! | of a quota, or of what is taken of it | the workloads there that are short of pods for want of room in one |
-//! | of a LimitRange | the workloads there |
+//! | of a LimitRange, or of a namespace's labels | the workloads there |
+//! | of the default Pod Security level | all workloads |
 //! | of a role | all roles: some have the rules of others |
 //! | a node comes or goes, is lost or back, or has other labels or taints | every DaemonSet |
 //! | a lease ends or begins | the node; when the verdict over all lost nodes turns, each of them |
@@ -338,6 +339,11 @@ impl Board {
         }
         if key.kind == Kind::Namespace && labels[0] != labels[1] {
             self.places.regrouped();
+            news.changed.insert(place.clone());
+        }
+        if key.kind == Kind::Namespace {
+            let [was, is] = metas.map(|meta| meta?.annotations.get(model::pod_security::DEFAULT_LEVEL));
+            news.is_leave_changed |= was != is;
         }
         match key.kind {
             Kind::Node => news.node(&key, [before, after], is_new, self.is_any_lost),

@@ -222,7 +222,7 @@ impl<'a> Turn<'a> {
         };
         if hindrance.is_none() {
             let missing = plan.create.len();
-            let (leave, why) = allowed(self.view.state, self.key, Some(self.template), look, missing);
+            let (leave, why) = allowed(self.view, self.key, Some(self.template), look, missing);
             hindrance = why;
             self.create(look, plan.create.get(..leave).unwrap_or_default());
         }

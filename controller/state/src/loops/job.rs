@@ -282,7 +282,7 @@ impl Turn<'_> {
         let mut hindrance = self.missing_account().filter(|_| missing > 0);
         if hindrance.is_none() {
             let template = self.spec.template.as_ref();
-            (missing, hindrance) = allowed(self.view.state, self.key, template, look, missing);
+            (missing, hindrance) = allowed(self.view, self.key, template, look, missing);
         }
         let is_kept = hindrance.is_some() && missing == 0;
         if missing > 0 && !is_kept && job::is_indexed(self.spec) {

@@ -182,7 +182,7 @@ impl Turn<'_> {
             let missing = usize::try_from(wanted - counts.active - counts.leaving).unwrap_or(0);
             if missing > 0 && hindrance.is_none() {
                 let template = spec.and_then(|spec| spec.template.as_ref());
-                let (leave, why) = allowed(self.view.state, self.key, template, look, missing);
+                let (leave, why) = allowed(self.view, self.key, template, look, missing);
                 hindrance = why;
                 match self.next_try(&finished) {
                     Some(time) if self.view.now < time => look.again(Some(time)),
@@ -381,20 +381,35 @@ pub(super) fn hindrance(state: &State, owner: &ObjectKey, template: &PodTemplate
     priority.or_else(|| state.services().refuses(&HostPort::of(spec)))
 }
 
-/// How many of the pods that are missing quotas let an owner make, and why not all.
+/// Returns how many of the missing pods Pod Security and quotas admit, and the reason for rejecting the rest.
 pub(super) fn allowed(
-    state: &State,
+    view: &View,
     owner: &ObjectKey,
     template: Option<&PodTemplateSpec>,
     look: &mut Look,
     missing: usize,
 ) -> (usize, Option<String>) {
-    let Some(template) = template else {
+    let (state, Some(template), 1..) = (view.state, template, missing) else {
         return (missing, None);
     };
-    let allowance = state.allowance(owner.namespace(), template, missing);
-    look.is_short |= allowance.why.is_some();
-    (allowance.pods, allowance.why)
+    let (pods, error) = match state.pod_security_error(owner.namespace(), owner.name(), template) {
+        Some(error) => (0, Some(error)),
+        None => {
+            let allowance = state.allowance(owner.namespace(), template, missing);
+            look.is_short |= allowance.why.is_some();
+            (allowance.pods, allowance.why)
+        }
+    };
+    if let (Some(error), Some(record)) = (&error, state.records.get(owner)) {
+        let subject = Subject {
+            key: owner,
+            uid: record.uid(),
+            version: &record.resource_version().to_string(),
+            now: view.now,
+        };
+        look.failed_create = Some(subject.warning("FailedCreate", format!("Error creating: {error}")));
+    }
+    (pods, error)
 }
 
 /// Kubernetes' ReplicaFailure while pods can't be created, and what else stands there.

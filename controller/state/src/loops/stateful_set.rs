@@ -228,7 +228,8 @@ impl Turn<'_> {
                 ..NewPod::default()
             })
             .collect();
-        let (leave, _) = allowed(state, self.key, self.spec.template.as_ref(), look, new.len());
+        let template = state.revision_template(self.key.namespace(), revision);
+        let (leave, _) = allowed(self.view, self.key, template, look, new.len());
         new.truncate(leave); // `why` says what keeps the others
         for pods in new.chunks(BATCH_MAX) {
             let names = pods.iter().map(|pod| pod.name.as_str());

@@ -170,7 +170,7 @@ impl Leader {
     }
 
     /// What people were told since the last time, as (kind, reason, message).
-    fn told(&mut self) -> Vec<(String, String, String)> {
+    pub(crate) fn told(&mut self) -> Vec<(String, String, String)> {
         let events = std::mem::take(&mut self.events).into_iter();
         let told = events.map(|event| (event.involved_object.unwrap().kind, event.reason, event.message));
         told.collect()
