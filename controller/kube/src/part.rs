@@ -51,6 +51,7 @@ enum Does {
     Exec,
     /// The pod is changed in this mode of an apply.
     Change(&'static str),
+    Finalize,
     Attach,
     PortForward,
     Eviction,
@@ -84,6 +85,13 @@ pub(crate) const PARTS: &[Part] = &[
         shows: Some(("autoscaling", "v1", "Scale")),
         verbs: &["get", "patch", "update"],
         does: Does::Scale,
+    },
+    Part {
+        name: "finalize",
+        of: |kind| kind == Kind::Namespace,
+        shows: None,
+        verbs: &["update"],
+        does: Does::Finalize,
     },
     Part {
         name: "log",
@@ -176,7 +184,7 @@ pub(crate) async fn read(
         }
         Does::Log => log(call, target).await,
         Does::Exec | Does::Attach | Does::PortForward => converse(call, target, part, request).await,
-        Does::Eviction | Does::Token => Err(failure::method(request.method())),
+        Does::Eviction | Does::Finalize | Does::Token => Err(failure::method(request.method())),
     }
 }
 
@@ -209,6 +217,13 @@ pub(crate) async fn write(
         }
         (Does::Change(mode), &Method::PUT) => {
             write::replace(call, target, body::read(request, hold).await?, mode).await
+        }
+        (Does::Finalize, &Method::PUT) => {
+            // Defaulting would hide whether the client removed the finalizer `kubernetes`.
+            let namespace = write::part(target, body::read(request, hold).await?)?.object;
+            let answer =
+                write::apply(call, target, write::item(namespace, "FINALIZE"), "", "finalize").await?;
+            write::written(call, target, answer, StatusCode::OK)
         }
         (Does::Scale, &Method::PUT | &Method::PATCH) => rescale(call, target, request, hold).await,
         (Does::Eviction, &Method::POST) => {

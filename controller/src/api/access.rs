@@ -2,7 +2,7 @@
 //!
 //! | call | needs |
 //! |---|---|
-//! | Apply | create, patch (update in mode REPLACE) of each object, in mode DEBUG patch of `pods/ephemeralcontainers`, in mode RESIZE of `pods/resize`, delete of what is pruned; for roles and bindings also to hold what they give |
+//! | Apply | create, patch (update in mode REPLACE) of each object, in mode DEBUG patch of `pods/ephemeralcontainers`, in mode RESIZE of `pods/resize`, in mode FINALIZE update of `namespaces/finalize`, delete of what is pruned; for roles and bindings also to hold what they give |
 //! | Undo | get, and what an Apply of the earlier form needs |
 //! | Get, Why, History | get |
 //! | List, Watch | list, watch; of Secrets get too, since their values are shown |
@@ -139,13 +139,14 @@ pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
                 && answered(state, request).is_some()
         };
         let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
-        let status = match given.mode.as_str() {
-            "STATUS" => Some(to("update")),
-            "PATCH_STATUS" => Some(to("patch")),
+        let subresource = match given.mode.as_str() {
+            "STATUS" => Some(to("update").part("status")),
+            "PATCH_STATUS" => Some(to("patch").part("status")),
+            "FINALIZE" => Some(to("update").part("finalize")),
             _ => None,
         };
-        if let Some(access) = status {
-            needs.push(right(item, access.part("status")));
+        if let Some(access) = subresource {
+            needs.push(right(item, access));
             continue;
         }
         let verb = match (given.mode.as_str(), state.contains(&key)) {

@@ -177,6 +177,7 @@ const PARTS: &[(&str, &str, &str, Who)] = &[
     ("portforward?ports=80", "GET", "", Who::Edit),
     ("ephemeralcontainers", "PUT", POD, Who::Edit),
     ("resize", "PUT", POD, Who::Edit),
+    ("finalize", "PUT", "{}", Who::ClusterAdmin),
     ("eviction", "POST", "{}", Who::Edit),
     ("token", "POST", "{}", Who::Edit),
 ];

@@ -1,7 +1,6 @@
-//! Nodes and namespaces.
+//! Nodes.
 
-use model::{Kind, object};
-use proto::v1::{Namespace, Node};
+use proto::v1::Node;
 
 use super::{Cause, Look, Severity, cause, condition, word};
 
@@ -53,43 +52,6 @@ impl Look<'_> {
                 cause(Severity::Waiting, &subject, "Cordoned", "it takes no new pods")
                     .hint(format!("`ctl uncordon {}` lets it take pods again", meta.name)),
             );
-        }
-        causes
-    }
-
-    pub(super) fn namespace(&self, namespace: &Namespace) -> Vec<Cause> {
-        let meta = namespace.metadata.clone().unwrap_or_default();
-        let Some(asked) = &meta.deletion_timestamp else {
-            return Vec::new();
-        };
-        let left = Kind::ALL
-            .into_iter()
-            .filter(|kind| kind.namespaced())
-            .filter_map(|kind| {
-                let count = self.state.list(kind, Some(&meta.name), None).count();
-                (count > 0).then(|| format!("{count} {}", kind.plural()))
-            });
-        let left: Vec<String> = left.collect();
-        let subject = format!("namespace/{}", meta.name);
-        let mut causes = vec![cause(
-            Severity::Waiting,
-            &subject,
-            "Terminating",
-            match left.is_empty() {
-                true => format!("deletion was asked for {} ago", self.ago(Some(asked))),
-                false => format!(
-                    "deletion was asked for {} ago; still to go are {}",
-                    self.ago(Some(asked)),
-                    left.join(", ")
-                ),
-            },
-        )];
-        let pods = self.state.list(Kind::Pod, Some(&meta.name), None);
-        for pod in pods.filter_map(object::into::<proto::v1::Pod>) {
-            causes.extend(self.going(&pod));
-            if causes.len() > super::workload::CAUSES_MAX {
-                break;
-            }
         }
         causes
     }

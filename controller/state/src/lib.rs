@@ -33,6 +33,7 @@ pub mod level;
 mod limit_range;
 mod load;
 mod loops;
+pub mod namespace_content;
 pub mod namespaces;
 mod ordinal;
 pub mod place;

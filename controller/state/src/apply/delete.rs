@@ -269,9 +269,11 @@ impl Trial {
         self.state.objects_of(definition.name()).next().is_some()
     }
 
-    /// Whether anything lives in a namespace.
+    /// Whether objects or `spec.finalizers` keep a namespace. The field exists from level 16, so older entries replay as before.
     fn occupied(&self, namespace: &str) -> bool {
-        let mut kinds = Kind::ALL.into_iter().filter(|kind| kind.namespaced());
-        kinds.any(|kind| self.state.entries(kind, Some(namespace), None).next().is_some())
+        let stored = self.state.namespace(namespace);
+        let is_held =
+            stored.is_some_and(|it| model::kinds::namespace::foreign_finalizers(it).next().is_some());
+        is_held || self.state.content(namespace).next().is_some()
     }
 }

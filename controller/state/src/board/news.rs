@@ -325,7 +325,8 @@ impl Board {
             Kind::Namespace => key.name().into(),
             _ => key.namespace().into(),
         };
-        if is_new && key.kind.namespaced() {
+        // A terminating namespace reports the finalizers of its objects.
+        if is_kin && key.kind.namespaced() {
             news.populated.insert(place.clone());
         }
         if is_counted_by(key.kind) {
