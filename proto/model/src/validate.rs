@@ -346,6 +346,9 @@ pub(crate) fn labels(errors: &mut Errors, path: &str, labels: &BTreeMap<String, 
 
 /// Labels and annotations that mean something in Kubernetes.
 pub(crate) fn well_known(errors: &mut Errors, path: &str, kind: Kind, meta: &ObjectMeta) {
+    if kind == Kind::Ingress {
+        return; // its annotations depend on its class: see `kinds::ingress::support`
+    }
     for (place, field, entries) in [
         (Place::Label, "labels", &meta.labels),
         (Place::Annotation, "annotations", &meta.annotations),

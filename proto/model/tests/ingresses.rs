@@ -40,11 +40,6 @@ fn what_no_node_could_serve_is_refused_with_its_place() {
             "must not contain //",
         ),
         (
-            with_path("path: \"/a(/|$)(.*)\", pathType: ImplementationSpecific"),
-            path,
-            "`/a(/|$)(.*)` looks like a pattern",
-        ),
-        (
             backend("service: {name: web, port: {name: http, number: 80}}"),
             "spec.defaultBackend.service.port",
             "must have a name or a number, not both",

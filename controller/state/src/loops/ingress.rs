@@ -34,6 +34,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let wanted: Vec<LoadBalancerIngress> = match served {
         Ok(()) => addresses.take(ADDRESSES_MAX).collect(),
         Err(_) if conditions::holds(&there.conditions, SERVED) => Vec::new(),
+        Err(_) if view.state.has_built_in_class(ingress) => Vec::new(),
         // What whoever serves it has written.
         Err(_) => said.to_vec(),
     };

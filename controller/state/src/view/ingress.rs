@@ -78,8 +78,8 @@ impl Ingresses {
                 Kind::Node => excluded(record.node()?),
                 _ => record
                     .typed::<Ingress>()
-                    .filter(|ingress| state.serves(ingress).is_ok())
-                    .map(told),
+                    .filter(|ingress| state.has_built_in_class(ingress))
+                    .map(|ingress| told(&model::kinds::ingress::support::for_nodes(ingress))),
             });
             let secrets = object.as_ref().map(secrets).unwrap_or_default();
             self.reference(&key, secrets);
