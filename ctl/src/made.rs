@@ -90,7 +90,7 @@ impl Made {
             match self.output.as_deref() {
                 Some("yaml") => {
                     let between = if index > 0 { "---\n" } else { "" };
-                    out.bytes(format!("{between}{}", write::yaml(object)).as_bytes())?;
+                    out.data(&format!("{between}{}", write::yaml(object)))?;
                 }
                 Some("json") => out.line(rows::json_text(object)?)?,
                 Some(_) => out.line(shown)?,

@@ -145,7 +145,7 @@ fn show(
             None => out.line(format_args!("{shown} {}{suffix}", result.outcome))?,
             Some("name") => out.line(shown)?,
             Some("json") => out.line(crate::rows::json_text(&object)?)?,
-            Some(_) => out.bytes(format!("---\n{}", model::write::yaml(&object)).as_bytes())?,
+            Some(_) => out.data(&format!("---\n{}", model::write::yaml(&object)))?,
         }
         if result.outcome != "pruned" {
             applied.push(object);

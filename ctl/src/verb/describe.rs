@@ -257,7 +257,7 @@ fn body(object: &Object, out: &mut Output) -> Result<(), CtlError> {
         if let Some(fields) = said.as_object_mut() {
             fields.retain(|name, _| !["apiVersion", "kind", "metadata"].contains(&name.as_str()));
         }
-        return out.bytes(write::value_yaml(&said).as_bytes());
+        return out.text(&write::value_yaml(&said));
     }
     let text = write::yaml(object);
     let start = text.lines().position(|line| {

@@ -102,7 +102,7 @@ async fn compare(
         let (old, new) = shown(live, merged);
         let text = unified::diff(&format!("LIVE/{name}"), &format!("MERGED/{name}"), &old, &new);
         differs |= !text.is_empty();
-        out.bytes(text.as_bytes())?;
+        out.text(&text)?;
     }
     Ok(differs)
 }

@@ -233,7 +233,7 @@ fn print(args: &Get, objects: &[Object], one: bool, out: &mut Output) -> Result<
         // A document each, as the changes that follow.
         Some(Format::Yaml) if args.watch => objects
             .iter()
-            .try_for_each(|object| out.bytes(format!("---\n{}", custom::yaml(object)).as_bytes())),
+            .try_for_each(|object| out.data(&format!("---\n{}", custom::yaml(object)))),
         Some(Format::Columns(columns)) => out.table(&columns.table(objects, !args.no_headers)),
         None | Some(Format::Wide) => {
             // A table for each kind, in the order of asking.
@@ -251,7 +251,8 @@ fn print(args: &Get, objects: &[Object], one: bool, out: &mut Output) -> Result<
             }
             Ok(())
         }
-        Some(format) => out.bytes(text(format, objects, one)?.as_bytes()),
+        Some(format @ Format::Json) => out.json(&text(format, objects, one)?),
+        Some(format) => out.data(&text(format, objects, one)?),
     }
 }
 
@@ -332,11 +333,9 @@ fn cells(args: &Get, object: &Object, wide: bool) -> Vec<String> {
 fn show_change(args: &Get, object: &Object, deleted: bool, out: &mut Output) -> Result<(), CtlError> {
     match &args.output {
         Some(Format::Name) => out.line(target::shown(&object::key(object)))?,
-        Some(Format::Yaml) => out.bytes(format!("---\n{}", custom::yaml(object)).as_bytes())?,
-        Some(Format::Json) => out.line(custom::json(object))?,
-        Some(Format::Path(template)) => {
-            out.bytes(fill(template, &custom::json(object))?.as_bytes())?;
-        }
+        Some(Format::Yaml) => out.data(&format!("---\n{}", custom::yaml(object)))?,
+        Some(Format::Json) => out.json(&format!("{}\n", custom::json(object)))?,
+        Some(Format::Path(template)) => out.data(&fill(template, &custom::json(object))?)?,
         Some(Format::Columns(columns)) => out.row(columns.row(object))?,
         None | Some(Format::Wide) => {
             let mut cells = cells(args, object, args.output.is_some());

@@ -56,7 +56,7 @@ pub(crate) async fn run(args: History, cluster: &Cluster, out: &mut Output) -> R
         };
         return match args.output.as_deref() {
             Some("json") => out.line(crate::rows::json_text(&object)?),
-            _ => out.bytes(model::write::yaml(&object).as_bytes()),
+            _ => out.data(&model::write::yaml(&object)),
         };
     }
     if answer.entries.is_empty() {

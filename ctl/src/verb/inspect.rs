@@ -41,11 +41,7 @@ pub(crate) async fn run(args: Inspect, cluster: &Cluster, out: &mut Output) -> R
         ))?;
         let mut table = Table::new(["LAYER", "ISOLATED", "EXPECTED", "OBSERVED"]);
         for row in container.rows {
-            let verdict = match (row.isolated, out.colours) {
-                (true, _) => "yes",
-                (false, false) => "NO",
-                (false, true) => "\x1b[31mNO\x1b[0m",
-            };
+            let verdict = if row.isolated { "yes" } else { "NO" };
             if !row.isolated {
                 weak.push(format!(
                     "{}: {}: expected {}, observed {}",
