@@ -92,7 +92,7 @@ impl Made {
                     let between = if index > 0 { "---\n" } else { "" };
                     out.data(&format!("{between}{}", write::yaml(object)))?;
                 }
-                Some("json") => out.line(rows::json_text(object)?)?,
+                Some("json") => out.json(&(rows::json_text(object)? + "\n"))?,
                 Some(_) => out.line(shown)?,
                 None => out.line(format_args!("{shown} created{suffix}"))?,
             }

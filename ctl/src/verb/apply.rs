@@ -144,7 +144,7 @@ fn show(
         match args.output.as_deref() {
             None => out.line(format_args!("{shown} {}{suffix}", result.outcome))?,
             Some("name") => out.line(shown)?,
-            Some("json") => out.line(crate::rows::json_text(&object)?)?,
+            Some("json") => out.json(&(crate::rows::json_text(&object)? + "\n"))?,
             Some(_) => out.data(&format!("---\n{}", model::write::yaml(&object)))?,
         }
         if result.outcome != "pruned" {

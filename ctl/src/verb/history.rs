@@ -55,7 +55,7 @@ pub(crate) async fn run(args: History, cluster: &Cluster, out: &mut Output) -> R
             return Err(CtlError::refused(message));
         };
         return match args.output.as_deref() {
-            Some("json") => out.line(crate::rows::json_text(&object)?),
+            Some("json") => out.json(&(crate::rows::json_text(&object)? + "\n")),
             _ => out.data(&model::write::yaml(&object)),
         };
     }

@@ -21,7 +21,7 @@ pub mod ingress_class;
 pub mod job;
 mod lease;
 pub mod limit_range;
-mod namespace;
+pub mod namespace;
 pub mod network_policy;
 pub mod node;
 pub mod persistent_volume;

@@ -7,6 +7,7 @@ mod libraries;
 mod limits;
 mod reading;
 mod streams;
+mod tenants;
 mod writing;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
