@@ -1,12 +1,24 @@
 //! What a verb shows: the answer on standard output, everything else on standard error. A closed pipe is no error.
+//!
+//! Users and containers control much of the printed text, so every method except [`Output::bytes`] escapes control characters.
 
+use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 use crate::error::CtlError;
 
+/// The colour of a word that `ctl` itself highlights.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Colour {
+    Red = 31,
+    Yellow = 33,
+}
+
 /// The two streams and what they can show.
 pub(crate) struct Output {
     stdout: io::Stdout,
+    /// Standard output is a terminal.
+    terminal: bool,
     /// Colours are wanted: a terminal, and `NO_COLOR` is not set (no-color.org).
     pub(crate) colours: bool,
     /// Standard error is a terminal: progress may be drawn.
@@ -20,6 +32,7 @@ impl Output {
         let colours = terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         Self {
             stdout: io::stdout(),
+            terminal,
             colours,
             progress: io::stderr().is_terminal(),
         }
@@ -27,10 +40,48 @@ impl Output {
 
     /// One line of the answer.
     pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), CtlError> {
-        closed_is_fine(writeln!(self.stdout, "{text}"))
+        closed_is_fine(writeln!(self.stdout, "{}", escape(&text.to_string())))
     }
 
-    /// Bytes of the answer as they are, at once.
+    /// A line that begins with a word, coloured if colours are wanted.
+    pub(crate) fn highlighted(
+        &mut self,
+        colour: Option<Colour>,
+        word: &str,
+        rest: impl std::fmt::Display,
+    ) -> Result<(), CtlError> {
+        let Some(colour) = colour.filter(|_| self.colours) else {
+            return self.line(format_args!("{word}{rest}"));
+        };
+        closed_is_fine(write!(
+            self.stdout,
+            "\x1b[{}m{}\x1b[0m",
+            colour as u8,
+            escape(word)
+        ))?;
+        self.line(rest)
+    }
+
+    /// Several lines for people, without an added line break.
+    pub(crate) fn text(&mut self, text: &str) -> Result<(), CtlError> {
+        self.bytes(escape(text).as_bytes())
+    }
+
+    /// JSON text. The serializer leaves C1 controls in strings; a parser reads these escapes back as the original characters.
+    pub(crate) fn json(&mut self, text: &str) -> Result<(), CtlError> {
+        let escaped = replace_controls(text, |c| format!("\\u{:04x}", u32::from(c)));
+        self.bytes(escaped.as_bytes())
+    }
+
+    /// Data that a program may read, such as YAML or the result of `-o jsonpath`. It is exact in a pipe or file and escaped on a terminal.
+    pub(crate) fn data(&mut self, text: &str) -> Result<(), CtlError> {
+        match self.terminal {
+            true => self.text(text),
+            false => self.bytes(text.as_bytes()),
+        }
+    }
+
+    /// Unmodified bytes, flushed at once. Only for a container's own streams, which the user asked to see.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CtlError> {
         closed_is_fine(self.stdout.write_all(bytes).and_then(|()| self.stdout.flush()))
     }
@@ -38,7 +89,7 @@ impl Output {
     /// A line beside the answer.
     pub(crate) fn note(&mut self, text: impl std::fmt::Display) {
         // Who reads both streams through a pipe may have left: that is no reason to panic.
-        writeln!(io::stderr(), "{text}").unwrap_or_default();
+        writeln!(io::stderr(), "{}", escape(&text.to_string())).unwrap_or_default();
     }
 
     /// A row that comes after its table was printed.
@@ -113,10 +164,32 @@ fn clean(cell: &str) -> String {
         return "-".to_owned();
     }
     let line = cell.replace(['\n', '\r', '\t'], " ");
-    match line.contains(char::is_control) {
-        true => model::text::printable(&line),
-        false => line,
+    escape(&line).into_owned()
+}
+
+/// Shows control characters as `\u{1b}`.
+fn escape(text: &str) -> Cow<'_, str> {
+    replace_controls(text, |c| c.escape_unicode().to_string())
+}
+
+fn replace_controls(text: &str, replacement: fn(char) -> String) -> Cow<'_, str> {
+    if !text.contains(controls_terminal) {
+        return Cow::Borrowed(text);
     }
+    let mut safe = String::with_capacity(text.len());
+    for c in text.chars() {
+        match controls_terminal(c) {
+            true => safe.push_str(&replacement(c)),
+            false => safe.push(c),
+        }
+    }
+    Cow::Owned(safe)
+}
+
+/// C0 and C1 controls (ECMA-48) except line feed and tab, and the characters that reorder text (UAX #9).
+fn controls_terminal(c: char) -> bool {
+    (c.is_control() && !matches!(c, '\n' | '\t'))
+        || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 fn align(row: &[String], widths: &[usize]) -> String {

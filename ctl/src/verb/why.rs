@@ -4,7 +4,7 @@ use rpc::v1::GetRequest;
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::output::Output;
+use crate::output::{Colour, Output};
 use crate::target;
 
 /// Arguments of `ctl why`.
@@ -27,15 +27,13 @@ pub(crate) async fn run(args: Why, cluster: &Cluster, out: &mut Output) -> Resul
         .await
         .map_err(|status| cluster.error(status))?;
     for reason in &answer.reasons {
-        let word = match reason.severity.as_str() {
-            "error" if out.colours => "\x1b[31merror\x1b[0m",
-            "waiting" if out.colours => "\x1b[33mwaiting\x1b[0m",
-            other => other,
+        let colour = match reason.severity.as_str() {
+            "error" => Some(Colour::Red),
+            "waiting" => Some(Colour::Yellow),
+            _ => None,
         };
-        out.line(format_args!(
-            "{word}: {}: {}: {}",
-            reason.subject, reason.reason, reason.message
-        ))?;
+        let rest = format!(": {}: {}: {}", reason.subject, reason.reason, reason.message);
+        out.highlighted(colour, &reason.severity, rest)?;
         if !reason.hint.is_empty() {
             out.line(format_args!("  -> {}", reason.hint))?;
         }
