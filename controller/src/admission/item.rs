@@ -1,8 +1,10 @@
 //! One item of an apply, against the state and its neighbours.
 
 mod addresses;
+mod carry_over;
 mod deadline;
 mod debug;
+mod finalize;
 mod going;
 mod ingress;
 mod part;
@@ -24,6 +26,7 @@ use state::{State, rbac};
 use super::Asked;
 use super::results::{made_suffix, made_uid};
 use crate::api::status::{Reason, invalid, refusal};
+use carry_over::{bare, keep};
 
 /// Names that are tried for an object that leaves its name to the cluster.
 const NAMES_MAX: u32 = 16;
@@ -51,6 +54,8 @@ enum Mode {
     Resize,
     /// Only its status, likewise.
     Status,
+    /// Only the finalizers of a namespace.
+    Finalize,
 }
 
 /// An item that nothing speaks against.
@@ -87,6 +92,8 @@ pub(super) struct Admission<'a> {
     /// Keys of the items so far, with their places.
     taken: BTreeMap<(Kind, String, String), usize>,
     pub(super) refusals: Vec<Refusal>,
+    /// Objects that lose their finalizers because their namespace is finalized.
+    pub(super) released: Vec<Object>,
 }
 
 impl<'a> Admission<'a> {
@@ -107,6 +114,7 @@ impl<'a> Admission<'a> {
             meter: Meter::default(),
             taken: BTreeMap::new(),
             refusals: Vec::new(),
+            released: Vec::new(),
         }
     }
 
@@ -141,9 +149,10 @@ impl<'a> Admission<'a> {
             "DEBUG" => Mode::Debug,
             "RESIZE" => Mode::Resize,
             "STATUS" | "PATCH_STATUS" => Mode::Status,
+            "FINALIZE" => Mode::Finalize,
             other => {
                 let message = format!(
-                    "unknown mode `{other}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS, DEBUG or RESIZE"
+                    "unknown mode `{other}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS, DEBUG, RESIZE or FINALIZE"
                 );
                 self.refuse(item, "", Reason::Invalid, message);
                 return None;
@@ -168,7 +177,11 @@ impl<'a> Admission<'a> {
                 _ => self.status(item, given, object, live),
             };
         }
+        if mode == Mode::Finalize {
+            return self.finalize(item, &object, live);
+        }
         self.empty(item, given, &object);
+        finalize::keep_finalizers(&mut object, None);
         if let (AGREE, Some(live)) = (given.mode.as_str(), &live) {
             self.disputes(item, &key, &object, live);
         }
@@ -183,6 +196,7 @@ impl<'a> Admission<'a> {
             // Those of others, as they were when it was read. The state sets them at each write, as Kubernetes does.
             role.rules.clear();
         }
+        finalize::keep_finalizers(&mut object, live.as_ref());
         default::object(&mut object);
         if kind.is_custom() {
             self.custom(item, &mut object, live.as_ref());
@@ -536,50 +550,4 @@ fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
         definitions.expect(object.clone());
     }
     definitions
-}
-
-/// What stays when a replacement does not speak of it. (Labels and annotations of the cluster's own the state itself keeps.) An
-/// undo speaks of all that people write, and whoever names a resourceVersion has seen the owners: to leave them out releases it.
-fn keep(object: &mut Object, live: &Object, undoes: bool) {
-    let owners = &object::meta(live).owner_references;
-    let meta = object::meta_mut(object);
-    if meta.owner_references.is_empty() && meta.resource_version.is_empty() && !undoes {
-        meta.owner_references.clone_from(owners);
-    }
-    if let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut object.object, &live.object) {
-        let Some(old) = &old.spec else { return };
-        let new = new.spec.get_or_insert_default();
-        if new.pod_cidr.is_empty() {
-            new.pod_cidr.clone_from(&old.pod_cidr);
-        }
-    }
-    if let (Some(Any::Pod(new)), Some(Any::Pod(old))) = (&mut object.object, &live.object)
-        && let (Some(new), Some(old)) = (&mut new.spec, &old.spec)
-    {
-        if new.ephemeral_containers.is_empty() {
-            new.ephemeral_containers.clone_from(&old.ephemeral_containers);
-        }
-        // What it was made with: whoever writes another one is told that it can't change.
-        if new.priority_class_name.is_empty() {
-            new.priority_class_name.clone_from(&old.priority_class_name);
-        }
-        if new.priority == 0 {
-            new.priority = old.priority;
-        }
-        if new.preemption_policy.is_empty() {
-            new.preemption_policy.clone_from(&old.preemption_policy);
-        }
-    }
-}
-
-/// Takes off what the cluster sets: it was checked, and the state sets it anew.
-fn bare(object: &mut Object) {
-    object::clear_status(object);
-    let meta = object::meta_mut(object);
-    meta.uid.clear();
-    meta.resource_version.clear();
-    meta.generation = 0;
-    meta.creation_timestamp = None;
-    meta.deletion_timestamp = None;
-    meta.deletion_grace_period_seconds = None;
 }

@@ -1,50 +1,92 @@
-//! A namespace: it has a service account called default, and when it is to go, first what lives in it does.
+//! Creates the `default` ServiceAccount of a namespace, and empties a terminating namespace.
+//!
+//! Pods are deleted first, and other objects only after the last pod is removed (KEP-5080, OrderedNamespaceDeletion). A pod thus
+//! keeps its NetworkPolicies, Secrets and permissions until it has stopped.
 
+use model::kinds::namespace::foreign_finalizers;
 use model::{Kind, default, object};
 use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
-use proto::v1::{ObjectMeta, ServiceAccount};
+use proto::v1::{Namespace, NamespaceStatus, ObjectMeta, ServiceAccount};
 
-use super::{Look, OPERATIONS_MAX, View, default_objects, delete};
+use super::{Look, OPERATIONS_MAX, View, default_objects, delete, set_status};
+use crate::conditions;
 use crate::key::ObjectKey;
+use crate::record::Record;
+use crate::store::State;
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();
-    let (state, name) = (view.state, key.name());
-    let Some(record) = state.records.get(key) else {
-        return look;
+    match view.state.records.get(key) {
+        None => {}
+        Some(record) if record.deleting() => terminate(&mut look, view.state, key, record),
+        Some(record) => create_account(&mut look, view.state, key.name(), record),
+    }
+    look
+}
+
+fn create_account(look: &mut Look, state: &State, name: &str, record: &Record) {
+    if state.has_record(Kind::ServiceAccount, name, default::SERVICE_ACCOUNT) || state.settings.is_none() {
+        return;
+    }
+    let account = ServiceAccount {
+        metadata: Some(ObjectMeta {
+            name: default::SERVICE_ACCOUNT.to_owned(),
+            namespace: name.to_owned(),
+            ..Default::default()
+        }),
+        ..Default::default()
     };
-    if !record.deleting() {
-        let has_account = state.has_record(Kind::ServiceAccount, name, default::SERVICE_ACCOUNT);
-        if !has_account && state.settings.is_some() {
-            let account = ServiceAccount {
-                metadata: Some(ObjectMeta {
-                    name: default::SERVICE_ACCOUNT.to_owned(),
-                    namespace: name.to_owned(),
-                    ..Default::default()
-                }),
-                ..Default::default()
-            };
-            default_objects::make(&mut look, state, object::from(account), record.uid());
-        }
-        return look;
+    default_objects::make(look, state, object::from(account), record.uid());
+}
+
+fn terminate(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
+    let (name, Some(namespace)) = (key.name(), record.namespace()) else {
+        return;
+    };
+    let has_finalizers = !record.finalizers().is_empty() || foreign_finalizers(namespace).next().is_some();
+    if !has_finalizers && state.content(name).next().is_none() {
+        let remove = Remove {
+            key: Some(key.to_proto()),
+            uid: record.uid().to_owned(),
+        };
+        return look.alone(Op::Remove(remove), Vec::new());
     }
-    let kinds = || Kind::ALL.into_iter().filter(|kind| kind.namespaced());
-    let content = || kinds().flat_map(|kind| state.entries(kind, Some(name), None));
-    if content().next().is_none() {
-        if record.finalizers().is_empty() {
-            let remove = Remove {
-                key: Some(key.to_proto()),
-                uid: record.uid().to_owned(),
-            };
-            look.alone(Op::Remove(remove), Vec::new());
-        }
-        return look;
-    }
-    let staying = content().filter(|(_, record)| !record.deleting());
-    for (key, record) in staying.take(OPERATIONS_MAX) {
+    report(look, state, name, namespace, record.uid());
+    let has_pods = state.entries(Kind::Pod, Some(name), None).next().is_some();
+    let due = state
+        .content(name)
+        .filter(|(key, record)| !record.deleting() && (key.kind == Kind::Pod || !has_pods));
+    for (key, record) in due.take(OPERATIONS_MAX) {
         look.changed.push(key.clone());
         look.alone(delete(key, record.uid(), "Background"), Vec::new());
     }
-    look
+}
+
+/// Updates the conditions that list the remaining objects and finalizers.
+fn report(look: &mut Look, state: &State, name: &str, namespace: &Namespace, uid: &str) {
+    let current = namespace
+        .status
+        .as_ref()
+        .map_or(&[][..], |status| &status.conditions);
+    let mut changed = state.remaining(name).conditions();
+    changed.retain(|wanted| {
+        conditions::get(current, &wanted.r#type).is_none_or(|current| current.message != wanted.message)
+    });
+    if changed.is_empty() {
+        return;
+    }
+    let update = Namespace {
+        metadata: Some(ObjectMeta {
+            name: name.to_owned(),
+            uid: uid.to_owned(),
+            ..Default::default()
+        }),
+        status: Some(NamespaceStatus {
+            conditions: changed,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    look.alone(set_status(object::from(update), Vec::new()), Vec::new());
 }

@@ -4,7 +4,30 @@ use proto::v1::{Condition, Namespace, NamespaceStatus};
 
 use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, Status, cell};
 use crate::validate::Errors;
-use crate::{name, wellknown};
+use crate::{name, pod_security, wellknown};
+
+/// The entry of `spec.finalizers` that stands for the deletion of the namespace's content.
+pub const CONTENT_FINALIZER: &str = "kubernetes";
+/// Most entries of `spec.finalizers`: the same limit as for `metadata.finalizers`.
+const FINALIZERS_MAX: usize = 32;
+
+/// The entries of `spec.finalizers` that other programs have to remove before the namespace can be removed.
+pub fn foreign_finalizers(namespace: &Namespace) -> impl Iterator<Item = &str> {
+    let all = namespace.spec.iter().flat_map(|spec| &spec.finalizers);
+    all.map(String::as_str).filter(|name| *name != CONTENT_FINALIZER)
+}
+
+/// Every namespace has [`CONTENT_FINALIZER`]. It is stored only beside other finalizers, so an ordinary namespace is the same
+/// object at every schema level.
+pub fn normalize_finalizers(namespace: &mut Namespace) {
+    let mut finalizers = Vec::from_iter(foreign_finalizers(namespace).map(str::to_owned));
+    if !finalizers.is_empty() {
+        finalizers.insert(0, CONTENT_FINALIZER.to_owned());
+    }
+    if let Some(spec) = &mut namespace.spec {
+        spec.finalizers = finalizers;
+    }
+}
 
 impl Rules for Namespace {
     const ABOUT: About = About {
@@ -30,9 +53,42 @@ impl Rules for Namespace {
             let (label, name) = (wellknown::NAMESPACE_NAME.to_owned(), meta.name.clone());
             meta.labels.insert(label, name);
         }
+        normalize_finalizers(self);
     }
 
-    fn check(&self, _: &mut Errors) {}
+    fn check(&self, errors: &mut Errors) {
+        if let Some(meta) = &self.metadata
+            && meta.name != pod_security::SETTINGS_NAMESPACE
+            && meta.annotations.contains_key(pod_security::DEFAULT_LEVEL)
+        {
+            let message = format!(
+                "applies to the whole cluster: set it on the namespace {}, or use the label {}",
+                pod_security::SETTINGS_NAMESPACE,
+                pod_security::ENFORCE
+            );
+            errors.add(
+                format!("metadata.annotations[{}]", pod_security::DEFAULT_LEVEL),
+                message,
+            );
+        }
+        if foreign_finalizers(self).count() > FINALIZERS_MAX {
+            return errors.add(
+                "spec.finalizers",
+                format!("must have at most {FINALIZERS_MAX} entries"),
+            );
+        }
+        // Kubernetes, pkg/apis/core/validation, validateFinalizerName.
+        for finalizer in foreign_finalizers(self) {
+            let result = match finalizer.contains('/') {
+                true => name::label_key(finalizer),
+                false => Err(format!(
+                    "`{}` must have a domain, such as example.com/cleanup",
+                    crate::text::shown(finalizer)
+                )),
+            };
+            errors.check("spec.finalizers", result);
+        }
+    }
 
     fn check_change(&self, _: &Self, _: &mut Errors) {}
 
