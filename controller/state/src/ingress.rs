@@ -1,8 +1,11 @@
 //! Ingresses: who serves them, and who gets in their way.
 
-use model::kinds::ingress::{CLASS, PORTS, class};
+mod hosts;
+
+use model::kinds::ingress::{CLASS, PORTS, class, support};
 use model::kinds::ingress_class::{CONTROLLER, OF_OTHERS, is_default, is_served};
 use model::kinds::service::LOAD_BALANCER;
+use model::validate::FieldError;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, IngressClass, Object, Service};
@@ -14,9 +17,33 @@ use crate::record::millis;
 use crate::services::Services;
 use crate::store::State;
 
+pub use hosts::IngressHosts;
+
 impl State {
-    /// Whether the nodes serve an Ingress; else why nobody does.
+    /// Whether the nodes route requests to the backends of an Ingress. The error is the reason why they do not.
     pub fn serves(&self, ingress: &Ingress) -> Result<(), String> {
+        self.check_class(ingress)?;
+        match support::unsupported(ingress).first() {
+            Some(error) => Err(format!("its paths return 503 because of {error}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the class of an Ingress belongs to the built-in ingress controller.
+    pub fn has_built_in_class(&self, ingress: &Ingress) -> bool {
+        self.check_class(ingress).is_ok()
+    }
+
+    /// Lists the features of an Ingress that the built-in ingress controller would have to ignore. The list is empty for the class
+    /// of another controller. An Ingress without a class counts as having the default class.
+    pub fn unsupported_features(&self, object: &Object) -> Vec<FieldError> {
+        let classed = self.with_class(object);
+        let ingress = object::of::<Ingress>(classed.as_ref().unwrap_or(object));
+        let ingress = ingress.filter(|ingress| self.has_built_in_class(ingress));
+        ingress.map(support::unsupported).unwrap_or_default()
+    }
+
+    fn check_class(&self, ingress: &Ingress) -> Result<(), String> {
         let name = class(ingress);
         if name.is_empty() {
             return Err(
@@ -62,7 +89,7 @@ impl State {
     /// Who is in the way of an Ingress, or which Ingress is in that of a Service.
     pub(crate) fn blocked(&self, object: &Object) -> Option<String> {
         match &object.object {
-            Some(Any::Ingress(ingress)) if self.serves(ingress).is_ok() => {
+            Some(Any::Ingress(ingress)) if self.has_built_in_class(ingress) => {
                 let holder = self.services().at_the_entrance()?;
                 Some(format!(
                     "Ingresses are reached at the ports 80 and 443 of the nodes, and {holder}"
@@ -85,7 +112,7 @@ impl State {
         let mut all = self.entries(Kind::Ingress, None, None);
         let (key, _) = all.find(|(_, record)| {
             let ingress = record.typed::<Ingress>();
-            ingress.is_some_and(|ingress| self.serves(ingress).is_ok())
+            ingress.is_some_and(|ingress| self.has_built_in_class(ingress))
         })?;
         Some(format!(
             "the ports 80 and 443 of the nodes are taken by ingress {}/{}, and all others",

@@ -10,7 +10,7 @@ use crate::api::status::{Reason, invalid};
 impl Admission<'_> {
     pub(super) fn ingress_status(&mut self, item: usize, given: &Object, live: &Object) -> Option<Admitted> {
         let (new, old) = (object::of::<Ingress>(given)?, object::of::<Ingress>(live)?);
-        if self.state.serves(old).is_ok() {
+        if self.state.has_built_in_class(old) {
             let message = format!(
                 "the nodes serve {}, so its status is the cluster's",
                 object::display(live)

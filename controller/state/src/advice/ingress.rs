@@ -1,11 +1,15 @@
-//! Ingresses that nobody serves, and hosts for which visitors get a certificate that they do not trust.
+//! Warnings for Ingresses: no controller, no trusted certificate, or annotations without effect.
 
+use model::kinds::ingress::support::{Support, classify};
 use model::kinds::ingress::{class, is_served_by_others};
-use model::object;
+use model::{Kind, object};
 use proto::v1::{Ingress, Object};
 
 use super::Said;
 use crate::store::State;
+
+/// The CRD that shows that cert-manager is installed.
+const CERTIFICATES: &str = "certificates.cert-manager.io";
 
 pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
     let Some(ingress) = object::of::<Ingress>(applied) else {
@@ -20,6 +24,11 @@ pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
             (format!("spec.tls[{index}].secretName"), message.to_owned())
         })
         .collect();
+    if state.has_built_in_class(ingress) {
+        let annotations = object::meta(applied).annotations.iter();
+        said.extend(annotations.filter_map(|(key, value)| annotation_warning(state, key, value)));
+        return said;
+    }
     // Which classes there are only a cluster knows; one that names none gets the default there.
     let is_known = state.settings().is_some() && !class(ingress).is_empty();
     if let Err(why) = state.serves(ingress)
@@ -30,4 +39,19 @@ pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
         said.push(("spec.ingressClassName".to_owned(), message));
     }
     said
+}
+
+fn annotation_warning(state: &State, key: &str, value: &str) -> Option<Said> {
+    let message = match classify(key, value) {
+        Support::Accepted => return None,
+        Support::NeedsCertManager if state.has_record(Kind::CustomResourceDefinition, "", CERTIFICATES) => {
+            return None;
+        }
+        Support::NeedsCertManager => {
+            "has no effect: cert-manager is not installed, so no certificate is issued; create the Secret with `ctl create secret tls`"
+        }
+        Support::Ignored => "has no effect: the built-in ingress controller ignores it",
+        Support::Unsupported(_) => "is not supported, so every path of the Ingress returns 503; remove it",
+    };
+    Some((format!("metadata.annotations[{key}]"), message.to_owned()))
 }

@@ -4,6 +4,7 @@
 //! [`Wishes`].
 
 pub mod pattern;
+pub mod support;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,6 +23,8 @@ use crate::{name, schema};
 pub const EXACT: &str = "Exact";
 /// What names the class where `ingressClassName` does not.
 pub const CLASS: &str = "kubernetes.io/ingress.class";
+/// The annotation, on an Ingress or its namespace, that lists the namespaces which may add rules to its hosts; `*` is all.
+pub const SHARE_HOSTS: &str = "ingress.bulkhead.io/share-hosts-with";
 /// The condition that says whether anybody serves it.
 pub const SERVED: &str = "Served";
 /// The label of nodes; with `false` they serve no Ingress.
@@ -81,9 +84,7 @@ impl Rules for Ingress {
         if let Some(backend) = &spec.default_backend {
             check_backend(errors, "spec.defaultBackend", backend);
         }
-        let meta = self.metadata.as_ref();
-        let rewrite = meta.and_then(|meta| meta.annotations.get(REWRITE));
-        let rewrite = pattern::are_patterns(self).then(|| rewrite.map_or("", String::as_str));
+        let are_patterns = pattern::are_patterns(self);
         for (index, rule) in spec.rules.iter().enumerate() {
             let path = format!("spec.rules[{index}]");
             if !rule.host.is_empty() {
@@ -95,9 +96,9 @@ impl Rules for Ingress {
             }
             for (index, one) in http.paths.iter().enumerate() {
                 let path = format!("{path}.http.paths[{index}]");
-                match rewrite {
-                    Some(rewrite) => pattern::check(errors, &format!("{path}.path"), one, rewrite),
-                    None => errors.check(format!("{path}.path"), check_path(one)),
+                // Which patterns work depends on the class: see `support`.
+                if !are_patterns {
+                    errors.check(format!("{path}.path"), check_path(one));
                 }
                 if let Some(backend) = &one.backend {
                     check_backend(errors, &format!("{path}.backend"), backend);
@@ -307,12 +308,8 @@ fn check_path(path: &HttpIngressPath) -> Result<(), String> {
     if !text.starts_with('/') {
         return Err(format!("must begin with /, is `{}`", shown(text)));
     }
-    // What other controllers take for a pattern would match nothing.
-    if is_specific && text.contains(['*', '(', ')', '[', ']', '$', '^', '|', '\\', '?', '+']) {
-        return Err(format!(
-            "`{}` looks like a pattern, and paths are compared element by element: write what it begins with",
-            shown(text)
-        ));
+    if looks_like_pattern(path) {
+        return Ok(());
     }
     let wrong = PATH_SEQUENCES.iter().find(|wrong| text.contains(**wrong));
     if let Some(wrong) = wrong {
@@ -322,6 +319,12 @@ fn check_path(path: &HttpIngressPath) -> Result<(), String> {
         Some(wrong) => Err(format!("must not end with {wrong}")),
         None => Ok(()),
     }
+}
+
+/// Whether other controllers would treat the path as a glob or a regular expression.
+fn looks_like_pattern(path: &HttpIngressPath) -> bool {
+    let signs = ['*', '(', ')', '[', ']', '$', '^', '|', '\\', '?', '+'];
+    path.path_type == "ImplementationSpecific" && path.path.contains(signs)
 }
 
 fn check_backend(errors: &mut Errors, path: &str, backend: &IngressBackend) {
@@ -422,6 +425,15 @@ fn bytes(text: &str) -> Option<u64> {
         _ => return None,
     };
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
+}
+
+/// Validates the value of [`SHARE_HOSTS`].
+pub(crate) fn check_namespaces(text: &str) -> Result<(), String> {
+    let mut names = text.split(',').map(str::trim);
+    names.try_for_each(|one| match one {
+        "" | "*" => Ok(()),
+        one => name::dns1123_label(one),
+    })
 }
 
 pub(crate) fn check_size(text: &str) -> Result<(), String> {

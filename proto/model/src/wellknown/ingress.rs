@@ -1,4 +1,6 @@
 //! Annotations of Ingresses and their classes: those of ingress-nginx, which many manifests carry, and of other controllers.
+//!
+//! The rows for Ingresses apply only to the built-in classes, through [`ingress::support`].
 
 use super::Here::{Obeyed, Refused, Says};
 use super::Place::{Annotation, Label};
@@ -22,6 +24,27 @@ pub const INGRESSES: &[Known] = &[
     row(Label, Of::Kind(Kind::Node), ingress::NODE_LABEL, Obeyed(truth)),
     row(Annotation, INGRESS_CLASS, ingress_class::DEFAULT, Obeyed(truth)),
     row(Annotation, INGRESS, ingress::CLASS, OBEYED),
+    row(
+        Annotation,
+        INGRESS,
+        ingress::SHARE_HOSTS,
+        Obeyed(ingress::check_namespaces),
+    ),
+    row(
+        Annotation,
+        Of::Kind(Kind::Namespace),
+        ingress::SHARE_HOSTS,
+        Obeyed(ingress::check_namespaces),
+    ),
+    row(
+        Annotation,
+        Of::Any,
+        "ingress.bulkhead.io/*",
+        Refused(
+            &[],
+            "unknown annotation: Ingresses and namespaces can have ingress.bulkhead.io/share-hosts-with",
+        ),
+    ),
     row(Annotation, INGRESS, ingress::REDIRECT, Obeyed(truth)),
     row(Annotation, INGRESS, ingress::FORCED_REDIRECT, Obeyed(truth)),
     row(
@@ -141,7 +164,7 @@ pub const INGRESSES: &[Known] = &[
             "not supported: the nodes' ports are 80 and 443 alone; remove it",
         ),
     ),
-    // Every host is served with TLS; whose certificate visitors get, `tls` says.
+    // `true` is enforced as a redirect to HTTPS.
     row(
         Annotation,
         INGRESS,
@@ -165,12 +188,9 @@ pub const INGRESSES: &[Known] = &[
         Annotation,
         INGRESS,
         "kubernetes.io/ingress.allow-http",
-        Refused(
-            &["true"],
-            "not supported yet: a host with a certificate sends visitors to HTTPS; remove it",
-        ),
+        Obeyed(truth),
     ),
-    // Who asks for certificates: until the Secret is there, `ctl why` names it.
+    // Requests for a certificate. They cause a warning unless cert-manager is installed.
     row(Annotation, INGRESS, "kubernetes.io/tls-acme", Says),
     row(Annotation, INGRESS, "cert-manager.io/*", Says),
     row(Annotation, INGRESS, "acme.cert-manager.io/*", Says),

@@ -59,6 +59,13 @@ pub(super) fn are_patterns(ingress: &Ingress) -> bool {
     says(REGEX, |value| value == "true") || says(REWRITE, |value| value.contains('$'))
 }
 
+/// The plain path that a pattern begins with: `/admin` for `^/admin.*`.
+pub(super) fn literal_prefix(path: &str) -> &str {
+    let path = path.trim_start_matches('^');
+    path.split_once(SIGNS)
+        .map_or(path, |(prefix, _)| prefix.trim_end_matches('.'))
+}
+
 /// Whether agents have to know patterns to serve it.
 pub fn has_patterns(ingress: &Ingress) -> bool {
     let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);

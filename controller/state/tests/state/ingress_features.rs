@@ -1,0 +1,104 @@
+//! What nodes receive of Ingresses whose annotations restrict access.
+
+use model::kinds::ingress::{Redirect, Wishes};
+use model::{default, object, read};
+use proto::node::v1::item::Item;
+use proto::v1::{Ingress, Object};
+use state::{SCHEMA_LEVEL, State, view};
+
+use crate::support::*;
+
+fn parse(name: &str, text: &str) -> Object {
+    let mut object = read::manifests("test", text.as_bytes()).unwrap().remove(0).object;
+    default::object(&mut object);
+    object::meta_mut(&mut object).uid = uid(name);
+    object
+}
+
+fn ingress(annotation: &str, path: &str) -> Object {
+    let backend = "backend: {service: {name: web, port: {number: 80}}}";
+    let rule = format!(
+        "{{host: shop.test, http: {{paths: [{{path: '{path}', pathType: ImplementationSpecific, {backend}}}]}}}}"
+    );
+    let meta = format!("{{name: shop, annotations: {{{annotation}}}}}");
+    parse(
+        "shop",
+        &format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {meta}, spec: {{ingressClassName: nginx, rules: [{rule}]}}}}"
+        ),
+    )
+}
+
+fn cluster_with_node() -> State {
+    let mut state = cluster();
+    raise(&mut state, SCHEMA_LEVEL);
+    applied(&state.apply(&join(0, "n1")));
+    state
+}
+
+fn on_node(state: &State) -> Option<Ingress> {
+    view::items(state, "n1")
+        .into_iter()
+        .find_map(|item| match item.item? {
+            Item::Object(object) => object::into(*object),
+            _ => None,
+        })
+}
+
+#[test]
+fn protected_paths_have_no_backend_after_the_class_falls_to_the_nodes() {
+    let mut state = cluster_with_node();
+    let class = "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: nginx}, spec: {controller: k8s.io/ingress-nginx}}";
+    let class = parse("class", class);
+    let protected = ingress("nginx.ingress.kubernetes.io/auth-type: basic", "/admin.*");
+    run(&mut state, 1, vec![put(class.clone()), put(protected)]);
+    assert_eq!(on_node(&state), None);
+
+    let removal = proto::state::v1::DeleteOp {
+        key: Some(object::key(&class)),
+        ..Default::default()
+    };
+    run(
+        &mut state,
+        2,
+        vec![proto::state::v1::operation::Operation::Delete(removal)],
+    );
+    settle(&mut state);
+    let path = on_node(&state)
+        .unwrap()
+        .spec
+        .unwrap()
+        .rules
+        .remove(0)
+        .http
+        .unwrap()
+        .paths
+        .remove(0);
+    assert_eq!(path.path, "/admin");
+    assert_eq!(path.backend.unwrap().service.unwrap().name, "(unsupported)");
+    let stored = get(&state, "Ingress", "shop");
+    let served = &object::conditions(&stored)[0];
+    assert!(
+        served.status == "False" && served.message.contains("auth-type"),
+        "{served:?}"
+    );
+}
+
+#[test]
+fn https_only_annotations_become_a_forced_redirect() {
+    for annotation in [
+        "traefik.ingress.kubernetes.io/router.entrypoints: websecure",
+        "traefik.ingress.kubernetes.io/router.tls: 'true'",
+        "kubernetes.io/ingress.allow-http: 'false'",
+        "ingress.kubernetes.io/force-ssl-redirect: 'true'",
+    ] {
+        let mut state = cluster_with_node();
+        run(&mut state, 1, vec![put(ingress(annotation, "/"))]);
+        let annotations = on_node(&state).unwrap().metadata.unwrap().annotations;
+        assert_eq!(
+            Wishes::of(&annotations).redirect,
+            Redirect::Always,
+            "{annotation}"
+        );
+    }
+}
