@@ -3,8 +3,10 @@
 
 mod custom;
 mod item;
+mod policy;
 mod prune;
 mod results;
+pub(crate) mod tenant;
 
 use std::collections::BTreeSet;
 
@@ -22,6 +24,7 @@ use state::{OPERATIONS_MAX, State, level};
 
 use crate::api::status::{Reason, by_state, refusal};
 use item::{Admission, Admitted};
+pub(crate) use policy::Findings;
 pub(crate) use results::{made_suffix, made_uid, results};
 
 /// Reasons of the state itself that are looked for: each costs a trial of the whole transaction.
@@ -38,6 +41,8 @@ pub(crate) struct Decision {
     pub(crate) revision: u64,
     /// The state if it is written; none where that was not tried.
     pub(crate) after: Option<State>,
+    /// Warnings and audit annotations.
+    pub(crate) findings: Findings,
 }
 
 /// What is asked for.
@@ -78,7 +83,7 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
     for (index, item) in items.iter().enumerate() {
         admitted.extend(admission.item(index, item));
     }
-    let mut refusals = admission.refusals;
+    let (mut refusals, released) = (admission.refusals, admission.released);
     // These first, wherever they stand: what is in a namespace needs it, a pod gets the number of its class when it is made, and an object
     // is of a kind that is there.
     admitted.sort_by_key(|admitted| match object::kind(&admitted.object) {
@@ -106,7 +111,13 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
     }
     // A new word of a manager is written in any case. Then the state itself is the trial: on a copy it takes as long as all else here.
     let is_sure = asked.unseen && refusals.is_empty() && admitted.len() == 1;
-    if let Some(one) = admitted.pop_if(|one| is_sure && one.said.is_some()) {
+    // The policy rules compare a namespace before and after the write, which needs the trial.
+    let is_direct = |one: &mut Admitted| one.said.is_some() && object::kind(&one.object) != Kind::Namespace;
+    if let Some(one) = admitted.pop_if(|one| is_sure && is_direct(one)) {
+        let findings = policy::review(state, state, std::slice::from_ref(&one), &mut refusals);
+        if !refusals.is_empty() {
+            return Err(refusals);
+        }
         return Ok(Decision {
             transaction: Transaction {
                 preconditions: vec![one.as_decided()],
@@ -116,9 +127,11 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
             results: Vec::new(),
             revision: state.revision(),
             after: None,
+            findings,
         });
     }
     let trial = try_out(state, &admitted, asked, now, &mut refusals);
+    let findings = policy::review(state, &trial.state, &admitted, &mut refusals);
     if !refusals.is_empty() {
         refusals.sort_by(|a, b| (a.item, &a.path).cmp(&(b.item, &b.path)));
         return Err(refusals);
@@ -138,10 +151,21 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
                 outcome: outcome.to_owned(),
             };
         }
-        if outcome != "unchanged" || one.said.is_some() {
+        // The reply must contain a finalized namespace, which can be removed right after the transaction.
+        if outcome != "unchanged" || one.said.is_some() || !released.is_empty() {
             transaction.preconditions.push(one.as_decided());
             transaction.operations.push(one.operation(asked));
         }
+    }
+    for mut object in released {
+        let meta = object::meta_mut(&mut object);
+        meta.finalizers.clear();
+        let expect = Some(Expect::ResourceVersion(meta.resource_version.clone()));
+        let key = Some(object::key(&object));
+        transaction.preconditions.push(Precondition { key, expect });
+        transaction.operations.push(Operation {
+            operation: Some(Op::Put(Box::new(Put { object: Some(object) }))),
+        });
     }
     for object in pruned {
         let (precondition, operation) = prune::removal(&object);
@@ -157,6 +181,7 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         results,
         revision: trial.state.revision(),
         after: Some(trial.state),
+        findings,
     })
 }
 

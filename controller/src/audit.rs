@@ -72,6 +72,12 @@ pub(crate) struct Entry {
     pub(crate) outcome: Option<String>,
     #[serde(rename = "requestID", skip_serializing_if = "String::is_empty")]
     pub(crate) request_id: String,
+    /// Objects that violate the Pod Security `audit` level of their namespace. The key is Kubernetes' audit annotation.
+    #[serde(
+        rename = "pod-security.kubernetes.io/audit-violations",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub(crate) pod_security_violations: Vec<String>,
     /// Whether it is noted also when it was allowed.
     #[serde(skip)]
     pub(crate) noted: bool,

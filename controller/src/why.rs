@@ -1,5 +1,6 @@
 //! Why an object is not as it should be: every reason, the most important first, with what to do about it. Pure.
 
+mod admission;
 mod autoscaler;
 mod budget;
 mod certificate;
@@ -7,6 +8,7 @@ mod cron_job;
 mod ingress;
 mod ingress_backend;
 mod job;
+mod namespace;
 mod node;
 mod node_certificate;
 mod pod;
@@ -92,6 +94,7 @@ impl Look<'_> {
             let subject = object::display(object);
             causes.push(cause(Severity::Info, &subject, "Fine", fine(object)));
         }
+        causes.iter_mut().for_each(admission::add_pod_security_hint);
         causes.extend(self.policies(object));
         causes.sort_by_key(|cause| cause.severity); // stable: each part tells its own in order
         let told = causes.into_iter().map(|cause| Reason {
@@ -123,7 +126,9 @@ impl Look<'_> {
                 causes.chain(self.kept_on(node)).collect()
             }
             Some(Any::Service(service)) => self.service(service),
-            Some(Any::Ingress(ingress)) => self.ingress(ingress),
+            Some(Any::Ingress(ingress)) => self
+                .blocked_ingress(ingress)
+                .unwrap_or_else(|| self.ingress(ingress)),
             Some(Any::PersistentVolumeClaim(claim)) => self.claim(claim),
             Some(Any::PersistentVolume(volume)) => self.volume(volume),
             Some(Any::PodDisruptionBudget(budget)) => self.budget(budget),

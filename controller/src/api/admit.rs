@@ -12,7 +12,7 @@ use super::access::{self, Need, What};
 use super::impersonate::Real;
 use super::status::{Reason, refusal, refused};
 use super::{Service, blocking};
-use crate::admission::Decision;
+use crate::admission::{Decision, tenant};
 use crate::audit::{Audit, Entry, Touched};
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
@@ -82,6 +82,11 @@ impl Call<'_> {
 }
 
 impl Admitted {
+    /// Adds violations of a namespace's Pod Security `audit` level to the call's audit entry.
+    pub(super) fn note_violations(&mut self, violations: Vec<String>) {
+        self.entry.pod_security_violations = violations;
+    }
+
     /// Notes how it ended.
     pub(super) async fn done<T>(mut self, result: Result<T, Status>) -> Result<T, Status> {
         if self.entry.noted {
@@ -218,7 +223,14 @@ pub(super) fn check_apply(
         &decision.transaction.operations,
         state,
     ));
-    check(state, who, &needs)
+    check(state, who, &needs)?;
+    tenant::check(
+        state,
+        who,
+        &decision.transaction,
+        &request.items,
+        &request.request_id,
+    )
 }
 
 /// Whether somebody may neither do this to an object nor know that it is there.

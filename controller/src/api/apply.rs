@@ -22,7 +22,7 @@ use super::status::refused;
 use super::{
     ATTEMPTS_MAX, By, Service, access, answered, attempt_id, blocking, contended, own_id, request_id,
 };
-use crate::admission::{self, Asked, Decision};
+use crate::admission::{self, Asked, Decision, Findings};
 use crate::clock;
 
 /// Who applies, where nobody says: what people type.
@@ -44,17 +44,28 @@ impl Service {
             request_id: &given,
             ..Call::writes("Apply")
         };
-        let admitted = self
+        let mut admitted = self
             .admit(call, asker, |state| {
                 Ok(access::apply(&request.items, &request.request_id, state))
             })
             .await?;
-        let answer = self.do_apply(request, &admitted.who).await;
-        let answer = answer.map(|answer| self.without_unreadable(&admitted.who, answer));
+        let mut findings = Findings::default();
+        let answer = self.do_apply(request, &admitted.who, &mut findings).await;
+        let answer = answer.map(|mut answer| {
+            answer.warnings.extend(findings.warnings);
+            self.without_unreadable(&admitted.who, answer)
+        });
+        admitted.note_violations(findings.audit_violations);
         admitted.done(answer).await
     }
 
-    async fn do_apply(&self, mut request: ApplyRequest, who: &Who) -> Result<ApplyResponse, Status> {
+    /// `findings` receives those of the last attempt.
+    async fn do_apply(
+        &self,
+        mut request: ApplyRequest,
+        who: &Who,
+        findings: &mut Findings,
+    ) -> Result<ApplyResponse, Status> {
         let id = request_id(&request.request_id);
         let by = By::new(who, &verb(&request)?);
         if request.manager.is_empty() {
@@ -62,11 +73,11 @@ impl Service {
         }
         let request = Arc::new(request);
         for attempt in 0..ATTEMPTS_MAX {
-            let early = (attempt == 0).then(|| self.decide_at_once(&request, &id, who));
+            let early = (attempt == 0).then(|| self.decide_at_once(&request, &id, who, findings));
             let transaction = match early.transpose()?.flatten() {
                 Some(transaction) => transaction,
                 // Boxed, as all that few calls need: each would hold the room for it while it waits.
-                None => match Box::pin(self.decide_anew(&request, &id, who)).await? {
+                None => match Box::pin(self.decide_anew(&request, &id, who, findings)).await? {
                     Next::Write(transaction) => transaction,
                     Next::Answer(answer) => return Ok(answer),
                 },
@@ -90,6 +101,7 @@ impl Service {
         request: &ApplyRequest,
         id: &str,
         who: &Who,
+        findings: &mut Findings,
     ) -> Result<Option<Transaction>, Status> {
         // What is pruned is found by looking at everything.
         if request.dry_run || request.prune.is_some() || !is_small(request) {
@@ -101,11 +113,18 @@ impl Service {
             return Ok(None);
         };
         admit::check_apply(&state, who, request, &decision)?;
+        *findings = decision.findings;
         Ok(Some(decision.transaction))
     }
 
     /// By everything that was acknowledged.
-    async fn decide_anew(&self, request: &Arc<ApplyRequest>, id: &str, who: &Who) -> Result<Next, Status> {
+    async fn decide_anew(
+        &self,
+        request: &Arc<ApplyRequest>,
+        id: &str,
+        who: &Who,
+        findings: &mut Findings,
+    ) -> Result<Next, Status> {
         let state = self.state().await?;
         if let Some(applied) = answered(&state, id) {
             return answer_with(state, request, id, who, applied)
@@ -120,6 +139,7 @@ impl Service {
         };
         let decision = decided.map_err(refused)?;
         admit::check_apply(&state, who, request, &decision)?;
+        *findings = decision.findings;
         let revision = match request.dry_run {
             true => state.revision(),
             false if decision.transaction.operations.is_empty() => decision.revision,

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use proto::v1;
 
 use crate::kinds::{endpoint_slice, persistent_volume_claim, storage_class};
-use crate::{Kind, at_most_once, oom_kill, schema, taint};
+use crate::{Kind, at_most_once, oom_kill, pod_security, schema, taint};
 
 pub use ingress::INGRESSES;
 
@@ -175,16 +175,43 @@ pub const TABLE: &[Known] = &[
     row(Annotation, Any, "kubectl.kubernetes.io/restartedAt", OBEYED),
     // Of namespaces.
     row(Label, NAMESPACE, NAMESPACE_NAME, OBEYED),
+    row(Label, NAMESPACE, pod_security::ENFORCE, Obeyed(security_level)),
     row(
         Label,
         NAMESPACE,
-        "pod-security.kubernetes.io/enforce",
+        pod_security::ENFORCE_VERSION,
+        Obeyed(security_version),
+    ),
+    row(Label, NAMESPACE, pod_security::WARN, Obeyed(security_level)),
+    row(
+        Label,
+        NAMESPACE,
+        pod_security::WARN_VERSION,
+        Obeyed(security_version),
+    ),
+    row(Label, NAMESPACE, pod_security::AUDIT, Obeyed(security_level)),
+    row(
+        Label,
+        NAMESPACE,
+        pod_security::AUDIT_VERSION,
+        Obeyed(security_version),
+    ),
+    row(Label, NAMESPACE, "pod-security.kubernetes.io/*", Says),
+    row(
+        Annotation,
+        NAMESPACE,
+        pod_security::DEFAULT_LEVEL,
+        Obeyed(security_level),
+    ),
+    row(
+        Annotation,
+        Any,
+        "pod-security.bulkhead.io/*",
         Refused(
-            &["privileged"],
-            "pod security admission is not supported yet, and any pod would be let in: remove the label",
+            &[],
+            "unknown annotation: the namespace kube-system can have pod-security.bulkhead.io/default-level",
         ),
     ),
-    row(Label, NAMESPACE, "pod-security.kubernetes.io/*", Says), // warnings, notes, and of which version
     row(
         Annotation,
         NAMESPACE,
@@ -431,6 +458,14 @@ pub fn default_container(pod: &v1::Pod) -> Option<(&str, bool)> {
 pub fn deletion_cost(annotations: &BTreeMap<String, String>) -> i32 {
     let number = annotations.get(DELETION_COST).filter(|text| cost(text).is_ok());
     number.and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+fn security_level(text: &str) -> Result<(), String> {
+    pod_security::Level::parse(text).map(drop)
+}
+
+fn security_version(text: &str) -> Result<(), String> {
+    pod_security::Version::parse(text).map(drop)
 }
 
 fn truth(text: &str) -> Result<(), String> {

@@ -1,8 +1,10 @@
 //! Labels and annotations that mean something in Kubernetes: each row of the table holds what it says.
 
+mod pod_security;
 mod refusals;
 
 use model::Kind;
+use model::kinds::ingress::support::{Support, classify};
 use model::read::manifests;
 use model::wellknown::{self, Here, INGRESSES, Of, Place, TABLE};
 use refusals::{check, pod};
@@ -15,7 +17,7 @@ fn annotated(place: Place, of: Of, key: &str, value: &str) -> String {
         Place::Label => "labels",
         _ => "annotations",
     };
-    let meta = format!("metadata: {{name: x, {field}: {{{key}: \"{value}\"}}}}");
+    let meta = format!("metadata: {{name: kube-system, {field}: {{{key}: \"{value}\"}}}}");
     let of = match of {
         POD => return pod("", "").replace("metadata: {name: p}", &meta),
         Of::Kind(kind) => kind,
@@ -54,9 +56,19 @@ fn each_row_is_obeyed_taken_or_refused_by_name() {
         let (good, bad): (&[&str], Option<&str>) = match row.here {
             Here::Refused(harmless, message) => (harmless, Some(message)),
             Here::Obeyed(check) => {
-                let value = ["true", "1M", "1", "x", "container", "/", "HTTP"]
-                    .into_iter()
-                    .find(|value| check(value).is_ok());
+                let value = [
+                    "true",
+                    "1M",
+                    "1",
+                    "x",
+                    "container",
+                    "/",
+                    "HTTP",
+                    "baseline",
+                    "latest",
+                ]
+                .into_iter()
+                .find(|value| check(value).is_ok());
                 (&[value.expect("some value is one")][..].to_vec().leak()[..], None)
             }
             Here::Says => (&["x"], None),
@@ -65,7 +77,10 @@ fn each_row_is_obeyed_taken_or_refused_by_name() {
             let text = annotated(row.place, row.of, &key, value);
             assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
         }
-        if let Some(message) = bad {
+        if let (Some(message), Of::Kind(Kind::Ingress)) = (bad, row.of) {
+            // Admission refuses it, and only for the built-in classes.
+            assert_eq!(classify(&key, "other"), Support::Unsupported(message.to_owned()));
+        } else if let Some(message) = bad {
             let text = annotated(row.place, row.of, &key, "other");
             check(&text, &format!("metadata.{field}[{key}]"), message);
         }
@@ -168,5 +183,50 @@ fn a_cost_is_a_number_as_kubernetes_writes_it() {
             "metadata.annotations[controller.kubernetes.io/pod-deletion-cost]",
             "must be a whole number from -2147483648 to 2147483647",
         );
+    }
+}
+
+#[test]
+fn access_restrictions_of_common_ingress_controllers_are_unsupported() {
+    for (key, value) in [
+        ("alb.ingress.kubernetes.io/inbound-cidrs", "192.0.2.0/24"),
+        ("appgw.ingress.kubernetes.io/use-private-ip", "true"),
+        ("appprotect.f5.com/app-protect-enable", "True"),
+        ("haproxy-ingress.github.io/allowlist-source-range", "192.0.2.0/24"),
+        ("haproxy.router.openshift.io/ip_whitelist", "192.0.2.0/24"),
+        ("higress.io/auth-timeout", "5"),
+        ("ingress.cilium.io/loadbalancer-class", "internal"),
+        ("ingress.kubernetes.io/auth-type", "basic"),
+        ("ingress.kubernetes.io/whitelist-source-range", "192.0.2.0/24"),
+        ("ingress.pomerium.io/allow_public_unauthenticated_access", "false"),
+        ("k8s.apisix.apache.org/blocklist-source-range", "192.0.2.0/24"),
+        ("konghq.com/plugins", "key-auth"),
+        ("nginx.com/jwt-key", "key"),
+        ("nginx.ingress.kubernetes.io/auth-url", "https://sso.example.com"),
+        ("traefik.ingress.kubernetes.io/router.entrypoints", "internal"),
+        (
+            "traefik.ingress.kubernetes.io/router.middlewares",
+            "default-auth@kubernetescrd",
+        ),
+        ("zalando.org/skipper-filter", "basicAuth()"),
+    ] {
+        assert!(matches!(classify(key, value), Support::Unsupported(_)), "{key}");
+    }
+    for (key, value, support) in [
+        (
+            "cert-manager.io/cluster-issuer",
+            "acme",
+            Support::NeedsCertManager,
+        ),
+        ("external-dns.alpha.kubernetes.io/ttl", "60", Support::Accepted),
+        ("ingress.kubernetes.io/proxy-body-size", "0", Support::Ignored),
+        (
+            "ingress.kubernetes.io/whitelist-source-range",
+            "0.0.0.0/0",
+            Support::Accepted,
+        ),
+        ("meta.helm.sh/release-name", "shop", Support::Accepted),
+    ] {
+        assert_eq!(classify(key, value), support, "{key}");
     }
 }

@@ -1,0 +1,249 @@
+//! Rules that depend on other objects and apply to every writer: Pod Security, Ingress features and the tunnels' ports.
+//!
+//! The rules read the state after the request, so a namespace or an IngressClass in the same request counts.
+
+use model::kinds::service::LOAD_BALANCER;
+use model::pod_security::{ENFORCE, Level, Policy, SETTINGS_NAMESPACE, Standard};
+use model::{Kind, encryption, object};
+use proto::v1::object::Object as Any;
+use proto::v1::{Ingress, Namespace, Object, ObjectMeta, PodSpec, PodTemplateSpec, Service};
+use rpc::v1::{Refusal, Warning};
+use state::pod_security::EXISTING_PODS_MAX;
+use state::{State, level};
+
+use super::item::Admitted;
+use crate::api::status::{Reason, invalid, refusal};
+
+/// The UDP port of the VXLAN tunnels between nodes (RFC 7348).
+const VXLAN_PORT: u16 = 4789;
+/// Most warnings and most audit violations of one request. Each can have several KiB.
+const FINDINGS_MAX: usize = 100;
+
+/// Results of admission that do not reject the request.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Findings {
+    /// For the client.
+    pub(crate) warnings: Vec<Warning>,
+    /// Violations of the `audit` level, for the audit log.
+    pub(crate) audit_violations: Vec<String>,
+}
+
+/// Checks the items of a request and appends the reasons to reject it to `refusals`.
+pub(super) fn review(
+    before: &State,
+    after: &State,
+    admitted: &[Admitted],
+    refusals: &mut Vec<Refusal>,
+) -> Findings {
+    let mut review = Review {
+        before,
+        after,
+        refusals,
+        findings: Findings::default(),
+        pod_budget: EXISTING_PODS_MAX,
+    };
+    for one in admitted.iter().filter(|one| !one.is_status) {
+        match &one.object.object {
+            Some(Any::Pod(pod)) => review.pod(one, pod.spec.as_ref()),
+            Some(Any::Namespace(_)) => review.namespace(one),
+            Some(Any::Ingress(_)) => review.ingress(one),
+            Some(Any::Service(service)) => review.service(one, service),
+            _ => review.workload(one),
+        }
+    }
+    review.findings
+}
+
+/// The pod template of a workload.
+pub(super) fn template(object: &Object) -> Option<PodTemplateSpec> {
+    if !object::try_kind(object)?.makes_pods() {
+        return None;
+    }
+    object::pods(&mut object.clone())?.template.take()
+}
+
+struct Review<'a> {
+    before: &'a State,
+    after: &'a State,
+    refusals: &'a mut Vec<Refusal>,
+    findings: Findings,
+    /// How many existing pods may still be checked against a new level.
+    pod_budget: usize,
+}
+
+impl Review<'_> {
+    fn pod(&mut self, one: &Admitted, spec: Option<&PodSpec>) {
+        let Some(spec) = spec else { return };
+        let live = one.live.as_ref().and_then(object::of::<proto::v1::Pod>);
+        // Like `isSignificantPodUpdate`: a pod from before the label can still be relabelled, resized and finalized.
+        if live
+            .and_then(|pod| pod.spec.as_ref())
+            .is_some_and(|old| images(old).eq(images(spec)))
+        {
+            return;
+        }
+        let meta = object::meta(&one.object);
+        let policy = self.after.pod_security(&meta.namespace);
+        match policy.enforce.evaluate(Some(meta), spec) {
+            Some(violations) => {
+                let message = format!("violates {violations}");
+                self.refusals
+                    .push(refusal(one.item, "", Reason::Forbidden, message));
+            }
+            None => self.warn_and_audit(one, policy, Some(meta), spec),
+        }
+    }
+
+    /// A workload is accepted with a warning. The leader then refuses to create its pods.
+    fn workload(&mut self, one: &Admitted) {
+        if !object::kind(&one.object).makes_pods() {
+            return;
+        }
+        let policy = self.after.pod_security(&object::meta(&one.object).namespace);
+        if policy.warn.level.max(policy.audit.level) > Level::Privileged
+            && let Some(template) = template(&one.object)
+            && let Some(spec) = &template.spec
+        {
+            self.warn_and_audit(one, policy, template.metadata.as_ref(), spec);
+        }
+    }
+
+    fn warn_and_audit(&mut self, one: &Admitted, policy: Policy, meta: Option<&ObjectMeta>, spec: &PodSpec) {
+        if let Some(violations) = policy.warn.evaluate(meta, spec) {
+            self.warn(one, format!("would violate {violations}"));
+        }
+        if self.findings.audit_violations.len() < FINDINGS_MAX
+            && let Some(violations) = policy.audit.evaluate(meta, spec)
+        {
+            let subject = object::display(&one.object);
+            let message = format!("{subject} would violate {violations}");
+            self.findings.audit_violations.push(message);
+        }
+    }
+
+    fn warn(&mut self, one: &Admitted, message: String) {
+        if self.findings.warnings.len() < FINDINGS_MAX {
+            self.findings.warnings.push(Warning {
+                item: u32::try_from(one.item).unwrap_or(u32::MAX),
+                path: String::new(),
+                message,
+            });
+        }
+    }
+
+    fn namespace(&mut self, one: &Admitted) {
+        let name = &object::meta(&one.object).name;
+        let is_new_default = name == SETTINGS_NAMESPACE
+            && self.after.default_pod_security() > self.before.default_pod_security();
+        let is_tightened = is_new_default || self.tightened(name).is_some();
+        // An older controller would admit any pod.
+        if is_tightened && self.before.level() < level::POD_SECURITY {
+            let message = format!(
+                "{ENFORCE} needs schema level {}: upgrade all controllers first; `ctl cluster members` shows their levels",
+                level::POD_SECURITY
+            );
+            self.refusals
+                .push(refusal(one.item, "", Reason::Invalid, message));
+            return;
+        }
+        let affected = match is_new_default {
+            true => {
+                let all = self.after.list(Kind::Namespace, None, None);
+                all.map(|namespace| object::meta(&namespace).name.clone())
+                    .collect()
+            }
+            false => vec![name.clone()],
+        };
+        for name in affected {
+            let Some(standard) = self.tightened(&name) else {
+                continue;
+            };
+            for message in self
+                .after
+                .existing_pod_warnings(&name, standard, &mut self.pod_budget)
+            {
+                self.warn(one, message);
+            }
+        }
+    }
+
+    /// The new `enforce` standard of a namespace, if pods that met the old one can violate it.
+    fn tightened(&self, namespace: &str) -> Option<Standard> {
+        let [old, new] = [self.before, self.after].map(|state| state.pod_security(namespace).enforce);
+        let is_stricter = new.level > old.level || new.version != old.version;
+        (new.level > Level::Privileged && is_stricter).then_some(new)
+    }
+
+    fn ingress(&mut self, one: &Admitted) {
+        let mut errors = self.after.unsupported_features(&one.object);
+        // An older controller serves any annotation once the class becomes a built-in one.
+        if self.before.level() < level::INGRESS_FEATURES_BY_CLASS
+            && let Some(ingress) = object::of::<Ingress>(&one.object)
+        {
+            errors = model::kinds::ingress::support::unsupported(ingress);
+        }
+        // An Ingress that is already blocked stays writable, for example to remove a finalizer.
+        if let Some(live) = &one.live {
+            let known = self.before.unsupported_features(live);
+            errors.retain(|error| known.iter().all(|known| known != error));
+        }
+        self.refusals
+            .extend(errors.into_iter().map(|error| invalid(one.item, error)));
+    }
+
+    /// A Service on a tunnel's port would receive the pod traffic between nodes.
+    fn service(&mut self, one: &Admitted, service: &Service) {
+        let wanted = udp_ports(service);
+        if wanted.is_empty() {
+            return;
+        }
+        let live = one.live.as_ref().and_then(object::of::<Service>);
+        let held = live.map(udp_ports).unwrap_or_default();
+        let tunnels = tunnel_ports(self.after);
+        for (path, port) in wanted {
+            if tunnels.contains(&port) && held.iter().all(|(_, held)| *held != port) {
+                let message = format!(
+                    "port {port}/UDP carries the tunnels between nodes: choose another port, or use type: NodePort"
+                );
+                self.refusals
+                    .push(refusal(one.item, &path, Reason::Invalid, message));
+            }
+        }
+    }
+}
+
+fn images(spec: &PodSpec) -> impl Iterator<Item = (&str, &str)> {
+    let regular = spec.init_containers.iter().chain(&spec.containers);
+    let all = regular.chain(&spec.ephemeral_containers);
+    all.map(|container| (container.name.as_str(), container.image.as_str()))
+}
+
+/// The UDP ports at which nodes intercept traffic for a Service, each with its field.
+fn udp_ports(service: &Service) -> Vec<(String, i32)> {
+    let Some(spec) = &service.spec else {
+        return Vec::new();
+    };
+    let is_external = spec.r#type == LOAD_BALANCER || !spec.external_i_ps.is_empty();
+    let mut ports = Vec::new();
+    for (index, port) in spec
+        .ports
+        .iter()
+        .enumerate()
+        .filter(|(_, port)| port.protocol == "UDP")
+    {
+        ports.extend(is_external.then(|| (format!("spec.ports[{index}].port"), port.port)));
+        ports
+            .extend((port.node_port != 0).then(|| (format!("spec.ports[{index}].nodePort"), port.node_port)));
+    }
+    ports
+}
+
+fn tunnel_ports(state: &State) -> Vec<i32> {
+    let settings = state.get(&object::key_of(Kind::Namespace, "", encryption::NAMESPACE));
+    let meta = settings
+        .and_then(object::into::<Namespace>)
+        .and_then(|it| it.metadata);
+    let mut ports = vec![VXLAN_PORT];
+    ports.extend(encryption::ports(&meta.unwrap_or_default().annotations));
+    ports.into_iter().map(i32::from).collect()
+}

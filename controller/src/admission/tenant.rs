@@ -1,0 +1,131 @@
+//! Rules for non-administrators in a namespace that enforces `baseline` or `restricted`.
+//!
+//! Pod Security confines pods. These rules close the other ways to affect other namespaces: `externalIPs` intercept traffic for any
+//! address (CVE-2020-8554), a `system-` priority class preempts any pod, and an Ingress rule can take paths of any host.
+
+use std::cell::LazyCell;
+
+use model::object;
+use model::pod_security::Level;
+use model::validate::FieldError;
+use proto::state::v1::Transaction;
+use proto::state::v1::operation::Operation as Op;
+use proto::v1::object::Object as Any;
+use proto::v1::{Object, PodSpec, Service};
+use rpc::v1::ApplyItem;
+use state::rbac::{self, Access, Who};
+use state::{IngressHosts, State};
+use tonic::Status;
+
+use super::made_uid;
+use super::policy::template;
+use crate::api::status::{Reason, refusal, refused};
+
+/// The prefix of the priority classes that are reserved for the cluster's own pods.
+const SYSTEM_CLASSES: &str = "system-";
+
+/// Checks the objects that a transaction writes. `items` and `request` only serve to attribute a refusal to its item.
+pub(crate) fn check(
+    state: &State,
+    who: &Who,
+    transaction: &Transaction,
+    items: &[ApplyItem],
+    request: &str,
+) -> Result<(), Status> {
+    let is_administrator =
+        LazyCell::new(|| who.is_admin() || rbac::allows(state, who, &Access::everything()).is_some());
+    let hosts = LazyCell::new(|| IngressHosts::new(state));
+    let mut refusals = Vec::new();
+    for new in written(transaction) {
+        let namespace = &object::meta(new).namespace;
+        let level = state.pod_security(namespace).enforce.level;
+        if namespace.is_empty() || level == Level::Privileged || *is_administrator {
+            continue;
+        }
+        let old = state.get(&object::key(new));
+        let old = old.as_ref();
+        let error = match &new.object {
+            Some(Any::Service(service)) => external_ips(old.and_then(object::of), service),
+            Some(Any::Ingress(ingress)) => hosts.conflict(old.and_then(object::of), ingress),
+            // The priority class of a pod is immutable.
+            Some(Any::Pod(pod)) => pod
+                .spec
+                .as_ref()
+                .filter(|_| old.is_none())
+                .and_then(|spec| priority("spec", spec)),
+            _ => template_priority(old, new),
+        };
+        if let Some(FieldError { path, message }) = error {
+            let message = format!(
+                "{message} (namespace {namespace} enforces Pod Security level {})",
+                level.as_str()
+            );
+            refusals.push(refusal(
+                item_of(new, items, request),
+                &path,
+                Reason::Forbidden,
+                message,
+            ));
+        }
+    }
+    match refusals.is_empty() {
+        true => Ok(()),
+        false => Err(refused(refusals)),
+    }
+}
+
+fn written(transaction: &Transaction) -> impl Iterator<Item = &Object> {
+    let operations = transaction.operations.iter();
+    operations.filter_map(|operation| match operation.operation.as_ref()? {
+        Op::Put(put) => put.object.as_ref(),
+        Op::Apply(apply) => apply.object.as_ref(),
+        Op::Undo(undo) => undo.object.as_ref(),
+        _ => None,
+    })
+}
+
+fn item_of(written: &Object, items: &[ApplyItem], request: &str) -> usize {
+    let meta = object::meta(written);
+    let mut items = items.iter().enumerate();
+    let found = items.position(|(index, item)| {
+        let Some(given) = &item.object else { return false };
+        let own = object::meta(given);
+        let is_same = match own.name.is_empty() {
+            true => made_uid(request, index) == meta.uid,
+            false => own.name == meta.name && (own.namespace.is_empty() || own.namespace == meta.namespace),
+        };
+        is_same && object::try_kind(given) == object::try_kind(written)
+    });
+    found.unwrap_or_default()
+}
+
+/// Like Kubernetes' DenyServiceExternalIPs: addresses that an administrator assigned may stay.
+fn external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError> {
+    let assigned = old
+        .and_then(|old| old.spec.as_ref())
+        .map_or(&[][..], |spec| &spec.external_i_ps);
+    let mut addresses = new.spec.as_ref()?.external_i_ps.iter();
+    let added = addresses.find(|address| !assigned.contains(address))?;
+    Some(FieldError {
+        path: "spec.externalIPs".to_owned(),
+        message: format!("only an administrator may add the external IP {added}"),
+    })
+}
+
+/// The leader creates a workload's pods, so the writer of the template is judged. Any change of the pod spec counts: a new image or
+/// larger requests would run with the priority that an administrator granted to something else.
+fn template_priority(old: Option<&Object>, new: &Object) -> Option<FieldError> {
+    let wanted = template(new)?;
+    let path = format!("{}.spec", object::kind(new).template_path());
+    let error = priority(&path, wanted.spec.as_ref()?)?;
+    let is_unchanged = old.and_then(template).is_some_and(|old| old.spec == wanted.spec);
+    (!is_unchanged).then_some(error)
+}
+
+fn priority(path: &str, spec: &PodSpec) -> Option<FieldError> {
+    let class = &spec.priority_class_name;
+    class.starts_with(SYSTEM_CLASSES).then(|| FieldError {
+        path: format!("{path}.priorityClassName"),
+        message: format!("only an administrator may use the priority class {class}"),
+    })
+}

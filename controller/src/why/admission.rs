@@ -1,0 +1,33 @@
+//! Stored objects that admission rules keep from taking effect.
+
+use model::kinds::ingress::support;
+use proto::v1::Ingress;
+
+use super::workload::CAUSES_MAX;
+use super::{Cause, Look, Severity, cause};
+
+impl Look<'_> {
+    /// The features for which the nodes answer an Ingress's paths with 503. `None` if there are none.
+    pub(super) fn blocked_ingress(&self, ingress: &Ingress) -> Option<Vec<Cause>> {
+        let errors = support::unsupported(ingress);
+        if errors.is_empty() || !self.state.has_built_in_class(ingress) {
+            return None;
+        }
+        let subject = format!("ingress/{}", ingress.metadata.as_ref()?.name);
+        let causes = errors.into_iter().take(CAUSES_MAX).map(|error| {
+            let message = format!("its paths return 503 because of {error}");
+            cause(Severity::Error, &subject, "Unsupported", message)
+        });
+        Some(causes.collect())
+    }
+}
+
+/// Adds the next step to a workload's Pod Security error.
+pub(super) fn add_pod_security_hint(cause: &mut Cause) {
+    if cause.reason == "FailedCreate" && cause.message.contains("violates PodSecurity") {
+        cause.hint = format!(
+            "change the pod template, or ask an administrator to lower the namespace's label {}",
+            model::pod_security::ENFORCE
+        );
+    }
+}
