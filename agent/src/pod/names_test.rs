@@ -7,7 +7,7 @@ use rpc::v1::ServiceView;
 use tokio::sync::watch;
 
 use super::real_test::{Ground, delete, in_own_network, is_ready, output, pod, until};
-use crate::network::dns::Names;
+use crate::network::dns;
 use crate::objects::Services;
 
 /// Serves one Service's names on the ground's node, which nobody but the test reaches.
@@ -23,14 +23,8 @@ fn serve(ground: &Ground, resolvers: &std::path::Path) -> watch::Sender<Arc<Serv
         by_key: imbl::OrdMap::unit("Service/default/shop".to_owned(), shop.into()),
         ..Services::default()
     }));
-    let names = Names {
-        facts: ground.node.cluster.clone(),
-        services,
-        reached: watch::channel(0).0,
-        resolvers: resolvers.to_owned(),
-        sockets: Arc::default(),
-    };
-    tokio::spawn(names.run());
+    let facts = ground.node.cluster.borrow().clone().unwrap();
+    dns::serve_in_process(&facts, services, resolvers);
     sender
 }
 
