@@ -97,6 +97,25 @@ pub(crate) async fn run(
     }
 }
 
+/// Runs the DNS server as tasks of the calling test's runtime, without a separate process.
+#[cfg(test)]
+pub(crate) fn serve_in_process(
+    facts: &ClusterFacts,
+    services: watch::Receiver<Arc<Services>>,
+    resolv_conf: &Path,
+) {
+    let place = Place::of(facts).unwrap();
+    let mut supervisor = Supervisor {
+        services,
+        reached: watch::channel(0).0,
+        sockets: Arc::default(),
+    };
+    let (near, far) = tokio::net::UnixStream::pair().unwrap();
+    let mut daemon = daemon::Daemon::new(resolv_conf.to_owned());
+    tokio::spawn(async move { daemon.follow(far).await });
+    tokio::spawn(async move { supervisor.feed(Client::new(near), &place, || Ok(())).await });
+}
+
 /// The cluster's domain and address ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Place {
