@@ -5,6 +5,7 @@ mod carry_over;
 mod deadline;
 mod debug;
 mod finalize;
+mod given_status;
 mod going;
 mod ingress;
 mod part;
@@ -351,7 +352,7 @@ impl<'a> Admission<'a> {
                 SET_BY_CLUSTER,
             );
         }
-        if object::status_bytes(object) != 0 && !object::status_equal(object, live) {
+        if given_status::differs(object, live) {
             self.refuse(item, "status", Reason::Invalid, SET_BY_CLUSTER);
         }
         self.gathered(item, object, live);

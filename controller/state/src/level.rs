@@ -84,6 +84,8 @@ pub(crate) const PRESSURE: u32 = 12;
 pub(crate) const RESIZE: u32 = 12;
 /// The level of definitions with rules in CEL: older members would take objects that break them.
 const RULES: u32 = 12;
+/// The level of CRDs with Unicode classes in patterns or newer CEL functions: older members would skip those patterns and rules.
+const EXTENDED_VALIDATION: u32 = 16;
 /// The level of what a node's status says of its images.
 pub const IMAGES: u32 = 14;
 /// From this level on, `metadata.generation` rises when the deletion of an object begins.
@@ -113,6 +115,9 @@ pub fn of_encoded(command: &Command, bytes: &[u8]) -> u32 {
 pub fn of_object(object: &Object) -> u32 {
     let own = match &object.object {
         Some(Any::Ingress(ingress)) if has_patterns(ingress) => PATTERNS,
+        Some(Any::CustomResourceDefinition(definition)) if custom::has_extended_validation(definition) => {
+            EXTENDED_VALIDATION
+        }
         Some(Any::CustomResourceDefinition(definition)) if custom::has_rules(definition) => RULES,
         _ => SCHEMA_LEVEL_MIN,
     };
