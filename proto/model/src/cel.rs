@@ -19,7 +19,7 @@ mod value;
 mod cel_test;
 
 pub(crate) use evaluate::evaluate;
-pub(crate) use library::{duration, pattern};
+pub(crate) use library::{duration, is_url};
 pub use meter::Meter;
 pub(crate) use parse::parse;
 pub(crate) use tree::{Expression, Loop, Operator, Over};

@@ -223,7 +223,11 @@ fn a_rule_that_can_not_be_carried_out_is_refused_with_its_definition() {
             "base64.decode(self)",
             "the function `base64.decode` is not supported",
         ),
-        ("isIP(self)", "self.matches('(')", "is no pattern"),
+        (
+            "isIP(self)",
+            "self.matches('(')",
+            "is not a valid regular expression",
+        ),
         (share, "rule: self", "type double where bool is needed"),
         (share, "rule: self == 'a'", "no such overload: double == string"),
         (

@@ -52,6 +52,17 @@ url('/?k=1&k=a%20b').getQuery() == {'k': ['1', 'a b']} && isURL('mailto:ann') &&
 !format.dns1123Label().validate('1a').hasValue() && format.dns1035Label().validate('1a').hasValue() && !format.named('none').hasValue()
 [format.dns1123LabelPrefix(), format.dns1123SubdomainPrefix(), format.dns1035LabelPrefix()].all(f, !f.validate('a-').hasValue() && f.validate('-').hasValue())
 [format.dns1123Subdomain(), format.qualifiedName(), format.labelValue(), format.uri(), format.uuid(), format.byte(), format.date(), format.datetime()].all(f, f.validate('a b').hasValue())
+cel.bind(a, 2, cel.bind(a, a + 1, [1].map(n, n + a) == [4]) && a == 2) && cel.bind(unused, 1 / 0, true)
+['bb', 'c', 'aa'].sortBy(s, size(s)) == ['c', 'bb', 'aa'] && [].sortBy(s, s) == [] && [[[1]], 2].flatten(2) == [1, 2] && [[1]].flatten(0) == [[1]]
+{'a': 1, 'b': 2}.transformMapEntry(k, v, v > 1, {v: k}) == {2: 'b'} && ['a'].transformMapEntry(i, s, {s: i}) == {'a': 0}
+'äb'.reverse() == 'bä' && [1].includes(1) && 'ab'.includes('ab') && !'ab'.includes('a') && optional.unwrap([{}.?a, optional.of(1)]) == [1] && [{}.?a].unwrapOpt() == []
+{1: 'a'}[1.0] == 'a' && [5, 6][dyn(1.0)] == 6 && 1.0 in {1u: 0} && !(1.5 in {1: 0}) && !{1: 0}[?1.5].hasValue()
+strings.quote('\a\v\x01\u200b\'') == '"\\a\\v\x01\u200b\'"' && [string(1e6), string(1e-5), string(-1.0 / 0.0)] == ['1e+06', '1e-05', '-Inf']
+'%b %b %o %X %x %.2e %d'.format([-5, true, 8, 255, 'hi', 1234.5, 2.5]) == '-101 1 10 FF 6869 1.23e+03 2.5'
+'%f %s %s'.format([1.0 / 0.0, 1e21, {true: 0, 10: 0, 9: 0}]) == 'Infinity 1000000000000000000000 {10: 0, 9: 0, true: 0}'
+cel.bind(t, timestamp('2024-12-31T23:30:00Z'), [t.getDayOfYear(), t.getDayOfYear('Europe/Berlin'), t.getMinutes('-00:45')] == [365, 0, 45])
+type(duration('1s')) == google.protobuf.Duration && type(timestamp(0)) == google.protobuf.Timestamp && type(ip('::')) == net.IP
+'é'.matches(r'^\p{L}$') && !'é'.matches(r'\w') && '٧7'.find(r'\d') == '7'
 "#;
 
 fn outcome(text: &str, meter: &mut Meter) -> Outcome {
@@ -91,10 +102,19 @@ fn what_has_no_value_is_an_error() {
         ("[1][-1]", "no such index"),
         ("[0, 1].exists_one(n, 1 / n == 1)", "division by zero"),
         ("'abc'.substring(2, 1)", "from 2 to 1"),
-        ("'a'.matches('(' + '')", "no pattern"),
+        ("'a'.matches('(' + '')", "not a valid regular expression"),
         ("duration('1d')", "no duration"),
         ("duration('9999999999h')", "no duration"),
         ("[1, 'a'].sort()", "no such overload"),
+        ("[1, 'a'].sortBy(x, x)", "no such overload"),
+        ("[1][0.5]", "no such overload"),
+        ("{1.0: 1}", "is no key"),
+        ("{1: 1, 1u: 2}", "repeated key"),
+        ("[1, 1].transformMapEntry(i, n, {n: i})", "repeated key"),
+        ("int(-9223372036854775808.0)", "overflow"),
+        ("uint(-0.5)", "overflow"),
+        ("cel.bind(a, 1 / 0, a)", "division by zero"),
+        ("timestamp(0).getHours('Nowhere')", "no time zone"),
         ("optional.none().value()", "no value"),
     ] {
         let told = outcome(text, &mut Meter::default()).expect_err(text).to_string();
@@ -111,13 +131,11 @@ fn what_is_not_known_or_too_large_is_refused_when_it_is_read() {
             "the function `math.abs` is not supported",
         ),
         (
-            "[1].sortBy(n, n)".to_owned(),
-            "the method `sortBy` is not supported",
+            "[1].groupBy(n, n)".to_owned(),
+            "the method `groupBy` is not supported",
         ),
-        (
-            "timestamp(0).getHours('UTC')".to_owned(),
-            "`getHours` is not supported with 1",
-        ),
+        ("'a'.size(1)".to_owned(), "`size` is not supported with 1"),
+        ("cel.bind(a, a, 1)".to_owned(), "`a` is no variable"),
         ("1 +".to_owned(), "a value is expected at its end"),
         ("1 2".to_owned(), "an operator is expected at `2`"),
         ("'a".to_owned(), "a text without end"),
@@ -158,6 +176,7 @@ fn no_expression_takes_more_than_its_steps() {
         "[lists.range(1000)].all(l, l.all(a, l.all(b, l.all(c, true)))) || true".to_owned(),
         "lists.range(9223372036854775807)".to_owned(),
         "lists.range(10000).distinct()".to_owned(),
+        doubled("1", "[x, x]") + ".flatten(99)",
         doubled("'ab'", "x + x"),
         doubled("[1]", "x + x"),
         doubled("1", "[x, x]") + ".all(x, x == x)",

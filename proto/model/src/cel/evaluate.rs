@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::library::{Function, arithmetic, negative};
+use super::library::{Function, arithmetic, negative, sorted_by};
 use super::tree::{Expression, Loop, Operator, Over};
 use super::{Error, Key, Meter, Outcome, Value, unfit, wrong};
 use crate::text::shown;
@@ -12,14 +12,15 @@ use crate::text::shown;
 const DEPTH_MAX: usize = 2 * crate::read::DEPTH_MAX;
 
 struct Evaluation<'a> {
-    variables: Vec<Value>,
+    /// A variable of `cel.bind` may hold an error, which takes effect only where the variable is used.
+    variables: Vec<Outcome>,
     meter: &'a mut Meter,
 }
 
 /// The value of an expression, with those of the variables that it was read with.
 pub(crate) fn evaluate(expression: &Expression, variables: &[Value], meter: &mut Meter) -> Outcome {
     meter.begin();
-    let variables = variables.to_vec();
+    let variables = variables.iter().cloned().map(Ok).collect();
     Evaluation { variables, meter }.value(expression)
 }
 
@@ -39,10 +40,10 @@ fn decided(decides: bool, answers: impl Iterator<Item = Outcome<bool>>) -> Outco
 
 /// What is there, if it is. What is below an optional value is optional too.
 fn looked_up(of: &Value, index: &Value, is_optional: bool, meter: &mut Meter) -> Outcome {
-    let found = match (of, index.whole()) {
+    let found = match (of, index.integral()) {
         (Value::Optional(None), _) => return Ok(Value::Optional(None)),
         (Value::Optional(Some(of)), _) => return looked_up(of, index, true, meter),
-        (Value::Map(map), _) => map.entries.get(&Key::of(index, meter)?),
+        (Value::Map(map), _) => map.get(index, meter)?,
         (Value::List(list), Some(place)) => usize::try_from(place)
             .ok()
             .and_then(|place| list.items.get(place)),
@@ -52,7 +53,8 @@ fn looked_up(of: &Value, index: &Value, is_optional: bool, meter: &mut Meter) ->
         _ if is_optional => Ok(Value::optional(found.cloned())),
         (Some(found), _) => Ok(found.clone()),
         (None, Value::Text(name)) => wrong(format!("no such key: {}", shown(name))),
-        (None, _) => wrong(format!("no such index: {}", index.whole().unwrap_or_default())),
+        (None, Value::Bool(flag)) => wrong(format!("no such key: {flag}")),
+        (None, _) => wrong(format!("no such index: {}", index.number().unwrap_or_default())),
     }
 }
 
@@ -61,7 +63,7 @@ impl Evaluation<'_> {
         self.meter.steps(1)?;
         let value = match expression {
             Expression::Literal(value) => Ok(value.clone()),
-            Expression::Variable(place) => Ok(self.variables[*place].clone()),
+            Expression::Variable(place) => self.variables[*place].clone(),
             Expression::List(items) => self.list(items),
             Expression::Map(entries) => self.map(entries),
             Expression::Field {
@@ -90,6 +92,7 @@ impl Evaluation<'_> {
             }
             Expression::Call(function, arguments) => self.call(function, arguments),
             Expression::Loop(looped) => self.looped(looped),
+            Expression::Bind { value, body } => self.bind(value, body),
         };
         match value {
             Ok(value) if value.depth() > DEPTH_MAX => {
@@ -124,7 +127,7 @@ impl Evaluation<'_> {
         for (key, value, is_optional) in entries {
             let key = Key::of(&self.value(key)?, self.meter)?;
             if let Some(value) = self.entry(value, *is_optional)? {
-                map.insert(key, value);
+                insert_new(&mut map, key, value)?;
             }
         }
         Ok(Value::map(map))
@@ -161,11 +164,22 @@ impl Evaluation<'_> {
         function.call(&values, self.meter)
     }
 
+    fn bind(&mut self, value: &Expression, body: &Expression) -> Outcome {
+        let value = match self.value(value) {
+            Err(error @ (Error::Dear | Error::Spent)) => return Err(error),
+            value => value,
+        };
+        self.variables.push(value);
+        let result = self.value(body);
+        self.variables.pop();
+        result
+    }
+
     /// What the body of a loop gives for one item; none where its condition does not hold.
     fn turn(&mut self, looped: &Loop, key: Value, value: &Value) -> Outcome<Option<Value>> {
         let outside = self.variables.len();
-        self.variables.push(key);
-        self.variables.extend(looped.has_two.then(|| value.clone()));
+        self.variables.push(Ok(key));
+        self.variables.extend(looped.has_two.then(|| Ok(value.clone())));
         let counts = looped
             .condition
             .as_ref()
@@ -186,7 +200,9 @@ impl Evaluation<'_> {
             _ if is_optional => return unfit("optMap", std::slice::from_ref(&of)),
             Value::List(list) if looped.has_two => Box::new((0..).map(Value::Int).zip(&list.items)),
             Value::List(list) => Box::new(list.items.iter().map(|item| (item.clone(), item))),
-            Value::Map(map) => Box::new(map.entries.iter().map(|(key, value)| (key.value(), value))),
+            Value::Map(map) if looped.over != Over::SortBy => {
+                Box::new(map.entries.iter().map(|(key, value)| (key.value(), value)))
+            }
             _ => return wrong(format!("a {} has no items", of.of().name())),
         };
         let turns = items.filter_map(|(key, value)| {
@@ -198,6 +214,13 @@ impl Evaluation<'_> {
         }
         let turns = turns.collect::<Outcome<Vec<_>>>()?;
         gathered(looped.over, turns, self.meter)
+    }
+}
+
+fn insert_new(map: &mut BTreeMap<Key, Value>, key: Key, value: Value) -> Outcome<()> {
+    match map.insert(key, value) {
+        Some(_) => wrong("a map has a repeated key"),
+        None => Ok(()),
     }
 }
 
@@ -218,6 +241,20 @@ fn gathered(over: Over, mut turns: Vec<(Value, Value)>, meter: &mut Meter) -> Ou
                 .map(|(key, given)| Ok((Key::of(&key, meter)?, given)));
             entries.collect::<Outcome<_>>().map(Value::map)
         }
+        Over::ToEntries => {
+            let mut map = BTreeMap::new();
+            for (_, entries) in turns {
+                let Value::Map(entries) = entries else {
+                    return unfit("transformMapEntry", &[entries]);
+                };
+                for (key, value) in &entries.entries {
+                    meter.steps(1)?;
+                    insert_new(&mut map, Key::of(&key.value(), meter)?, value.clone())?;
+                }
+            }
+            Ok(Value::map(map))
+        }
+        Over::SortBy => sorted_by(turns, meter),
         Over::Optional => Ok(Value::optional(turns.pop().map(|(_, given)| given))),
         Over::FlatOptional => Ok(turns.pop().map_or(Value::Optional(None), |(_, given)| given)),
         Over::All | Over::Exists | Over::ExistsOne | Over::Filter => {
@@ -242,7 +279,7 @@ fn operate(operator: Operator, left: Value, right: Value, meter: &mut Meter) -> 
         (Operator::Greater, _) => left.compare(&right, meter)?.is_gt(),
         (Operator::AtLeast, _) => left.compare(&right, meter)?.is_ge(),
         (Operator::In, Value::List(list)) => list.has(&left, meter)?,
-        (Operator::In, Value::Map(map)) => map.entries.contains_key(&Key::of(&left, meter)?),
+        (Operator::In, Value::Map(map)) => map.get(&left, meter)?.is_some(),
         _ => return arithmetic(operator, &left, &right, meter),
     }))
 }

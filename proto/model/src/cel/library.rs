@@ -7,15 +7,17 @@ mod addresses;
 mod amounts;
 mod conversions;
 mod formats;
+mod interpolation;
 mod lists;
 mod numbers;
 mod patterns;
 mod texts;
 mod times;
 
+pub(crate) use addresses::is_url;
 pub(crate) use amounts::Version;
+pub(super) use lists::sorted_by;
 pub(super) use numbers::{arithmetic, negative};
-pub(crate) use patterns::{Pattern, pattern};
 pub(crate) use times::duration;
 
 use super::{Meter, Outcome, Type, Value};

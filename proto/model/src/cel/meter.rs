@@ -4,14 +4,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::library::{Pattern, pattern};
 use super::{Error, Outcome};
+use crate::custom::pattern::{PATTERN_BYTES_MAX, Pattern};
 
 pub(super) const RULE_STEPS_MAX: usize = 1_000_000;
 /// Kubernetes has it for each object, and one object in a request.
 pub(super) const REQUEST_STEPS_MAX: usize = 10_000_000;
 const BYTES_A_STEP: usize = 10;
-/// Patterns that are kept compiled; with one more all are forgotten.
+/// Compiling this many bytes of automaton costs one step.
+const PATTERN_BYTES_A_STEP: usize = 32;
+/// The compiled size that is charged for each byte of an invalid pattern.
+const INVALID_BYTES_A_BYTE: usize = 1 << 10;
+/// The cache of compiled patterns is emptied when it would exceed this many entries, or the memory of the largest pattern.
 const PATTERNS_MAX: usize = 32;
 
 /// What the rules of one request have cost so far.
@@ -45,19 +49,25 @@ impl Meter {
         self.steps(bytes / BYTES_A_STEP)
     }
 
-    /// A pattern, compiled.
+    /// Returns a pattern, and charges for its compilation unless it is cached.
     pub(super) fn pattern(&mut self, text: &Arc<str>) -> Outcome<Arc<Pattern>> {
         self.bytes(text.len())?;
         if let Some(known) = self.patterns.get(text) {
             return Ok(known.clone());
         }
-        let made = pattern(text);
-        self.steps(text.len() + made.as_ref().map_or(Pattern::STATES_MAX, |made| made.states))?;
-        let made = Arc::new(made.map_err(Error::Wrong)?);
-        if self.patterns.len() == PATTERNS_MAX {
+        self.steps(text.len())?;
+        let pattern = Pattern::parse(text);
+        // An invalid pattern may have been parsed almost completely.
+        let bytes = pattern
+            .as_ref()
+            .map_or(text.len() * INVALID_BYTES_A_BYTE, |pattern| pattern.bytes);
+        self.steps(bytes / PATTERN_BYTES_A_STEP)?;
+        let pattern = Arc::new(pattern.map_err(Error::Wrong)?);
+        let cached: usize = self.patterns.values().map(|pattern| pattern.bytes).sum();
+        if self.patterns.len() == PATTERNS_MAX || cached + bytes > PATTERN_BYTES_MAX {
             self.patterns.clear();
         }
-        self.patterns.insert(text.clone(), made.clone());
-        Ok(made)
+        self.patterns.insert(text.clone(), pattern.clone());
+        Ok(pattern)
     }
 }

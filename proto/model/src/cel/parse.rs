@@ -200,6 +200,8 @@ impl<'a> Parser<'a> {
             "filter" => Over::Filter,
             "map" | "transformList" => Over::ToList,
             "transformMap" => Over::ToMap,
+            "transformMapEntry" => Over::ToEntries,
+            "sortBy" => Over::SortBy,
             "optMap" => Over::Optional,
             "optFlatMap" => Over::FlatOptional,
             _ => return self.call(name, Some(Read(of, height))),
@@ -222,7 +224,7 @@ impl<'a> Parser<'a> {
             self.take(",")?;
         }
         let (mut body, mut condition) = (self.expression()?, None);
-        if matches!(over, Over::ToList | Over::ToMap) && self.takes(",") {
+        if matches!(over, Over::ToList | Over::ToMap | Over::ToEntries) && self.takes(",") {
             condition = Some(std::mem::replace(&mut body, self.expression()?));
         }
         self.take(")")?;
@@ -315,19 +317,53 @@ impl<'a> Parser<'a> {
         if let Some(place) = self.variables.iter().rposition(|known| *known == name) {
             return above(0, Expression::Variable(place));
         }
-        if let Some(of) = Type::named(name) {
+        if let Some(of) = self.type_name(name) {
             return above(0, Expression::Literal(Value::Type(of)));
         }
         if self.is_ahead(2, "(") && self.takes(".") {
             let name = format!("{name}.{}", self.word()?);
             self.take("(")?;
-            return self.call(&name, None);
+            return match name.as_str() {
+                "cel.bind" => self.bind(),
+                name => self.call(name, None),
+            };
         }
         Err(format!(
             "`{}` is no variable; there are {}",
             shown(name),
             self.variables.join(", ")
         ))
+    }
+
+    /// Reads the rest of a type's name, which has up to three parts: `int`, `net.IP`, `google.protobuf.Duration`.
+    fn type_name(&mut self, first: &str) -> Option<Type> {
+        let mut name = first.to_owned();
+        for consumed in [0, 2, 4] {
+            if let Some(of) = Type::named(&name) {
+                self.tokens.truncate(self.tokens.len() - consumed);
+                return Some(of);
+            }
+            match self.ahead(consumed + 1) {
+                Some(Token::Word(word)) if self.is_ahead(consumed, ".") => name = format!("{name}.{word}"),
+                _ => break,
+            }
+        }
+        None
+    }
+
+    /// Reads the arguments of `cel.bind`. The variable is in scope only in the last one.
+    fn bind(&mut self) -> Reading {
+        let variable = self.word()?;
+        self.take(",")?;
+        let value = self.expression()?;
+        self.take(",")?;
+        self.variables.push(variable);
+        let body = self.expression()?;
+        self.variables.pop();
+        self.take(")")?;
+        let height = value.1.max(body.1);
+        let (value, body) = (Box::new(value.0), Box::new(body.0));
+        above(height, Expression::Bind { value, body })
     }
 
     fn has(&mut self) -> Reading {

@@ -46,6 +46,11 @@ pub(crate) enum Expression {
     /// What a method is called on is the first argument.
     Call(Function, Vec<Expression>),
     Loop(Box<Loop>),
+    /// `cel.bind(name, value, body)`.
+    Bind {
+        value: Below,
+        body: Below,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,6 +131,10 @@ pub(crate) enum Over {
     ToList,
     /// `transformMap`.
     ToMap,
+    /// `transformMapEntry`.
+    ToEntries,
+    /// `sortBy`.
+    SortBy,
     /// `optMap`.
     Optional,
     /// `optFlatMap`.
@@ -144,6 +153,10 @@ impl Expression {
                 of: one,
                 index: other,
                 ..
+            }
+            | Self::Bind {
+                value: one,
+                body: other,
             }
             | Self::Binary(_, one, other) => vec![one, other],
             Self::Logic { parts, .. } | Self::Call(_, parts) => parts.iter().collect(),

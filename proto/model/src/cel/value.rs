@@ -75,12 +75,12 @@ impl Type {
             Self::Map => "map",
             Self::Optional => "optional_type",
             Self::OfTypes => "type",
-            Self::Duration => "duration",
-            Self::Timestamp => "timestamp",
+            Self::Duration => "google.protobuf.Duration",
+            Self::Timestamp => "google.protobuf.Timestamp",
             Self::Quantity => "quantity",
             Self::Url => "url",
-            Self::Ip => "ip",
-            Self::Cidr => "cidr",
+            Self::Ip => "net.IP",
+            Self::Cidr => "net.CIDR",
             Self::Version => "semver",
             Self::Format => "format",
         }
@@ -90,7 +90,21 @@ impl Type {
     pub(super) fn named(name: &str) -> Option<Self> {
         use Type::{Bool, Bytes, Double, Int, List, Map, Null, OfTypes, Optional, Text, Uint};
         let all = [
-            Null, Bool, Int, Uint, Double, Text, Bytes, List, Map, Optional, OfTypes,
+            Null,
+            Bool,
+            Int,
+            Uint,
+            Double,
+            Text,
+            Bytes,
+            List,
+            Map,
+            Optional,
+            OfTypes,
+            Self::Duration,
+            Self::Timestamp,
+            Self::Ip,
+            Self::Cidr,
         ];
         all.into_iter().find(|of| of.name() == name)
     }
@@ -163,6 +177,17 @@ pub(super) fn all(mut answers: impl Iterator<Item = Outcome<bool>>) -> Outcome<b
 pub(crate) struct Map {
     pub(crate) entries: BTreeMap<Key, Value>,
     depth: usize,
+}
+
+impl Map {
+    /// A double cannot be a key, but it finds the integer key that equals it.
+    pub(super) fn get(&self, key: &Value, meter: &mut Meter) -> Outcome<Option<&Value>> {
+        let key = match key {
+            Value::Double(_) => key.integral().map(Key::Whole),
+            _ => Some(Key::of(key, meter)?),
+        };
+        Ok(key.and_then(|key| self.entries.get(&key)))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -273,6 +298,14 @@ impl Value {
             Self::Int(whole) => Some(i128::from(*whole)),
             Self::Uint(whole) => Some(i128::from(*whole)),
             _ => None,
+        }
+    }
+
+    /// The integer that equals this number. Indexing and map lookups treat `1.0` as `1` (langdef.md, "Equality").
+    pub(super) fn integral(&self) -> Option<i128> {
+        match self {
+            Self::Double(number) => (number.fract() == 0.0).then_some(*number as i128),
+            _ => self.whole(),
         }
     }
 

@@ -1,11 +1,16 @@
-//! Formats of texts and numbers. As in Kubernetes one that is not known here asks for nothing (kube-openapi, pkg/validation/strfmt).
+//! The `format` keyword (kube-openapi, pkg/validation/strfmt). As in Kubernetes, an unknown format accepts every value.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::alphabet::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
-use crate::{name, time};
+use crate::{cel, name, time};
+
+/// Go ignores the unused bits of the last character.
+pub(super) static BASE64: GeneralPurpose =
+    GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Ends of the integers of this format.
 pub(super) fn range(format: &str) -> Option<(f64, f64)> {
@@ -16,30 +21,39 @@ pub(super) fn range(format: &str) -> Option<(f64, f64)> {
     }
 }
 
-/// What a text of this format should be, where it is not.
+/// Describes the expected value if `text` does not have the format.
 pub(crate) fn wrong(format: &str, text: &str) -> Option<&'static str> {
-    let is_hex = |length: usize| text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let (is_right, wanted) = match format {
-        "date-time" | "datetime" => (time::parse(text).is_some(), "a time such as 2026-01-31T10:00:00Z"),
+        "date-time" | "datetime" => (
+            time::parse(text).is_some() && !text.contains(' '),
+            "a time such as 2026-01-31T10:00:00Z",
+        ),
         "date" => (
             text.len() == 10 && time::parse(&format!("{text}T00:00:00Z")).is_some(),
             "a date such as 2026-01-31",
         ),
-        "duration" => (is_duration(text), "a duration such as 1h30m"),
-        "ipv4" => (text.parse::<Ipv4Addr>().is_ok(), "an address such as 192.0.2.1"),
+        "duration" => (duration(text).is_some(), "a duration such as 1h30m"),
+        "ipv4" => (
+            text.contains('.') && parse_ip(text).is_some(),
+            "an address such as 192.0.2.1",
+        ),
         "ipv6" => (text.parse::<Ipv6Addr>().is_ok(), "an address such as 2001:db8::1"),
         "cidr" => (is_cidr(text), "a range of addresses such as 192.0.2.0/24"),
-        "byte" => (STANDARD.decode(text).is_ok(), "base64"),
-        "uuid" | "uuid3" | "uuid4" | "uuid5" => {
-            (name::is_uid(&text.to_ascii_lowercase()) || is_hex(32), "a UUID")
-        }
-        "hostname" => (
-            name::dns1123_subdomain(&text.to_ascii_lowercase()).is_ok(),
-            "the name of a host",
-        ),
+        "byte" => (BASE64.decode(text).is_ok(), "base64"),
+        "uuid" => (uuid_digits(text).is_some(), "a UUID"),
+        "uuid3" => (is_uuid_of_version(text, b'3'), "a version 3 UUID"),
+        "uuid4" => (is_uuid_of_version(text, b'4'), "a version 4 UUID"),
+        "uuid5" => (is_uuid_of_version(text, b'5'), "a version 5 UUID"),
+        "hostname" => (is_hostname(text), "the name of a host"),
         "email" => (is_email(text), "an address such as ann@example.com"),
-        "uri" => (is_uri(text), "an address such as https://example.com/"),
+        "uri" => (cel::is_url(text), "an address such as https://example.com/"),
         "mac" => (is_mac(text), "an address such as 02:00:5e:10:00:01"),
+        "bsonobjectid" => (is_hex(text, 24), "24 hexadecimal digits"),
+        "hexcolor" => {
+            let digits = text.strip_prefix('#').unwrap_or(text);
+            (is_hex(digits, 3) || is_hex(digits, 6), "a color such as #ff8800")
+        }
+        "rgbcolor" => (is_rgb_color(text), "a color such as rgb(255, 136, 0)"),
         "k8s-short-name" => (name::dns1123_label(text).is_ok(), "a name such as my-app"),
         "k8s-long-name" => (
             name::dns1123_subdomain(text).is_ok(),
@@ -50,57 +64,131 @@ pub(crate) fn wrong(format: &str, text: &str) -> Option<&'static str> {
     (!is_right).then_some(wanted)
 }
 
-/// As Go reads them: numbers, each with its unit.
-fn is_duration(text: &str) -> bool {
-    let text = text.strip_prefix(['-', '+']).unwrap_or(text);
-    let mut rest = text;
-    while !rest.is_empty() {
-        let end = rest
-            .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .unwrap_or(rest.len());
-        let (number, behind) = rest.split_at(end);
-        let units = ["ns", "us", "µs", "μs", "ms", "s", "m", "h", "d", "w"];
-        let unit = units.into_iter().find(|unit| behind.starts_with(unit));
-        match (number.parse::<f64>(), unit) {
-            (Ok(_), Some(unit)) => rest = &behind[unit.len()..],
-            _ => return text == "0",
+/// Returns the nanoseconds of a Go duration, or else the sum of all terms such as `3 days` or `2w` in the text (strfmt, `ParseDuration`).
+pub(super) fn duration(text: &str) -> Option<i64> {
+    const SECOND: i64 = 1_000_000_000;
+    // Abbreviations must match exactly, names as a prefix.
+    const UNITS: [(&[&str], &str, i64); 8] = [
+        (&["ns"], "nano", 1),
+        (&["us", "µs"], "micro", 1_000),
+        (&["ms"], "milli", 1_000_000),
+        (&["s"], "sec", SECOND),
+        (&["m"], "min", 60 * SECOND),
+        (&["h", "hr"], "hour", 3_600 * SECOND),
+        (&["d"], "day", 86_400 * SECOND),
+        (&["w", "wk"], "week", 7 * 86_400 * SECOND),
+    ];
+    if let Some(nanos) = cel::duration(text) {
+        return Some(nanos);
+    }
+    let (mut rest, mut sum) = (text, None);
+    while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
+        let after = rest[start..].trim_start_matches(|c: char| c.is_ascii_digit());
+        let (number, word) = (&rest[start..rest.len() - after.len()], after.trim_ascii_start());
+        rest = word.trim_start_matches(|c: char| c.is_ascii_alphabetic() || c == 'µ');
+        let word = word[..word.len() - rest.len()].to_ascii_lowercase();
+        let unit = UNITS
+            .iter()
+            .find(|(short, name, _)| short.contains(&word.as_str()) || word.starts_with(name));
+        if let Some((_, _, nanos)) = unit {
+            sum = Some(
+                number
+                    .parse::<i64>()
+                    .ok()?
+                    .checked_mul(*nanos)?
+                    .checked_add(sum.unwrap_or(0))?,
+            );
         }
     }
-    !text.is_empty()
+    sum
+}
+
+fn is_hex(text: &str, length: usize) -> bool {
+    text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Accepts leading zeros in an IPv4 address, as `ParseIPSloppy` does.
+fn parse_ip(text: &str) -> Option<IpAddr> {
+    text.parse().ok().or_else(|| {
+        let octets = text
+            .split('.')
+            .map(|octet| octet.parse().ok().filter(|_| !octet.starts_with('+')));
+        let octets: [u8; 4] = octets.collect::<Option<Vec<u8>>>()?.try_into().ok()?;
+        Some(Ipv4Addr::from(octets).into())
+    })
+}
+
+/// Returns the 32 digits in lower case. Each hyphen is optional.
+fn uuid_digits(text: &str) -> Option<Vec<u8>> {
+    let (mut rest, mut digits) = (text, Vec::new());
+    for length in [8, 4, 4, 4, 12] {
+        if !digits.is_empty() {
+            rest = rest.strip_prefix('-').unwrap_or(rest);
+        }
+        let group;
+        (group, rest) = rest
+            .split_at_checked(length)
+            .filter(|(group, _)| is_hex(group, length))?;
+        digits.extend(group.to_ascii_lowercase().bytes());
+    }
+    rest.is_empty().then_some(digits)
+}
+
+fn is_uuid_of_version(text: &str, version: u8) -> bool {
+    uuid_digits(text)
+        .is_some_and(|digits| digits[12] == version && (version == b'3' || b"89ab".contains(&digits[16])))
+}
+
+/// Labels may contain non-ASCII letters.
+fn is_hostname(text: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.chars().all(|c| c.is_alphanumeric() || c == '-')
+    };
+    text.len() <= 255 && text.split('.').all(is_label)
+}
+
+fn is_rgb_color(text: &str) -> bool {
+    let is_byte = |part: &str| {
+        part.trim()
+            .parse::<u8>()
+            .is_ok_and(|byte| byte.to_string() == part.trim())
+    };
+    let parts = text.strip_prefix("rgb(").and_then(|rest| rest.strip_suffix(')'));
+    parts.is_some_and(|parts| parts.split(',').count() == 3 && parts.split(',').all(is_byte))
 }
 
 fn is_cidr(text: &str) -> bool {
     let Some((address, length)) = text.split_once('/') else {
         return false;
     };
-    match (address.parse::<IpAddr>(), length.parse::<u8>()) {
-        (Ok(address), Ok(length)) => length <= if address.is_ipv4() { 32 } else { 128 },
+    match (parse_ip(address), length.parse::<u8>()) {
+        (Some(address), Ok(length)) => length <= if address.is_ipv4() { 32 } else { 128 },
         _ => false,
     }
 }
 
+/// Go's `mail.ParseAddress` also accepts a display name: `Ann <ann@example.com>`.
 fn is_email(text: &str) -> bool {
+    let bracketed = text
+        .trim()
+        .strip_suffix('>')
+        .and_then(|rest| rest.rsplit_once('<'));
+    let text = bracketed.map_or(text.trim(), |(_, address)| address);
     let blank = text.contains(|c: char| c.is_whitespace() || c.is_control());
     let parts = text.rsplit_once('@');
     !blank && parts.is_some_and(|(who, host)| !who.is_empty() && !host.is_empty() && !who.contains('@'))
 }
 
-/// Go's `ParseRequestURI`: a scheme, or a path from the root.
-fn is_uri(text: &str) -> bool {
-    let blank = text.contains(|c: char| c == ' ' || c.is_control());
-    let scheme = text.split_once(':').is_some_and(|(scheme, rest)| {
-        let letters = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
-        scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.chars().all(letters)
-            && !rest.is_empty()
-    });
-    !blank && (scheme || text.starts_with('/'))
-}
-
+/// Go's `ParseMAC`: 6, 8 or 20 bytes, as `02:00:...`, `02-00-...` or `0200.5e10...`.
 fn is_mac(text: &str) -> bool {
-    let parts: Vec<&str> = text.split([':', '-']).collect();
-    let is_pair = |part: &&str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    matches!(parts.len(), 6 | 8 | 20) && parts.iter().all(is_pair)
+    [(':', 2), ('-', 2), ('.', 4)]
+        .into_iter()
+        .any(|(separator, digits)| {
+            let bytes = text.split(separator).count() * digits / 2;
+            matches!(bytes, 6 | 8 | 20) && text.split(separator).all(|group| is_hex(group, digits))
+        })
 }
 
 #[cfg(test)]
@@ -121,6 +209,21 @@ mod tests {
             ("email", "ann@example.com", "@example.com"),
             ("uri", "https://example.com/a?b", "no address"),
             ("mac", "02:00:5e:10:00:01", "02:00"),
+            ("mac", "0200.5e10.0001", "02:00-5e:10:00:01"),
+            ("date-time", "2026-01-31t10:00:00z", "2026-01-31 10:00:00Z"),
+            ("duration", "3 days", "3 months"),
+            ("ipv4", "192.0.2.001", "::1"),
+            ("byte", "YR==", "YR"),
+            (
+                "uuid4",
+                "2f9e3c1a6f0d-4c8b-9a77-0123456789ab",
+                "2f9e3c1a-6f0d-1c8b-9a77-0123456789ab",
+            ),
+            ("hostname", "bücher.example", "a..example"),
+            ("email", "Ann <ann@example.com>", "Ann ann@example.com"),
+            ("uri", "https://example.com/a b", "https://example.com:port/"),
+            ("hexcolor", "#f80", "#f800"),
+            ("rgbcolor", "rgb(255, 0,0)", "rgb(256,0,0)"),
         ] {
             assert_eq!(wrong(format, right), None, "{format} {right}");
             assert!(wrong(format, others).is_some(), "{format} {others}");

@@ -1,86 +1,161 @@
-//! Patterns of definitions are written for Go's `regexp`, which takes signs as themselves that regex-lite refuses.
+//! Regular expressions in Go's syntax (package regexp/syntax), as CRD schemas and CEL use them, matched by the `regex` crate.
 
-/// The same pattern with backslashes before those: `[\w-.]`, `[a[]`, `[&&]`, `{{`.
-pub(crate) fn from_go(mut rest: &str) -> String {
-    let mut pattern = String::new();
-    while let Some(next) = rest.chars().next() {
-        let (taken, behind) = rest.split_at(length(rest));
-        rest = behind;
-        if next == '{' && !is_count(rest) {
-            pattern.push('\\');
-        }
-        pattern.push_str(taken);
-        if next == '[' {
-            rest = class(rest, &mut pattern);
-        }
-    }
-    pattern
+mod translate;
+
+use std::sync::OnceLock;
+
+use regex::{Error, Regex, RegexBuilder};
+
+use crate::text::shown;
+
+/// The estimated memory of one compiled pattern. `\p{L}{1,256}` fits.
+pub(crate) const PATTERN_BYTES_MAX: usize = 30 << 20;
+/// The memory that every compiled pattern may use in addition to its estimate.
+const OVERHEAD_BYTES: usize = 16 << 10;
+/// The cache of the lazy DFA, per pattern and thread. A pattern that needs more is matched by a slower engine.
+const DFA_CACHE_BYTES_MAX: usize = 128 << 10;
+
+/// A valid pattern. It is compiled on first use, because objects use few of the patterns in a large CRD.
+#[derive(Debug)]
+pub(crate) struct Pattern {
+    source: String,
+    translated: String,
+    /// The number of characters that a match can be at simultaneously: `a{1000}` has a thousand.
+    pub(crate) positions: usize,
+    /// The estimated memory of the compiled pattern.
+    pub(crate) bytes: usize,
+    regex: OnceLock<Result<Regex, String>>,
 }
 
-/// Bytes of the first character of a text, or of the escape that it begins with.
-fn length(text: &str) -> usize {
-    if ["\\x{", "\\p{", "\\P{"]
-        .iter()
-        .any(|begin| text.starts_with(begin))
-    {
-        return text.find('}').map_or(text.len(), |end| end + 1);
-    }
-    let count = match text.strip_prefix('\\') {
-        Some(escape) if escape.starts_with('x') => 4,
-        Some(_) => 2,
-        None => 1,
-    };
-    text.chars().take(count).map(char::len_utf8).sum()
-}
-
-/// Whether `2}`, `2,}` or `2,5}` stands behind a brace.
-fn is_count(text: &str) -> bool {
-    let is_digit = |c: char| c.is_ascii_digit();
-    let rest = text.trim_start_matches(is_digit);
-    let end = rest
-        .strip_prefix(',')
-        .map_or(rest, |rest| rest.trim_start_matches(is_digit));
-    text.starts_with(is_digit) && end.starts_with('}')
-}
-
-/// Writes the members of a class, and gives what is left from its closing bracket on.
-fn class<'a>(mut rest: &'a str, pattern: &mut String) -> &'a str {
-    if let Some(behind) = rest.strip_prefix('^') {
-        pattern.push('^');
-        rest = behind;
-    }
-    let begin = pattern.len();
-    // A bracket that comes first is a member.
-    while !rest.is_empty() && (pattern.len() == begin || !rest.starts_with(']')) {
-        let is_letter = |c: char| c.is_ascii_lowercase() || c == '^';
-        let named = rest
-            .strip_prefix("[:")
-            .and_then(|name| name.trim_start_matches(is_letter).strip_prefix(":]"));
-        if let Some(behind) = named {
-            pattern.push_str(&rest[..rest.len() - behind.len()]);
-            rest = behind;
-            continue;
+impl Pattern {
+    /// Validates the syntax and the size of a pattern.
+    pub(crate) fn parse(source: &str) -> Result<Self, String> {
+        let (translated, size) = translate::from_go(source);
+        if size.bytes > PATTERN_BYTES_MAX {
+            return Err(too_large(source));
         }
-        let is_several = ["\\d", "\\D", "\\s", "\\S", "\\w", "\\W"]
-            .iter()
-            .any(|it| rest.starts_with(it));
-        rest = member(rest, pattern);
-        let end = rest
-            .strip_prefix('-')
-            .filter(|end| !is_several && !end.is_empty() && !end.starts_with(']'));
-        if let Some(end) = end {
-            pattern.push('-');
-            rest = member(end, pattern);
+        // With a size limit of 0 the crate parses the pattern and stops before it builds the automaton.
+        if let Err(Error::Syntax(report)) = RegexBuilder::new(&translated).size_limit(0).build() {
+            // The other lines of the report quote the translated pattern.
+            let cause = report
+                .lines()
+                .last()
+                .unwrap_or_default()
+                .trim_start_matches("error: ");
+            return Err(format!(
+                "`{}` is not a valid regular expression: {cause}",
+                shown(source)
+            ));
         }
+        Ok(Self {
+            source: source.to_owned(),
+            translated,
+            positions: size.positions,
+            bytes: size.bytes,
+            regex: OnceLock::new(),
+        })
     }
-    rest
+
+    /// The pattern as its author wrote it.
+    pub(crate) fn as_str(&self) -> &str {
+        &self.source
+    }
+
+    /// Compiles the pattern. Fails only if the automaton is far larger than its estimate.
+    pub(crate) fn regex(&self) -> Result<&Regex, String> {
+        let regex = self.regex.get_or_init(|| {
+            RegexBuilder::new(&self.translated)
+                .size_limit(2 * self.bytes + OVERHEAD_BYTES)
+                .dfa_size_limit(DFA_CACHE_BYTES_MAX)
+                .build()
+                .map_err(|_| too_large(&self.source))
+        });
+        regex.as_ref().map_err(String::clone)
+    }
 }
 
-fn member<'a>(text: &'a str, pattern: &mut String) -> &'a str {
-    let (member, rest) = text.split_at(length(text));
-    if matches!(member, "[" | "]" | "-" | "&" | "~") {
-        pattern.push('\\');
+fn too_large(source: &str) -> String {
+    format!(
+        "the regular expression `{}` is too large to compile; replace large repetition counts with a length limit",
+        shown(source)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn is_match(pattern: &str, text: &str) -> bool {
+        Pattern::parse(pattern).unwrap().regex().unwrap().is_match(text)
     }
-    pattern.push_str(member);
-    rest
+
+    #[test]
+    fn patterns_match_as_in_go() {
+        for (pattern, matching, other) in [
+            // Perl classes and word boundaries are ASCII only.
+            (r"^\d$", "7", "٧"),
+            (r"^\D$", "٧", "7"),
+            (r"^\w$", "_", "é"),
+            (r"^[^\W]$", "a", "é"),
+            (r"^\s$", "\t", "\u{a0}"),
+            (r"^\S$", "\u{b}", " "),
+            (r"\bx", "éx", "ax"),
+            (r"\Bx", "ax", "éx"),
+            // Unicode classes and case folding.
+            (r"^\p{L}\pN$", "é٧", "1a"),
+            (r"^[\p{L}-\d]+$", "é-1", "."),
+            (r"^\p{^Greek}\P{^Greek}$", "aα", "αa"),
+            (r"(?i)^é$", "É", "e"),
+            // Literals in Go that are operators or errors in the crate.
+            (r"^\<a\>$", "<a>", "a"),
+            (r"^[\w-.]+$", "a-.", ","),
+            (r"^[[a&&~~]+$", "[&~", "b"),
+            (r"^[]a]$", "]", "b"),
+            (r"^[+--]$", ",", "."),
+            (r"^{{a}}x{,2}y{01}$", "{{a}}x{,2}y{01}", "{{a}}xy"),
+            (r"^\Qa.b\E+\Q*", "a.bb*", "axb*"),
+            (r"^\101\0\x41\x{41}\_$", "A\0AA_", "A"),
+            (r"^(?P<1st>a)(?<b>b)(?P<b>c)$", "abc", "ab"),
+            (r"^[^\x{D800}-\x{DFFF}a]$", "b", "a"),
+            (r"^[[:alpha:][:^ascii:]]$", "é", "1"),
+        ] {
+            assert!(is_match(pattern, matching), "{pattern} {matching}");
+            assert!(!is_match(pattern, other), "{pattern} {other}");
+        }
+    }
+
+    #[test]
+    fn invalid_and_oversized_patterns_are_refused() {
+        for pattern in [
+            "(",
+            "a)",
+            "[a",
+            "(?=a)",
+            r"(a)\1",
+            r"\p{Nothing}",
+            "[b-a]",
+            "\\",
+            "*",
+        ] {
+            let error = Pattern::parse(pattern).unwrap_err();
+            assert!(error.contains("not a valid regular expression"), "{error}");
+        }
+        assert!(Pattern::parse(r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,256}$").is_ok());
+        for pattern in [r"\pL{1000}", "((a{1000}){1000}){1000}", &r"\pL{0}".repeat(1000)] {
+            assert!(Pattern::parse(pattern).unwrap_err().contains("too large"));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_valid_pattern_compiles_within_its_estimate(
+            source in r"([-\[\]()^$|*+?.\\{}:<>,0-9aäQEPpxwSb]|\{2,9\}|\(\?i\)|\[\^a\]){0,10}"
+        ) {
+            if let Ok(pattern) = Pattern::parse(&source) {
+                prop_assert!(pattern.regex().is_ok());
+            }
+        }
+    }
 }

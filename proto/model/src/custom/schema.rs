@@ -1,14 +1,17 @@
 //! Structural schemas: OpenAPI 3 with Kubernetes' extensions (apiextensions-apiserver, pkg/apiserver/schema).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use regex::Regex;
 use serde_json::{Map, Value};
 
-use super::pattern::from_go;
+use super::pattern::Pattern;
 use super::rule::{self, Rule, Site};
 use crate::read::REFUSALS_MAX;
 use crate::validate::FieldError;
+
+/// The estimated memory of all distinct patterns of one schema, once compiled.
+const PATTERNS_BYTES_MAX: usize = 128 << 20;
 
 /// What a value may be.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +65,7 @@ impl List {
     pub(super) fn key(&self, item: &Value) -> Option<String> {
         match self {
             Self::Atomic => None,
-            Self::Set => Some(item.to_string()),
+            Self::Set => Some(super::json(item.clone()).text),
             Self::Map(keys) => Some(keys.iter().map(|name| item[name].to_string() + "\0").collect()),
         }
     }
@@ -72,7 +75,7 @@ impl List {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Limits {
     pub(super) format: String,
-    pub(super) pattern: Option<Regex>,
+    pub(super) pattern: Option<Arc<Pattern>>,
     /// The only values; none: any.
     pub(super) values: Vec<Value>,
     pub(super) minimum: Option<(f64, bool)>,
@@ -112,6 +115,9 @@ struct Reader {
     /// Where the schema of the whole object stands.
     root: String,
     errors: Vec<FieldError>,
+    /// Generated schemas repeat the same pattern hundreds of times.
+    patterns: BTreeMap<String, Arc<Pattern>>,
+    patterns_bytes: usize,
 }
 
 /// Where a schema stands.
@@ -135,7 +141,7 @@ impl Schema {
     pub(super) const fn unknown() -> Self {
         Self {
             of: None,
-            nullable: false,
+            nullable: true,
             preserves: true,
             int_or_string: false,
             embedded: false,
@@ -156,16 +162,13 @@ impl Schema {
         self.is_ruled
     }
 
-    /// Whether anything is possible, null too.
-    pub(super) fn is_open(&self) -> bool {
-        self.of.is_none() && self.preserves
-    }
-
     /// A schema, and what is wrong with it. `path`: where it stands.
     pub fn read(value: &Value, path: &str) -> (Self, Vec<FieldError>) {
         let mut reader = Reader {
             root: path.to_owned(),
             errors: Vec::new(),
+            patterns: BTreeMap::new(),
+            patterns_bytes: 0,
         };
         let schema = reader.schema(value, path, Place::Whole);
         if schema.of != Some(Type::Object) {
@@ -223,6 +226,11 @@ impl Reader {
         }
         self.list(said, path, &mut schema);
         self.agree(&schema, path, place);
+        // `additionalProperties: true` is valid beside `properties`.
+        let has_value_schema = said.get("additionalProperties").is_some_and(Value::is_object);
+        if has_value_schema && !schema.properties.is_empty() && place != Place::Condition {
+            self.refuse(path, "additionalProperties", "excludes properties");
+        }
         schema.limits = has_limits.then(|| Box::new(limits));
         schema.rules = self.rules(&value[rule::FIELD], path, &schema, place);
         let mut below = schema
@@ -331,10 +339,13 @@ impl Reader {
         }
         match name {
             "format" => limits.format = self.text(name, value, path),
-            "pattern" => match Regex::new(&from_go(&self.text(name, value, path))) {
-                Ok(pattern) => limits.pattern = Some(pattern),
-                Err(cause) => self.refuse(path, name, format!("is no pattern that is known here: {cause}")),
-            },
+            "pattern" => {
+                let source = self.text(name, value, path);
+                match self.pattern(source) {
+                    Ok(pattern) => limits.pattern = Some(pattern),
+                    Err(cause) => self.refuse(path, name, cause),
+                }
+            }
             "enum" => match value {
                 Value::Array(values) => limits.values.clone_from(values),
                 _ => self.refuse(path, name, "must be a list"),
@@ -359,6 +370,24 @@ impl Reader {
                 self.refuse(path, name, known.map_or("unknown field", |(_, message)| message));
             }
         }
+    }
+
+    fn pattern(&mut self, source: String) -> Result<Arc<Pattern>, String> {
+        if let Some(pattern) = self.patterns.get(&source) {
+            return Ok(pattern.clone());
+        }
+        if self.patterns_bytes <= PATTERNS_BYTES_MAX {
+            let pattern = Arc::new(Pattern::parse(&source)?);
+            self.patterns_bytes += pattern.bytes;
+            if self.patterns_bytes <= PATTERNS_BYTES_MAX {
+                self.patterns.insert(source, pattern.clone());
+                return Ok(pattern);
+            }
+        }
+        Err(format!(
+            "the patterns of this schema need more than {} MiB when compiled; replace large repetition counts with maxLength",
+            PATTERNS_BYTES_MAX >> 20
+        ))
     }
 
     /// What is said of lists and mappings stands in several fields.
@@ -405,9 +434,6 @@ impl Reader {
         }
         if schema.of == Some(Type::Array) && schema.items.is_none() {
             self.refuse(path, "items", "is required");
-        }
-        if !schema.properties.is_empty() && schema.others.is_some() {
-            self.refuse(path, "additionalProperties", "excludes properties");
         }
         if schema.embedded && schema.of != Some(Type::Object) {
             self.refuse(path, "type", "must be object where a whole object stands");

@@ -63,8 +63,8 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
             };
             Bool(others >= *bits && masked(other, *bits) == masked(*own, *bits))
         }
-        ("isURL", [Text(text)]) => Bool(Url::parse(text).is_some()),
-        ("url", [Text(text)]) if Url::parse(text).is_some() => Value::Url(text.clone()),
+        ("isURL", [Text(text)]) => Bool(is_url(text)),
+        ("url", [Text(text)]) if is_url(text) => Value::Url(text.clone()),
         ("url", [Text(text)]) => return is_no("URL", text),
         (_, [Value::Url(text)]) => match (name, Url::parse(text)) {
             ("getScheme", Some(url)) => Value::text(&url.scheme.to_ascii_lowercase()),
@@ -77,6 +77,11 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
         },
         _ => return unfit(name, arguments),
     })
+}
+
+/// Whether Go's `ParseRequestURI` accepts the text.
+pub(crate) fn is_url(text: &str) -> bool {
+    Url::parse(text).is_some()
 }
 
 /// As Kubernetes reads them: no zone, no zeros before a number, no address of version 4 in one of version 6.

@@ -1,5 +1,6 @@
 //! Conversions, sizes, and optional values.
 
+use super::interpolation::with_signed_exponent;
 use super::numbers::fitted;
 use super::{Listed, is_no, times};
 use crate::cel::Value::{Bool, Bytes, Double, Int, List, Map, Optional, Text, Timestamp, Uint};
@@ -17,10 +18,11 @@ pub(super) const LISTED: Listed = &[
         Some(Type::Optional),
         "optional.of/1 optional.ofNonZeroValue/1 optional.none/0 .or/1",
     ),
+    (Some(Type::List), "optional.unwrap/1 .unwrapOpt/0"),
     (None, "dyn/1 .value/0 .orValue/1"),
 ];
 
-pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Outcome {
+pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -> Outcome {
     Ok(match (name, arguments) {
         ("size", [Text(text)]) => Value::count(text.chars().count()),
         ("size", [Bytes(bytes)]) => Value::count(bytes.len()),
@@ -28,6 +30,9 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
         ("size", [Map(map)]) => Value::count(map.entries.len()),
         ("int", [Timestamp(nanos)]) => Int(fitted(nanos.div_euclid(times::SECOND))?),
         ("int", [Value::Duration(nanos)]) => Int(*nanos),
+        // The bounds are exclusive, because larger numbers round to them (langdef.md, "Numeric Values").
+        ("int", [Double(number)]) if *number <= i64::MIN as f64 => return wrong("integer overflow"),
+        ("uint", [Double(number)]) if *number < 0.0 => return wrong("integer overflow"),
         ("int", [value]) => Int(fitted(whole(name, value)?)?),
         ("uint", [value]) => Uint(fitted(whole(name, value)?)?),
         ("double", [Text(text)]) => Double(text.parse().or_else(|_| is_no("number", text))?),
@@ -46,6 +51,14 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
         ("optional.of", [value]) => Value::optional(Some(value.clone())),
         ("optional.ofNonZeroValue", [value]) => Value::optional((!is_zero(value)).then(|| value.clone())),
         ("optional.none", []) => Optional(None),
+        ("optional.unwrap" | "unwrapOpt", [List(list)]) => {
+            meter.steps(list.items.len())?;
+            let values = list.items.iter().filter_map(|item| match item {
+                Optional(value) => value.as_deref().cloned().map(Ok),
+                other => Some(unfit(name, std::slice::from_ref(other))),
+            });
+            Value::list(values.collect::<Outcome<_>>()?)
+        }
         ("hasValue", [Optional(value)]) => Bool(value.is_some()),
         ("value", [Optional(Some(value))]) => Value::clone(value),
         ("value", [Optional(None)]) => return wrong("optional.none() has no value"),
@@ -84,8 +97,13 @@ pub(super) fn written(value: &Value) -> Outcome<String> {
         Bool(flag) => flag.to_string(),
         Int(whole) => whole.to_string(),
         Uint(whole) => whole.to_string(),
-        Double(number) if *number == 0.0 || (1e-4..1e21).contains(&number.abs()) => number.to_string(),
-        Double(number) => format!("{number:e}"),
+        // Go's `%g`.
+        Double(f64::INFINITY) => "+Inf".to_owned(),
+        Double(f64::NEG_INFINITY) => "-Inf".to_owned(),
+        Double(number) if *number == 0.0 || number.is_nan() || (1e-4..1e6).contains(&number.abs()) => {
+            number.to_string()
+        }
+        Double(number) => with_signed_exponent(&format!("{number:e}")),
         Value::Duration(nanos) => format!("{}s", *nanos as f64 / 1e9),
         Timestamp(nanos) => times::written(*nanos),
         Value::Ip(address) => address.to_string(),

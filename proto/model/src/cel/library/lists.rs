@@ -11,14 +11,14 @@ use crate::cel::{List, Meter, Operator, Outcome, Type, Value, unfit, wrong};
 pub(super) const LISTED: Listed = &[
     (
         Some(Type::Bool),
-        ".isSorted/0 sets.contains/2 sets.equivalent/2 sets.intersects/2",
+        ".includes/1 .isSorted/0 sets.contains/2 sets.equivalent/2 sets.intersects/2",
     ),
     (
         Some(Type::List),
-        ".distinct/0 .flatten/0 .reverse/0 .slice/2 .sort/0 lists.range/1",
+        ".distinct/0 .flatten/01 .slice/2 .sort/0 lists.range/1",
     ),
     (Some(Type::Optional), ".first/0 .last/0"),
-    (None, ".sum/0 .min/0 .max/0"),
+    (None, ".reverse/0 .sum/0 .min/0 .max/0"),
 ];
 
 pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -> Outcome {
@@ -28,6 +28,8 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
             return Ok(Value::list((0..*count).map(Int).collect()));
         }
         (_, [Value::List(list), others @ ..]) => (list, others),
+        ("reverse", [Value::Text(text)]) => return Ok(Value::text(&text.chars().rev().collect::<String>())),
+        ("includes", [value, wanted]) => return value.equals(wanted, meter).map(Bool),
         _ => return unfit(name, arguments),
     };
     let items = &list.items;
@@ -40,6 +42,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
         ("sets.intersects", [Value::List(other)]) => {
             Bool(!all(items.iter().map(|item| Ok(!other.has(item, meter)?)))?)
         }
+        ("includes", [wanted]) => Bool(list.has(wanted, meter)?),
         ("isSorted", []) => Bool(all(items
             .windows(2)
             .map(|two| Ok(two[0].compare(&two[1], meter)?.is_le())))?),
@@ -65,19 +68,13 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
             }
         }
         ("distinct", []) => Value::list(with_new(Vec::new(), items, meter)?),
-        ("flatten", []) => {
-            let mut flat = Vec::new();
-            for item in items {
-                let inner = match item {
-                    Value::List(inner) => inner.items.as_slice(),
-                    other => std::slice::from_ref(other),
-                };
-                meter.steps(inner.len())?;
-                flat.extend_from_slice(inner);
-            }
-            Value::list(flat)
-        }
-        ("sort", []) => sorted(items, meter)?,
+        ("flatten", []) => flattened(items, 1, meter)?,
+        ("flatten", [Int(depth @ 0..)]) => flattened(items, *depth, meter)?,
+        ("flatten", [Int(_)]) => return wrong("the depth of flatten() must not be negative"),
+        ("sort", []) => sorted_by(
+            items.iter().map(|item| (item.clone(), item.clone())).collect(),
+            meter,
+        )?,
         _ => return unfit(name, arguments),
     })
 }
@@ -107,19 +104,35 @@ fn outermost(items: &[Value], side: Ordering, meter: &mut Meter) -> Outcome {
     Ok(best.clone())
 }
 
-fn sorted(items: &[Value], meter: &mut Meter) -> Outcome {
-    let rounds = items.len().max(1).ilog2() as usize;
-    for item in items {
-        // Only among those of one type is the order total.
-        if item.of() != items[0].of() || item.order(item).is_none() {
-            return unfit("sort", &[items[0].clone(), item.clone()]);
+fn flattened(items: &[Value], depth: i64, meter: &mut Meter) -> Outcome {
+    fn append(flat: &mut Vec<Value>, items: &[Value], depth: i64, meter: &mut Meter) -> Outcome<()> {
+        meter.steps(items.len())?;
+        for item in items {
+            match item {
+                Value::List(inner) if depth > 0 => append(flat, &inner.items, depth - 1, meter)?,
+                other => flat.push(other.clone()),
+            }
+        }
+        Ok(())
+    }
+    let mut flat = Vec::new();
+    append(&mut flat, items, depth, meter)?;
+    Ok(Value::list(flat))
+}
+
+/// Takes pairs of an item and its sort key. Returns the items in the order of their keys; the sort is stable.
+pub(in crate::cel) fn sorted_by(mut pairs: Vec<(Value, Value)>, meter: &mut Meter) -> Outcome {
+    let rounds = pairs.len().max(1).ilog2() as usize;
+    for (_, key) in &pairs {
+        // The order is total only among keys of one type.
+        if key.of() != pairs[0].1.of() || key.order(key).is_none() {
+            return unfit("sort", &[pairs[0].1.clone(), key.clone()]);
         }
         meter.steps(rounds)?;
-        meter.bytes(rounds * item.bytes())?;
+        meter.bytes(rounds * key.bytes())?;
     }
-    let mut items = items.to_vec();
-    items.sort_by(|one, other| one.order(other).unwrap_or(Ordering::Equal));
-    Ok(Value::list(items))
+    pairs.sort_by(|one, other| one.1.order(&other.1).unwrap_or(Ordering::Equal));
+    Ok(Value::list(pairs.into_iter().map(|(item, _)| item).collect()))
 }
 
 fn with_new(mut items: Vec<Value>, more: &[Value], meter: &mut Meter) -> Outcome<Vec<Value>> {

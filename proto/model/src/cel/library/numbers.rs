@@ -27,6 +27,7 @@ pub(in crate::cel) fn arithmetic(
     meter.bytes(left.bytes() + right.bytes())?;
     match (operator, left, right) {
         (In, ..) => unfit("in", &[left.clone(), right.clone()]),
+        (Operator::Remainder, Int(i64::MIN), Int(-1)) => wrong("integer overflow"),
         (_, Int(left), Int(right)) => fitted(whole(operator, *left, *right)?).map(Int),
         (_, Uint(left), Uint(right)) => fitted(whole(operator, *left, *right)?).map(Uint),
         (Add, Double(left), Double(right)) => Ok(Double(left + right)),

@@ -1,12 +1,9 @@
 //! Regular expressions.
 
-use regex::{Regex, RegexBuilder};
-
 use super::Listed;
 use crate::cel::Value::{Bool, Int, Text};
-use crate::cel::{Meter, Outcome, Type, Value, unfit};
-use crate::custom::pattern::from_go;
-use crate::text::shown;
+use crate::cel::{Error, Meter, Outcome, Type, Value, unfit};
+use crate::custom::pattern::Pattern;
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Bool), "matches/2 .matches/1"),
@@ -14,48 +11,10 @@ pub(super) const LISTED: Listed = &[
     (Some(Type::List), ".findAll/12"),
 ];
 
-/// About what regex-lite takes for a state.
-const STATE_BYTES: usize = 32;
-/// A search is in all states at each byte at worst; so many of those are a step, as in Kubernetes.
+/// In the worst case a search visits every position of the pattern at every byte. This many visits cost one step, as in Kubernetes.
 const VISITS_A_STEP: usize = 40;
-
-#[derive(Debug)]
-pub(crate) struct Pattern {
-    regex: Regex,
-    /// At most so many: `a{1000}` is short and has a thousand.
-    pub(in crate::cel) states: usize,
-}
-
-impl Pattern {
-    pub(in crate::cel) const STATES_MAX: usize = 1 << 15;
-
-    fn pay(&self, text: &str, meter: &mut Meter) -> Outcome<()> {
-        meter.steps((text.len() + 1).saturating_mul(self.states) / VISITS_A_STEP)
-    }
-}
-
-/// Compiles a pattern, in as little room as it fits into: that is all that the library tells of its size.
-pub(crate) fn pattern(text: &str) -> Result<Pattern, String> {
-    let written = from_go(text);
-    let mut states = (text.len() / 2)
-        .next_power_of_two()
-        .clamp(16, Pattern::STATES_MAX);
-    loop {
-        match RegexBuilder::new(&written)
-            .size_limit(states * STATE_BYTES)
-            .build()
-        {
-            Ok(regex) => return Ok(Pattern { regex, states }),
-            Err(_) if states < Pattern::STATES_MAX => states *= 2,
-            Err(cause) => {
-                return Err(format!(
-                    "`{}` is no pattern that is known here: {cause}",
-                    shown(text)
-                ));
-            }
-        }
-    }
-}
+/// Covers the operators of a short pattern, which have no position.
+const POSITIONS_MIN: usize = 16;
 
 pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -> Outcome {
     let (text, pattern, most) = match arguments {
@@ -67,17 +26,22 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
         ),
         _ => return unfit(name, arguments),
     };
-    pattern.pay(text, meter)?;
+    charge_search(&pattern, text, meter)?;
+    let regex = pattern.regex().map_err(Error::Wrong)?;
     Ok(match name {
-        "matches" => Bool(pattern.regex.is_match(text)),
-        "find" => Value::text(pattern.regex.find(text).map_or("", |found| found.as_str())),
+        "matches" => Bool(regex.is_match(text)),
+        "find" => Value::text(regex.find(text).map_or("", |found| found.as_str())),
         _ => {
-            let all = pattern.regex.find_iter(text).take(most).map(|found| {
-                // Each search may go on to the end before it knows what it has found.
-                pattern.pay(&text[found.end()..], meter)?;
+            let all = regex.find_iter(text).take(most).map(|found| {
+                // Each search may read to the end of the text before it settles on a match.
+                charge_search(&pattern, &text[found.end()..], meter)?;
                 meter.steps(1).map(|()| Value::text(found.as_str()))
             });
             Value::list(all.collect::<Outcome<_>>()?)
         }
     })
+}
+
+fn charge_search(pattern: &Pattern, text: &str, meter: &mut Meter) -> Outcome<()> {
+    meter.steps((text.len() + 1).saturating_mul(pattern.positions.max(POSITIONS_MIN)) / VISITS_A_STEP)
 }

@@ -1,8 +1,8 @@
 //! Texts (cel-go, ext/README.md, "Strings"). Places count characters.
 
-use super::conversions::written;
+use super::interpolation::{format, quote};
 use super::{Listed, found, lists, place};
-use crate::cel::Value::{Bool, Double, Int, List, Map, Text};
+use crate::cel::Value::{Bool, Int, List, Text};
 use crate::cel::{Meter, Outcome, Type, Value, unfit, wrong};
 
 pub(super) const LISTED: Listed = &[
@@ -15,9 +15,6 @@ pub(super) const LISTED: Listed = &[
     (Some(Type::Text), ".replace/23 .join/01 .format/1 strings.quote/1"),
     (Some(Type::List), ".split/12"),
 ];
-
-/// Digits behind the point that `format` writes.
-const PRECISION_MAX: usize = 100;
 
 pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -> Outcome {
     let most = |count: &i64| usize::try_from(*count).unwrap_or(usize::MAX);
@@ -49,10 +46,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
         ("lowerAscii", [Text(text)]) => Value::text(&text.to_ascii_lowercase()),
         ("upperAscii", [Text(text)]) => Value::text(&text.to_ascii_uppercase()),
         ("trim", [Text(text)]) => Value::text(text.trim()),
-        ("strings.quote", [Text(text)]) => {
-            meter.steps(text.len())?; // an escape has up to ten bytes
-            Value::text(&format!("{text:?}"))
-        }
+        ("strings.quote", [Text(text)]) => quote(text),
         ("replace", [Text(text), Text(old), Text(new)]) => replace(text, old, new, usize::MAX, meter)?,
         ("replace", [Text(text), Text(old), Text(new), Int(count)]) => {
             replace(text, old, new, most(count), meter)?
@@ -111,61 +105,4 @@ fn join(items: &[Value], between: &str, meter: &mut Meter) -> Outcome {
         other => unfit("join", std::slice::from_ref(other)),
     });
     Ok(Value::text(&texts.collect::<Outcome<Vec<_>>>()?.join(between)))
-}
-
-fn format(mut rest: &str, values: &[Value], meter: &mut Meter) -> Outcome {
-    let (mut text, mut values) = (String::new(), values.iter());
-    while let Some((before, clause)) = rest.split_once('%') {
-        text.push_str(before);
-        let behind = clause.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
-        let precision = match &clause[..clause.len() - behind.len()] {
-            "" => Some(6),
-            digits => digits.strip_prefix('.').and_then(|digits| digits.parse().ok()),
-        };
-        let precision = precision.filter(|precision| *precision <= PRECISION_MAX);
-        let (Some(verb), Some(precision)) = (behind.chars().next(), precision) else {
-            return wrong("format() has a clause that is none");
-        };
-        rest = &behind[verb.len_utf8()..];
-        if verb == '%' {
-            text.push('%');
-            continue;
-        }
-        let Some(value) = values.next() else {
-            return wrong("format() has more clauses than values");
-        };
-        let part = match (verb, value, value.whole()) {
-            ('s', ..) => shown(value, meter)?,
-            ('d', _, Some(whole)) => whole.to_string(),
-            ('x', _, Some(whole)) => format!("{}{:x}", if whole < 0 { "-" } else { "" }, whole.abs()),
-            ('f', Double(number), _) => format!("{number:.precision$}"),
-            ('f', _, Some(whole)) => format!("{:.precision$}", whole as f64),
-            _ => return unfit(&format!("%{verb}"), std::slice::from_ref(value)),
-        };
-        meter.steps(1)?;
-        meter.bytes(part.len())?;
-        text.push_str(&part);
-    }
-    Ok(Value::text(&(text + rest)))
-}
-
-/// As `%s` writes it.
-fn shown(value: &Value, meter: &mut Meter) -> Outcome<String> {
-    let text = match value {
-        List(list) => {
-            let items = list.items.iter().map(|item| shown(item, meter));
-            format!("[{}]", items.collect::<Outcome<Vec<_>>>()?.join(", "))
-        }
-        Map(map) => {
-            let entries = map.entries.iter();
-            let entries =
-                entries.map(|(key, value)| Ok(shown(&key.value(), meter)? + ": " + &shown(value, meter)?));
-            format!("{{{}}}", entries.collect::<Outcome<Vec<_>>>()?.join(", "))
-        }
-        Value::Null => "null".to_owned(),
-        Value::Type(of) => of.name().to_owned(),
-        value => written(value)?,
-    };
-    meter.steps(1)?;
-    meter.bytes(text.len()).map(|()| text)
 }

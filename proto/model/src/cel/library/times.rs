@@ -1,20 +1,20 @@
-//! Durations and times; all times are told in UTC.
+//! Durations and timestamps. The parts of a timestamp are in UTC unless the call names a time zone.
 
 use super::{Listed, is_no};
 use crate::cel::Value::{Duration, Int, Text, Timestamp};
 use crate::cel::{Meter, Outcome, Type, Value, unfit, wrong};
-use crate::time;
+use crate::{schedule, time};
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Duration), "duration/1"),
     (Some(Type::Timestamp), "timestamp/1"),
     (
         Some(Type::Int),
-        ".getHours/0 .getMinutes/0 .getSeconds/0 .getMilliseconds/0",
+        ".getHours/01 .getMinutes/01 .getSeconds/01 .getMilliseconds/01",
     ),
     (
         Some(Type::Int),
-        ".getFullYear/0 .getMonth/0 .getDate/0 .getDayOfMonth/0 .getDayOfWeek/0",
+        ".getFullYear/01 .getMonth/01 .getDate/01 .getDayOfMonth/01 .getDayOfWeek/01 .getDayOfYear/01",
     ),
 ];
 
@@ -22,7 +22,7 @@ pub(super) const LISTED: Listed = &[
 pub(super) const SECOND: i128 = 1_000_000_000;
 /// Seconds of the years 1 to 9999.
 const YEARS: std::ops::Range<i128> = -62_135_596_800..253_402_300_800;
-const UNITS: [(&str, i128); 10] = [
+const UNITS: [(&str, i128); 8] = [
     ("ns", 1),
     ("us", 1_000),
     ("µs", 1_000),
@@ -31,15 +31,12 @@ const UNITS: [(&str, i128); 10] = [
     ("s", SECOND),
     ("m", 60 * SECOND),
     ("h", 3_600 * SECOND),
-    ("d", 86_400 * SECOND),
-    ("w", 7 * 86_400 * SECOND),
 ];
 
 pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Outcome {
     match (name, arguments) {
         ("duration", [value @ Duration(_)]) | ("timestamp", [value @ Timestamp(_)]) => Ok(value.clone()),
-        // Days and weeks are of schemas' durations alone.
-        ("duration", [Text(text)]) => match duration(text).filter(|_| !text.contains(['d', 'w'])) {
+        ("duration", [Text(text)]) => match duration(text) {
             Some(nanos) => Ok(Duration(nanos)),
             None => is_no("duration", text),
         },
@@ -51,11 +48,36 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
         ("getHours", [Duration(nanos)]) => Ok(Int(nanos / 3_600_000_000_000)),
         ("getMinutes", [Duration(nanos)]) => Ok(Int(nanos / 60_000_000_000)),
         ("getSeconds", [Duration(nanos)]) => Ok(Int(nanos / 1_000_000_000)),
+        // The total, as in Kubernetes. cel-spec specifies only the milliseconds within the second.
         ("getMilliseconds", [Duration(nanos)]) => Ok(Int(nanos / 1_000_000)),
         (_, [Timestamp(nanos)]) => {
             part(name, *nanos).map_or_else(|| unfit(name, arguments), |it| Ok(Int(it)))
         }
+        (_, [Timestamp(nanos), Text(zone)]) => {
+            let local = nanos + offset(zone, *nanos)? * SECOND;
+            part(name, local).map_or_else(|| unfit(name, arguments), |it| Ok(Int(it)))
+        }
         _ => unfit(name, arguments),
+    }
+}
+
+/// Returns the seconds by which a zone, `Europe/Berlin` or `-02:30`, is ahead of UTC at a time (langdef.md, "Timezones").
+fn offset(zone: &str, nanos: i128) -> Outcome<i128> {
+    let Some((hours, minutes)) = zone.split_once(':') else {
+        let Ok(zone) = schedule::zone(zone) else {
+            return is_no("time zone", zone);
+        };
+        // jiff's range ends about a day before the year 10000.
+        let time =
+            jiff::Timestamp::from_second(nanos.div_euclid(SECOND) as i64).unwrap_or(jiff::Timestamp::MAX);
+        return Ok(zone.to_offset(time).seconds().into());
+    };
+    match (hours.parse::<i8>(), minutes.parse::<u8>()) {
+        (Ok(whole @ -23..=23), Ok(minutes @ 0..60)) => {
+            let sign = if hours.starts_with('-') { -1 } else { 1 };
+            Ok(i128::from(whole) * 3_600 + sign * i128::from(minutes) * 60)
+        }
+        _ => is_no("time zone", zone),
     }
 }
 
@@ -69,6 +91,11 @@ fn part(name: &str, nanos: i128) -> Option<i64> {
         "getDate" => day,
         "getDayOfMonth" => day - 1,
         "getDayOfWeek" => (days + 4).rem_euclid(7), // 1970 began on a Thursday
+        "getDayOfYear" => {
+            // The calendar repeats every 400 years, and a zone can shift a date to the year 10000.
+            let date = jiff::civil::Date::new((year % 400) as i16, month as i8, day as i8).ok()?;
+            i64::from(date.day_of_year()) - 1
+        }
         "getHours" => of_day / 3_600,
         "getMinutes" => of_day / 60 % 60,
         "getSeconds" => of_day % 60,
@@ -88,7 +115,7 @@ pub(super) fn written(nanos: i128) -> String {
     time::format(nanos.div_euclid(SECOND) as i64, nanos.rem_euclid(SECOND) as i32)
 }
 
-/// Nanoseconds of numbers with their units: `1h30m`.
+/// Parses a duration such as `1h30m` into nanoseconds, as Go's `time.ParseDuration` does.
 pub(crate) fn duration(text: &str) -> Option<i64> {
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {

@@ -5,7 +5,8 @@
 use std::rc::Rc;
 
 use super::Site;
-use crate::cel::{self, Expression, Loop, Operator, Over, Type, Value};
+use crate::cel::{Expression, Loop, Operator, Over, Type, Value};
+use crate::custom::pattern::Pattern;
 use crate::custom::schema::{self, Schema};
 use crate::text::shown;
 
@@ -140,6 +141,13 @@ impl<'a> Variables<'a> {
         if let Expression::Loop(looped) = expression {
             return self.looped(looped);
         }
+        if let Expression::Bind { value, body } = expression {
+            let value = self.shape(value)?;
+            self.0.push(value);
+            let body = self.shape(body);
+            self.0.pop();
+            return body;
+        }
         let mut parts = Vec::new();
         for part in expression.parts() {
             parts.push(self.shape(part)?);
@@ -150,7 +158,9 @@ impl<'a> Variables<'a> {
     /// That of an expression whose parts have these.
     fn above(&self, expression: &Expression, parts: &[Shape<'a>]) -> Result<Shape<'a>, String> {
         Ok(match expression {
-            Expression::Literal(Value::Null) | Expression::Loop(_) => Shape::Unknown,
+            Expression::Literal(Value::Null) | Expression::Loop(_) | Expression::Bind { .. } => {
+                Shape::Unknown
+            }
             Expression::Literal(value) => Shape::Of(value.of()),
             Expression::Variable(place) => self.0[*place].clone(),
             Expression::List(_) => Shape::Of(Type::List),
@@ -191,7 +201,7 @@ impl<'a> Variables<'a> {
             Expression::Call(function, arguments) => match (function.name, arguments.get(1)) {
                 ("value" | "orValue", _) => parts[0].within(),
                 ("matches" | "find" | "findAll", Some(Expression::Literal(Value::Text(pattern)))) => {
-                    cel::pattern(pattern).map(|_| function.gives.map_or(Shape::Unknown, Shape::Of))?
+                    Pattern::parse(pattern).map(|_| function.gives.map_or(Shape::Unknown, Shape::Of))?
                 }
                 _ => function.gives.map_or(Shape::Unknown, Shape::Of),
             },
@@ -216,8 +226,9 @@ impl<'a> Variables<'a> {
                 body.must_be(Type::Bool).map(|()| Shape::Of(Type::Bool))?
             }
             Over::Filter if of.of() == Some(Type::List) => body.must_be(Type::Bool).map(|()| of)?,
-            Over::Filter | Over::ToList => Shape::Of(Type::List),
-            Over::ToMap => Shape::Of(Type::Map),
+            Over::SortBy if of.of() == Some(Type::List) => of,
+            Over::Filter | Over::ToList | Over::SortBy => Shape::Of(Type::List),
+            Over::ToMap | Over::ToEntries => Shape::Of(Type::Map),
             Over::Optional | Over::FlatOptional => Shape::Of(Type::Optional),
         })
     }

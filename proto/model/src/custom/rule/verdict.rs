@@ -1,12 +1,12 @@
 //! Which rules an object breaks.
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
 
 use super::shape::type_of;
 use super::{Old, REASONS, Rule};
 use crate::cel::{self, Error, Key, List, Meter, Type, Value};
+use crate::custom::format;
 use crate::custom::schema::{self, Schema};
 use crate::read::REFUSALS_MAX;
 use crate::text::printable;
@@ -123,7 +123,7 @@ impl Verdict<'_> {
         };
         for name in now.0.as_object().into_iter().flat_map(|fields| fields.keys()) {
             if let Some(own) = schema.field(name).filter(|own| own.has_rules()) {
-                let step = if schema.others.is_some() {
+                let step = if !schema.properties.contains_key(name) {
                     format!("[{name}]")
                 } else {
                     format!(".{name}")
@@ -237,8 +237,11 @@ fn value(schema: &Schema, json: &Json) -> Value {
 /// What a text stands for by its format.
 fn formatted(schema: &Schema, text: &str) -> Option<Value> {
     match type_of(schema)? {
-        Type::Bytes => STANDARD.decode(text).ok().map(|bytes| Value::Bytes(bytes.into())),
-        Type::Duration => cel::duration(text).map(Value::Duration),
+        Type::Bytes => format::BASE64
+            .decode(text)
+            .ok()
+            .map(|bytes| Value::Bytes(bytes.into())),
+        Type::Duration => format::duration(text).map(Value::Duration),
         Type::Timestamp => {
             let (seconds, nanos) = time::parse(text).or_else(|| time::parse(&format!("{text}T00:00:00Z")))?;
             Some(Value::Timestamp(
