@@ -19,6 +19,10 @@ fn version<'a>(definition: &'a Definition, object: &Object) -> Option<Version<'a
     }
 }
 
+fn is_in_status(error: &FieldError) -> bool {
+    error.path.split(['.', '[']).next() == Some("status")
+}
+
 impl Admission<'_> {
     pub(super) fn definition(&self, object: &Object) -> Option<Arc<Definition>> {
         let name = custom::split(&object::meta(object).name).0;
@@ -48,7 +52,9 @@ impl Admission<'_> {
             custom::body(given),
             version(&definition, given),
         );
-        if let (Some(live), Some(new), Some(version)) = bodies {
+        if let (Some(mut live), Some(new), Some(version)) = bodies {
+            // The CRD may have dropped a field since the object was stored.
+            version.prune(&mut live);
             let said = said.and_then(custom::body);
             let others: Vec<_> = others.iter().filter_map(custom::body).collect();
             let others: Vec<_> = others.iter().collect();
@@ -102,13 +108,19 @@ impl Admission<'_> {
             self.refuse(item, &path, Reason::Invalid, "unknown field");
         }
         version.complete(&mut body);
-        let mut errors = version.check(&body);
+        let check = |body: serde_json::Value| {
+            let mut errors = version.check(&version.with_header(body, object));
+            // The status subresource validates the status.
+            errors.retain(|error| !(version.has_status() && is_in_status(error)));
+            errors
+        };
+        let mut errors = check(body.clone());
         if !errors.is_empty()
             && let Some(mut live) = live.and_then(custom::body)
         {
             // A schema may be newer than the object, and what was wrong may stay.
             version.complete(&mut live);
-            let known = version.check(&live);
+            let known = check(live);
             errors.retain(|error| !known.contains(error));
         }
         custom::set_body(object, body);
@@ -172,7 +184,7 @@ impl Admission<'_> {
         version.prune(&mut said);
         version.complete(&mut said);
         let mut errors = version.check(&said);
-        errors.retain(|error| error.path.starts_with("status"));
+        errors.retain(is_in_status);
         self.wrong(item, errors, &version, &whole, Some(&live));
         let fresh = self.is_seen(item, &object, &live);
         custom::set_status(&mut object, said.get_mut("status").map(serde_json::Value::take));

@@ -461,4 +461,61 @@ async fn rules_are_taken_once_every_member_knows_them() {
     let refused = applied_at(11, &ruled).await.unwrap_err();
     assert!(refused.message().contains("needs schema level 12"), "{refused}");
     applied_at(12, &ruled).await.unwrap();
+    let newer = [
+        (
+            "x-kubernetes-validations",
+            json!([{ "rule": "cel.bind(size, self.size, size > 0)" }]),
+        ),
+        ("pattern", json!(r"^\p{L}+$")),
+    ];
+    let newer = newer.map(|(keyword, value)| {
+        let mut definition = plain.clone();
+        definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"][keyword] = value;
+        definition
+    });
+    for definition in &newer {
+        let refused = applied_at(15, definition).await.unwrap_err();
+        assert!(refused.message().contains("needs schema level 16"), "{refused}");
+    }
+    for definition in &newer {
+        applied_at(16, definition).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manifests_with_a_placeholder_status_apply_twice() {
+    let one = One::new().await;
+    let _door = with_roles(&one).await;
+    let mut published = widgets();
+    published["status"]["storedVersions"] = json!(["v1alpha1"]);
+    let ingress = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": { "name": "a" },
+        "spec": { "defaultBackend": { "service": { "name": "a", "port": { "number": 80 } } } },
+        "status": { "loadBalancer": {} },
+    });
+    for manifest in [widgets(), widgets(), published, ingress.clone(), ingress] {
+        let mut read = read::manifests("a.json", manifest.to_string().as_bytes()).unwrap();
+        one.apply(vec![read.remove(0).object], "").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn objects_apply_after_their_crd_requires_metadata_and_drops_a_field() {
+    let (_one, door) = begun().await;
+    let path = format!("{WIDGETS}/a?fieldManager=ann");
+    let apply = async || by_admin(&door, "PATCH", &path, widget("a", json!({ "size": 3 }))).await;
+    assert_eq!(apply().await.1["spec"], json!({ "size": 3, "color": "red" }));
+
+    let mut upgraded = widgets();
+    let schema = &mut upgraded["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    schema["required"] = json!(["metadata", "spec"]);
+    schema["properties"]["spec"]["properties"] = json!({ "size": { "type": "integer" } });
+    let definition = format!("{DEFINITIONS}/widgets.example.com");
+    let (code, body) = by_admin(&door, "PUT", &definition, upgraded).await;
+    assert_eq!(code, 200, "{body}");
+
+    let (code, body) = apply().await;
+    assert_eq!((code, &body["spec"]), (200, &json!({ "size": 3 })), "{body}");
+    let (code, body) = by_admin(&door, "POST", WIDGETS, widget("b", json!({ "size": 1 }))).await;
+    assert_eq!(code, 201, "{body}");
 }

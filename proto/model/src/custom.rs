@@ -8,6 +8,7 @@ mod check;
 mod fill;
 pub(crate) mod format;
 mod join;
+mod level;
 pub(crate) mod pattern;
 mod rule;
 mod schema;
@@ -30,6 +31,7 @@ use crate::{Kind, default, object, write};
 
 pub use crate::cel::Meter;
 pub use join::{disputes, joined};
+pub use level::{has_extended_validation, has_rules};
 pub use rule::Broken;
 pub use schema::Schema;
 
@@ -274,19 +276,47 @@ impl<'a> Version<'a> {
             .any(|field| field == path)
     }
 
-    /// Takes out of an object what its schema does not have; the paths of that.
+    /// Removes the fields that the schema does not specify, and returns their paths.
     pub fn prune(&self, object: &mut Value) -> Vec<String> {
         fill::prune(self.schema(), object)
     }
 
-    /// Fills in defaults, and takes out nulls that mean nothing.
+    /// Applies defaults and removes nulls that the schema does not allow.
     pub fn complete(&self, object: &mut Value) {
         fill::complete(self.schema(), object);
     }
 
-    /// What is wrong with an object that is complete.
+    /// Validates a defaulted object against the OpenAPI schema.
     pub fn check(&self, object: &Value) -> Vec<FieldError> {
         check::object(self.schema(), object)
+    }
+
+    /// Adds `apiVersion`, `kind` and `metadata` to a body, for validation: a schema may require them and restrict the name.
+    pub fn with_header(&self, mut body: Value, object: &Object) -> Value {
+        let Value::Object(fields) = &mut body else {
+            return body;
+        };
+        let meta = object::meta(object);
+        let (name, prefix) = (split(&meta.name).1, split(&meta.generate_name).1);
+        let mut metadata = Map::new();
+        if !prefix.is_empty() {
+            // The real suffix is chosen later. It has the same length and alphabet.
+            metadata.insert(
+                "name".to_owned(),
+                crate::name::generate(prefix, Default::default()).into(),
+            );
+            metadata.insert("generateName".to_owned(), prefix.into());
+        }
+        if !name.is_empty() {
+            metadata.insert("name".to_owned(), name.into());
+        }
+        fields.insert(
+            "apiVersion".to_owned(),
+            self.definition.api_version(self.name()).into(),
+        );
+        fields.insert("kind".to_owned(), self.definition.names().kind.as_str().into());
+        fields.insert("metadata".to_owned(), metadata.into());
+        body
     }
 
     /// The rules in CEL that an object breaks, of which [`Self::check`] says nothing. `before`: what it was.
@@ -294,20 +324,7 @@ impl<'a> Version<'a> {
         if !self.schema().has_rules() {
             return Vec::new();
         }
-        // Of metadata rules see the names alone. One that is still to be made has its length, and letters.
-        let seen = |object: &Object| {
-            let mut seen = self.shown(object);
-            let (name, begun) = (
-                seen["metadata"]["name"].take(),
-                seen["metadata"]["generateName"].take(),
-            );
-            let made = begun
-                .as_str()
-                .map(|begun| crate::name::generate(begun, Default::default()));
-            let name = name.as_str().map(str::to_owned).or(made);
-            seen["metadata"] = serde_json::json!({ "name": name, "generateName": begun });
-            seen
-        };
+        let seen = |object: &Object| self.with_header(self.shown(object), object);
         rule::broken(self.schema(), &seen(object), before.map(seen).as_ref(), meter)
     }
 
@@ -458,13 +475,6 @@ impl Definitions {
         }
         None
     }
-}
-
-/// Whether a version of a definition has rules in CEL.
-pub fn has_rules(definition: &CustomResourceDefinition) -> bool {
-    let versions = definition.spec.iter().flat_map(|spec| &spec.versions);
-    let mut schemas = versions.filter_map(|version| version.schema.as_ref()?.open_apiv3_schema.as_ref());
-    schemas.any(|schema| Schema::read(&value(schema), "").0.has_rules())
 }
 
 /// With what silence says.

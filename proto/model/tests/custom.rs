@@ -138,6 +138,10 @@ fn each_rule_of_a_schema_is_told_with_its_place() {
             "spec.template.apiVersion: is required",
         ),
         (
+            json!({ "size": 1, "template": { "apiVersion": "v1", "kind": "Pod", "metadata": { "labels": { "a": 1 } } } }),
+            "spec.template: must have a mapping as its metadata, with strings as labels and annotations",
+        ),
+        (
             json!({ "size": 1, "one": { "a": "", "b": "" } }),
             "spec.one: must fit exactly one of the forms that its schema names (oneOf)",
         ),
@@ -244,7 +248,7 @@ fn what_makes_no_structural_schema_is_refused() {
         ),
         (
             "size: {type: string, pattern: '('}",
-            "properties[size].pattern: is no pattern",
+            "properties[size].pattern: `(` is not a valid regular expression",
         ),
         (
             "size: {$ref: '#/a'}",
@@ -295,4 +299,160 @@ fn a_definition_of_half_a_megabyte_is_read_and_written_back() {
         .unwrap()
         .remove(0);
     assert_eq!(again.object, manifest.object);
+}
+
+/// Returns a CRD with this root schema, in YAML's flow style.
+fn with_schema(schema: &str) -> Definitions {
+    let (header, _) = GADGETS
+        .split_once("  - name: v1beta1")
+        .expect("GADGETS has this version");
+    definitions(&format!(
+        "{header}  - {{name: v1, served: true, storage: true, subresources: {{status: {{}}}}, schema: {{openAPIV3Schema: {schema}}}}}"
+    ))
+}
+
+/// Runs a function on the version of a CRD whose `spec` has this schema.
+fn with_spec<T>(schema: &str, run: impl FnOnce(custom::Version<'_>) -> T) -> T {
+    let known = with_schema(&format!("{{type: object, properties: {{spec: {schema}}}}}"));
+    let definition = known.get("gadgets.example.com").expect("the CRD");
+    run(definition.kept().expect("its storage version"))
+}
+
+/// apiextensions-apiserver, pkg/apiserver/schema: `pruning.Prune`, `defaulting.PruneNonNullableNullsWithoutDefaults`, `defaulting.Default`.
+#[test]
+fn pruning_and_defaulting_follow_kubernetes() {
+    const KEEP: &str = "x-kubernetes-preserve-unknown-fields: true";
+    for (schema, written, stored) in [
+        (
+            format!("{{type: array, {KEEP}, items: {{type: object}}}}"),
+            json!([{ "a": 1 }]),
+            json!([{ "a": 1 }]),
+        ),
+        (
+            format!(
+                "{{type: array, {KEEP}, items: {{type: array, items: {{type: object, properties: {{known: {{type: object}}}}}}}}}}"
+            ),
+            json!([[{ "a": { "b": 1 }, "known": { "c": 1 } }]]),
+            json!([[{ "a": { "b": 1 }, "known": {} }]]),
+        ),
+        (
+            format!("{{type: object, {KEEP}, properties: {{any: {{{KEEP}}}, set: {{{KEEP}, default: 1}}}}}}"),
+            json!({ "any": null, "set": null, "unknown": null }),
+            json!({ "set": 1, "unknown": null }),
+        ),
+        (
+            "{type: array, items: {type: string, default: a}}".to_owned(),
+            json!([null, "b"]),
+            json!(["a", "b"]),
+        ),
+        (
+            "{type: object, additionalProperties: {type: string, default: a}}".to_owned(),
+            json!({ "x": null }),
+            json!({ "x": "a" }),
+        ),
+        (
+            "{type: object, additionalProperties: true, properties: {count: {type: integer}}}".to_owned(),
+            json!({ "count": 2.0, "x": null, "y": 1 }),
+            json!({ "count": 2, "x": null, "y": 1 }),
+        ),
+        (
+            "{type: number, multipleOf: 0.1}".to_owned(),
+            json!(0.3),
+            json!(0.3),
+        ),
+    ] {
+        let mut object = json!({ "spec": written });
+        with_spec(&schema, |version| {
+            version.prune(&mut object);
+            version.complete(&mut object);
+            assert_eq!(version.check(&object), [], "{schema}");
+        });
+        assert_eq!(object["spec"], stored, "{schema}");
+    }
+}
+
+#[test]
+fn a_schema_can_require_the_header_and_restrict_the_name() {
+    let known = with_schema(
+        "{type: object, required: [apiVersion, kind, metadata], properties: {
+           kind: {type: string, enum: [Gadget]},
+           metadata: {type: object, properties: {name: {type: string, maxLength: 8}}},
+           status: {type: object, required: [phase], properties: {phase: {type: string}}}}}",
+    );
+    let read = |metadata: &str| {
+        let text =
+            format!("{{apiVersion: example.com/v1, kind: Gadget, metadata: {metadata}, status: {{}}}}");
+        let read = read::manifests_with("a.yaml", text.as_bytes(), &known);
+        read.map(drop).map_err(|refusals| refusals.to_string())
+    };
+    assert_eq!(read("{name: short}"), Ok(()));
+    assert_eq!(read("{generateName: ab-}"), Ok(()));
+    for metadata in ["{name: much-too-long}", "{generateName: abc-}"] {
+        let refused = read(metadata).unwrap_err();
+        assert!(
+            refused.contains("metadata.name: must have at most 8"),
+            "{refused}"
+        );
+    }
+}
+
+#[test]
+fn applies_are_compared_with_their_defaults() {
+    let port = "{type: object, properties: {port: {type: integer}, protocol: {type: string, default: TCP}}, x-kubernetes-map-type: atomic}";
+    let schema = format!(
+        "{{type: object, x-kubernetes-preserve-unknown-fields: true, properties: {{
+           keyed: {{type: array, items: {port}, x-kubernetes-list-type: map, x-kubernetes-list-map-keys: [port, protocol]}},
+           set: {{type: array, items: {port}, x-kubernetes-list-type: set}},
+           atomic: {{type: array, items: {port}}},
+           tls: {{type: object, properties: {{secret: {{type: string}}, mode: {{type: string, default: Terminate}}}}}}}}}}"
+    );
+    let manifest = |port: u16| {
+        let ports = json!([{ "port": port }]);
+        json!({ "spec": { "keyed": ports, "set": ports, "atomic": ports, "tls": { "secret": "a" }, "override": null } })
+    };
+    with_spec(&schema, |version| {
+        let stored = |mut object: Value| {
+            version.complete(&mut object);
+            object
+        };
+        let live = stored(manifest(80));
+        for new in [manifest(80), manifest(81), json!({ "spec": {} })] {
+            let merged = custom::joined(version.schema(), &live, &new, Some(&manifest(80)), &[]);
+            assert_eq!(stored(merged), stored(new));
+        }
+        let conflicts = |new: &Value| custom::disputes(version.schema(), &live, new, &manifest(80));
+        assert_eq!(conflicts(&manifest(81)), ["spec.atomic"]);
+        assert_eq!(conflicts(&live), [""; 0]);
+    });
+}
+
+/// A merge that searches the list for each item needs minutes for this.
+#[test]
+fn a_long_set_is_merged() {
+    let object = json!({ "spec": Vec::from_iter(0..30_000) });
+    let schema = "{type: array, items: {type: integer}, x-kubernetes-list-type: set}";
+    let merged = with_spec(schema, |version| {
+        custom::joined(version.schema(), &object, &object, Some(&object), &[])
+    });
+    assert!(merged == object);
+}
+
+#[test]
+fn the_patterns_of_a_schema_share_a_memory_limit() {
+    let errors = |count: fn(usize) -> usize| {
+        let field = |index| {
+            (
+                format!("f{index}"),
+                json!({ "type": "string", "pattern": format!(r"\pL{{{}}}", count(index)) }),
+            )
+        };
+        let schema = json!({ "type": "object", "properties": Value::Object((0..40).map(field).collect()) });
+        custom::Schema::read(&schema, "").1
+    };
+    assert_eq!(errors(|_| 250), [], "equal patterns count once");
+    assert!(
+        errors(|index| 250 + index)[0]
+            .message
+            .contains("more than 128 MiB")
+    );
 }

@@ -84,23 +84,40 @@ impl Check {
     }
 
     fn fields(&mut self, schema: &Schema, fields: &Map<String, Value>) {
-        let is_whole = self.path.is_empty() || schema.embedded;
         for (name, value) in fields {
-            // Of a whole object these are looked at like those of every other.
-            if is_whole && OF_ALL.contains(&name.as_str()) {
+            if self.path.is_empty() && name == "metadata" {
+                self.names(schema, value);
                 continue;
             }
+            let is_resource = self.path.is_empty() || schema.embedded;
             if let Some(below) = schema.properties.get(name) {
                 self.below(name, below, value);
-            } else if let Some(below) = &schema.others {
+            } else if let Some(below) = &schema.others
+                && !(is_resource && OF_ALL.contains(&name.as_str()))
+            {
                 self.below(&format!("[{name}]"), below, value);
             }
         }
         if schema.embedded {
             for name in ["apiVersion", "kind"] {
-                if !fields.get(name).is_some_and(Value::is_string) {
+                if fields.get(name).and_then(Value::as_str).is_none_or(str::is_empty) {
                     self.missing(name);
                 }
+            }
+            if !is_metadata(fields.get("metadata").unwrap_or(&Value::Null)) {
+                self.refuse("must have a mapping as its metadata, with strings as labels and annotations");
+            }
+        }
+    }
+
+    /// At the root, a schema can restrict only these fields of `metadata` (apiextensions-apiserver, pkg/apiserver/schema/validation.go).
+    fn names(&mut self, root: &Schema, metadata: &Value) {
+        let Some(schema) = root.properties.get("metadata") else {
+            return;
+        };
+        for name in ["name", "generateName"] {
+            if let (Some(schema), Some(value)) = (schema.properties.get(name), metadata.get(name)) {
+                self.below(&format!("metadata.{name}"), schema, value);
             }
         }
     }
@@ -162,8 +179,12 @@ impl Check {
         if limits.length != [None, None] {
             self.count(limits.length, text.chars().count(), "characters");
         }
-        if let Some(pattern) = limits.pattern.as_ref().filter(|pattern| !pattern.is_match(text)) {
-            self.refuse(format!("must match {}, is `{}`", pattern.as_str(), shown(text)));
+        if let Some(pattern) = &limits.pattern {
+            match pattern.regex() {
+                Ok(regex) if regex.is_match(text) => {}
+                Ok(_) => self.refuse(format!("must match {}, is `{}`", pattern.as_str(), shown(text))),
+                Err(cause) => self.refuse(cause),
+            }
         }
         if let Some(wanted) = format::wrong(&limits.format, text) {
             self.refuse(format!("must be {wanted}, is `{}`", shown(text)));
@@ -184,7 +205,7 @@ impl Check {
             self.refuse(format!("must be {than} {most}, is {number}"));
         }
         if let Some(of) = limits.multiple_of
-            && (number / of).fract() != 0.0
+            && !is_multiple(number, of)
         {
             self.refuse(format!("must be a multiple of {of}, is {number}"));
         }
@@ -232,6 +253,24 @@ impl Check {
             self.refuse("has the form that its schema excludes (not)");
         }
     }
+}
+
+/// A typed client fails to decode a whole list if one embedded resource has malformed metadata.
+fn is_metadata(metadata: &Value) -> bool {
+    let is_string_map = |name: &str| match &metadata[name] {
+        Value::Object(entries) => entries.values().all(|value| value.is_string() || value.is_null()),
+        other => other.is_null(),
+    };
+    (metadata.is_null() || metadata.is_object()) && is_string_map("labels") && is_string_map("annotations")
+}
+
+/// Tolerates the rounding of decimal fractions, so that 0.3 is a multiple of 0.1 (kube-openapi, pkg/validation/validate, `MultipleOf`).
+fn is_multiple(number: f64, factor: f64) -> bool {
+    if number.fract() == 0.0 && factor.fract() == 0.0 {
+        return number % factor == 0.0;
+    }
+    let quotient = number / factor;
+    (quotient - quotient.round()).abs() <= quotient.abs() * 1e-9
 }
 
 fn kind(value: &Value) -> &'static str {

@@ -1,89 +1,140 @@
-//! What a schema adds to an object, and what it takes out (apiextensions-apiserver, pkg/apiserver/schema/{defaulting,pruning}).
+//! Pruning and defaulting (apiextensions-apiserver, pkg/apiserver/schema/{pruning,defaulting}/algorithm.go and defaulting/prunenulls.go).
+//!
+//! Deviation: Kubernetes also prunes the content of objects below `additionalProperties: true` and unknown fields in the metadata of an
+//! embedded resource. Both are kept here.
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::OF_ALL;
-use super::schema::Schema;
+use super::schema::{Schema, Type};
 use crate::read::REFUSALS_MAX;
 
-/// Takes out what the schema does not have; the paths of what was taken out, up to a number that nobody reads.
+/// Every integer up to this magnitude has an exact `f64`.
+const EXACT_INTEGER_MAX: f64 = (1_u64 << 53) as f64;
+
+/// Removes the fields that the schema does not specify. Returns their paths, at most [`REFUSALS_MAX`].
 pub(super) fn prune(schema: &Schema, object: &mut Value) -> Vec<String> {
-    let mut removed = Vec::new();
-    below(schema, object, &mut String::new(), &mut removed);
-    removed
+    let mut pruner = Pruner::default();
+    pruner.value(schema, object, Unknown::Prune);
+    pruner.removed
 }
 
-fn below(schema: &Schema, value: &mut Value, path: &mut String, removed: &mut Vec<String>) {
-    let length = path.len();
-    match value {
-        Value::Object(fields) => {
-            let is_whole = length == 0 || schema.embedded;
-            fields.retain(|name, value| {
-                if is_whole && OF_ALL.contains(&name.as_str()) {
-                    return true;
-                }
-                if length > 0 {
-                    path.push('.');
-                }
-                path.push_str(name);
-                let known = schema.field(name);
-                if let Some(schema) = known {
-                    below(schema, value, path, removed);
-                }
-                let stays = known.is_some() || schema.preserves;
-                if !stays && removed.len() < REFUSALS_MAX {
-                    removed.push(path.clone());
-                }
-                path.truncate(length);
-                stays
-            });
-        }
-        Value::Array(items) => {
-            let Some(schema) = &schema.items else { return };
-            for (index, item) in items.iter_mut().enumerate() {
-                path.push_str(&format!("[{index}]"));
-                below(schema, item, path, removed);
-                path.truncate(length);
-            }
-        }
-        _ => {}
+/// Applies defaults to a whole object. `apiVersion`, `kind` and `metadata` are not part of the stored body and get no defaults.
+pub(super) fn complete(schema: &Schema, object: &mut Value) {
+    if let Value::Object(fields) = object {
+        default_fields(schema, fields, &OF_ALL);
     }
 }
 
-/// Fills in defaults. A null where none is possible says nothing.
-pub(super) fn complete(schema: &Schema, value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            for (name, schema) in &schema.properties {
-                let says_nothing = match fields.get(name) {
-                    None => true,
-                    Some(value) => value.is_null() && !schema.nullable && !schema.is_open(),
-                };
-                match &schema.default {
-                    Some(default) if says_nothing => drop(fields.insert(name.clone(), (**default).clone())),
-                    None if says_nothing => drop(fields.shift_remove(name)),
-                    _ => {}
-                }
-            }
-            if let Some(others) = &schema.others {
+/// Returns a copy of a value with its defaults applied.
+pub(super) fn defaulted(schema: &Schema, value: &Value) -> Value {
+    let mut value = value.clone();
+    apply_defaults(schema, &mut value);
+    value
+}
+
+/// The treatment of fields that a schema does not specify.
+#[derive(Clone, Copy, PartialEq)]
+enum Unknown {
+    Prune,
+    Preserve,
+}
+
+#[derive(Default)]
+struct Pruner {
+    path: String,
+    removed: Vec<String>,
+}
+
+impl Pruner {
+    /// `x-kubernetes-preserve-unknown-fields` on a list applies to its items, through any number of nested lists. Pruning resumes at each
+    /// field that has a schema of its own (`skipPrune`).
+    fn value(&mut self, schema: &Schema, value: &mut Value, inherited: Unknown) {
+        let unknown = if schema.preserves {
+            Unknown::Preserve
+        } else {
+            inherited
+        };
+        let length = self.path.len();
+        match value {
+            Value::Object(fields) => {
+                let is_resource = length == 0 || schema.embedded;
                 fields.retain(|name, value| {
-                    schema.properties.contains_key(name)
-                        || !value.is_null()
-                        || others.nullable
-                        || others.is_open()
+                    if is_resource && OF_ALL.contains(&name.as_str()) {
+                        return true;
+                    }
+                    if length > 0 {
+                        self.path.push('.');
+                    }
+                    self.path.push_str(name);
+                    let specified = schema.field(name);
+                    if let Some(schema) = specified {
+                        self.value(schema, value, Unknown::Prune);
+                    }
+                    let is_kept = specified.is_some() || unknown == Unknown::Preserve;
+                    if !is_kept && self.removed.len() < REFUSALS_MAX {
+                        self.removed.push(self.path.clone());
+                    }
+                    self.path.truncate(length);
+                    is_kept
                 });
             }
-            for (name, value) in fields.iter_mut() {
-                if let Some(schema) = schema.field(name) {
-                    complete(schema, value);
+            Value::Array(items) => {
+                let Some(schema) = &schema.items else { return };
+                for (index, item) in items.iter_mut().enumerate() {
+                    self.path.push_str(&format!("[{index}]"));
+                    self.value(schema, item, unknown);
+                    self.path.truncate(length);
                 }
             }
+            _ => {}
         }
+    }
+}
+
+/// A null that is not `nullable` is replaced by the default, also as a list item or a map value.
+fn apply_defaults(schema: &Schema, value: &mut Value) {
+    if let Some(default) = schema
+        .default
+        .as_deref()
+        .filter(|_| value.is_null() && !schema.nullable)
+    {
+        value.clone_from(default);
+    }
+    match value {
+        Value::Object(fields) => default_fields(schema, fields, &[]),
         Value::Array(items) => {
             if let Some(schema) = &schema.items {
-                items.iter_mut().for_each(|item| complete(schema, item));
+                items.iter_mut().for_each(|item| apply_defaults(schema, item));
+            }
+        }
+        // Kubernetes stores `1.0` as `1`. Typed clients cannot decode `1.0` into an integer.
+        Value::Number(number)
+            if number.is_f64() && (schema.of == Some(Type::Integer) || schema.int_or_string) =>
+        {
+            let float = number.as_f64().unwrap_or_default();
+            if float.fract() == 0.0 && float.abs() <= EXACT_INTEGER_MAX {
+                *number = (float as i64).into();
             }
         }
         _ => {}
     }
+}
+
+fn default_fields(schema: &Schema, fields: &mut Map<String, Value>, skipped: &[&str]) {
+    for (name, property) in &schema.properties {
+        if let Some(default) = property.default.as_deref()
+            && !fields.contains_key(name)
+            && !skipped.contains(&name.as_str())
+        {
+            fields.insert(name.clone(), default.clone());
+        }
+    }
+    fields.retain(|name, value| {
+        let Some(schema) = schema.field(name) else {
+            return true;
+        };
+        apply_defaults(schema, value);
+        !value.is_null() || schema.nullable
+    });
 }

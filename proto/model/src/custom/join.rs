@@ -1,151 +1,171 @@
-//! What an apply makes of what an object of a program's kind says: as [`crate::merge`], with the schema that the definition has.
+//! Merges an applied manifest into a custom resource, as [`crate::merge`] does for built-in kinds.
+//!
+//! The live object contains defaults and manifests do not, so every comparison between them applies the defaults first.
+
+use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
+use super::fill::defaulted;
 use super::schema::{List, Schema};
 
-/// What is known of fields that a manifest does not mention.
-#[derive(Clone, Copy)]
-struct Known<'a> {
-    /// What this manager said last.
-    said: Option<&'a Value>,
-    /// What others said last.
-    others: &'a [&'a Value],
+/// The schema of values that no schema specifies.
+static ANY: Schema = Schema::unknown();
+
+/// Merges `new`, the manifest of one manager, into `live`. `last` is the previous manifest of that manager; `others` are the last manifests
+/// of the other managers.
+///
+/// A null in `new` is copied like any other value. Defaulting then removes it where the schema does not allow null.
+pub fn joined(schema: &Schema, live: &Value, new: &Value, last: Option<&Value>, others: &[&Value]) -> Value {
+    let others = others.to_vec();
+    merge(schema, live, new, &Applied { last, others })
 }
 
-impl<'a> Known<'a> {
-    /// Whether what is there is as this manager alone has left it.
-    fn is_ours(&self, live: &Value) -> bool {
-        self.said == Some(live) && !self.others.contains(&live)
+/// Returns the paths at which `new` would overwrite a value that another manager has applied (`other`) and that is still live.
+pub fn disputes(schema: &Schema, live: &Value, new: &Value, other: &Value) -> Vec<String> {
+    let mut paths = Vec::new();
+    find_conflicts(schema, live, new, other, "", &mut paths);
+    paths
+}
+
+/// The values that the managers last applied at one path.
+struct Applied<'a> {
+    /// By the manager that applies now.
+    last: Option<&'a Value>,
+    others: Vec<&'a Value>,
+}
+
+impl<'a> Applied<'a> {
+    fn field(&self, name: &str) -> Self {
+        Self {
+            last: self.last.and_then(|last| last.get(name)),
+            others: self.others.iter().filter_map(|other| other.get(name)).collect(),
+        }
     }
-
-    /// The same, one step down.
-    fn below<T>(
-        &self,
-        step: impl Fn(&'a Value) -> Option<&'a Value>,
-        then: impl FnOnce(Known<'_>) -> T,
-    ) -> T {
-        let others: Vec<&Value> = self.others.iter().filter_map(|other| step(other)).collect();
-        then(Known {
-            said: self.said.and_then(&step),
-            others: &others,
-        })
-    }
 }
 
-/// What comes of `new`, what one manager says now, and `live`, what is there. `said`: what it said last; `others`: what others did.
-pub fn joined(schema: &Schema, live: &Value, new: &Value, said: Option<&Value>, others: &[&Value]) -> Value {
-    let known = Known { said, others };
-    mentioned(schema, live, new, known)
-}
-
-fn mentioned(schema: &Schema, live: &Value, new: &Value, known: Known<'_>) -> Value {
+fn merge(schema: &Schema, live: &Value, new: &Value, applied: &Applied<'_>) -> Value {
     match (live, new) {
         (Value::Object(live), Value::Object(new)) if !schema.atomic => {
             let mut merged = Map::new();
             for (name, live) in live {
-                let schema = schema.field(name);
-                let value = known.below(
-                    |value| value.get(name),
-                    |known| match new.get(name) {
-                        Some(Value::Null) => None,
-                        Some(new) => Some(mentioned(schema.unwrap_or(&ANY), live, new, known)),
-                        None => silent(schema.unwrap_or(&ANY), live, known),
-                    },
-                );
+                let (schema, applied) = (schema.field(name).unwrap_or(&ANY), applied.field(name));
+                let value = match new.get(name) {
+                    Some(new) => Some(merge(schema, live, new, &applied)),
+                    None => omit(schema, live, &applied),
+                };
                 merged.extend(value.map(|value| (name.clone(), value)));
             }
-            for (name, new) in new
-                .iter()
-                .filter(|(name, new)| !live.contains_key(*name) && !new.is_null())
-            {
+            for (name, new) in new.iter().filter(|(name, _)| !live.contains_key(*name)) {
                 merged.insert(name.clone(), new.clone());
             }
             Value::Object(merged)
         }
         (Value::Array(live), Value::Array(new)) if schema.list != List::Atomic => {
-            Value::Array(items(schema, live, new, known))
+            Value::Array(merge_items(schema, live, new, applied))
         }
         (_, new) => new.clone(),
     }
 }
 
-/// Of a value that is not mentioned stays what others have set.
-fn silent(schema: &Schema, live: &Value, known: Known<'_>) -> Option<Value> {
-    if known.said.is_none() {
+/// Returns the remainder of a field that the manifest omits. Defaults are removed together with the applied value that caused them.
+fn omit(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<Value> {
+    let Some(last) = applied.last else {
         return Some(live.clone());
-    }
+    };
+    let last = defaulted(schema, last);
+    let others: Vec<Value> = applied
+        .others
+        .iter()
+        .map(|other| defaulted(schema, other))
+        .collect();
+    let applied = Applied {
+        last: Some(&last),
+        others: others.iter().collect(),
+    };
+    remove_owned(schema, live, &applied)
+}
+
+/// Removes the values that only this manager has set.
+fn remove_owned(schema: &Schema, live: &Value, applied: &Applied<'_>) -> Option<Value> {
+    let Some(last) = applied.last else {
+        return Some(live.clone());
+    };
     match live {
         Value::Object(fields) if !schema.atomic => {
             let rest = fields.iter().filter_map(|(name, live)| {
                 let schema = schema.field(name).unwrap_or(&ANY);
-                let rest = known.below(|value| value.get(name), |known| silent(schema, live, known));
-                Some((name.clone(), rest?))
+                Some((name.clone(), remove_owned(schema, live, &applied.field(name))?))
             });
             let rest: Map<String, Value> = rest.collect();
             (!rest.is_empty()).then_some(Value::Object(rest))
         }
         Value::Array(list) if schema.list != List::Atomic => {
-            let rest = items(schema, list, &[], known);
+            let rest = merge_items(schema, list, &[], applied);
             (!rest.is_empty()).then_some(Value::Array(rest))
         }
-        live => (!known.is_ours(live)).then(|| live.clone()),
+        live => (last != live || applied.others.contains(&live)).then(|| live.clone()),
     }
 }
 
-/// Items in the order of the manifest; behind them those that others have put there.
-fn items(schema: &Schema, live: &[Value], new: &[Value], known: Known<'_>) -> Vec<Value> {
-    let find = |items: &[Value], key: &Value| {
-        items
-            .iter()
-            .position(|item| self::key(&schema.list, item) == *key)
-    };
-    let below = schema.items.as_deref().unwrap_or(&ANY);
-    let mut merged: Vec<Value> = new
+/// Returns the manifest's items in its order, followed by the items that other writers have added.
+fn merge_items(schema: &Schema, live: &[Value], new: &[Value], applied: &Applied<'_>) -> Vec<Value> {
+    let last = applied
+        .last
+        .map(|last| index(schema, items(last)))
+        .unwrap_or_default();
+    let others: Vec<_> = applied
+        .others
         .iter()
-        .map(|item| {
-            let key = key(&schema.list, item);
-            let Some(there) = find(live, &key).and_then(|place| live.get(place)) else {
-                return item.clone();
-            };
-            let own = |value| of_key(&schema.list, value, &key);
-            known.below(own, |known| mentioned(below, there, item, known))
-        })
+        .map(|other| index(schema, items(other)))
         .collect();
-    for item in live {
-        let key = key(&schema.list, item);
-        let own = |value| of_key(&schema.list, value, &key);
-        let is_ours = known.below(own, |known| known.said.is_some() && known.others.is_empty());
-        if find(new, &key).is_none() && !is_ours {
-            merged.push(item.clone());
-        }
-    }
-    merged
-}
-
-/// The item of a list with this key.
-fn of_key<'a>(list: &List, value: &'a Value, wanted: &Value) -> Option<&'a Value> {
-    value.as_array()?.iter().find(|item| key(list, item) == *wanted)
-}
-
-fn key(list: &List, item: &Value) -> Value {
-    match list {
-        List::Map(keys) => keys
+    let applied = |key: &str| Applied {
+        last: last.get(key).copied(),
+        others: others
             .iter()
-            .map(|name| item.get(name).cloned().unwrap_or_default())
+            .filter_map(|other| other.get(key).copied())
             .collect(),
-        _ => item.clone(),
-    }
+    };
+    let (live_items, new_items) = (index(schema, live), index(schema, new));
+    let item_schema = schema.items.as_deref().unwrap_or(&ANY);
+    let merged = new.iter().map(|item| {
+        let key = key(schema, item);
+        match live_items.get(&key) {
+            Some(live) => merge(item_schema, live, item, &applied(&key)),
+            None => item.clone(),
+        }
+    });
+    let foreign = live.iter().filter(|item| {
+        let key = key(schema, item);
+        let applied = applied(&key);
+        !new_items.contains_key(&key) && (applied.last.is_none() || !applied.others.is_empty())
+    });
+    merged.chain(foreign.cloned()).collect()
 }
 
-/// Paths of what `new` says otherwise than `other`, the last word of another manager, where that still holds.
-pub fn disputes(schema: &Schema, live: &Value, new: &Value, other: &Value) -> Vec<String> {
-    let mut paths = Vec::new();
-    dispute(schema, live, new, other, "", &mut paths);
-    paths
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn dispute(schema: &Schema, live: &Value, new: &Value, other: &Value, path: &str, paths: &mut Vec<String>) {
+/// Indexes the items of a set or list map by key, so that a merge takes linear time.
+fn index<'a>(schema: &Schema, items: &'a [Value]) -> HashMap<String, &'a Value> {
+    items.iter().map(|item| (key(schema, item), item)).collect()
+}
+
+/// An omitted key field counts as its default (structured-merge-diff, typed/helpers.go, `keyedAssociativeListItemToPathElement`).
+fn key(schema: &Schema, item: &Value) -> String {
+    let item = defaulted(schema.items.as_deref().unwrap_or(&ANY), item);
+    schema.list.key(&item).unwrap_or_default()
+}
+
+fn find_conflicts(
+    schema: &Schema,
+    live: &Value,
+    new: &Value,
+    other: &Value,
+    path: &str,
+    paths: &mut Vec<String>,
+) {
     if new == other {
         return;
     }
@@ -157,24 +177,30 @@ fn dispute(schema: &Schema, live: &Value, new: &Value, other: &Value, path: &str
                         "" => name.clone(),
                         path => format!("{path}.{name}"),
                     };
-                    dispute(schema.field(name).unwrap_or(&ANY), live, new, other, &path, paths);
+                    find_conflicts(schema.field(name).unwrap_or(&ANY), live, new, other, &path, paths);
                 }
             }
         }
-        (Value::Array(_), Value::Array(items), Value::Array(_)) if schema.list != List::Atomic => {
-            let below = schema.items.as_deref().unwrap_or(&ANY);
-            for (index, item) in items.iter().enumerate() {
-                let key = key(&schema.list, item);
-                let own = |value| of_key(&schema.list, value, &key);
-                if let (Some(live), Some(other)) = (own(live), own(other)) {
-                    dispute(below, live, item, other, &format!("{path}[{index}]"), paths);
+        (Value::Array(live), Value::Array(new), Value::Array(other)) if schema.list != List::Atomic => {
+            let item_schema = schema.items.as_deref().unwrap_or(&ANY);
+            let (live, other) = (index(schema, live), index(schema, other));
+            for (position, item) in new.iter().enumerate() {
+                let key = key(schema, item);
+                if let (Some(live), Some(other)) = (live.get(&key), other.get(&key)) {
+                    find_conflicts(
+                        item_schema,
+                        live,
+                        item,
+                        other,
+                        &format!("{path}[{position}]"),
+                        paths,
+                    );
                 }
             }
         }
-        (live, _, other) if live == other => paths.push(path.to_owned()),
+        _ if *live == defaulted(schema, other) && *live != defaulted(schema, new) => {
+            paths.push(path.to_owned())
+        }
         _ => {}
     }
 }
-
-/// Of what no schema speaks.
-static ANY: Schema = Schema::unknown();

@@ -92,6 +92,11 @@ impl Reader<'_> {
         let object = version.written(metadata, said.clone());
         if !matches!(self.rules, Rules::None) {
             version.complete(&mut said);
+            if let Some(fields) = said.as_object_mut().filter(|_| version.has_status()) {
+                // Only the status subresource writes it, so the manifest's status is ignored.
+                fields.shift_remove("status");
+            }
+            let said = version.with_header(said, &object);
             let mut whole = object.clone();
             default::object(&mut whole);
             let errors = version.check(&said).into_iter().chain(validate::object(&whole));
