@@ -59,6 +59,10 @@ impl Look<'_> {
                 schedule::text(next, &zone)
             );
             causes.push(cause(Severity::Info, &subject, "Scheduled", message));
+        } else {
+            let message = "the schedule matches no date, so no Job starts automatically";
+            let hint = "start one with `ctl create job NAME --from cronjob/NAME`";
+            causes.push(cause(Severity::Info, &subject, "NeverScheduled", message).hint(hint));
         }
         causes
     }

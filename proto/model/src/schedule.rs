@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
 
-use crate::schema;
 use crate::text::shown;
+use crate::{cel, schema};
 
 const MINUTE: i64 = 60;
 const DAY_MINUTES: i64 = 24 * 60;
@@ -79,7 +79,7 @@ struct Fields {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Where both are said either will do.
+    /// Both day fields are restricted, so a day has to match only one of them.
     either_day: bool,
     /// It names hours: what passes without one is not to be lost.
     is_fixed: bool,
@@ -147,16 +147,13 @@ impl Schedule {
             days: day.bits(days)?,
             months: month.bits(months)?,
             weekdays: weekday.bits(weekdays)?,
-            either_day: !is_any(days) && !is_any(weekdays),
+            either_day: !has_wildcard(days) && !has_wildcard(weekdays),
             is_fixed: !hours.starts_with(['*', '?']),
         };
-        match fields.after(0) {
-            Some(_) => Ok(Self(Rule::Fields(fields))),
-            None => Err("never comes: no month that it names has such a day".to_owned()),
-        }
+        Ok(Self(Rule::Fields(fields)))
     }
 
-    /// The first time after this one.
+    /// Returns the first time after `after`. A schedule such as `0 0 31 2 *`, which is used for manually started CronJobs, has none.
     pub fn next(&self, after: i64, zone: &TimeZone) -> Option<i64> {
         match &self.0 {
             Rule::Every(seconds) => after.checked_add(*seconds),
@@ -189,7 +186,8 @@ impl Schedule {
 
 impl Field {
     fn bits(&self, text: &str) -> Result<u64, String> {
-        let mut parts = text.split(',').map(|part| self.range(part));
+        let parts = text.split(',').filter(|part| !part.is_empty());
+        let mut parts = parts.map(|part| self.range(part));
         parts.try_fold(0, |bits, part| Ok(bits | part?))
     }
 
@@ -230,8 +228,7 @@ impl Field {
         if let Some(place) = self.names.iter().position(|name| *name == lower) {
             return Ok(self.low + place as u64);
         }
-        let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = text.parse().ok().filter(|_| is_plain);
+        let number = text.parse().ok();
         let number = number.filter(|number| (self.low..=self.high).contains(number));
         number.ok_or_else(|| match self.names {
             [first, .., last] => format!("must be from {} to {}, or {first} to {last}", self.low, self.high),
@@ -240,31 +237,25 @@ impl Field {
     }
 }
 
-fn is_any(text: &str) -> bool {
-    matches!(text, "*" | "?")
+/// robfig/cron ignores the end of a range that starts with a wildcard: `*-5` is `*`.
+fn is_any(range: &str) -> bool {
+    matches!(range.split('-').next(), Some("*" | "?"))
 }
 
-/// As Go writes it: `1h30m`.
+/// Whether any item of a field is a wildcard without a step above 1 (robfig/cron, parser.go, `starBit`).
+fn has_wildcard(field: &str) -> bool {
+    field.split(',').any(|item| {
+        let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+        is_any(range) && step.parse() == Ok(1_usize)
+    })
+}
+
+/// Parses a Go duration such as `1h30m` or `1.5h`. Fractions of a second are dropped (robfig/cron, `Every`).
 fn duration(text: &str) -> Result<i64, String> {
-    let wrong = || format!("`{}` is no time; write it as 1h30m", shown(text));
-    let (mut seconds, mut rest) = (0_i64, text);
-    while !rest.is_empty() {
-        let end = rest
-            .find(|letter: char| !letter.is_ascii_digit())
-            .ok_or_else(wrong)?;
-        let number: i64 = rest[..end].parse().map_err(|_| wrong())?;
-        let unit = match rest.as_bytes()[end] {
-            b'h' => 60 * MINUTE,
-            b'm' => MINUTE,
-            b's' => 1,
-            _ => return Err(wrong()),
-        };
-        let part = number.checked_mul(unit).ok_or_else(wrong)?;
-        seconds = seconds.checked_add(part).ok_or_else(wrong)?;
-        rest = &rest[end + 1..];
-    }
-    match seconds {
-        EVERY_MIN.. => Ok(seconds),
+    let nanos =
+        cel::duration(text).ok_or_else(|| format!("`{}` is no time; write it as 1h30m", shown(text)))?;
+    match nanos / 1_000_000_000 {
+        seconds @ EVERY_MIN.. => Ok(seconds),
         _ => Err("must be a minute or more: @every 1m".to_owned()),
     }
 }

@@ -176,6 +176,35 @@ fn the_latest_of_all_that_passed_is_found() {
     }
 }
 
+/// robfig/cron v3, parser.go: `getField`, `getRange` and `parseDescriptor`.
+#[test]
+fn unusual_spellings_mean_the_same_as_in_robfig_cron() {
+    for (unusual, plain) in [
+        ("0 3 */1 * 1", "0 3 * * 1"),
+        ("0 3 ?/01 * 1", "0 3 * * 1"),
+        ("0 3 5,* * 1", "0 3 * * 1"),
+        ("0 3 13 * */1", "0 3 13 * *"),
+        ("0 3 *-5 * 1", "0 3 * * 1"),
+        // Without a wildcard, a full range still counts as a restriction.
+        ("0 3 1-31 * 1", "0 3 * * *"),
+        ("0 3 1/1 * 1", "0 3 * * *"),
+        ("+5 1,,2, * * *", "5 1,2 * * *"),
+        ("@every 1.5h", "@every 90m"),
+        ("@every 60500ms", "@every 1m"),
+    ] {
+        let next = |schedule| times(schedule, "", "2026-01-01T00:00:00Z", 10);
+        assert_eq!(next(unusual), next(plain), "{unusual}");
+    }
+}
+
+#[test]
+fn a_schedule_for_a_nonexistent_date_is_valid_and_never_due() {
+    let schedule = Schedule::parse("0 0 31 2 *").unwrap();
+    let zone = zone("Europe/Berlin").unwrap();
+    assert_eq!(schedule.next(0, &zone), None);
+    assert_eq!(schedule.latest(0, seconds("2026-01-01T00:00:00Z"), &zone), None);
+}
+
 #[test]
 fn what_is_no_schedule_says_why() {
     for (text, why) in [
@@ -189,8 +218,10 @@ fn what_is_no_schedule_says_why() {
         ("0 0 L * *", "wrong day of the month `L`"),
         ("0 0 5-1 * *", "it ends before it begins"),
         ("*/0 * * * *", "a step is a number above 0"),
-        ("+5 * * * *", "wrong minute `+5`"),
-        ("0 0 30 2 *", "never comes"),
+        ("-5 * * * *", "wrong minute `-5`"),
+        ("1-2-3 * * * *", "wrong minute `1-2-3`"),
+        ("*/2/2 * * * *", "a step is a number above 0"),
+        ("@every 1d", "is no time"),
         ("@dayly", "did you mean `@daily`?"),
         ("@every 30s", "a minute or more"),
         ("@every 1x", "is no time"),
