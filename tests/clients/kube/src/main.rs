@@ -1,5 +1,7 @@
 //! The Rust client `kube` at a cluster on which the pod `echo` runs: what operators do with it.
 
+mod operator;
+
 use std::pin::pin;
 
 use anyhow::{Context, ensure};
@@ -30,6 +32,7 @@ async fn main() -> anyhow::Result<()> {
     apply(&client).await.context("apply")?;
     lead(&client).await.context("a Lease")?;
     define(&client).await.context("a kind of its own")?;
+    operator::run(&client).await.context("an operator")?;
     talk(&client).await.context("streams")?;
     println!("done");
     Ok(())
