@@ -97,4 +97,20 @@ fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
     let both = cluster.manifest("both.yaml", &format!("{WIDGET}---\n{WIDGETS}"));
     cluster.ok(&["apply", both.to_str().expect("a path")]);
     cluster.ok(&["delete", "widget/one"]);
+
+    // The example in the manual applies twice, with both clients.
+    let page = include_str!("../../../docs/custom-resources.md");
+    let mut blocks = page
+        .split("```yaml\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
+    let example = cluster.manifest("example.yaml", blocks.next().expect("an example"));
+    cluster.ok(&["apply", example.to_str().expect("a path")]);
+    let again = cluster.ok(&["apply", example.to_str().expect("a path")]);
+    assert_eq!(again.matches("unchanged").count(), 2, "{again}");
+    kubectl("apply --server-side -f example.yaml");
+    assert_eq!(
+        kubectl("get gate/front -o jsonpath={.spec.ports[*].protocol}"),
+        "TCP"
+    );
 }
