@@ -1,4 +1,4 @@
-//! Finished pods: the garbage collector's threshold, and what agents are sent about them.
+//! Finished pods: the garbage collector's threshold, and the changes that agents receive.
 
 use std::collections::BTreeMap;
 
