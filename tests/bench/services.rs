@@ -1,4 +1,4 @@
-//! Services in a cluster of three nodes: how long it takes until all of them know of a change, and what a name costs the DNS process beside
+//! Services in a cluster of three nodes: the time until a change reaches all nodes, and the CPU time of a DNS query compared with
 //! dnsmasq, with 10,000 names each.
 
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! The source addresses of other nodes, as NetworkPolicies match them.
 //!
-//! A node does not reach remote pods from its own address. Its connections, including those of the ingress controller and those
-//! that it forwards from a node port, leave from its tunnel address. Its connections to a Service leave from its bridge address.
+//! A node does not reach remote pods from its own address. Its own connections, the ingress controller's connections and
+//! forwarded node port traffic leave from its tunnel address. Its connections to a Service leave from its bridge address.
 //! An `ipBlock` that contains the node's address therefore matches these two addresses as well.
 
 use std::net::Ipv4Addr;
