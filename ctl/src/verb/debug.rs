@@ -76,7 +76,7 @@ pub(crate) async fn run(args: Debug, cluster: &Cluster, out: &mut Output) -> Res
         .call(request, async |mut api, request| api.apply(request).await)
         .await
         .map_err(|status| cluster.error(status))?;
-    crate::verb::apply::warn(&[], &response, out);
+    apply::warn(&[], &response, out);
     out.note(format_args!("container {container} of pod/{name}"));
     let judge = |object: Option<&Object>| progress(object, &container);
     waiting::until(cluster, &key, "to run it", START_SECONDS, out, judge).await?;
