@@ -1,10 +1,10 @@
 //! Work that ends: what of it failed can be read afterwards, and each piece of it is done once.
 
-use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::text;
+use tests::cluster::{run, text};
 use tests::{Cluster, can_run, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -203,20 +203,40 @@ fn job_readopts_its_pod_and_counts_pods_that_the_garbage_collector_deletes() {
     );
 }
 
-/// Restarts the controllers under libfaketime, each with a file that holds the offset of its wall clock.
-fn fake_clocks(cluster: &Cluster, library: &str) {
-    let controllers = cluster
-        .processes()
-        .into_iter()
-        .filter(|process| process.role == "controller");
-    for controller in controllers {
-        let offset = cluster.manifest(&controller.name, "+0");
-        cluster.stop(&controller.name);
+/// Puts a process's wall clock two days ahead while the file `$CLOCK_JUMP` exists. libfaketime cannot be used: it allocates memory in
+/// `clock_gettime`, which the controller's allocator calls during its own initialization.
+const CLOCK_SHIM: &str = r#"
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = syscall(SYS_clock_gettime, clock, time);
+    const char *jump = clock == CLOCK_REALTIME ? getenv("CLOCK_JUMP") : NULL;
+    if (result == 0 && jump && access(jump, F_OK) == 0) time->tv_sec += 2 * 86400;
+    return result;
+}
+"#;
+
+/// Restarts the controllers so that the clock of each jumps once the test's directory has a file with that controller's name.
+fn preload_clock_shim(cluster: &Cluster) {
+    let (source, library) = (
+        cluster.manifest("clock.c", CLOCK_SHIM),
+        cluster.directory().join("clock.so"),
+    );
+    let compiled = run(Command::new("gcc")
+        .args(["-shared", "-fPIC", "-o"])
+        .args([&library, &source]));
+    assert_eq!(compiled.code, 0, "{compiled:?}");
+    for name in ["controller-1", "controller-2", "controller-3"] {
+        cluster.stop(name);
         let output = cluster.bring_up_with(&[
-            ("LD_PRELOAD", library),
-            ("FAKETIME_TIMESTAMP_FILE", &offset.display().to_string()),
-            ("FAKETIME_NO_CACHE", "1"),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+            ("LD_PRELOAD", &library.display().to_string()),
+            (
+                "CLOCK_JUMP",
+                &cluster.directory().join(name).display().to_string(),
+            ),
         ]);
         assert_eq!(output.code, 0, "{output:?}");
     }
@@ -225,17 +245,11 @@ fn fake_clocks(cluster: &Cluster, library: &str) {
 #[test]
 fn leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early() {
     let name = "leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early";
-    let library = format!(
-        "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
-        std::env::consts::ARCH
-    );
-    if !can_run(name, &["ip", "nft"])
-        || !(Path::new(&library).exists() || machine::skip(name, "needs libfaketime"))
-    {
+    if !can_run(name, &["ip", "nft", "gcc"]) {
         return;
     }
     let cluster = Cluster::up(3, 2);
-    fake_clocks(&cluster, &library);
+    preload_clock_shim(&cluster);
     // The Job outlasts a lease of 6 s, and the jump passes its deadline, the CronJob's next time and the nodes' certificates.
     let words = [
         "create",
@@ -260,10 +274,15 @@ fn leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early() {
         conditions.filter(|it| it["type"] == "Ready").cloned().collect()
     };
     let before = readiness();
-    let offset = cluster.manifest("offset", "+2d");
-    std::fs::rename(offset, cluster.directory().join(cluster.leader())).expect("the offset's file");
+    let leader = cluster.leader();
+    cluster.manifest(&leader, "");
 
     assert_eq!(end(&cluster, "witness"), "CompletionsReached");
     assert_eq!(readiness(), before);
     assert_eq!(cluster.list("jobs", "").len(), 1, "the CronJob ran early");
+    let path = format!("/var/log/bulkhead/{}/{leader}.log", cluster.name);
+    wait_for("the warning about the clock", MINUTE / 4, || {
+        let log = std::fs::read_to_string(&path).expect("the leader's log");
+        log.contains("ignoring the wall clock").then_some(())
+    });
 }

@@ -103,7 +103,7 @@ fn halted_rollout_names_the_unready_pod() {
     let mut cluster = cluster();
     write(&mut cluster, &set(""));
     for ready in ["True", "False"] {
-        let condition = proto::v1::Condition {
+        let condition = Condition {
             r#type: "Ready".to_owned(),
             status: ready.to_owned(),
             ..Default::default()
