@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
-use service::waiting::Slot;
+use service::waiting::{Slot, raise_backlog};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -164,6 +164,7 @@ pub fn accept(
     connections_max: usize,
     revoked: Revoked,
 ) -> ReceiverStream<io::Result<Connection>> {
+    raise_backlog(&listener);
     let (sender, receiver) = mpsc::channel(HANDOVER_MAX);
     let port = Port {
         connections: Connections::new(connections_max, tls.client_auth),

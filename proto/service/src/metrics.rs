@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 
-use crate::waiting::{Limits, Pool};
+use crate::waiting::{Limits, Pool, raise_backlog};
 
 /// Open connections. At a limit the oldest connection is closed, so idle connections cannot block a health check.
 const CONNECTIONS_MAX: Limits = Limits {
@@ -37,6 +37,7 @@ pub trait Source: Clone + Send + Sync + 'static {
 
 /// Answers until the task is aborted.
 pub async fn serve(listener: TcpListener, source: impl Source) {
+    raise_backlog(&listener);
     let connections = Pool::new(CONNECTIONS_MAX);
     loop {
         let (stream, slot) = match listener.accept().await {

@@ -5,14 +5,28 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Notify;
 
+/// Connections that wait in the kernel to be accepted: the default of `net.core.somaxconn`, which also caps it.
+const BACKLOG: u32 = 4096;
 /// Connections of a preferred source that do not count when the pool chooses a source for eviction. A member opens four.
 const PREFERRED_CONNECTIONS: usize = 8;
 /// Preferred sources that a pool remembers: more than the nodes of the largest cluster. At the limit the set starts empty again.
 const PREFERRED_SOURCES_MAX: usize = 8192;
+
+/// Raises the backlog of a listener. With tokio's 128, the kernel drops the SYN of other clients during each burst of connections.
+pub fn raise_backlog(listener: &TcpListener) {
+    // On Linux, listen(2) on a listening socket only changes its backlog. The duplicate descriptor is closed again.
+    let duplicate = listener.as_fd().try_clone_to_owned();
+    let raised = duplicate.and_then(|socket| TcpSocket::from_std_stream(socket.into()).listen(BACKLOG));
+    if let Err(cause) = raised {
+        tracing::warn!(error = %cause, "failed to raise the backlog of a listener");
+    }
+}
 
 /// The size of a pool.
 #[derive(Clone, Copy, Debug)]

@@ -23,8 +23,6 @@ use crate::{MINUTE, expect_new_session, flag};
 const MEMORY_MIB_MAX: u64 = 192;
 /// Connections of each stage to each port: more than the controller keeps of all sources together.
 const CONNECTIONS: usize = 520;
-/// A closed connection is reopened after this time.
-const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The point at which a connection becomes idle.
 #[derive(Clone, Copy)]
@@ -32,6 +30,16 @@ enum Stage {
     Connected,
     SentClientHello,
     FinishedTls,
+}
+
+impl Stage {
+    /// The time after which a closed connection is reopened. Handshakes are repeated less often, to leave CPU to other tests.
+    fn reopen_pause(self) -> Duration {
+        match self {
+            Self::Connected => Duration::from_secs(1),
+            Self::SentClientHello | Self::FinishedTls => Duration::from_secs(10),
+        }
+    }
 }
 
 /// Holds one idle connection until the controller closes it.
@@ -82,7 +90,7 @@ fn flood(access: &Access, targets: &[(SocketAddr, Stage)]) -> tokio::runtime::Ru
                     if let (Err(cause), Some(_)) = (held, &first) {
                         eprintln!("cannot connect to {address}: {cause}");
                     }
-                    tokio::time::sleep(REOPEN_PAUSE).await;
+                    tokio::time::sleep(stage.reopen_pause()).await;
                 }
             });
         }
