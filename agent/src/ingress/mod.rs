@@ -1,4 +1,4 @@
-//! Ingresses: visitors from outside reach Services by HTTP, at the ports 80 and 443 of the node.
+//! The built-in ingress controller: routes HTTP and HTTPS from the node's ports 80 and 443 to Services.
 //!
 //! A separate process, `bulkhead-agent ingress`, is the proxy. It runs this same program without root, in an empty directory. The agent
 //! opens the ports, starts the proxy while an Ingress exists, and sends it Ingresses, endpoints and certificates. The proxy keeps
@@ -41,16 +41,16 @@ use updates::Updates;
 
 pub use proxy::{ServeError, serve};
 
-/// Between two attempts to open the ports, or to start the process.
+/// The delay between two attempts to open the ports or to start the proxy.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Before a process that has ended is replaced: one that ends at once must not be started all the time.
+/// The delay before a proxy that has exited is replaced. It prevents a tight crash loop.
 const RESTART: Duration = Duration::from_millis(100);
-/// How long the process may take to take over what it is told. Pods that end wait for it, and no longer than this.
+/// The time limit for the proxy to apply a message. Terminating pods wait for the proxy, so the limit is short.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// The additional time for each object of a message: the first message contains all of them.
 const ANSWER_EACH_MAX: Duration = Duration::from_millis(1);
 
-/// Has this node serve Ingresses, and says up to which revision no visitor is led elsewhere.
+/// Keeps the node's proxy up to date, and reports in `reached` the revision that the proxy has applied.
 pub(crate) async fn run(
     node: Arc<Node>,
     mut services: watch::Receiver<Arc<Services>>,
@@ -59,7 +59,7 @@ pub(crate) async fn run(
     let directory = node.settings.run_dir.join("ingress");
     loop {
         let cause = match follow(&node, &directory, &mut services, &reached).await {
-            Ok(()) => return, // the agent ends, and the process goes on
+            Ok(()) => return, // the agent exits, and the proxy keeps running
             Err(cause) => cause.to_string(),
         };
         if trouble(&node, Some(&cause)) {
@@ -67,7 +67,7 @@ pub(crate) async fn run(
             node.events
                 .warn_of_node(NODE_TROUBLE, format!("no Ingress is served here: {cause}"));
         }
-        // Visitors are led nowhere: no pod has to wait for that.
+        // No requests are routed, so terminating pods need not wait for the proxy.
         let begun = tokio::time::Instant::now();
         while let Some(left) = PAUSE.checked_sub(begun.elapsed()) {
             let revision = services.borrow_and_update().revision;
@@ -81,7 +81,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Until the agent ends, or something fails.
+/// Sends changes to the proxy until the agent exits or an operation fails.
 async fn follow(
     node: &Node,
     directory: &Path,
@@ -164,8 +164,8 @@ fn external_names(message: &Desired) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Says whether Ingresses can be served here: by a condition of the node, which the cluster leaves out of their addresses then. Whether
-/// it was not known yet.
+/// Sets the node condition `IngressUnavailable`, which removes the node from the addresses of Ingresses. Returns whether the
+/// condition changed.
 fn trouble(node: &Node, cause: Option<&str>) -> bool {
     let (status, reason) = match cause {
         Some(_) => ("True", "NotServed"),
@@ -175,7 +175,7 @@ fn trouble(node: &Node, cause: Option<&str>) -> bool {
     node.entrance.send_if_modified(|said| {
         let is_known = match said {
             Some(said) => said.status == status && said.message == message,
-            None => cause.is_none(), // nothing was ever wrong
+            None => cause.is_none(), // the condition appears with the first failure
         };
         if !is_known {
             *said = Some(Condition {

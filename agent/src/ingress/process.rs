@@ -1,4 +1,4 @@
-//! The process that serves Ingresses, as the agent sees it.
+//! Starts, adopts and replaces the proxy process.
 
 use std::fs;
 use std::io;
@@ -21,14 +21,14 @@ use tokio::time::timeout;
 use super::words::{self, Greeting};
 use crate::network::dns;
 
-/// Where it listens to the agent, in its directory.
+/// The name of the proxy's control socket in its directory.
 const SOCKET: &str = "socket";
-/// How long a process of another version may take to hand its ports over. It answers at once, or never.
+/// The time limit for a handover of the ports. A working proxy responds immediately.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
-/// What it is told by its environment: what to log, and where.
+/// The environment variables that the proxy inherits. They configure logging.
 const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
 
-/// A connection to it.
+/// A control connection to the proxy.
 pub(super) struct Process {
     stream: UnixStream,
     is_outdated: bool,
@@ -66,7 +66,7 @@ impl Process {
         })
     }
 
-    /// Has one that is there close its ports, and end with its last connection.
+    /// Makes a running proxy close its ports and exit after its last connection.
     pub(super) async fn end(directory: &Path) -> io::Result<()> {
         if let Ok(stream) = UnixStream::connect(directory.join(SOCKET)).await {
             hand_over(&stream).await?;
@@ -75,12 +75,12 @@ impl Process {
         Ok(())
     }
 
-    /// Returns once it is in force.
+    /// Sends a message, and returns when the proxy has applied it.
     pub(super) async fn tell(&mut self, message: &Desired) -> io::Result<()> {
         words::tell(&mut self.stream, message).await
     }
 
-    /// Returns when it has ended: it says nothing by itself.
+    /// Returns when the proxy has exited. The proxy sends nothing unprompted, so any readable event means that.
     pub(super) async fn ended(&self) {
         while self.stream.readable().await.is_ok() {
             match self.stream.try_read(&mut [0]) {
@@ -107,17 +107,17 @@ async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
 /// schema level 15 does not: the pid is that of the agent that started it, which has exited.
 fn is_of_this_program(stream: &UnixStream) -> io::Result<bool> {
     let file = |process: &str| {
-        let file = fs::metadata(format!("/proc/{process}/exe"))?; // the file itself, replaced or not
+        let file = fs::metadata(format!("/proc/{process}/exe"))?; // the running file, even if its path was replaced
         io::Result::Ok((file.dev(), file.ino()))
     };
     match stream.peer_cred()?.pid() {
-        // Where it ended in this moment it is another one.
+        // A proxy that has just exited counts as another version.
         Some(pid) => Ok(file(&pid.to_string()).ok() == Some(file("self")?)),
         None => Ok(false),
     }
 }
 
-/// It goes on when the agent ends. Its way to speak with an agent is made here: it has no right to make any.
+/// Starts a proxy that outlives the agent. The agent creates the control socket, because the proxy lacks the permission.
 async fn start(directory: &Path) -> io::Result<UnixStream> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -131,7 +131,7 @@ async fn start(directory: &Path) -> io::Result<UnixStream> {
     let listener = std::os::unix::net::UnixListener::bind(&path)?;
     let environment = ENVIRONMENT.iter();
     let environment = environment.filter_map(|name| Some((name, std::env::var_os(name)?)));
-    let child = Command::new("/proc/self/exe") // also where the file was replaced since
+    let child = Command::new("/proc/self/exe") // works even if the path was replaced
         .arg0("bulkhead-agent")
         .arg("ingress")
         .arg(directory)
@@ -142,11 +142,11 @@ async fn start(directory: &Path) -> io::Result<UnixStream> {
         .stdout(Stdio::null())
         .spawn()?;
     tracing::info!(pid = child.id(), "a process that serves Ingresses was started");
-    // It waits in the socket until the process looks.
+    // The connection waits in the listen queue until the proxy accepts it.
     UnixStream::connect(&path).await
 }
 
-/// A port at all addresses of the node.
+/// Listens on a port on all addresses of the node.
 fn port(number: u16) -> io::Result<OwnedFd> {
     let opened = match listening(SocketAddr::from((Ipv6Addr::UNSPECIFIED, number))) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
@@ -180,7 +180,7 @@ fn listening(address: SocketAddr) -> io::Result<OwnedFd> {
     };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(family, SockType::Stream, flags, None)?;
-    // Connections that have ended keep the port from nobody.
+    // Connections in TIME_WAIT must not block the port.
     setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     if address.is_ipv6() {
         setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;

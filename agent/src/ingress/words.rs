@@ -1,7 +1,7 @@
-//! How the agent and the process that serves Ingresses speak: on a Unix socket, first one letter, then messages with their length in
-//! front, each of which is answered by one byte once it is in force.
+//! The protocol between agent and proxy, on a Unix socket. A connection begins with a one-byte greeting. Length-prefixed messages
+//! follow, and the proxy acknowledges each with one byte after it has applied the message.
 //!
-//! The letter is understood by every version: an agent finds the process of another one, and needs its ports.
+//! Greetings and messages must stay compatible: a new agent updates the proxy of an older version until it takes over the ports.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,21 +11,21 @@ use rpc::v1::Desired;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
-/// Largest message: all Ingresses, their Services and certificates of a large cluster.
+/// The size limit of a message. It fits all Ingresses, Services and certificates of a large cluster.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
-/// What answers a message.
+/// The acknowledgement of a message.
 const DONE: u8 = b'.';
-/// Ports that are handed over: that for HTTP, and that for HTTPS.
+/// The number of listening sockets in a handover: HTTP and HTTPS.
 const PORTS: usize = 2;
 
-/// The first word of a connection.
+/// The first byte of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Greeting {
-    /// Serve these ports; they come with it.
+    /// Serve the attached listening sockets.
     Serve,
-    /// Go on with those that you have.
+    /// Keep serving the current sockets.
     GoOn,
-    /// Hand your ports over, and end with your last connection.
+    /// Return the listening sockets, and exit after the last connection.
     HandOver,
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn greet(
     stream.async_io(Interest::WRITABLE, send).await
 }
 
-/// The greeting, with the ports that came with it.
+/// Receives a greeting and its attached sockets.
 pub(super) async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<OwnedFd>)> {
     let mut letter = [0];
     let receive = || sys::socket::recv_fds(stream.as_fd(), &mut letter);
@@ -69,12 +69,12 @@ pub(super) async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<Ow
     Ok((Greeting::of(letter[0])?, ports))
 }
 
-/// The ports for HTTP and for HTTPS, in this order.
+/// Returns the sockets for HTTP and HTTPS, in this order.
 pub(super) fn both(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
     <[OwnedFd; PORTS]>::try_from(ports).map_err(|_| io::Error::other("other ports than two were handed over"))
 }
 
-/// Returns once the message is in force.
+/// Sends a message, and waits for its acknowledgement.
 pub(super) async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Result<()> {
     let bytes = message.encode_to_vec();
     let length = u32::try_from(bytes.len()).ok();
@@ -90,7 +90,7 @@ pub(super) async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Resu
     stream.read_u8().await.map(drop)
 }
 
-/// The next message; none when the agent has ended.
+/// Receives the next message. Returns `None` if the agent has closed the connection.
 pub(super) async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
     let length = match stream.read_u32().await {
         Ok(length) => length as usize,

@@ -16,7 +16,7 @@ use super::ranked::{Edit, Ranked};
 use super::table::Table;
 use crate::configs::key_of;
 
-/// Whom the certificate names that a visitor gets who asks for a host without one: each browser says what is wrong with it.
+/// The name in the default certificate. Browsers show it in their warning.
 const NOBODY: &str = "no-certificate.invalid";
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
@@ -92,7 +92,7 @@ impl KeyPair {
     }
 }
 
-/// Chooses by the name that a visitor asks for.
+/// Selects the certificate by SNI.
 #[derive(Debug)]
 struct Chooser {
     table: Arc<ArcSwap<Table>>,
@@ -107,7 +107,7 @@ impl ResolvesServerCert for Chooser {
     }
 }
 
-/// How TLS is spoken with visitors: each handshake looks at the table as it is then.
+/// Returns the TLS configuration for clients. Each handshake reads the current table.
 pub(super) fn config(table: Arc<ArcSwap<Table>>) -> Result<ServerConfig, String> {
     let own = rcgen::generate_simple_self_signed([NOBODY.to_owned()]).map_err(|error| error.to_string())?;
     let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());

@@ -1,4 +1,4 @@
-//! One request and its answer.
+//! Forwards one request and its response.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,7 +38,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(60);
 /// How long a response, an upgraded connection or a gRPC call may be silent in both directions.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 
-/// What a visitor is told. Reasons are for whoever runs the cluster: `ctl why` has them.
+/// The bodies of error responses. They reveal no cause; operators find that with `ctl why`.
 const NO_ROUTE: &str = "nothing is served here";
 const NO_POD: &str = "nobody can answer just now; try again";
 const UNREADABLE: &str = "the request can't be understood";
@@ -121,7 +121,7 @@ impl Server {
                 "the backend routes back to this Ingress",
             );
         }
-        // Programs that speak HTTP/2 know nothing else.
+        // HTTP/2 has no `Upgrade` (RFC 9113, 8.6).
         let asked = asked.filter(|_| choice.speech == Speech::Http1 && version == Version::HTTP_11);
         let switches = asked.as_ref().map(|_| upgrade::on(&mut request));
         introduce(
@@ -234,7 +234,7 @@ fn failure(status: StatusCode) -> Response<Flow> {
     say(status, text)
 }
 
-/// Not before there is a certificate: whoever makes it may ask for the host without.
+/// Returns whether a plain request is redirected. By default that needs a certificate, because an issuer may validate the host over HTTP.
 fn is_sent_to_https(table: &Table, route: &Route, host: &Host) -> bool {
     match route.wishes.redirect {
         Redirect::Always => true,
@@ -243,7 +243,7 @@ fn is_sent_to_https(table: &Table, route: &Route, host: &Host) -> bool {
     }
 }
 
-/// From here on each side hears what the other says, whatever that is.
+/// Completes a protocol upgrade, and copies bytes in both directions.
 fn switched(
     mut response: Response<Incoming>,
     visitor: Option<OnUpgrade>,
@@ -278,6 +278,6 @@ fn request_id() -> String {
     let mut bytes = [0; 16];
     match getrandom::fill(&mut bytes) {
         Ok(()) => hex::encode(bytes),
-        Err(_) => String::new(), // the kernel has always some; an empty one says that there is none
+        Err(_) => String::new(), // getrandom(2) does not fail after boot; an empty id means none
     }
 }

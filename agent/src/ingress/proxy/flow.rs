@@ -1,6 +1,6 @@
-//! What flows between visitors and pods, and when it has stood still for too long.
+//! Streams bodies between clients and backends, and detects inactivity.
 //!
-//! No body is ever kept whole: a piece is read when the other side takes one.
+//! A frame is read only when the receiver can accept it, so no body is buffered whole.
 
 use std::io;
 use std::pin::Pin;
@@ -15,13 +15,13 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// When something has last moved.
+/// The time of the last activity.
 #[derive(Debug)]
 pub(super) struct Pulse {
     since: Instant,
-    /// Milliseconds after that.
+    /// Milliseconds after `since`.
     last: AtomicU64,
-    /// Since when the other side takes nothing, one more than the milliseconds; 0: it takes what comes.
+    /// When writes began to block, in milliseconds after `since` plus one; 0 if they do not block.
     stuck: AtomicU64,
 }
 
@@ -50,7 +50,7 @@ impl Pulse {
         self.time(self.last.load(Ordering::Relaxed))
     }
 
-    /// Returns once nothing has moved for this time.
+    /// Returns after this long without activity.
     pub(super) async fn silent(&self, most: Duration) {
         loop {
             let end = self.last() + most;
@@ -61,7 +61,7 @@ impl Pulse {
         }
     }
 
-    /// Returns once the other side has taken nothing for this time, though there was something for it.
+    /// Returns when writes have been blocked for this long.
     pub(super) async fn stuck(&self, most: Duration) {
         loop {
             let end = match self.stuck.load(Ordering::Relaxed) {
@@ -76,7 +76,7 @@ impl Pulse {
     }
 }
 
-/// A connection whose pulse is felt.
+/// A stream that records its activity in a [`Pulse`].
 pub(super) struct Felt<T> {
     inner: T,
     pulse: Arc<Pulse>,
@@ -150,13 +150,13 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Felt<T> {
     }
 }
 
-/// Why a body ends before its end.
+/// Why a body was aborted.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Cut {
-    /// More than the Ingress allows.
+    /// The body exceeds the limit of the Ingress.
     #[error("the body is too large")]
     TooLarge,
-    /// Nothing came for too long.
+    /// The inactivity timeout expired.
     #[error("nothing came for too long")]
     Silent,
     /// The peer reset an HTTP/2 stream before END_STREAM.
@@ -165,17 +165,17 @@ pub(super) enum Cut {
     /// A later attempt sends the body.
     #[error("the request is sent again")]
     Superseded,
-    /// The connection.
+    /// The connection failed.
     #[error(transparent)]
     Broken(#[from] hyper::Error),
 }
 
-/// A body on its way through, or a text of ours.
+/// A forwarded body, or a text that the proxy generates.
 pub(super) struct Flow {
     source: Source,
-    /// Bytes that may still come.
+    /// Bytes that remain until the size limit.
     left: Option<u64>,
-    /// What ends with the body.
+    /// A guard that is dropped with the body.
     _until_the_end: Option<Box<dyn Send>>,
 }
 
@@ -244,13 +244,13 @@ impl Flow {
         }
     }
 
-    /// Ends with an error after so many bytes.
+    /// Fails with [`Cut::TooLarge`] above this many bytes.
     pub(super) fn at_most(mut self, bytes: Option<u64>) -> Self {
         self.left = bytes;
         self
     }
 
-    /// Drops a value with the body.
+    /// Keeps a value alive until the body is dropped.
     pub(super) fn with(mut self, value: impl Send + 'static) -> Self {
         self._until_the_end = Some(Box::new(value));
         self

@@ -1,4 +1,4 @@
-//! What each side is told of the other. Pure.
+//! Translates header fields between clients and backends. Pure.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -13,7 +13,7 @@ use http::{Request, Response, StatusCode, Uri, Version};
 use super::flow::Flow;
 use super::table::{Choice, Speech};
 
-/// What is for one connection alone, besides what `Connection` names (RFC 9110, section 7.6.1).
+/// Hop-by-hop fields, in addition to the fields that `Connection` lists (RFC 9110, 7.6.1).
 static OF_THE_CONNECTION: [HeaderName; 6] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -22,7 +22,7 @@ static OF_THE_CONNECTION: [HeaderName; 6] = [
     TRANSFER_ENCODING,
     UPGRADE,
 ];
-/// Whatever begins so says who was there before: nobody but us knows.
+/// Fields with this prefix describe the client, so only the proxy may set them.
 const FORWARDED_FAMILY: &str = "x-forwarded-";
 const REQUEST_ID: &str = "x-request-id";
 /// The field that detects forwarding loops (RFC 8586), and the proxy's entry in it.
@@ -34,21 +34,21 @@ const EXTERNAL_HOPS_MAX: usize = 4;
 /// The host that a request is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Host {
-    /// As it was written, with its port.
+    /// As the client sent it, including the port.
     pub(super) written: String,
     /// In lower case, without a port.
     pub(super) name: String,
 }
 
 impl Host {
-    /// None: it names none, several, or what is none.
+    /// Returns `None` if the host is missing, repeated or invalid.
     pub(super) fn of<T>(request: &Request<T>) -> Option<Self> {
         let mut named = request.headers().get_all(HOST).iter();
         let authority = match (request.uri().authority(), named.next(), named.next()) {
             (_, _, Some(_)) => return None,
             (Some(authority), ..) => authority.clone(),
             (None, Some(host), None) if !host.is_empty() => Authority::from_str(host.to_str().ok()?).ok()?,
-            // A visitor of 1996.
+            // HTTP/1.0 does not require `Host`.
             (None, ..) if request.version() == Version::HTTP_10 => {
                 return Some(Self {
                     written: String::new(),
@@ -121,7 +121,7 @@ fn join_cookies(headers: &mut HeaderMap) -> Result<(), http::Error> {
     Ok(())
 }
 
-/// Takes out what is for the connection alone. What is to be spoken in place of HTTP, if something is.
+/// Removes the hop-by-hop fields, and returns the protocol of a requested upgrade.
 pub(super) fn strip(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let named = headers.get_all(CONNECTION).iter();
     let named = named.filter_map(|value| value.to_str().ok());
@@ -129,7 +129,7 @@ pub(super) fn strip(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let named = named.filter_map(|name| HeaderName::from_bytes(name.trim().as_bytes()).ok());
     let named: Vec<HeaderName> = named.collect();
     let upgrade = headers.get(UPGRADE).cloned();
-    // By HTTP/2 without TLS a visitor would get past all rules.
+    // After an upgrade to h2c, the client's requests would bypass all rules.
     let upgrade = upgrade.filter(|upgrade| {
         let is_http = upgrade
             .to_str()
@@ -142,16 +142,16 @@ pub(super) fn strip(headers: &mut HeaderMap) -> Option<HeaderValue> {
     upgrade
 }
 
-/// Says that something else than HTTP is spoken from here on.
+/// Sets the fields of a protocol upgrade.
 pub(super) fn switch(headers: &mut HeaderMap, upgrade: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, upgrade);
 }
 
-/// What a pod is told of the visitor. `id`: for a request that has none yet.
+/// Sets the fields that describe the client to the backend. `id` is used if the request has no `X-Request-ID`.
 pub(super) fn introduce(headers: &mut HeaderMap, address: IpAddr, is_secure: bool, host: &Host, id: String) {
     remove_forwarded(headers);
-    headers.remove(EXPECT); // it was answered here
+    headers.remove(EXPECT); // the proxy sends `100 Continue` itself
     let (scheme, port) = match is_secure {
         true => ("https", "443"),
         false => ("http", "80"),
@@ -174,7 +174,7 @@ pub(super) fn introduce(headers: &mut HeaderMap, address: IpAddr, is_secure: boo
     }
 }
 
-/// Addresses a request to a pod. `rewrite`: the path in place of its own.
+/// Sets the target, version and host of a request for a backend. `rewrite` replaces the path.
 pub(super) fn address<T>(
     request: &mut Request<T>,
     choice: &Choice,
@@ -209,7 +209,7 @@ pub(super) fn address<T>(
                 .build()?;
             *request.version_mut() = Version::HTTP_2;
             request.headers_mut().remove(HOST);
-            // Without it programs that speak gRPC refuse (gRPC over HTTP2, "Requests").
+            // gRPC servers require this field (gRPC over HTTP2, "Requests").
             request
                 .headers_mut()
                 .insert(TE, HeaderValue::from_static("trailers"));
@@ -218,7 +218,7 @@ pub(super) fn address<T>(
     Ok(())
 }
 
-/// An answer of ours.
+/// Creates a plain-text response.
 pub(super) fn say(status: StatusCode, text: &str) -> Response<Flow> {
     let mut response = Response::new(Flow::text(&format!("{text}\n")));
     *response.status_mut() = status;
@@ -227,7 +227,7 @@ pub(super) fn say(status: StatusCode, text: &str) -> Response<Flow> {
     response
 }
 
-/// Sends a visitor to the same place with TLS.
+/// Creates a redirect to the same URL with HTTPS.
 pub(super) fn to_https(host: &Host, uri: &Uri) -> Response<Flow> {
     let path = uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let place = HeaderValue::from_str(&format!("https://{}{path}", host.name));

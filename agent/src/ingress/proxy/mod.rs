@@ -1,6 +1,6 @@
-//! The process that serves Ingresses: `bulkhead-agent ingress`.
+//! The ingress proxy: `bulkhead-agent ingress`.
 //!
-//! | file | what |
+//! | file | job |
 //! |---|---|
 //! | `table.rs` | applies the agent's messages; pure |
 //! | `routes.rs`, `path.rs` | select the rule for a request; pure |
@@ -59,14 +59,14 @@ use clients::{Clients, Limits};
 use pods::Pods;
 use table::{Table, TableBuilder};
 
-/// Threads that serve visitors.
+/// Threads that serve clients.
 const THREADS_MAX: usize = 8;
-/// How long connections go on that another process has taken over from, or whose Ingress is gone: whoever still streams then begins anew.
+/// How long connections may drain after a handover or after the last Ingress is deleted. Then their clients must reconnect.
 const LEAVE_MAX: Duration = Duration::from_secs(3_600);
-/// The user that it is: nobody else's in Debian, nor in what systemd gives out ("Users, Groups, UIDs and GIDs on systemd Systems").
+/// The proxy's uid and gid. Neither Debian nor systemd assigns this number ("Users, Groups, UIDs and GIDs on systemd Systems").
 const USER: u32 = 65_520;
 
-/// Why it does not serve.
+/// A failure that stops the proxy.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {action}")]
 pub struct ServeError {
@@ -78,15 +78,15 @@ fn failed(action: &'static str) -> impl FnOnce(io::Error) -> ServeError {
     move |source| ServeError { action, source }
 }
 
-/// What all visitors share.
+/// The state that all connections share.
 struct Server {
     table: Arc<ArcSwap<Table>>,
     pods: Arc<Pods>,
     tls: TlsAcceptor,
-    /// Whose turn it is.
+    /// The round-robin counter.
     turn: AtomicUsize,
     clients: Arc<Clients>,
-    /// No new connections are taken, and those that there are end when they can.
+    /// True while the proxy drains: it accepts no connections and closes the existing ones gracefully.
     leaves: watch::Sender<bool>,
 }
 
@@ -122,8 +122,8 @@ impl Server {
     }
 }
 
-/// Serves visitors until another process does, or no Ingress is left. Standard input is the socket by which agents speak with it;
-/// `directory` is all that it sees of the machine.
+/// Serves clients until a handover, or until no Ingress is left. Standard input is the listening control socket.
+/// `directory` becomes the root directory of the process.
 pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let agents = io::stdin().as_fd().try_clone_to_owned();
@@ -136,7 +136,7 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     if let Err(cause) = limits::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
-    // Where memory runs out the agent goes on, and starts this one again.
+    // The proxy must not inherit the agent's protection from the OOM killer. The agent restarts it.
     if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
         tracing::warn!(%cause, "the kernel spares this process before pods");
     }
@@ -150,18 +150,18 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     }
 }
 
-/// Before there is any other thread: these calls are for one alone.
+/// Drops all privileges. Call it before any thread starts: these system calls affect only the calling thread.
 fn confine(directory: &Path) -> io::Result<()> {
     nix::unistd::chroot(directory)?;
     nix::unistd::chdir("/")?;
     sys::cred::setgroups(&[])?;
     sys::cred::setgid(USER)?;
-    sys::cred::setuid(USER)?; // capabilities go with it
+    sys::cred::setuid(USER)?; // also drops the capabilities
     sys::process::set_no_new_privs()?;
-    sys::process::set_dumpable(false) // it has keys in memory
+    sys::process::set_dumpable(false) // its memory contains private keys
 }
 
-/// Listens to one agent after the other.
+/// Accepts control connections, one at a time, and applies their messages.
 async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> io::Result<()> {
     let mut builder = TableBuilder::default();
     let mut ports: Option<[OwnedFd; 2]> = None;
@@ -191,7 +191,7 @@ async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> 
             Err(error) => {
                 tracing::warn!(%error, "an agent came and went");
                 if ports.is_none() {
-                    return Ok(()); // the next one starts a process anew: it would take this one for serving
+                    return Ok(()); // otherwise the next agent would adopt a proxy without ports
                 }
                 continue;
             }
@@ -210,7 +210,7 @@ async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> 
             }
         }
         if ports.is_none() {
-            return Ok(()); // it ended before there was anything to do
+            return Ok(()); // the agent exited before it sent the ports
         }
     }
 }
@@ -223,7 +223,7 @@ async fn receive(agent: &mut UnixStream) -> Option<Desired> {
     })
 }
 
-/// A thread that takes connections at both ports.
+/// Starts a thread that accepts connections on both ports.
 fn begin(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Result<Apart> {
     let port = |port: &OwnedFd| port.try_clone().map(std::net::TcpListener::from);
     let (plain, secure) = (port(&ports[0])?, port(&ports[1])?);
@@ -232,7 +232,7 @@ fn begin(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Result<Apart> {
         match (TcpListener::from_std(plain), TcpListener::from_std(secure)) {
             (Ok(plain), Ok(secure)) => {
                 tokio::join!(server.take(plain, false), server.take(secure, true));
-                std::future::pending::<()>().await; // the thread's connections go on
+                std::future::pending::<()>().await; // the thread's connections keep running
             }
             (Err(error), _) | (_, Err(error)) => tracing::error!(%error, "a port can't be served"),
         }

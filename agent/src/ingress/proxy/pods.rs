@@ -1,4 +1,4 @@
-//! Connections to pods.
+//! Opens and pools connections to backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -24,9 +24,9 @@ use crate::unverified;
 
 /// How long a pod may take to accept a connection.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
-/// How long an idle connection is used again. Programs close theirs after two seconds and more, and what is sent in this moment is lost.
+/// How long an idle HTTP/1 connection is reused. Servers close theirs after two seconds or more, and a request sent at that moment is lost.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// Idle connections to one pod.
+/// Idle HTTP/1 connections to one pod.
 const IDLE_EACH_MAX: usize = 64;
 /// How long an HTTP/2 connection without a new request stays in the pool.
 const SHARED_IDLE_MAX: Duration = Duration::from_secs(60);
@@ -59,11 +59,11 @@ pub(super) enum Reuse {
 #[derive(Clone, Debug, Default)]
 pub(super) struct StreamSlot(Arc<()>);
 
-/// A connection, with TLS or without.
+/// A connection with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Pods sign for themselves: what they say is kept from readers on the way, and nobody knows whether it is they who say it.
+/// Connectors for HTTP/1.1 and HTTP/2. Pods mostly have self-signed certificates, so TLS encrypts but does not authenticate them.
 static SECURE: LazyLock<[TlsConnector; 2]> = LazyLock::new(|| {
     ["http/1.1", "h2"].map(|protocol| {
         let mut config = unverified::client();
@@ -72,13 +72,13 @@ static SECURE: LazyLock<[TlsConnector; 2]> = LazyLock::new(|| {
     })
 });
 
-/// Those that are open.
+/// The connection pool.
 #[derive(Default)]
 pub(super) struct Pods(Mutex<Open>);
 
 #[derive(Default)]
 struct Open {
-    /// Each takes one request at a time.
+    /// HTTP/1 connections without a request.
     idle: BTreeMap<Target, Vec<(Instant, http1::SendRequest<Attempt>)>>,
     shared: BTreeMap<Target, Vec<Shared>>,
 }
@@ -144,7 +144,7 @@ impl Pods {
         Ok(response)
     }
 
-    /// Once the answer has been read, the connection can take another request.
+    /// Returns a connection to the pool after its response has been read.
     fn keep(self: &Arc<Self>, pod: Target, mut sender: http1::SendRequest<Attempt>) {
         let pods = self.clone();
         tokio::spawn(async move {
@@ -217,13 +217,13 @@ impl Pods {
     }
 
     fn open(&self) -> MutexGuard<'_, Open> {
-        // A panic elsewhere leaves it whole: each change is one push or removal.
+        // A panic cannot leave the pool inconsistent: each change is one insertion or removal.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Open {
-    /// The one that was used last.
+    /// Takes the most recently used idle connection.
     fn take_idle(&mut self, pod: &Target) -> Option<http1::SendRequest<Attempt>> {
         let idle = self.idle.get_mut(pod)?;
         while let Some((since, sender)) = idle.pop() {

@@ -1,4 +1,4 @@
-//! Which Ingress takes a request, by its host and path. Pure.
+//! Selects the Ingress rule for a request by host and path. Pure.
 //!
 //! The order is that of Kubernetes' documentation ("Path types", "Multiple matches", "Hostname wildcards"). A host matches an exact
 //! name, else a wildcard, else the rules without a host. The longest matching path of that host wins, and `Exact` wins over `Prefix`.
@@ -17,7 +17,7 @@ use super::super::updates::service_key;
 use super::path::{normalize, remainder};
 use super::ranked::{Edit, Ranked};
 
-/// Where a request goes.
+/// The backend and settings of one rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     /// NAMESPACE/NAME of the Ingress.
@@ -25,14 +25,14 @@ pub(super) struct Route {
     /// The key of the Service's item.
     pub(super) service: String,
     pub(super) port: PortName,
-    /// The path of its rule; of a pattern what comes before the rest.
+    /// The path of the rule; for a pattern, its literal prefix.
     pub(super) path: String,
     pub(super) wishes: Arc<Wishes>,
-    /// Hosts for which the Ingress has a certificate; none: for all.
+    /// The hosts for which the Ingress has a certificate; `None` for all hosts.
     pub(super) secured: Option<Arc<[String]>>,
 }
 
-/// A port of a Service, as an Ingress says it.
+/// A Service port, as an Ingress references it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PortName {
     Name(String),
@@ -40,17 +40,17 @@ pub(super) enum PortName {
 }
 
 impl Route {
-    /// The path that a pod is asked for, where that is another one than the visitor's.
+    /// Returns the path for the backend, if `rewrite-target` changes it.
     pub(super) fn rewritten(&self, asked: &str) -> Option<String> {
         let target = self.wishes.rewrite.as_deref()?;
         match with_rest(target) {
-            // What is its rule's own path already stays (ingress-nginx, buildProxyPass).
+            // A target that equals the rule's path rewrites nothing (ingress-nginx, buildProxyPass).
             None => (target != self.path).then(|| target.to_owned()),
             Some((before, _)) => Some(format!("{before}{}", remainder(asked, &self.path))),
         }
     }
 
-    /// Whether its Ingress has a certificate for a host.
+    /// Returns whether the Ingress has a certificate for a host.
     pub(super) fn is_secured(&self, host: &str) -> bool {
         let hosts = self.secured.as_ref();
         hosts.is_none_or(|hosts| hosts.iter().any(|pattern| is_of(pattern, host)))
@@ -189,7 +189,7 @@ mod tests {
     use super::super::table_test::{backend, ingress, named};
     use super::*;
 
-    /// An Ingress for every host with these paths; each leads to a Service that is called as the path's place in the list.
+    /// Returns an Ingress without a host. Each path routes to a Service that is named after its index.
     fn with_paths(paths: &[(&str, &str)]) -> Ingress {
         let paths = paths
             .iter()
@@ -223,7 +223,7 @@ mod tests {
         Some(route.service.trim_start_matches("Service/default/").to_owned())
     }
 
-    /// Types and paths of the rules, the path of the request, and which rule takes it.
+    /// The types and paths of the rules, the path of the request, and the matching rule.
     type Example = (
         &'static [(&'static str, &'static str)],
         &'static str,
@@ -284,7 +284,7 @@ mod tests {
         ];
         for (host, path, wanted) in [
             ("bar.foo.com", "/only", Some("whole")),
-            // The host is somebody's: others do not get what its rules leave.
+            // Unmatched requests for an exact host do not fall through to the wildcard.
             ("bar.foo.com", "/", None),
             ("baz.foo.com", "/", Some("star")),
             ("baz.bar.foo.com", "/", Some("any")),
@@ -400,7 +400,7 @@ mod tests {
         }
     }
 
-    /// What the documentation says in words: each element of the rule is that of the request.
+    /// The documented rule: the path begins with all segments of the rule.
     fn is_prefix(rule: &str, path: &str) -> bool {
         let elements = |text: &str| -> Vec<String> {
             let text = text.strip_suffix('/').unwrap_or(text);

@@ -1,4 +1,4 @@
-//! Visitors and pods that are real programs on this machine's loopback, with the server between them.
+//! Runs the proxy between real clients and backends on loopback.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ fn text(text: impl Into<Bytes>) -> Body {
     Full::new(text.into()).boxed()
 }
 
-/// A program in a pod: says who it is and what it was asked, gives back what it gets, or switches to an echo.
+/// A backend that describes the request, echoes its body, or upgrades to an echo protocol.
 async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
     if request.headers().contains_key(UPGRADE) {
         let spoken = hyper::upgrade::on(&mut request);
@@ -62,7 +62,7 @@ async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<R
     if request.uri().path() != "/echo" {
         return Ok(Response::new(text(said)));
     }
-    // Piece by piece, and what it says at the end of it, as gRPC does.
+    // Echoes frame by frame and ends with trailers, as gRPC does.
     let body = request
         .into_body()
         .map_err(|_| unreachable!("visitors here end what they begin"));
@@ -74,7 +74,7 @@ async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<R
     ))
 }
 
-/// Its port.
+/// Starts a backend and returns its port.
 async fn pod(name: &'static str) -> u16 {
     pod_with(name, None).await
 }
@@ -99,12 +99,12 @@ async fn pod_with(name: &'static str, secure: Option<TlsAcceptor>) -> u16 {
 async fn serve(name: &'static str, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
     let service = service_fn(|request| program(name, request));
     let builder = auto::Builder::new(TokioExecutor::new());
-    // An error: the other side has gone.
+    // An error means that the peer has disconnected.
     let ended = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     drop(ended.await);
 }
 
-/// A port that nobody listens at.
+/// Returns a port without a listener.
 fn dead() -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().port()
@@ -173,7 +173,7 @@ async fn read(response: Response<Incoming>) -> (StatusCode, String) {
     (status, String::from_utf8(body.to_vec()).unwrap())
 }
 
-/// Without a certificate, and with these annotations.
+/// Returns an Ingress without TLS that has these annotations.
 pub(super) fn plain(name: &str, path: &str, service: &str, annotations: &[(&str, &str)]) -> Ingress {
     let mut ingress = ingress(name, "a.example.com", path, service);
     ingress.spec.as_mut().unwrap().tls.clear();
@@ -319,7 +319,7 @@ async fn what_is_too_much_or_too_slow_is_refused() {
     assert_eq!(response.status(), StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
 }
 
-/// A connection to a host by TLS that trusts this certificate alone.
+/// Opens a TLS connection that trusts only this certificate.
 async fn secure(
     entrance: &Entrance,
     host: &'static str,
@@ -383,7 +383,7 @@ async fn a_changed_certificate_is_shown_to_the_next_and_disturbs_nobody() {
         ],
         Vec::new(),
     );
-    // Whoever makes the certificate may ask by plain HTTP first.
+    // An issuer may validate the host over HTTP before the certificate exists.
     assert_eq!(entrance.get("a.example.com", "/").await.0, StatusCode::OK);
     entrance.tell(Vec::new(), vec![first.clone()]);
     let mut plain = entrance.visitor().await;

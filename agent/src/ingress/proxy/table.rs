@@ -29,11 +29,11 @@ pub(super) struct Table {
     services: OrdMap<String, Arc<Backend>>,
 }
 
-/// How pods are spoken to.
+/// The HTTP version towards a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Speech {
     Http1,
-    /// HTTP/2, without asking whether they speak it.
+    /// HTTP/2 with prior knowledge (RFC 9113, 3.3).
     Http2,
 }
 
@@ -41,7 +41,7 @@ pub(super) enum Speech {
 #[derive(Debug, PartialEq, Eq)]
 struct Backend {
     ports: Vec<BackendPort>,
-    /// A client stays with its pod.
+    /// The Service has `sessionAffinity: ClientIP`.
     is_sticky: bool,
     external: Option<External>,
 }
@@ -62,19 +62,19 @@ struct BackendPort {
     pods: Vec<SocketAddr>,
 }
 
-/// Pods that can take a request, in the order in which they are tried.
+/// The endpoints for a request, in the order in which they are tried.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Choice {
     pub(super) pods: Vec<SocketAddr>,
     pub(super) speech: Speech,
-    /// They are spoken to by TLS.
+    /// The endpoints expect TLS.
     pub(super) is_secure: bool,
     /// The DNS name of a backend outside the cluster.
     pub(super) external_name: Option<Arc<str>>,
 }
 
 impl Table {
-    /// Who can take a request: the first of the pods is the one of this turn, or that of the client where clients stay.
+    /// Selects up to `most` endpoints: round-robin from `turn`, or by the client's address with session affinity.
     pub(super) fn choose(&self, route: &Route, client: IpAddr, turn: usize, most: usize) -> Option<Choice> {
         let service = self.services.get(&route.service)?;
         let declared = service.ports.iter().find(|port| match &route.port {
@@ -97,7 +97,7 @@ impl Table {
                 .map(|next| port.pods[turn.wrapping_add(next) % count])
                 .collect(),
             true => {
-                // Each client has an order of its own, of which a pod that comes or goes changes little; all nodes have the same.
+                // Rendezvous hashing: all nodes compute the same order for a client, and a change of pods moves few clients.
                 let mut all = port.pods.clone();
                 all.sort_by_cached_key(|pod| {
                     let mut hasher = DefaultHasher::new();
@@ -155,7 +155,7 @@ impl Backend {
         let ports = ports.map(|(index, port)| BackendPort {
             name: port.name.clone(),
             number: port.port,
-            // KEP-3726, and what came before it.
+            // KEP-3726, and the values that were in use before it.
             speech: match port.app_protocol.as_str() {
                 "kubernetes.io/h2c" | "h2c" | "grpc" => Speech::Http2,
                 _ => Speech::Http1,

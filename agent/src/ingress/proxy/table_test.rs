@@ -1,4 +1,4 @@
-//! Ingresses as tests write them, and what follows from what is told.
+//! Test fixtures for Ingresses, and tests of the table.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -39,7 +39,7 @@ pub(crate) fn backend(service: &str) -> IngressBackend {
     }
 }
 
-/// With one rule, and the certificate `tls` for its host.
+/// Returns an Ingress with one rule and the certificate `tls` for its host.
 pub(crate) fn ingress(name: &str, host: &str, path: &str, service: &str) -> Ingress {
     let mut ingress = named(name);
     let spec = ingress.spec.get_or_insert_default();
@@ -68,7 +68,7 @@ pub(crate) fn secret(name: &str) -> Secret {
     }
 }
 
-/// For these hosts, with its key.
+/// Returns a TLS Secret for these hosts.
 pub(crate) fn certificate(name: &str, hosts: &[&str]) -> Secret {
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let made = rcgen::generate_simple_self_signed(hosts).unwrap();
@@ -95,7 +95,7 @@ pub(crate) fn told(ingress: &Ingress) -> Item {
     }
 }
 
-/// A Service with port 80, served at these ports of this machine.
+/// Returns a Service with port 80 whose endpoints are these loopback ports.
 pub(crate) fn service(name: &str, speech: &str, pods: &[u16]) -> Item {
     let endpoints = pods.iter().map(|port| Endpoint {
         address: "127.0.0.1".to_owned(),
@@ -150,7 +150,7 @@ fn pods_take_turns_unless_clients_stay_with_theirs() {
     });
     let own = first(&builder, 0);
     assert!((1..9).all(|turn| first(&builder, turn) == own));
-    // Another pod goes: the client notices nothing.
+    // Removing another pod does not move the client.
     let others: Vec<u16> = [1, 2, 3].into_iter().filter(|port| *port != own).collect();
     builder.apply(Desired {
         items: vec![sticky(service("web", "grpc", &[own, others[0]]))],
@@ -189,7 +189,7 @@ fn an_older_ingress_keeps_its_host_and_its_certificate_when_another_names_them()
     let shown = |builder: &TableBuilder| builder.table.certificates.find("a.example.com").cloned();
     assert_eq!(&*route(&builder), "default/b");
     let of_b = shown(&builder).unwrap();
-    // Of a new agent, which has not heard of certificates yet.
+    // The first message of a restarted agent, which has no certificates yet.
     builder.apply(Desired {
         items: vec![aged("a", 20), aged("b", 10)],
         items_complete: true,

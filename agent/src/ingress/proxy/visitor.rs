@@ -1,4 +1,4 @@
-//! A visitor's connection, from its first byte to its last.
+//! Accepts and serves client connections.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -18,24 +18,24 @@ use super::Server;
 use super::clients::Connection;
 use super::flow::{Felt, Pulse};
 
-/// How long a connection without a request stays open, or one with half a request's head: longer than browsers' own.
+/// How long a connection stays open without a complete request head. It exceeds the keep-alive time of browsers.
 const IDLE_MAX: Duration = Duration::from_secs(75);
 /// How long a TLS handshake may take.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// How long a visitor may take nothing of what there is for it.
+/// How long a client may leave pending data unread.
 const STUCK_MAX: Duration = Duration::from_secs(60);
-/// How long a connection that is to end may take for it, when nothing is asked by it any more.
+/// How long a closing connection without a request may stay open.
 const LEAVE_MAX: Duration = Duration::from_secs(5);
-/// All headers of a request together, in HTTP/1 with its first line.
+/// The size of a request's header fields; in HTTP/1 including the request line.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Header fields of an HTTP/1 message. hyper's default of 100 is below what nginx accepts.
 pub(super) const FIELDS_MAX: usize = 1_000;
-/// Requests that one HTTP/2 connection may have open.
+/// Concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
-/// After an error of a port: it could come at once again.
+/// The delay after a failed `accept`, which could fail again immediately.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Whose connection it is.
+/// The client of a connection.
 #[derive(Clone)]
 pub(super) struct Visitor {
     pub(super) address: IpAddr,
@@ -54,17 +54,17 @@ async fn idle(connection: &Connection) {
     }
 }
 
-/// With and without TLS alike, so that HTTP is compiled once.
+/// A stream with or without TLS. The trait object makes the HTTP code compile once.
 trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
-/// Returns once nobody new is to be let in.
+/// Returns when the proxy starts to drain.
 async fn told(leaves: &mut watch::Receiver<bool>) {
     drop(leaves.wait_for(|leaves| *leaves).await);
 }
 
 impl Server {
-    /// Takes connections at a port until others do.
+    /// Accepts connections on a port until the proxy drains.
     pub(super) async fn take(self: &Arc<Self>, port: TcpListener, is_secure: bool) {
         let mut leaves = self.leaves.subscribe();
         loop {
@@ -152,7 +152,7 @@ impl Server {
         };
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
-            () = pulse.stuck(STUCK_MAX) => return, // it takes nothing, not even a farewell
+            () = pulse.stuck(STUCK_MAX) => return, // the client does not read, so a graceful close is impossible
             () = idle(&client) => {
                 connection.as_mut().graceful_shutdown();
                 match timeout(LEAVE_MAX, connection).await {
@@ -161,7 +161,7 @@ impl Server {
                 }
             }
             () = handed_over => {
-                // What is under way is answered.
+                // Requests in progress are completed.
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection => ended,
