@@ -1,22 +1,22 @@
-//! What resolv.conf(5) says. Pure.
+//! Parses and writes resolv.conf(5). Pure.
 
-/// Servers that a C library asks (MAXNS).
+/// Most servers that a C library queries (MAXNS).
 const SERVERS_MAX: usize = 3;
-/// Domains of a search list, as Kubernetes has it.
+/// Most search domains, as in Kubernetes.
 const SEARCHES_MAX: usize = 32;
 /// Longest search list, with its spaces (Kubernetes, MaxDNSSearchListChars).
 const SEARCH_BYTES_MAX: usize = 2_048;
 /// Longest domain (RFC 1035, section 2.3.4). glibc aborts on a longer one in the search list.
 const DOMAIN_BYTES_MAX: usize = 253;
 
-/// How names are resolved.
+/// The content of a resolv.conf file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ResolvConf {
     pub(crate) servers: Vec<String>,
     pub(crate) searches: Vec<String>,
     /// As `ndots:5`.
     pub(crate) options: Vec<String>,
-    /// Lines of other words, such as `sortlist`.
+    /// Lines with other keywords, such as `sortlist`.
     pub(crate) more: Vec<String>,
 }
 
@@ -34,7 +34,7 @@ impl ResolvConf {
             match words.next().as_deref() {
                 None => {}
                 Some("nameserver") => read.servers.extend(words.next()),
-                // The last one counts.
+                // The last such line wins.
                 Some("search" | "domain") => {
                     read.searches = words.filter_map(|word| search_domain(&word)).collect()
                 }
@@ -48,7 +48,7 @@ impl ResolvConf {
         read
     }
 
-    /// Sets an option, in place of what was said of it.
+    /// Sets an option and replaces its previous value.
     pub(crate) fn set(&mut self, name: &str, value: &str) {
         self.options
             .retain(|option| option.split(':').next() != Some(name));
@@ -58,7 +58,7 @@ impl ResolvConf {
         });
     }
 
-    /// The file, with no more than C libraries take: each thing once, at its first place.
+    /// Returns the text of the file, without duplicates and within the limits of C libraries.
     pub(crate) fn write(&self) -> String {
         let servers = once(&self.servers, SERVERS_MAX);
         let mut lines: Vec<String> = servers

@@ -1,7 +1,7 @@
-//! The chains of `iptables`, with which ufw and Docker drop whatever nobody accepts there.
+//! Accepts cluster traffic in the chains of `iptables`, where ufw and Docker drop packets by default.
 //!
-//! A packet has to pass the chains of all tables, so that accepting it in ours would not save it. Where such a chain could drop
-//! anything, rules at its head accept what comes from pods and what goes to them, and what they ask of the node's name server.
+//! A packet must pass the chains of all tables, so accepting it in the agent's tables is not enough. If a chain can drop
+//! packets, the agent inserts rules at its head that accept traffic from and to pods, and their DNS queries.
 //! Service traffic for an endpoint on another machine never crosses the bridge, so it is accepted by a packet mark. Accepting
 //! all DNAT connections instead would let Docker's published ports bypass the user's `DOCKER-USER` rules.
 
@@ -20,13 +20,13 @@ fn rules(bridge: &str) -> [String; 6] {
         format!("FORWARD -o {bridge} -j ACCEPT"),
         format!("INPUT -i {bridge} -p udp -m udp --dport 53 -j ACCEPT"),
         format!("INPUT -i {bridge} -p tcp -m tcp --dport 53 -j ACCEPT"),
-        // Answers by TCP belong to connections, which such chains let out.
+        // TCP responses belong to established connections, which such chains accept.
         format!("OUTPUT -o {bridge} -p udp -m udp --sport 53 -j ACCEPT"),
         format!("FORWARD -m mark --mark {FORWARDED:#x}/{FORWARDED:#x} -j ACCEPT"),
     ]
 }
 
-/// Lets pods' traffic through.
+/// Inserts the missing rules.
 pub(super) async fn open(bridge: &str) -> Result<(), NetworkError> {
     for rule in missing(&shown().await?, bridge) {
         iptables("-I", &rule).await?;
@@ -34,13 +34,13 @@ pub(super) async fn open(bridge: &str) -> Result<(), NetworkError> {
     Ok(())
 }
 
-/// Whether rules are in use that are none of nftables: these change without giving it another generation.
+/// Whether iptables-legacy is in use. Its changes cause no nftables notification.
 pub(super) fn is_legacy() -> bool {
     let tables = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names");
     tables.is_ok_and(|tables| !tables.trim().is_empty())
 }
 
-/// Takes the rules away.
+/// Removes the rules.
 pub(super) async fn close(bridge: &str) -> Result<(), NetworkError> {
     let shown = shown().await?;
     for rule in rules(bridge).iter().filter(|rule| has(&shown, rule)) {
@@ -49,7 +49,7 @@ pub(super) async fn close(bridge: &str) -> Result<(), NetworkError> {
     Ok(())
 }
 
-/// All chains, a rule a line; nothing on a machine without the program.
+/// Returns all chains, one rule per line. The result is empty if `iptables` is not installed.
 async fn shown() -> Result<String, NetworkError> {
     match iptables("-S", "").await {
         Ok(shown) => Ok(String::from_utf8_lossy(&shown).into_owned()),
@@ -59,13 +59,13 @@ async fn shown() -> Result<String, NetworkError> {
 }
 
 async fn iptables(verb: &str, rule: &str) -> Result<Vec<u8>, NetworkError> {
-    // Others hold its lock for moments.
+    // Other programs hold its lock briefly.
     let mut arguments = vec!["-w", "1", verb];
     arguments.extend(rule.split_whitespace());
     query("iptables", &arguments).await
 }
 
-/// What has to be added; nothing to a chain that accepts everything.
+/// Returns the rules to insert. A chain that accepts everything needs none.
 fn missing(shown: &str, bridge: &str) -> Vec<String> {
     let may_drop = |rule: &String| {
         let chain = rule.split(' ').next().unwrap_or_default();

@@ -1,12 +1,12 @@
-//! What the kernel is to know so that NetworkPolicies hold for this node's pods. Pure.
+//! Computes the nftables objects that enforce NetworkPolicies for this node's pods. Pure.
 //!
-//! Each pod has its place in two maps, by its address: who may reach it, and whom it may reach. A pod that no policy selects is let
-//! through there; others are led to the rules of their policies. Pods with the same policies share a chain, and chains and the sets of
-//! addresses that they name are called by their content: so no chain ever changes, and a policy that does makes another one, to which
-//! the maps lead from one packet to the next. `rules` has the rules as text, `keeper` writes all of it.
+//! Each pod's address has an element in the ingress map and in the egress map. The element accepts the packet if no policy selects
+//! the pod, and otherwise jumps to a chain. Pods with the same policies share a chain. Chains and address sets are named after their
+//! content, so a chain never changes: a changed policy creates a new chain, and the maps switch to it atomically.
+//! `rules` generates the text of the rules, and `keeper` writes everything to the kernel.
 //!
-//! The connection is judged and not the packet: by who began it and by whom it has reached, whatever address was asked for. Both
-//! directions have the same verdict, also that of a connection that was there before its policy.
+//! Rules match the connection, not the packet: its client, and its server after DNAT. Both directions get the same verdict, even
+//! for a connection that is older than its policy.
 
 mod keeper;
 mod nodes;
@@ -33,19 +33,19 @@ pub(super) use keeper::Guard;
 pub(crate) use keeper::run;
 use rules::{Rules, Uses};
 
-/// What policies ask of a pod.
+/// The properties of a pod that policies match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// Its namespace.
     pub namespace: String,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Its ports that have names.
+    /// Its named ports.
     pub ports: Vec<(String, Protocol, u16)>,
 }
 
 impl Identity {
-    /// As the pod's object has it.
+    /// Reads the identity from a pod object.
     pub fn of(pod: &Pod) -> Self {
         let meta = pod.metadata.clone().unwrap_or_default();
         let containers = pod.spec.iter().flat_map(model::sidecar::lasting);
@@ -67,11 +67,11 @@ impl Identity {
 pub struct Tenant {
     /// Its address.
     pub address: Ipv4Addr,
-    /// None: nothing was told of it, but that it is there.
+    /// `None` if only the pod's existence is known.
     pub identity: Option<Identity>,
 }
 
-/// What an element says.
+/// The key of a set element.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Address(Ipv4Addr),
@@ -83,7 +83,7 @@ enum Key {
 }
 
 impl Key {
-    /// As the kernel has it: each field filled up to four bytes, a name to sixteen.
+    /// Encodes the key for the kernel: each field is padded to four bytes, an interface name to sixteen.
     fn bytes(&self) -> Vec<u8> {
         match self {
             Self::Address(address) => address.octets().into(),
@@ -106,21 +106,21 @@ impl Key {
     }
 }
 
-/// Bits of a packet's mark that the two tables set: that it was seen by the rules of policies, and that its sender is who it says.
-/// `plan::Gate` keeps back what lacks the first, and the rules of policies what lacks the second.
+/// Bits of the packet mark. `SEEN`: the policy rules have checked the packet. `OWNED`: its source address belongs to its sender.
+/// `plan::Gate` drops packets without `SEEN`, and the policy rules drop packets without `OWNED`.
 pub(super) const SEEN: u32 = 0x0100_0000;
 const OWNED: u32 = 0x0200_0000;
 
 /// IFNAMSIZ (linux/if.h).
 const LINK_BYTES: usize = 16;
 
-/// Elements of one set, with what they lead to.
+/// The elements of one set, with their values.
 type Elements = BTreeMap<Key, Data>;
 
 /// A set or a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Set {
-    /// What its elements are, in nft's words.
+    /// The element type, in the syntax of `nft`.
     kind: &'static str,
     elements: Arc<Elements>,
 }
@@ -128,7 +128,7 @@ struct Set {
 const ADDRESSES: &str = "ipv4_addr";
 const PORTS: &str = "ipv4_addr . inet_proto . inet_service";
 
-/// All that is to stand in the kernel besides rules that never change.
+/// The desired kernel state, except for the fixed rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Wanted {
     sets: BTreeMap<String, Set>,
@@ -136,18 +136,18 @@ struct Wanted {
     chains: BTreeMap<String, String>,
     /// Addresses at interfaces.
     own: Arc<Elements>,
-    /// Each pod, from itself to itself: no policy is about that.
+    /// Each pod's connections to itself, to which no policy applies.
     itself: Arc<Elements>,
-    /// Who may reach pods, and whom they may reach.
+    /// The verdicts for each pod's incoming and outgoing connections.
     ingress: Arc<Elements>,
     egress: Arc<Elements>,
 }
 
-/// A policy, read once.
+/// A policy with its selector and rules parsed.
 #[derive(Debug)]
 struct Policy {
     view: Arc<PolicyView>,
-    /// None: what it selects can't be read. It holds for all.
+    /// `None` if the selector is invalid. The policy then applies to all pods of its namespace.
     labels: Option<Labels>,
     from: Rules,
     to: Rules,
@@ -176,12 +176,12 @@ impl Policy {
 struct Table {
     /// By uid.
     pods: BTreeMap<String, Tenant>,
-    /// What an earlier agent has left and nobody has told of: addresses by their interfaces.
+    /// Addresses, by interface, of pods that an earlier agent attached and that this agent does not know yet.
     left: BTreeMap<String, Ipv4Addr>,
     told: Arc<Policies>,
     /// By namespace, then by key.
     policies: BTreeMap<String, BTreeMap<String, Policy>>,
-    /// Sets of selections that are named, made of what was told.
+    /// Cached sets of selected pods, with the items that they were built from.
     selected: BTreeMap<String, (Vec<Arc<SelectedPods>>, Set)>,
     /// The other nodes.
     peers: Vec<Peer>,
@@ -200,7 +200,7 @@ impl Table {
         true
     }
 
-    /// Takes over what is told of policies; whether it is something else.
+    /// Replaces the policies. Returns whether they may have changed.
     fn want(&mut self, told: &Arc<Policies>) -> bool {
         if Arc::ptr_eq(&self.told, told) {
             return false;
@@ -230,13 +230,13 @@ impl Table {
         true
     }
 
-    /// All that follows from it.
+    /// Computes the desired kernel state.
     fn wanted(&mut self) -> Wanted {
         let mut wanted = Wanted::default();
         let (mut own, mut itself) = (Elements::new(), Elements::new());
         let (mut ingress, mut egress) = (Elements::new(), Elements::new());
         let mut uses = Uses::default();
-        // Pods under the same rules have the same chain, which is made once.
+        // Pods with the same rules share a chain, which is built once.
         let mut judged = BTreeMap::<(bool, Vec<*const Rules>), Data>::new();
         let here = self
             .pods
@@ -256,13 +256,13 @@ impl Table {
                         let judge = || verdict(&holding, from, &mut wanted.chains, &mut uses);
                         Some(judged.entry(same).or_insert_with(judge).clone())
                     }
-                    // Whatever there is might hold for it.
+                    // Any policy might select an unknown pod.
                     None => self
                         .policies
                         .is_empty()
                         .then(|| Data::Verdict(Verdict::Return, String::new())),
                 };
-                // Whoever has no element is reached by nobody, and reaches nobody.
+                // A pod without an element is fully isolated.
                 if let Some(verdict) = verdict {
                     map.insert(Key::Address(address), verdict);
                 }
@@ -274,7 +274,7 @@ impl Table {
         wanted
     }
 
-    /// Rules that hold for a pod: about who reaches it, or whom it reaches.
+    /// Returns the rules that apply to a pod: ingress rules if `from` is set, egress rules otherwise.
     fn holding(&self, identity: &Identity, from: bool) -> Vec<&Rules> {
         let policies = self.policies.get(&identity.namespace).into_iter();
         let all = policies.flat_map(BTreeMap::values);
@@ -291,7 +291,7 @@ impl Table {
             .collect()
     }
 
-    /// The sets that rules name.
+    /// Returns the sets that the rules refer to.
     fn sets(&mut self, uses: &Uses) -> BTreeMap<String, Set> {
         let before = std::mem::take(&mut self.selected);
         let mut sets = BTreeMap::new();
@@ -340,10 +340,10 @@ impl Table {
     }
 }
 
-/// Of a digest by which chains are told apart.
+/// Length of the digest in the names of chains and sets.
 const DIGEST_BYTES: usize = 16;
 
-/// The pods of a selection; those with a port where it is about one.
+/// Returns the pods of a selection, with their ports if the selection has a named port.
 fn elements(told: &[Arc<SelectedPods>]) -> Elements {
     let all = told.iter().flat_map(|pods| {
         let protocol = Protocol::of_name(&pods.protocol);
@@ -366,12 +366,12 @@ fn elements(told: &[Arc<SelectedPods>]) -> Elements {
     all.map(|key| (key, Data::None)).collect()
 }
 
-/// Where connections under these rules are judged. The chain is added to those that there are.
+/// Returns the verdict for connections under these rules, and adds the required chain to `chains`.
 fn verdict(holding: &[&Rules], from: bool, chains: &mut BTreeMap<String, String>, uses: &mut Uses) -> Data {
     if holding.is_empty() {
         return Data::Verdict(Verdict::Return, String::new());
     }
-    // What several let through adds up: each line once, in any order.
+    // Policies are additive, so order does not matter and duplicates are dropped.
     let lines: BTreeSet<&str> = holding.iter().flat_map(|rules| rules.lines()).collect();
     let mut text: String = lines
         .into_iter()

@@ -1,8 +1,8 @@
-//! What the kernel is to know so that this node serves the cluster's Services, and what has to change there. Pure.
+//! Computes the nftables elements that implement Services on this node, and their changes. Pure.
 //!
-//! A front (address, protocol, port) leads to endpoints that are numbered from 0. A packet's number is chosen at random below the
-//! next power of two, and again where nobody has it: so a change of few endpoints is one of few elements, and the rules know
-//! nothing of it. `rules` has them, `keeper` writes both.
+//! A front is an address, a protocol and a port. Its endpoints are numbered from 0. A new connection draws a random number below the
+//! next power of two, and draws again if no endpoint has that number. A change of a few endpoints therefore changes a few elements
+//! and no rule. `rules` generates the rules, and `keeper` writes rules and elements.
 
 mod chain;
 mod element;
@@ -31,22 +31,22 @@ use rules::SharedChain;
 /// Services by their keys.
 type Views = OrdMap<String, Arc<ServiceView>>;
 
-/// Endpoints of one front, at most: those of this node have numbers of their own above. Further ones get no packets.
+/// Most endpoints of one front; further endpoints receive no traffic. Higher numbers are reserved for this node's endpoints.
 const ENDPOINTS_MAX: usize = NEAR as usize;
 
-/// One front's elements that are others now. They only make sense together: in one transaction.
+/// The changed elements of one front. They must be written in one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Change {
     front: Front,
     /// To be deleted, before the new ones are added.
     gone: Vec<Element>,
     new: Vec<(Element, Value)>,
-    /// Clients stay with their endpoint, or did so before.
+    /// The front has session affinity, or had it before this change.
     is_sticky: bool,
 }
 
 impl Change {
-    /// Whether there may be clients that were led elsewhere before: to an endpoint that has gone, or past this front.
+    /// Whether existing clients may be using a removed endpoint, or may have bypassed this front.
     fn moves_clients(&self) -> bool {
         let is_new = |part| self.new.iter().any(|(element, _)| element.part == part);
         let is_gone = |part| self.gone.iter().any(|element| element.part == part);
@@ -58,7 +58,7 @@ impl Change {
     }
 }
 
-/// All that is served, and what the kernel has of it.
+/// The desired Services and the kernel's copy of them.
 #[derive(Debug)]
 struct Table {
     /// This node's name and address.
@@ -69,11 +69,11 @@ struct Table {
     views: Views,
     /// By `Zone/NODE`.
     zones: Arc<BTreeMap<String, String>>,
-    /// Who wants to be reached where. The first one is: two may name the same external address.
+    /// The fronts that each Service claims. The first claim wins if two Services have the same external address.
     claims: BTreeSet<(Front, String)>,
-    /// Fronts of which the kernel may have something else than is wanted.
+    /// Fronts whose elements may differ from the desired ones.
     due: BTreeSet<Front>,
-    /// As last written or read, by front: a change is one search among thousands.
+    /// The elements as last written or read, by front, so that a change needs one lookup.
     kernel: BTreeMap<Front, BTreeMap<Element, Value>>,
     /// The number of Services that need each chain.
     chain_users: BTreeMap<SharedChain, usize>,
@@ -97,7 +97,7 @@ impl Table {
         }
     }
 
-    /// Takes over what was read from the kernel, whatever was written to it.
+    /// Replaces the record of the kernel's elements with the elements that were read.
     fn found(&mut self, kernel: BTreeMap<Element, Value>) {
         self.kernel.clear();
         for (element, value) in kernel {
@@ -110,7 +110,7 @@ impl Table {
         self.due.extend(self.claims.iter().map(|(front, _)| *front));
     }
 
-    /// Takes over where nodes are.
+    /// Updates the zones of the nodes.
     fn place(&mut self, zones: &Arc<BTreeMap<String, String>>) {
         if self.zones == *zones {
             return;
@@ -121,12 +121,12 @@ impl Table {
         self.due.extend(fronts.map(|(front, _)| front));
     }
 
-    /// Where a node is, as far as it says so.
+    /// Returns a node's zone, if it has one.
     fn zone(&self, node: &str) -> Option<&String> {
         self.zones.get(&format!("Zone/{node}"))
     }
 
-    /// Takes over what is wanted.
+    /// Updates the desired Services.
     fn want(&mut self, views: &Views) {
         let before = std::mem::replace(&mut self.views, views.clone());
         for change in before.diff(views) {
@@ -139,7 +139,7 @@ impl Table {
                 let all = side.into_iter().flat_map(|view| fronts(view, self.address));
                 all.map(|(front, _)| front).collect::<Vec<_>>()
             });
-            // Mostly its endpoints are all that changes.
+            // Usually only the endpoints change.
             if was != is {
                 for front in &was {
                     self.claims.remove(&(*front, key.clone()));
@@ -170,7 +170,7 @@ impl Table {
         }
     }
 
-    /// What has to change in the kernel. It counts as done: if it fails, `found` has to say what is there.
+    /// Returns the pending changes and records them as written. After a failed write the caller must call `found`.
     fn changes(&mut self) -> Vec<Change> {
         let due = std::mem::take(&mut self.due);
         due.into_iter().filter_map(|front| self.change(front)).collect()
@@ -207,7 +207,7 @@ impl Table {
         })
     }
 
-    /// Who serves a front; none if nobody wants to be reached there.
+    /// Returns the endpoints of a front, or `None` if no Service claims it.
     fn endpoints(&self, front: Front) -> Option<Endpoints> {
         let (_, key) = self
             .claims
@@ -219,24 +219,24 @@ impl Table {
         Some(Endpoints::new(view, place, self))
     }
 
-    /// All fronts that somebody wants to be reached at.
+    /// Returns all claimed fronts.
     fn fronts(&self) -> impl Iterator<Item = Front> {
         self.claims.iter().map(|(front, _)| *front)
     }
 
-    /// Whether a client has to be led anew: it speaks to a front of ours, and is answered by nobody who serves it.
+    /// Whether a flow to a front goes to an address that is not one of the front's endpoints.
     fn is_stale(&self, flow: &Flow) -> bool {
         match self.endpoints_of(flow) {
             Some(endpoints) => {
                 let is_inside = self.pods.contains(&flow.client) || flow.client == self.address;
                 !endpoints.of_client(is_inside).contains(&flow.endpoint)
             }
-            // It may be none of ours.
+            // The flow may be unrelated to Services.
             None => !flow.is_led_nowhere(),
         }
     }
 
-    /// Whether a client goes on with the endpoint that it had.
+    /// Whether a client's affinity to its endpoint is still valid.
     fn stays(&self, choice: &Flow) -> bool {
         let endpoints = self.endpoints_of(choice);
         endpoints.is_some_and(|endpoints| endpoints.affinity_seconds > 0) && !self.is_stale(choice)
@@ -247,21 +247,21 @@ impl Table {
     }
 }
 
-/// Who serves one front.
+/// The endpoints of one front.
 #[derive(Debug)]
 struct Endpoints {
     all: BTreeSet<SocketAddrV4>,
-    /// Those for packets from outside, where these are for this node's endpoints alone.
+    /// The endpoints for external traffic, with `externalTrafficPolicy: Local`.
     near: Option<BTreeSet<SocketAddrV4>>,
-    /// How long a client stays with one; 0: it does not.
+    /// The session affinity timeout; 0 without affinity.
     affinity_seconds: u32,
-    /// Some are no pods.
+    /// Some endpoints are outside the pod network.
     abroad: bool,
-    /// Clients from some places alone are let in.
+    /// The hash of `loadBalancerSourceRanges`, if they apply.
     guard: Option<u64>,
 }
 
-/// Which of a service's ports a front is, and whose address it has.
+/// The Service port and the kind of address of a front.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     port: usize,
@@ -270,11 +270,11 @@ struct Place {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum At {
-    /// The service's own inside the cluster.
+    /// The cluster IP.
     Service,
-    /// The node's, with the service's port.
+    /// The node's address, with the Service's port.
     Node,
-    /// Another one; or each of the node's, with a node port.
+    /// An external IP, or a node port on every address of the node.
     Outside,
 }
 
@@ -316,7 +316,7 @@ impl Endpoints {
         self.near.as_ref().filter(|_| !is_inside).unwrap_or(&self.all)
     }
 
-    /// All that the kernel is to know of them. `before` is what it knows.
+    /// Passes all desired elements to `put`. `before` holds the current elements.
     fn elements(&self, before: &BTreeMap<Element, Value>, mut put: impl FnMut(Part, Value)) {
         if self.all.is_empty() {
             return put(Part::Refused, Value::Present);
@@ -349,7 +349,7 @@ impl Endpoints {
     }
 }
 
-/// The endpoints that clients of this node are led to: those nearest to it, where the service asks for that.
+/// Returns the endpoints for this node's clients, according to `trafficDistribution`.
 fn preferred<'a>(
     view: &'a ServiceView,
     table: &Table,
@@ -375,21 +375,21 @@ fn shared_chains(view: &ServiceView) -> impl Iterator<Item = SharedChain> {
     affinity.into_iter().chain(ranges)
 }
 
-/// From where a service is reached alone, with a number of its own; none where that is anywhere.
+/// Returns a Service's source ranges and their hash, or `None` if it admits all clients.
 fn guard(view: &ServiceView) -> Option<(u64, Vec<Ipv4Net>)> {
     if view.source_ranges.is_empty() {
         return None;
     }
     let ranges = view.source_ranges.iter().filter_map(|range| range.parse().ok());
     let ranges: Vec<Ipv4Net> = ranges.map(|range: Ipv4Net| range.trunc()).collect();
-    // The kernel takes no two that overlap.
+    // The kernel refuses overlapping ranges.
     let ranges = Ipv4Net::aggregate(&ranges);
     let mut hasher = DefaultHasher::new();
     ranges.hash(&mut hasher);
     Some((hasher.finish(), ranges))
 }
 
-/// Endpoints in the order of their numbers, which begin at `first`. As many as can keep the number that the kernel has for them.
+/// Orders endpoints by their numbers, which start at `first`. Endpoints keep their current numbers where possible.
 fn numbered(
     before: &BTreeMap<Element, Value>,
     first: u32,
@@ -414,9 +414,9 @@ fn numbered(
         .collect()
 }
 
-/// Where a service wants to be reached on the node with this address.
+/// Returns the fronts of a Service on the node with this address.
 fn fronts(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item = (Front, Place)> {
-    // Neither a headless service nor one that stands for another name has an address.
+    // Headless and ExternalName Services have no cluster IP.
     let inside = view.cluster_ip.parse().ok().map(|address| (address, At::Service));
     let outside = view
         .external_i_ps

@@ -12,12 +12,12 @@ use nix::sys::socket::{
 use super::sockets::Sockets;
 use super::{PORT, holder};
 
-/// Room for questions that come while nobody reads: some thousands.
+/// Size of the receive buffer: several thousand queries.
 const RECEIVED_BYTES_MAX: usize = 4 << 20;
-/// Connections that wait to be taken.
+/// Length of the accept queue.
 const BACKLOG: i32 = 1_024;
 
-/// How questions come.
+/// The transport of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
     Udp,
@@ -89,7 +89,7 @@ pub(super) fn adopt(sockets: &Sockets, socket: OwnedFd) -> io::Result<()> {
     sockets.get(&name, || Ok(socket)).map(drop)
 }
 
-/// What a socket is found again by.
+/// Returns the name under which a socket is stored.
 fn name(address: SocketAddr, way: Way) -> String {
     let way = match way {
         Way::Udp => "udp",
@@ -98,7 +98,7 @@ fn name(address: SocketAddr, way: Way) -> String {
     format!("dns-{way}-{}", address.ip())
 }
 
-/// A socket that is bound, also where the address is still to come: the bridge may be made anew at any time.
+/// Binds a socket even if the address does not exist yet, because the bridge can be recreated at any time.
 fn socket_at(address: SocketAddr, way: Way) -> io::Result<OwnedFd> {
     let kind = match way {
         Way::Udp => SockType::Datagram,
@@ -110,7 +110,7 @@ fn socket_at(address: SocketAddr, way: Way) -> io::Result<OwnedFd> {
     match way {
         Way::Udp => setsockopt(&socket, sockopt::RcvBufForce, &RECEIVED_BYTES_MAX)
             .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &RECEIVED_BYTES_MAX))?,
-        // Connections that have ended keep the port from nobody.
+        // Closed connections must not block the port.
         Way::Tcp => setsockopt(&socket, sockopt::ReuseAddr, &true)?,
     }
     bind(socket.as_raw_fd(), &SockaddrStorage::from(address))?;

@@ -54,12 +54,12 @@ const RESTART: Duration = Duration::from_secs(1);
 
 static SOCKETS: LazyLock<Arc<Sockets>> = LazyLock::new(|| Arc::new(Sockets::handed_over()));
 
-/// Takes over what an earlier agent has left with the service manager. Before any child is started, which would inherit it.
+/// Takes the sockets that systemd has stored. Call it before starting any child process, which would inherit them.
 pub(crate) fn take_over() {
     LazyLock::force(&SOCKETS);
 }
 
-/// Processes that have a TCP port at all addresses of the node.
+/// Returns the processes that listen on a TCP port at all addresses of the node.
 pub(crate) fn holders(port: u16) -> Vec<String> {
     let address = (std::net::Ipv4Addr::UNSPECIFIED, port).into();
     holder::names(address, listen::Way::Tcp).into_iter().collect()

@@ -1,4 +1,4 @@
-//! The node's own resolvers, and how one of them is asked.
+//! Queries the upstream resolvers of the node.
 
 use std::fs;
 use std::io;
@@ -15,11 +15,11 @@ use super::message::{Asked, Dialect, Heard};
 use crate::link::random;
 use crate::resolv_conf::ResolvConf;
 
-/// Resolvers that are asked for one answer, as C libraries do (resolv.conf(5), MAXNS).
+/// Most resolvers for one query, as in C libraries (resolv.conf(5), MAXNS).
 const RESOLVERS_MAX: usize = 3;
-/// How long one may take before the next one is asked. Who asked us waits 5 s.
+/// Time before the next resolver is tried. Clients wait 5 s.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long one that said nothing is asked last.
+/// How long a resolver that did not respond is tried last.
 const SILENCE: Duration = Duration::from_secs(30);
 /// The last resolver may use the rest of this time, which ends shortly before the client gives up.
 pub(super) const QUERY_MAX: Duration = Duration::from_millis(4_500);
@@ -37,18 +37,18 @@ const PLAIN: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 4_096;
 const PORT: u16 = 53;
 
-/// Who they are, as their file has them at the moment.
+/// The resolvers that resolv.conf currently lists.
 #[derive(Debug)]
 pub(super) struct Resolvers {
     file: PathBuf,
-    /// Where this node serves names itself: what is asked there would come back to be asked again.
+    /// This node's own DNS addresses. Forwarding to them would loop.
     own: Vec<IpAddr>,
     seen: Mutex<Seen>,
 }
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// Of the file when it was read: time and length.
+    /// Modification time and length of the file when it was read.
     stamp: Option<(SystemTime, u64)>,
     all: Vec<Upstream>,
 }
@@ -71,7 +71,7 @@ impl Resolvers {
         }
     }
 
-    /// Asks one after the other. None when nobody has an answer.
+    /// Queries the resolvers in turn. Returns `None` if all of them fail.
     pub(super) async fn ask(&self, asked: &Asked) -> Option<Heard> {
         let deadline = Instant::now() + QUERY_MAX;
         let upstreams = self.order();
@@ -110,7 +110,7 @@ impl Resolvers {
         None
     }
 
-    /// Those of the file, in its order, but last who was silent lately.
+    /// Returns the resolvers in the order of the file, with recently silent resolvers last.
     fn order(&self) -> Vec<Upstream> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = fs::metadata(&self.file).and_then(|found| Ok((found.modified()?, found.len())));
@@ -138,7 +138,7 @@ impl Resolvers {
     fn listed(&self, text: &str) -> Vec<SocketAddr> {
         let mut servers = ResolvConf::read(text).servers;
         if servers.is_empty() {
-            // resolv.conf(5): the machine's own, if there is no entry.
+            // resolv.conf(5): without an entry, the local resolver is used.
             servers.push(Ipv4Addr::LOCALHOST.to_string());
         }
         let addresses = servers.iter().filter_map(|server| parse_server(server));
@@ -215,7 +215,7 @@ async fn by_datagram(resolver: SocketAddr, asked: &Asked, first: Dialect) -> io:
     }
 }
 
-/// For what is too long for a datagram (RFC 7766).
+/// Queries by TCP, for a response that does not fit a datagram (RFC 7766).
 async fn by_stream(resolver: SocketAddr, asked: &Asked, dialect: Dialect) -> io::Result<Heard> {
     let mut stream = TcpStream::connect(resolver).await?;
     let id = random() as u16;

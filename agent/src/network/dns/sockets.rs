@@ -1,19 +1,19 @@
 //! The agent's copies of the DNS sockets. Queries wait in them while the DNS process is restarted. systemd keeps another copy
 //! (systemd.service(5), FileDescriptorStoreMax=), which covers an upgrade from an agent that has no DNS process.
 //!
-//! As such a copy has the port for as long as it lasts, a socket is made once and found again by its name.
+//! Every copy holds the port, so a socket is created once and then looked up by name.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Mutex, PoisonError};
 
-/// By name.
+/// Sockets by name.
 #[derive(Debug, Default)]
 pub(crate) struct Sockets(Mutex<BTreeMap<String, OwnedFd>>);
 
 impl Sockets {
-    /// Those that an earlier agent has left.
+    /// Takes the sockets that systemd has stored for the agent.
     pub(crate) fn handed_over() -> Self {
         let sockets = sys::fd::handed_over().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to take over sockets from the service manager");
@@ -24,7 +24,7 @@ impl Sockets {
         Self(Mutex::new(names.zip(sockets).collect()))
     }
 
-    /// The socket of this name, made if there is none yet.
+    /// Returns the socket with this name, and creates it if necessary.
     pub(super) fn get(&self, name: &str, make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(socket) = all.get(name) {
@@ -41,7 +41,7 @@ impl Sockets {
         Ok(socket)
     }
 
-    /// Closes all others.
+    /// Closes all sockets except `names`.
     pub(super) fn retain(&self, names: &[String]) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|name, _| {

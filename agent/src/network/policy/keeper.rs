@@ -1,7 +1,7 @@
-//! Keeps the tables of policies as they are to be, whoever changes them.
+//! Writes the policy tables, and repairs them when another program changes them.
 //!
-//! What is there is replaced whole when an agent begins, after a failure and when somebody else has touched it, in one transaction:
-//! there is no moment without rules. All else is a matter of elements, but for chains that are new.
+//! The tables are replaced in one transaction at start, after a failure and after a foreign change, so they are never without rules.
+//! Every other update only changes elements, and adds or removes chains and sets.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,12 +22,12 @@ use crate::network::{Network, NetworkConfig, NetworkError, Peer};
 use crate::node::Node;
 use crate::objects::Services;
 
-/// Between two attempts, also to be right where somebody else keeps changing the tables.
+/// Pause between two attempts. It also limits repairs while another program keeps changing the tables.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Attempts in a row, where somebody changes the tables during each.
+/// Consecutive attempts that another program may disturb before the write fails.
 const ATTEMPTS_MAX: usize = 5;
 
-/// Sees to it that policies hold for the node's pods. One of a network.
+/// Enforces policies for the node's pods. Each network has one.
 #[derive(Debug)]
 pub(in crate::network) struct Guard {
     state: Mutex<State>,
@@ -38,14 +38,14 @@ struct State {
     table: Table,
     netfilter: Netfilter,
     news: News,
-    /// What all nodes are told; none while nobody follows it.
+    /// The cluster's policies; `None` before `begin`.
     told: Option<watch::Receiver<Arc<Services>>>,
-    /// This one's name.
+    /// The name of this node.
     node: String,
     resting: Resting,
-    /// What the kernel has; none where that is not known.
+    /// The content of the kernel's tables, if it is known.
     kernel: Option<Wanted>,
-    /// An agent has begun to write.
+    /// This agent has written the tables at least once.
     has_begun: bool,
 }
 
@@ -66,8 +66,8 @@ impl Guard {
         })
     }
 
-    /// Says which pods there are, and where policies are told. Pods that an agent has left are among them: what holds for them goes on.
-    /// Whether the tables were written for the first time.
+    /// Starts enforcing the policies of `told` for `pods`, which include the pods of an earlier agent.
+    /// Returns whether the tables were written for the first time.
     pub(in crate::network) async fn begin(
         &self,
         config: &NetworkConfig,
@@ -82,14 +82,14 @@ impl Guard {
         state.write(config).await
     }
 
-    /// Addresses of this node that are not to be given to another pod yet.
+    /// Returns the addresses of this node that must not be reused yet.
     pub(in crate::network) async fn resting(&self, settled: u64) -> BTreeSet<Ipv4Addr> {
         let mut state = self.state.lock().await;
         state.hear_told();
         state.resting.addresses(settled, std::time::Instant::now())
     }
 
-    /// Has the kernel know a pod before anything can reach it, or leave it. Returns what `begin` does.
+    /// Installs a pod's policies before the pod has an interface. Returns the same as `begin`.
     pub(in crate::network) async fn admit(
         &self,
         config: &NetworkConfig,
@@ -107,7 +107,7 @@ impl Guard {
         state.write(config).await
     }
 
-    /// Forgets pods but for those whose interface stays.
+    /// Removes the pods for whose interface `stays` returns false.
     pub(in crate::network) async fn retain(
         &self,
         config: &NetworkConfig,
@@ -140,7 +140,7 @@ impl Guard {
         self.state.lock().await.has_begun
     }
 
-    /// Puts right what somebody else has changed; whether there was anything.
+    /// Repairs foreign changes. Returns whether there were any.
     pub(in crate::network) async fn look(&self, config: &NetworkConfig) -> Result<bool, NetworkError> {
         let mut state = self.state.lock().await;
         if !state.has_begun || state.stands().map_err(NetworkError::io(HEAR))? {
@@ -150,7 +150,7 @@ impl Guard {
         Ok(true)
     }
 
-    /// Enforces what is told until nobody tells anything any more. `reached` gets the revision that the kernel is at.
+    /// Enforces policies until the sender of `told` is dropped. `reached` receives the revision that the kernel enforces.
     pub(in crate::network) async fn keep(
         &self,
         config: &NetworkConfig,
@@ -179,7 +179,7 @@ impl Guard {
     ) -> Result<(), NetworkError> {
         let alarm = self.state.lock().await.news.alarm();
         let alarm = alarm.map_err(NetworkError::io(HEAR))?;
-        // Nobody has said which there are: what stands goes on.
+        // The existing rules stay in effect until the policies are known.
         while told.borrow_and_update().revision == 0 {
             if told.changed().await.is_err() {
                 return Ok(());
@@ -187,7 +187,7 @@ impl Guard {
         }
         loop {
             let begun = Instant::now();
-            // What is written is at least as new.
+            // The write uses this revision or a newer one.
             let revision = told.borrow_and_update().revision;
             self.state.lock().await.write(config).await?;
             reached.send_replace(revision);
@@ -202,7 +202,7 @@ impl Guard {
         }
     }
 
-    /// Resolves when somebody else has changed a table.
+    /// Resolves when another program has changed a table.
     async fn disturbed(&self, alarm: &Alarm) -> io::Result<()> {
         loop {
             if !self.state.lock().await.stands()? {
@@ -217,7 +217,7 @@ const HEAR: &str = "hear of changes of nftables";
 const WRITE: &str = "write which pods may be reached";
 
 impl State {
-    /// Takes over what is told by now: it may be newer than what woke the caller.
+    /// Reads the latest policies, which may be newer than the change that woke the caller.
     fn hear_told(&mut self) {
         let Some(told) = &self.told else { return };
         let told = told.borrow().clone();
@@ -225,13 +225,13 @@ impl State {
         self.resting.follow(&told, &self.node, std::time::Instant::now());
     }
 
-    /// Whether somebody else has changed a table: other than this process and its child.
+    /// Whether a program other than this process and `child` has changed a table.
     fn hear(&mut self, child: u32) -> io::Result<bool> {
         let changed = self.news.read([self.netfilter.port(), child])?;
         Ok(changed.has(POLICY) || changed.has(OWN))
     }
 
-    /// Whether the kernel has what was last written, and nobody has touched it.
+    /// Whether the tables are unchanged since the last write.
     fn stands(&mut self) -> io::Result<bool> {
         if self.hear(0)? {
             self.kernel = None;
@@ -239,7 +239,7 @@ impl State {
         Ok(self.kernel.is_some())
     }
 
-    /// Has the kernel know what is wanted; whether it is the first time.
+    /// Writes the desired state. Returns whether this is the first write.
     async fn write(&mut self, config: &NetworkConfig) -> Result<bool, NetworkError> {
         let begins = !self.has_begun;
         if begins {
@@ -249,7 +249,7 @@ impl State {
         let wanted = self.table.wanted();
         for _ in 0..ATTEMPTS_MAX {
             self.stands().map_err(NetworkError::io(HEAR))?;
-            // None also where this future is dropped half-way.
+            // `kernel` stays `None` if this future is cancelled.
             let is_touched = match self.kernel.take() {
                 Some(before) => self.follow(&before, &wanted).await?,
                 None => {
@@ -268,7 +268,7 @@ impl State {
         )))
     }
 
-    /// Changes what is another one; whether somebody else has touched the tables meanwhile.
+    /// Writes the differences. Returns whether another program changed the tables meanwhile.
     async fn follow(&mut self, before: &Wanted, wanted: &Wanted) -> Result<bool, NetworkError> {
         let sets = wanted.sets.iter();
         let chains = wanted.chains.iter();
@@ -295,7 +295,7 @@ impl State {
         Ok(is_touched)
     }
 
-    /// What is an element of what is there already.
+    /// Updates the elements of existing sets.
     fn change(&mut self, before: &Wanted, wanted: &Wanted) -> io::Result<()> {
         let mut own = Difference::default();
         own.add("own", &before.own, &wanted.own);
@@ -312,7 +312,7 @@ impl State {
         self.netfilter.commit_named(POLICY, policy.gone(), policy.come())
     }
 
-    /// Pods that an earlier agent has left, as far as nobody has told of them.
+    /// Reads the pods that an earlier agent attached and that this agent does not know.
     fn take_over(&mut self) -> io::Result<()> {
         let known: Vec<Ipv4Addr> = self.table.pods.values().map(|pod| pod.address).collect();
         let found = self.netfilter.elements(OWN, "own")?;
@@ -322,7 +322,7 @@ impl State {
     }
 }
 
-/// Elements that are others now, each as the kernel has it.
+/// Changed elements, encoded for the kernel.
 #[derive(Debug, Default)]
 struct Difference<'a> {
     gone: Vec<(&'a str, Vec<u8>)>,
@@ -351,7 +351,7 @@ impl<'a> Difference<'a> {
     }
 }
 
-/// Keeps to policies for a node whose network comes later, or changes.
+/// Enforces policies on the node's current network, which may appear later or be replaced.
 pub(crate) async fn run(
     node: Arc<Node>,
     mut services: watch::Receiver<Arc<Services>>,

@@ -1,4 +1,4 @@
-//! Rules of policies as `nft` reads them, and the tables `inet bh-pol` and `bridge bh-own` around them.
+//! Generates the `nft` text of policy rules and of the tables `inet bh-pol` and `bridge bh-own`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,14 +16,14 @@ use crate::network::nft::{Data, OWN, POLICY, Table};
 use crate::network::pod::HOST_PREFIX;
 use crate::network::{NetworkConfig, Protocol};
 
-/// Who began a connection, and whom it has reached: the pod behind whatever address was asked for.
+/// The client of a connection, and its server after DNAT.
 const ASKING: &str = "ct original ip saddr";
 const ASKED: &str = "ct reply ip saddr";
 const ASKED_PORT: &str = "ct reply proto-src";
-/// `nft` takes a port beside other fields only where it knows that there is one.
+/// `nft` accepts a port in a concatenation only after a match on protocols that have ports.
 const WITH_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
-/// Names of the sets that rules name, with what they are of.
+/// The sets that rules refer to, by name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Uses {
     selections: BTreeMap<String, (String, &'static str)>,
@@ -50,13 +50,13 @@ impl Uses {
         name
     }
 
-    /// Each with the id of the selection, and what its elements are.
+    /// Returns each set's name, selection id and element type.
     pub(super) fn selections(&self) -> impl Iterator<Item = (String, (&str, &'static str))> {
         let all = self.selections.iter();
         all.map(|(name, (id, kind))| (name.clone(), (id.as_str(), *kind)))
     }
 
-    /// Ports of this node's own pods, by their names.
+    /// Returns the sets for named ports of this node's pods.
     pub(super) fn ports(&self) -> impl Iterator<Item = (String, (&str, Protocol))> {
         let all = self.ports.iter();
         all.map(|(name, (port, protocol))| (name.clone(), (port.as_str(), *protocol)))
@@ -81,7 +81,7 @@ impl Uses {
     }
 }
 
-/// What the rules of one policy let through, in one direction: conditions, each of which is enough.
+/// The allow rules of one policy in one direction. A connection passes if it matches any line.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     lines: Vec<String>,
@@ -89,7 +89,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Of rules on who may reach pods (`from`), or on whom they may reach.
+    /// Translates ingress rules if `from` is set, egress rules otherwise.
     pub(super) fn new(rules: &[PeerRule], from: bool) -> Self {
         let mut all = Self::default();
         rules.iter().for_each(|rule| all.add(rule, from));
@@ -133,7 +133,7 @@ impl Rules {
         }
     }
 
-    /// What ports ask for. Names are those of this node's own pods; of others' the rule has them apart.
+    /// Returns the conditions for a rule's ports. Named ports of egress rules are handled through `PeerRule::named`.
     fn ports(&mut self, ports: &[NetworkPolicyPort], from: bool) -> Vec<String> {
         if ports.is_empty() {
             return vec![String::new()];
@@ -173,7 +173,7 @@ impl Rules {
     }
 }
 
-/// Two conditions; an empty one is none.
+/// Joins two conditions, either of which may be empty.
 fn joined(one: &str, other: &str) -> String {
     match (one, other) {
         ("", other) => other.to_owned(),
@@ -189,7 +189,7 @@ fn range<T: fmt::Display + PartialEq>(first: T, last: T) -> String {
     }
 }
 
-/// That an address is in one of the blocks; none where nothing is in them.
+/// Returns the condition that `peer` is in one of the blocks, or `None` if the blocks are empty.
 fn block_text(peer: &str, blocks: &[IpBlock]) -> Option<String> {
     let ranges = merged(blocks.iter().flat_map(ranges).collect());
     match ranges.as_slice() {
@@ -205,7 +205,7 @@ fn block_text(peer: &str, blocks: &[IpBlock]) -> Option<String> {
     }
 }
 
-/// First and last addresses of a block without what is not meant. One of IPv6 has none: pods have no such addresses.
+/// Returns the address ranges of a block without its exceptions. An IPv6 block has none, because pods have no IPv6 addresses.
 fn ranges(block: &IpBlock) -> Vec<(u32, u32)> {
     let bounds = |text: &str| {
         let net: Ipv4Net = text.parse().ok()?;
@@ -227,7 +227,7 @@ fn ranges(block: &IpBlock) -> Vec<(u32, u32)> {
     rest
 }
 
-/// The same numbers in ranges that do not touch: `nft` refuses others.
+/// Merges overlapping and adjacent ranges, which `nft` refuses.
 fn merged(mut ranges: Vec<(u32, u32)>) -> Vec<(u32, u32)> {
     ranges.sort_unstable();
     let mut merged: Vec<(u32, u32)> = Vec::new();
@@ -275,12 +275,12 @@ pub(super) fn declared<'a>(
     sets.chain(chains).collect()
 }
 
-/// Adds to the table of policies.
+/// Returns the transaction that adds these declarations to the policy table.
 pub(super) fn added(declared: &str) -> String {
     format!("table {POLICY} {{\n{declared}}}\n")
 }
 
-/// Takes chains and sets away that nothing leads to.
+/// Returns the transaction that removes unreferenced chains and sets.
 pub(super) fn removed<'a>(
     sets: impl Iterator<Item = &'a String>,
     chains: impl Iterator<Item = &'a String>,
@@ -290,7 +290,7 @@ pub(super) fn removed<'a>(
     chains.chain(sets).collect()
 }
 
-/// Both tables anew, whatever stands: one transaction, so that no packet finds them half-done.
+/// Returns the transaction that replaces both tables, so that no packet sees them incomplete.
 pub(super) fn anew(config: &NetworkConfig, wanted: &Wanted) -> String {
     let NetworkConfig { bridge, range, .. } = config;
     let maps = [("ingress", &wanted.ingress), ("egress", &wanted.egress)];
@@ -298,11 +298,11 @@ pub(super) fn anew(config: &NetworkConfig, wanted: &Wanted) -> String {
     let itself = set("set", "itself", "ipv4_addr . ipv4_addr", &wanted.itself);
     let own = set("set", "own", "ifname . ipv4_addr", &wanted.own);
     let declared = declared(wanted.sets.iter(), wanted.chains.iter());
-    // In kernels before 6.17 a look into a map can miss an element that another processor is replacing: so each is asked twice.
-    // Who asks for a pod that is gone is told so at once, as without policies.
-    // An error that a router tells of a connection belongs to it, and has no ports.
-    // No policy is about what the node itself sends and receives. All else is judged after its destination was changed, before it is
-    // routed, and marked by the same look at the rules: a packet that was under way while they were taken away has no mark.
+    // Before Linux 6.17 a map lookup can miss an element that another CPU is replacing, so each lookup runs twice.
+    // A connection to a deleted pod is rejected at once, as it is without policies.
+    // An ICMP error belongs to its connection and has no ports.
+    // Policies do not apply to the node's own traffic. Other packets are checked after DNAT and before routing. The same pass marks
+    // them, so a packet that is in flight while the rules are removed has no mark.
     let policy = format!(
         "{}{itself}{declared}  chain from {{
     {ASKING} vmap @egress
@@ -335,7 +335,7 @@ pub(super) fn anew(config: &NetworkConfig, wanted: &Wanted) -> String {
 ",
         maps.concat()
     );
-    // Ports of others' bridges are none of ours.
+    // Ports of other bridges are not filtered.
     let own = format!(
         "{own}  chain prerouting {{
     type filter hook prerouting priority -300;

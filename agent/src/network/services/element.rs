@@ -1,36 +1,36 @@
-//! Elements of the table `ip bh-svc`, and how the kernel has them.
+//! Elements of the table `ip bh-svc`, and their encoding for the kernel.
 
 use std::net::SocketAddrV4;
 
 use crate::network::front::{EVERY, Front, endpoint_key, read_endpoint};
 use crate::network::nft::{Data, Entry, Verdict};
 
-/// Endpoints of this node are numbered from here on where packets from outside may go to them alone.
+/// The first number of this node's endpoints for `externalTrafficPolicy: Local`.
 pub(super) const NEAR: u32 = 1 << 16;
-/// How many of these there are at most: far more than a node has pods.
+/// Most such endpoints; far more than a node has pods.
 pub(super) const NEAR_MAX: u32 = 4096;
 
-/// How the chains are called that note where clients went.
+/// Prefix of the chains that record session affinity.
 pub(super) const LEARN: &str = "learn-";
-/// How the chains are called that let some clients in and drop what others send.
+/// Prefix of the chains that enforce source ranges.
 pub(super) const GUARD: &str = "guard-";
 
-/// What the kernel can know of a front. Each but the endpoints is a set or a map of its own.
+/// A property of a front. Each variant has its own set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
-    /// It leads to endpoints.
+    /// The front has endpoints.
     Frontend,
-    /// What comes from outside of the cluster goes to endpoints of this node alone.
+    /// External traffic goes only to this node's endpoints.
     Outside,
-    /// There is no endpoint: whoever asks is told so.
+    /// The front has no endpoint, so connections are rejected.
     Refused,
-    /// There is none on this node: what comes from outside gets no answer, so that a balancer tries another node.
+    /// This node has no endpoint, so external traffic is dropped and a load balancer tries another node.
     Silent,
-    /// Clients stay with their endpoint.
+    /// The front has session affinity.
     Sticky,
-    /// Some endpoints are no pods: they know no way back to somebody else's packets.
+    /// Some endpoints are outside the pod network, so their traffic must be masqueraded.
     Abroad,
-    /// Clients from some places alone are let in.
+    /// The front has source ranges.
     Guarded,
     /// The number of its endpoints, rounded up to a power of two.
     Size(u32),
@@ -65,7 +65,7 @@ impl Part {
     }
 }
 
-/// All sets but those that packets fill: `affinity` and `self`.
+/// Returns the sets that the agent fills. Packets fill `affinity` and `self`.
 pub(super) fn sets() -> impl Iterator<Item = &'static str> {
     WHOLE
         .into_iter()
@@ -80,33 +80,33 @@ pub(super) struct Element {
     pub(super) part: Part,
 }
 
-/// What an element leads to.
+/// The value of an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Value {
-    /// It says all by being there.
+    /// No value: the element belongs to a plain set.
     Present,
-    /// To the chain that looks for an endpoint among so many numbers, a power of two.
+    /// The chain that chooses among this many endpoint numbers, a power of two.
     Among(u32),
-    /// To the chain that notes for so many seconds where a client went.
+    /// The chain that records the client's endpoint for this many seconds.
     Learn(u32),
-    /// To the chain with this number, which asks where the client is.
+    /// The chain that enforces the source ranges with this hash.
     Guard(u64),
-    /// To this endpoint.
+    /// An endpoint.
     To(SocketAddrV4),
 }
 
 impl Element {
-    /// As the kernel has it; without a value, to delete it.
+    /// Encodes the element for the kernel. A deletion needs no value.
     pub(super) fn entry(&self, value: Option<Value>) -> Entry {
         let mut key = self.front.key();
         if let Part::Size(number) | Part::Endpoint(number) = self.part {
-            // The kernel compares it with a random number of its own, in its own order of bytes.
+            // The kernel compares it with the result of `numgen`, which is in host byte order.
             key.extend(number.to_ne_bytes());
         }
         let data = match value {
             None | Some(Value::Present) => Data::None,
             Some(Value::Among(count)) => Data::Verdict(Verdict::Goto, format!("{}{count}", self.choice())),
-            // Not `goto`: what follows has to be asked whether the source has to change.
+            // Not `goto`: the following rules must still decide on SNAT.
             Some(Value::Learn(seconds)) => Data::Verdict(Verdict::Jump, format!("{LEARN}{seconds}")),
             Some(Value::Guard(guard)) => Data::Verdict(Verdict::Jump, format!("{GUARD}{guard}")),
             Some(Value::To(endpoint)) => Data::Value(endpoint_key(endpoint)),
@@ -118,7 +118,7 @@ impl Element {
         }
     }
 
-    /// Reads what `entry` gives; none where no agent of this version has written it.
+    /// Decodes the result of `entry`. Returns `None` for an element that this version cannot have written.
     pub(super) fn read(entry: &Entry) -> Option<(Self, Value)> {
         let (front, number) = Front::read(&entry.key)?;
         let part = match WHOLE.into_iter().find(|part| part.set() == entry.set) {

@@ -1,4 +1,4 @@
-//! Keeps the table `ip bh-svc` as it is to be, whoever changes it.
+//! Writes the table `ip bh-svc`, and repairs it when another program changes it.
 //!
 //! At start, after a failure, and after another program has changed the table, the keeper reads the table and rewrites only the
 //! chains and elements that differ. Afterwards it writes only what a change of a Service requires.
@@ -22,12 +22,12 @@ use crate::network::{NetworkConfig, NetworkError, Protocol};
 use crate::node::Node;
 use crate::objects::Services;
 
-/// Between two attempts, also to be right where somebody else keeps changing the table.
+/// Pause between two attempts. It also limits repairs while another program keeps changing the table.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Elements of one transaction, but that a front is never cut: few enough to hold up nothing else for long.
+/// Elements per transaction, so that other tasks are not delayed for long. A front is never split.
 const TRANSACTION_ELEMENTS: usize = 1000;
 
-/// As `keep`, for a node whose network comes later, or changes.
+/// Runs `keep` on the node's current network, which may appear later or be replaced.
 pub(crate) async fn run(
     node: Arc<Node>,
     services: watch::Receiver<Arc<Services>>,
@@ -52,7 +52,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Has this node serve the cluster's Services until nobody tells of them any more. `reached` gets the revision that the kernel is at.
+/// Implements Services on this node until the sender of `services` is dropped. `reached` receives the revision in the kernel.
 pub async fn keep(
     config: &NetworkConfig,
     node: &str,
@@ -76,7 +76,7 @@ async fn follow(
     services: &mut watch::Receiver<Arc<Services>>,
     reached: &watch::Sender<u64>,
 ) -> Result<(), NetworkError> {
-    // Nobody has said which there are: what stands goes on.
+    // The existing table stays in effect until the Services are known.
     while services.borrow_and_update().revision == 0 {
         if services.changed().await.is_err() {
             return Ok(());
@@ -120,11 +120,11 @@ struct Keeper<'a> {
     alarm: Alarm,
     table: Table,
     installed: Installed,
-    /// The kernel has everything: from now on changes alone count.
+    /// The first write has finished, so later writes only contain changes.
     is_complete: bool,
-    /// Somebody else has changed the table since it was looked at as a whole.
+    /// Another program has changed the table since it was read.
     is_disturbed: bool,
-    /// When to look once more for clients that stay with an endpoint that has gone: a packet may have been under way.
+    /// When to check again for affinities to removed endpoints, which a packet in flight may have recreated.
     choices_due: Option<Instant>,
 }
 
@@ -144,7 +144,7 @@ impl<'a> Keeper<'a> {
         })
     }
 
-    /// Has the kernel know what is wanted.
+    /// Writes the pending changes.
     async fn write(&mut self) -> Result<(), NetworkError> {
         let due = std::mem::take(&mut self.table.chains_due).into_iter();
         let (needed, unused): (Vec<SharedChain>, Vec<SharedChain>) =
@@ -249,14 +249,14 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Has clients of endpoints that have gone choose again.
+    /// Makes the clients of removed endpoints choose a new endpoint.
     fn lead_anew(&mut self, changes: &[Change]) -> io::Result<()> {
         let moved = changes.iter().filter(|change| change.moves_clients());
         let mut fronts: BTreeSet<Front> = moved.map(|change| change.front).collect();
         match self.is_complete {
-            // Of TCP only those that began while there were no rules.
+            // TCP flows need a reset only if they began while the table had no rules.
             true => fronts.retain(|front| front.protocol != Protocol::Tcp),
-            // What an earlier agent has left to be done is not known.
+            // An earlier agent may have left stale flows.
             false => fronts.extend(
                 self.table
                     .fronts()
@@ -275,12 +275,12 @@ impl<'a> Keeper<'a> {
         Ok(())
     }
 
-    /// Ends affinities to endpoints that have gone.
+    /// Removes affinities to removed endpoints.
     fn forget_choices(&mut self) -> io::Result<()> {
         for choice in self.netfilter.elements(SERVICES, "affinity")? {
             if !remembered(&choice).is_some_and(|flow| self.table.stays(&flow)) {
                 let data = Data::None;
-                // One by one: each may end by itself meanwhile.
+                // One transaction each, because any element may expire meanwhile.
                 let done = self
                     .netfilter
                     .commit(SERVICES, vec![Entry { data, ..choice }], Vec::new());
@@ -290,13 +290,13 @@ impl<'a> Keeper<'a> {
         Ok(())
     }
 
-    /// Hears what has changed, be it by this process or by its child.
+    /// Reads pending notifications, and ignores the changes of this process and of `child`.
     fn hear(&mut self, child: u32) -> io::Result<()> {
         self.is_disturbed |= self.news.read([self.netfilter.port(), child])?.has(SERVICES);
         Ok(())
     }
 
-    /// Resolves when somebody else has changed the table.
+    /// Resolves when another program has changed the table.
     async fn disturbed(&mut self) -> io::Result<()> {
         loop {
             self.hear(0)?;
@@ -312,7 +312,7 @@ fn failed() -> impl FnOnce(io::Error) -> NetworkError {
     NetworkError::io("change how services are reached")
 }
 
-/// A client, and where it went, out of the map `affinity`.
+/// Parses an element of the map `affinity`.
 fn remembered(choice: &Entry) -> Option<Flow> {
     let Data::Value(endpoint) = &choice.data else {
         return None;
@@ -325,7 +325,7 @@ fn remembered(choice: &Entry) -> Option<Flow> {
     })
 }
 
-/// What the kernel has. What no agent of this version can have written is taken away.
+/// Reads the kernel's elements, and deletes the elements that this version cannot have written.
 fn standing(netfilter: &mut Netfilter) -> io::Result<BTreeMap<Element, Value>> {
     let mut found = BTreeMap::new();
     let mut strange = Vec::new();
@@ -341,7 +341,7 @@ fn standing(netfilter: &mut Netfilter) -> io::Result<BTreeMap<Element, Value>> {
     Ok(found)
 }
 
-/// Changes in parts of some size, each of which can stand alone.
+/// Splits changes into independent transactions.
 fn transactions(mut changes: &[Change]) -> impl Iterator<Item = &[Change]> {
     std::iter::from_fn(move || {
         let mut elements = 0;

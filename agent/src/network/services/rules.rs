@@ -1,7 +1,7 @@
-//! The rules of the table `ip bh-svc`. They follow from the node's network alone: which services there are is a matter of elements.
+//! The sets and chains of the table `ip bh-svc`. The fixed chains depend only on the node's network; Services are set elements.
 //!
-//! Rules are asked for a connection's first packet only. In kernels before 6.17 a look into a set can miss an element that another
-//! processor is replacing; so nothing depends on a single one.
+//! The NAT chains see only the first packet of a connection. Before Linux 6.17 a lookup can miss an element that another CPU is
+//! replacing, so every lookup of a replaceable element is repeated.
 
 use ipnet::Ipv4Net;
 
