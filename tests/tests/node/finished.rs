@@ -5,9 +5,9 @@ use tests::{Cluster, can_run, kernel, wait_for};
 
 use crate::{LIMIT, TOOLS};
 
-/// Enough pods to fill the agent's caches and allocator pools before the measurement.
-const WARM_UP_PODS: u64 = 60;
-const MEASURED_PODS: u64 = 240;
+/// Enough pods to fill the ledger's page cache and to use every pod address once. Neither cost grows any further.
+const WARM_UP_PODS: u64 = 260;
+const MEASURED_PODS: u64 = 300;
 const KIB_PER_POD_MAX: u64 = 5;
 
 fn run_job(cluster: &Cluster, name: &str, completions: u64) {
