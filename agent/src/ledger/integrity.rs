@@ -30,7 +30,7 @@ pub struct Damage {
 
 /// Opens and verifies the database. Returns an empty database and the damage if verification failed.
 pub(super) fn open(path: &Path) -> Result<(Database, Option<Damage>), LedgerError> {
-    // redb reads its allocator state before it verifies any checksum, and panics on some invalid contents.
+    // Parts of redb's header have no checksum, and redb asserts some of their values.
     let reason = match panic::catch_unwind(|| open_verified(path)) {
         Ok(Ok(database)) => return Ok((database, None)),
         Ok(Err(DatabaseError::DatabaseAlreadyOpen)) => {
@@ -51,18 +51,19 @@ pub(super) fn open(path: &Path) -> Result<(Database, Option<Damage>), LedgerErro
 }
 
 fn create(path: &Path) -> Result<Database, DatabaseError> {
-    Database::builder().set_cache_size(CACHE_BYTES).create(path)
+    // `Database::check_integrity` would come too late: a plain open follows unverified pages, and can loop forever in them.
+    Database::builder()
+        .set_cache_size(CACHE_BYTES)
+        .set_check_integrity_on_open(true)
+        .create(path)
 }
 
 fn open_verified(path: &Path) -> Result<Database, DatabaseError> {
     let was_empty = fs::metadata(path).is_ok_and(|file| file.len() == 0);
     // Takes the lock first: a file that another agent is just creating is not damaged.
-    let mut database = create(path)?;
+    let database = create(path)?;
     if was_empty {
         return Err(StorageError::Corrupted("the file is empty".to_owned()).into());
-    }
-    if !database.check_integrity()? {
-        tracing::warn!("the ledger's page allocation was inconsistent and has been repaired");
     }
     Ok(database)
 }
