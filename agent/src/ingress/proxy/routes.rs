@@ -50,6 +50,10 @@ impl Route {
         }
     }
 
+    fn namespace(&self) -> &str {
+        self.ingress.split('/').next().unwrap_or_default()
+    }
+
     /// Returns whether the Ingress has a certificate for a host.
     pub(super) fn is_secured(&self, host: &str) -> bool {
         let hosts = self.secured.as_ref();
@@ -72,6 +76,8 @@ pub(super) struct Routes {
     host_defaults: Ranked<Arc<Route>>,
     /// The default backends of Ingresses without rules, by namespace and also by the empty key.
     catch_alls: Ranked<Arc<Route>>,
+    /// The default backends of Ingresses without rules, by each host or wildcard in their `tls`.
+    tls_defaults: Ranked<Arc<Route>>,
 }
 
 impl Routes {
@@ -102,6 +108,10 @@ impl Routes {
         if let Some(default) = default.as_ref().filter(|_| spec.rules.is_empty()) {
             for key in [&*namespace, ""] {
                 self.catch_alls.edit(edit, key.into(), default.clone());
+            }
+            for host in spec.tls.iter().flat_map(|tls| &tls.hosts) {
+                self.tls_defaults
+                    .edit(edit, host.as_str().into(), default.clone());
             }
         }
         for rule in &spec.rules {
@@ -134,6 +144,7 @@ impl Routes {
 
     /// Returns the route for a lower-case host without a port, and a path as the client sent it.
     pub(super) fn find(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
+        let requested = host;
         let wildcard;
         let (host, owner) = match (self.hosts.first(host.as_bytes()), host.split_once('.')) {
             (Some(owner), _) => (host, Some(owner)),
@@ -144,6 +155,15 @@ impl Routes {
             }
             (None, None) => ("", None),
         };
+        // A `tls` entry never takes a host from rules that name it, only from the catch-alls of other namespaces.
+        if owner.is_none()
+            && let Some(default) = self.find_tls_default(requested)
+        {
+            let rule = self.find_path("", path);
+            return rule
+                .filter(|rule| rule.namespace() == default.namespace())
+                .or(Some(default));
+        }
         self.find_path(host, path).or_else(|| {
             let key = owner.map(|owner| format!("{owner}/{host}"));
             let default = self.host_defaults.first(key.unwrap_or_default().as_bytes());
@@ -151,6 +171,14 @@ impl Routes {
                 self.catch_alls
                     .first(owner.map_or("", |owner| &**owner).as_bytes())
             })
+        })
+    }
+
+    fn find_tls_default(&self, host: &str) -> Option<&Arc<Route>> {
+        let exact = self.tls_defaults.first(host.as_bytes());
+        exact.or_else(|| {
+            let wildcard = format!("*.{}", host.split_once('.')?.1);
+            self.tls_defaults.first(wildcard.as_bytes())
         })
     }
 
@@ -330,6 +358,15 @@ mod tests {
             "Service/other/hostless"
         );
         assert_eq!(found(&all, "shop.test", "/login"), None);
+        let mut secured = with_default(named("secured"), "third");
+        secured.spec.as_mut().unwrap().tls.push(proto::v1::IngressTls {
+            hosts: vec!["tls.test".to_owned(), "shop.test".to_owned()],
+            secret_name: "tls".to_owned(),
+        });
+        all.push(secured);
+        for path in ["/", "/x"] {
+            assert_eq!(found(&all, "tls.test", path).unwrap(), "Service/third/secured");
+        }
         all.push(with_default(named("own"), "default"));
         assert_eq!(found(&all, "shop.test", "/login").unwrap(), "own");
     }
