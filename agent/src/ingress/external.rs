@@ -11,6 +11,7 @@ use rpc::external_name::{cluster_service, is_allowed};
 use rpc::v1::{Endpoint, ServiceView};
 
 use super::updates::service_key;
+use crate::objects::{Policies, Services};
 
 /// ExternalName Services in one chain. The limit ends a cycle.
 const ALIASES_MAX: usize = 8;
@@ -25,12 +26,14 @@ pub(super) enum Dependency {
     Service(String),
     /// A DNS name outside the cluster.
     Name(String),
+    /// Whether this namespace has a NetworkPolicy. It must stay the last variant, because `updates` reads it as a range.
+    Policies(String),
 }
 
 /// Returns `service` as the proxy needs it, and the inputs of that result. A Service of another type is returned unchanged.
 pub(super) fn resolve(
     service: &Arc<ServiceView>,
-    services: &OrdMap<String, Arc<ServiceView>>,
+    cluster: &Services,
     addresses: &Addresses,
     domain: &str,
 ) -> (Arc<ServiceView>, Vec<Dependency>) {
@@ -48,8 +51,15 @@ pub(super) fn resolve(
                 dependencies,
             );
         };
+        // NetworkPolicies never filter a node's connections to its own pods, so the proxy would bypass them for another tenant.
+        if found.namespace != service.namespace {
+            dependencies.push(Dependency::Policies(found.namespace.to_owned()));
+            if has_policy(&cluster.policies, found.namespace) {
+                break;
+            }
+        }
         let key = service_key(found.namespace, found.name);
-        let target = services.get(&key);
+        let target = cluster.by_key.get(&key);
         dependencies.push(Dependency::Service(key));
         match target {
             Some(target) if target.external_name.is_empty() => {
@@ -60,6 +70,13 @@ pub(super) fn resolve(
         }
     }
     (Arc::default(), dependencies)
+}
+
+/// Returns whether a namespace has a NetworkPolicy.
+pub(super) fn has_policy(policies: &Policies, namespace: &str) -> bool {
+    let prefix = format!("NetworkPolicy/{namespace}/");
+    let first = policies.by_key.range(prefix.clone()..).next();
+    first.is_some_and(|(key, _)| key.starts_with(&prefix))
 }
 
 /// Returns the endpoints of a cluster Service under the port names of `alias`.

@@ -109,7 +109,12 @@ async fn follow(
                 if process.is_outdated() && has_certificates {
                     (process, updates) = (process.replace(directory).await?, Updates::default());
                 }
-                let domain = node.cluster.borrow().as_ref().map(|facts| facts.domain.clone());
+                let facts = node.cluster.borrow().clone();
+                if let Some(facts) = &facts {
+                    resolver.cluster_ranges = vec![facts.cluster_range];
+                    resolver.cluster_ranges.extend(facts.service_range);
+                }
+                let domain = facts.map(|facts| facts.domain);
                 if let Some(message) = updates.next(&now, &resolver.addresses, &domain.unwrap_or_default()) {
                     external_names(&message).for_each(|name| resolver.add(name));
                     send(&mut process, &message).await?;

@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use rpc::external_name::is_allowed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -24,6 +25,8 @@ const RETRY: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
     pub(super) addresses: Addresses,
+    /// The pod and Service ranges. Their addresses are dropped, because the proxy would reach them past NetworkPolicies.
+    pub(super) cluster_ranges: Vec<Ipv4Net>,
     /// Every name in `queue` or `lookups`.
     names: HashSet<String>,
     /// By the time of the next lookup.
@@ -79,6 +82,10 @@ impl Resolver {
     fn record(&mut self, name: String, result: io::Result<Vec<IpAddr>>) -> Option<String> {
         let (delay, problem) = match result {
             Ok(mut addresses) => {
+                addresses.retain(|address| match address.to_canonical() {
+                    IpAddr::V4(address) => !self.cluster_ranges.iter().any(|range| range.contains(&address)),
+                    IpAddr::V6(_) => true,
+                });
                 // A resolver rotates its answers; a stable order avoids needless updates.
                 addresses.sort_unstable();
                 addresses.dedup();
@@ -89,7 +96,7 @@ impl Resolver {
                 }
                 let is_usable = addresses.iter().any(|address| is_allowed(*address));
                 self.addresses.insert(name.clone(), addresses);
-                let refused = "it resolves only to loopback, link-local or metadata addresses";
+                let refused = "it resolves only to loopback, link-local, metadata, pod or Service addresses";
                 (REFRESH, (!is_usable).then(|| refused.to_owned()))
             }
             // The last addresses stay in use while DNS fails (RFC 8767).

@@ -14,7 +14,7 @@ use rpc::v1::{Desired, Item, ServiceView, item};
 
 use super::external::{self, Addresses, Dependency};
 use super::references::References;
-use crate::objects::Services;
+use crate::objects::{Policies, Services};
 
 /// The state that one connection has sent to the proxy.
 #[derive(Debug, Default)]
@@ -25,6 +25,7 @@ pub(super) struct Updates {
     services: OrdMap<String, Arc<ServiceView>>,
     certificates: OrdMap<String, Option<Arc<Secret>>>,
     addresses: Addresses,
+    policies: Arc<Policies>,
     /// The Services and Secrets that Ingresses reference.
     backends: References,
     secrets: References,
@@ -53,10 +54,20 @@ impl Updates {
         for name in changed_keys(&self.addresses, addresses) {
             backends.extend(dependents(Dependency::Name(name.clone())));
         }
+        if !Arc::ptr_eq(&self.policies, &now.policies) {
+            for (dependency, aliases) in self.dependents.range(Dependency::Policies(String::new())..) {
+                if let Dependency::Policies(namespace) = dependency
+                    && external::has_policy(&self.policies, namespace)
+                        != external::has_policy(&now.policies, namespace)
+                {
+                    backends.extend(aliases.iter().cloned());
+                }
+            }
+        }
         secrets.extend(changed_keys(&self.certificates, &now.certificates).cloned());
         for key in backends {
             let service = now.by_key.get(&key).filter(|_| self.backends.contains(&key));
-            let resolved = service.map(|service| external::resolve(service, &now.by_key, addresses, domain));
+            let resolved = service.map(|service| external::resolve(service, now, addresses, domain));
             let (view, dependencies) = resolved.unzip();
             self.set_dependencies(&key, dependencies.unwrap_or_default());
             self.add_backend(&mut message, key, view);
@@ -68,6 +79,7 @@ impl Updates {
         self.services = now.by_key.clone();
         self.certificates = now.certificates.clone();
         self.addresses = addresses.clone();
+        self.policies = Arc::clone(&now.policies);
         (message != Desired::default()).then_some(message)
     }
 

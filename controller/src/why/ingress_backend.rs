@@ -13,6 +13,7 @@ impl Look<'_> {
     pub(super) fn external_backend(
         &self,
         subject: &str,
+        namespace: &str,
         backend: &IngressServiceBackend,
         spec: &ServiceSpec,
     ) -> Vec<Cause> {
@@ -38,7 +39,12 @@ impl Look<'_> {
         let Some(found) = cluster_service(target, domain) else {
             return Vec::new();
         };
-        // The reader may lack access to the target's namespace, so this reveals no more than cluster DNS does.
+        // The reader may lack access to the target's namespace, so these messages name none of its other objects.
+        let mut policies = self.state.list(Kind::NetworkPolicy, Some(found.namespace), None);
+        if found.namespace != namespace && policies.next().is_some() {
+            let problem = format!("is an alias of {target}, whose namespace has a NetworkPolicy");
+            return error("BlockedByNetworkPolicy", problem);
+        }
         match self
             .state
             .get(&object::key_of(Kind::Service, found.namespace, found.name))

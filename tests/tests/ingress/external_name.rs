@@ -1,13 +1,30 @@
 //! ExternalName Services as backends.
 
 use std::fs::File;
-use std::io::ErrorKind;
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::net::{Ipv4Addr, TcpListener};
 
 use nix::sched::{CloneFlags, setns};
 use tests::{Cluster, can_run, wait_for};
 
 use super::{MINUTE, NODE, SITE, curl, wait_until_served};
+
+/// The address of the machine that hosts the nodes.
+const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 1);
+
+/// Starts a server outside the cluster that responds to one request, and returns its port.
+fn serve_once() -> u16 {
+    let listener = TcpListener::bind((OUTSIDE, 0)).expect("a port");
+    let port = listener.local_addr().expect("its port").port();
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().expect("the proxy");
+        let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        assert!(lines.any(|line| line.is_empty()), "a complete request head");
+        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
+        stream.write_all(response).expect("the proxy");
+    });
+    port
+}
 
 /// Routes `/NAME` to an ExternalName Service in the namespace `tenant`, and removes the prefix.
 fn alias(name: &str, target: &str, port: u16) -> String {
@@ -45,13 +62,14 @@ fn external_name_reaches_services_and_other_hosts_but_not_the_nodes_loopback() {
 
     cluster.apply(SITE);
     cluster.ok(&["create", "namespace", "tenant"]);
-    let pod: std::net::Ipv4Addr = tests::cluster::text(&cluster.ready("web"), "/status/podIP")
+    let pod: Ipv4Addr = tests::cluster::text(&cluster.ready("web"), "/status/podIP")
         .parse()
         .expect("an address");
     // The test's network has no DNS server. `getaddrinfo` resolves a decimal number as an address (inet_aton(3)).
     let aliases = [
         alias("inside", "web.default.svc.cluster.local", 80),
-        alias("outside", &pod.to_bits().to_string(), 8080),
+        alias("outside", &OUTSIDE.to_bits().to_string(), serve_once()),
+        alias("direct", &pod.to_bits().to_string(), 8080),
         alias("local", "localhost", port),
         alias("number", "2130706433", port),
     ];
@@ -64,11 +82,19 @@ fn external_name_reaches_services_and_other_hosts_but_not_the_nodes_loopback() {
             .contains("nothing is wrong")
     );
 
-    wait_for("warnings about both loopback names", MINUTE, || {
+    wait_for("warnings about the refused names", MINUTE, || {
         let events = cluster.ok(&["events", "-A"]);
-        (events.contains("resolve localhost") && events.contains("resolve 2130706433")).then_some(())
+        let names = [
+            "localhost".to_owned(),
+            "2130706433".to_owned(),
+            pod.to_bits().to_string(),
+        ];
+        names
+            .iter()
+            .all(|name| events.contains(&format!("resolve {name}")))
+            .then_some(())
     });
-    for path in ["/local", "/number"] {
+    for path in ["/local", "/number", "/direct"] {
         assert!(curl(NODE, "http", path, &[]).1.ends_with(" 503"), "{path}");
     }
     assert_eq!(
@@ -81,4 +107,19 @@ fn external_name_reaches_services_and_other_hosts_but_not_the_nodes_loopback() {
             .stdout
             .contains("loopback")
     );
+
+    // The pod runs on the proxy's node, where the policy alone would not stop the proxy.
+    cluster.apply("{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}");
+    wait_for(
+        "the refusal of an alias into a protected namespace",
+        MINUTE,
+        || {
+            curl(NODE, "http", "/inside", &[])
+                .1
+                .ends_with(" 503")
+                .then_some(())
+        },
+    );
+    let why = cluster.ctl(&["why", "-n", "tenant", "ingress/inside"]).stdout;
+    assert!(why.contains("has a NetworkPolicy"), "{why}");
 }
