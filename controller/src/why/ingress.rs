@@ -56,7 +56,7 @@ impl Look<'_> {
         };
         let spec = service.spec.clone().unwrap_or_default();
         if spec.r#type == EXTERNAL_NAME {
-            return self.external_backend(subject, backend, &spec);
+            return self.external_backend(subject, namespace, backend, &spec);
         }
         let wanted = backend.port.clone().unwrap_or_default();
         let is_it = |port: &&ServicePort| match wanted.name.as_str() {
