@@ -20,6 +20,8 @@ pub(crate) struct Configs {
     pullers: BTreeMap<String, Vec<String>>,
     /// A controller has spoken since the agent began.
     told: bool,
+    /// The ledger was empty, and no controller has sent a complete revision since. A ConfigMap that is missing here may exist.
+    lacks_maps: bool,
 }
 
 /// What one of them holds.
@@ -36,12 +38,24 @@ impl Configs {
             secrets: OrdMap::new(),
             pullers: BTreeMap::new(),
             told: false,
+            lacks_maps: false,
         }
     }
 
-    /// Whether what is not here does not exist: a Secret may, before a controller has spoken.
+    /// For a ledger without a complete revision, such as a rebuilt one.
+    pub(crate) fn incomplete(maps: BTreeMap<String, ConfigMap>) -> Self {
+        Self {
+            lacks_maps: true,
+            ..Self::new(maps)
+        }
+    }
+
+    /// Whether an object of this kind that is missing here is known not to exist.
     pub(crate) fn knows(&self, kind: Kind) -> bool {
-        self.told || kind != Kind::Secret
+        match kind {
+            Kind::Secret => self.told,
+            _ => !self.lacks_maps,
+        }
     }
 
     /// Kinds and keys of all.
@@ -77,6 +91,7 @@ impl Configs {
     /// As they are after a change; none when it changes none of them, and is not the first word of a controller.
     pub(crate) fn after(&self, change: &Change) -> Option<Configs> {
         let quiet = self.told
+            && !self.lacks_maps
             && change.config_maps.is_empty()
             && change.removed_config_maps.is_empty()
             && change.secrets.is_empty()
@@ -87,6 +102,8 @@ impl Configs {
         }
         let mut after = self.clone();
         after.told = true;
+        // Only the last part of a message carries its revision.
+        after.lacks_maps &= change.revision.unwrap_or_default() == 0;
         if let Some(pullers) = &change.pullers {
             after.pullers.clone_from(pullers);
         }
