@@ -85,7 +85,11 @@ impl Pods {
             left,
             unconfirmed,
         } = found;
-        let configs = Arc::new(Configs::new(node.ledger.config_maps()?));
+        let maps = node.ledger.config_maps()?;
+        let configs = Arc::new(match node.ledger.revision()? {
+            0 => Configs::incomplete(maps),
+            _ => Configs::new(maps),
+        });
         let pods = Arc::new(Self {
             node,
             runtime: Runtime::current(),
@@ -509,6 +513,21 @@ async fn first_word(mut report: watch::Receiver<PodReport>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn config_maps_are_unknown_after_a_ledger_rebuild_until_a_revision_is_complete() {
+        let light = crate::node_test::Light::new();
+        let node = &light.node;
+        let found = Found::look(&node.ledger, &node.settings, &node.layout).unwrap();
+        let pods = Pods::adopt(node.clone(), found).unwrap();
+        for (revision, expected) in [(0, false), (7, true)] {
+            pods.apply(Change {
+                revision: Some(revision),
+                ..Change::default()
+            });
+            assert_eq!(pods.lock().configs.knows(model::Kind::ConfigMap), expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_pod_is_first_reported_when_it_runs_or_takes_long() {

@@ -93,13 +93,15 @@ pub(crate) fn rebuild_ledger(ledger: &Ledger, settings: &Settings) -> Result<usi
         let address = addresses.get(&network::pod_interface(&uid)).copied();
         recovered += usize::from(rebuild_pod(ledger, &uid, &Paths::new(settings, &uid), address)?);
     }
-    if ledger.damage().is_some() {
+    if ledger.damage().is_some() || recovered > 0 {
         // The volumes belong to this cluster. Without a note they would be offered for reattachment.
         for uid in pods::names(&settings.volumes_dir())
             .iter()
             .filter(|name| !name.starts_with('.'))
         {
-            ledger.note_volume(uid, VolumeNote::Made)?;
+            if ledger.volume(uid)?.is_none() {
+                ledger.note_volume(uid, VolumeNote::Made)?;
+            }
         }
     }
     Ok(recovered)
