@@ -1,5 +1,5 @@
-//! Recent changes, for watches: a bounded ring by revision. A reader that is behind the oldest of them lists again; nothing
-//! is kept for it, so that a slow one costs nobody anything.
+//! A bounded ring of recent changes for watches, ordered by revision. A watch that falls behind the oldest change must list again. Nothing
+//! is retained for it, so a slow client costs no memory here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use crate::raft::{Applied, Changed};
 
-/// Changes kept: more than the largest transaction has, so that one alone drives no reader out.
+/// Maximum number of retained changes. It exceeds the largest transaction, so one transaction cannot expire a watch.
 const CHANGES_MAX: usize = 16_384;
-/// Bytes of objects kept, as they are encoded, before and after each change: a reader may be seconds behind a busy cluster.
-/// In memory the newest are shared with the state; the others take three times that.
+/// Maximum encoded size of the retained objects, before and after each change. It lets a watch lag a busy cluster by seconds. The newest
+/// objects are shared with the state; older ones take three times their encoded size.
 const BYTES_MAX: usize = 8 << 20;
-/// So many readers of one kind are woken a moment after a change, and once for all changes until then: whoever wrote, and agents, have the
-/// processors first.
+/// From this many watches of one kind on, they are woken after a short delay, once for all changes until then. So writers and agents get
+/// the CPU first.
 const CROWD: usize = 32;
 const CROWD_WAIT: Duration = Duration::from_millis(2);
 const _: () = assert!(CHANGES_MAX > state::OPERATIONS_MAX);
@@ -45,7 +45,7 @@ pub(crate) fn shown(change: &Change, happened: Happened) -> &Object {
     left.unwrap_or_else(|| change.object())
 }
 
-/// The changes after this revision are no longer all there.
+/// Some changes after the requested revision are no longer retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("what came after revision {after} is no longer kept (the oldest is {oldest}): list again")]
 pub(crate) struct TooOld {
@@ -53,7 +53,7 @@ pub(crate) struct TooOld {
     oldest: u64,
 }
 
-/// The ring; clones are the same one. Readers name the kind that they follow, or `None` for all.
+/// The ring; clones share it. A watch names its kind, or `None` for all kinds.
 #[derive(Clone)]
 pub(crate) struct Ring {
     kept: Arc<Mutex<Kept>>,
@@ -62,28 +62,28 @@ pub(crate) struct Ring {
 struct Kept {
     changes: VecDeque<Entry>,
     bytes: usize,
-    /// The revision at which it was empty.
+    /// The revision at which the ring was empty.
     began: u64,
-    /// The one that it has reached.
+    /// The latest revision.
     head: u64,
     kinds: BTreeMap<Option<Kind>, Track>,
 }
 
 struct Entry {
     change: Change,
-    /// Of the change, at hand for who passes over thousands.
+    /// The kind of the change, stored here because a watch may skip thousands of entries.
     kind: Option<Kind>,
     bytes: usize,
 }
 
-/// The changes of one kind. Who follows it is neither woken by those of others, nor left behind by them.
+/// The changes of one kind. Changes of other kinds neither wake nor expire its watches.
 #[derive(Default)]
 struct Track {
-    /// The last one that is no longer kept.
+    /// The latest revision that is no longer retained.
     gone: u64,
     newest: u64,
     news: watch::Sender<u64>,
-    /// When a crowd of readers is woken next, or was last.
+    /// The time of the next or the last delayed wakeup.
     wakes: Option<Instant>,
 }
 
@@ -105,16 +105,16 @@ impl Track {
     }
 }
 
-/// Changes that follow each other.
+/// A batch of consecutive changes.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) changes: Vec<Change>,
-    /// There are no others of their kind up to this revision.
+    /// The batch contains all changes of its kind up to this revision.
     pub(crate) reached: u64,
 }
 
 impl Ring {
-    /// Empty, at this revision.
+    /// Creates an empty ring at this revision.
     pub(crate) fn new(revision: u64) -> Self {
         let kept = Kept {
             changes: VecDeque::new(),
@@ -128,7 +128,7 @@ impl Ring {
         }
     }
 
-    /// Adds changes, in the order of their revisions; the oldest go. Readers are shown all of these or none.
+    /// Atomically appends changes in revision order, and drops the oldest ones.
     pub(crate) fn push(&self, changes: impl IntoIterator<Item = Change>) {
         let mut kept = self.lock();
         for change in changes {
@@ -151,7 +151,7 @@ impl Ring {
         }
     }
 
-    /// Forgets everything: who is not at this revision lists again.
+    /// Drops all changes. Every watch behind this revision must list again.
     pub(crate) fn reset(&self, revision: u64) {
         let mut kept = self.lock();
         kept.changes.clear();
@@ -162,7 +162,7 @@ impl Ring {
         }
     }
 
-    /// Up to `count` changes after a revision; none yet when it is the newest or is still to come.
+    /// Returns up to `count` changes after a revision. The result is empty for the latest or a future revision.
     pub(crate) fn after(&self, revision: u64, kind: Option<Kind>, count: usize) -> Result<Part, TooOld> {
         let kept = self.lock();
         let track = kept.kinds.get(&kind);
@@ -188,12 +188,12 @@ impl Ring {
         Ok(Part { changes, reached })
     }
 
-    /// The revision that it has reached.
+    /// Returns the latest revision.
     pub(crate) fn head(&self) -> u64 {
         self.lock().head
     }
 
-    /// Changes when there is something to be read.
+    /// Returns a receiver that is notified of new changes.
     pub(crate) fn news(&self, kind: Option<Kind>) -> watch::Receiver<u64> {
         self.lock().kinds.entry(kind).or_default().news.subscribe()
     }
@@ -203,13 +203,13 @@ impl Ring {
     }
 }
 
-/// Keeps a ring up to date with what this member applies, until it applies no more.
+/// Feeds the changes that this member applies into a ring, until the member stops.
 pub(crate) async fn feed(
     ring: Ring,
     applied: watch::Receiver<Applied>,
     mut changes: broadcast::Receiver<Changed>,
 ) {
-    // What is told of changes up to here was in the state that the ring began with.
+    // Changes up to this revision are already part of the initial state.
     let mut head = begin(&ring, &applied);
     loop {
         match changes.recv().await {

@@ -1,4 +1,4 @@
-//! Bodies of requests: JSON, YAML, and the binary form that Go clients send.
+//! Reads request bodies in JSON, YAML and Kubernetes' protobuf, within the limits for their size and memory.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ use crate::Held;
 use crate::failure::{self, Failure};
 use crate::protobuf;
 
-/// Largest body: as one entry of the cluster's log may be.
+/// Maximum size of a body, the same as that of a Raft log entry.
 const BYTES_MAX: usize = 8 << 20;
-/// It has to be here whole within this time.
+/// The whole body must arrive within this time.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Memory for each key and value: the parsed body, the manifest reader's tree with its positions, and the typed object.
 const COST_OF_NODE: usize = 400;
@@ -39,7 +39,7 @@ struct Collected {
     hold: Held,
 }
 
-/// A patch, and how it is meant.
+/// A patch and its type.
 pub(crate) struct Patch {
     pub(crate) how: How,
     pub(crate) value: Value,
@@ -48,7 +48,7 @@ pub(crate) struct Patch {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum How {
     Patch(patch::Patch),
-    /// What one manager says of the object, which the server merges.
+    /// Server-side apply.
     Apply,
 }
 
@@ -86,13 +86,13 @@ impl Patch {
     }
 }
 
-/// An object.
+/// Reads a body that must contain an object.
 pub(crate) async fn read(request: Request<Body>, hold: Held) -> Result<Value, Failure> {
     let value = optional(request, hold).await?;
     value.ok_or_else(|| failure::bad("the request has no body"))
 }
 
-/// An object, if there is one.
+/// Reads a body that is empty or contains an object.
 pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Option<Value>, Failure> {
     let media_type = media_type(request.headers());
     let body = collect(request.into_body(), hold).await?;
@@ -100,7 +100,7 @@ pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Optio
         return Ok(None);
     }
     let format = match media_type.as_str() {
-        // Some clients say nothing, and mean JSON.
+        // Some clients send JSON without a content type.
         "" | "application/json" | "*/*" => Format::Json,
         "application/yaml" => Format::Yaml,
         "application/vnd.kubernetes.protobuf" => Format::Protobuf,
@@ -117,7 +117,7 @@ pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Optio
     }
 }
 
-/// Without its parameters.
+/// Returns the content type without its parameters.
 fn media_type(headers: &HeaderMap<HeaderValue>) -> String {
     let text = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let text = text.unwrap_or_default().split(';').next().unwrap_or_default();

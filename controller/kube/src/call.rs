@@ -1,4 +1,4 @@
-//! One request: what it says beside its body, and the calls that it becomes.
+//! The query and headers of one request, and the gRPC calls made on its behalf.
 
 use std::sync::Arc;
 
@@ -15,24 +15,24 @@ use crate::query::Query;
 use crate::shown::Form;
 use crate::{Channel, Door};
 
-/// Before the names of headers by which somebody acts as somebody else. The API carries them out, or refuses what it does not know of them.
+/// The prefix of impersonation headers. The gRPC API enforces them, and rejects unsupported ones.
 const IMPERSONATION: &str = "impersonate-";
-/// What `kubectl` says that it does, as `kubectl rollout`.
+/// The header in which kubectl names its command, such as `kubectl rollout`.
 pub(crate) const COMMAND: &str = "kubectl-command";
 
-/// A request.
+/// One request, without its body.
 pub(crate) struct Call {
     pub(crate) query: Query,
-    /// How objects are to be written.
+    /// The format of objects in the response.
     pub(crate) form: Form,
     headers: HeaderMap<HeaderValue>,
-    /// What the listener knows of the connection, for the API.
+    /// The listener's information about the connection, passed on to the gRPC API.
     extensions: Extensions,
     door: Door,
 }
 
 impl Call {
-    /// `older`: objects are to be written as an earlier version has them.
+    /// `older`: the response uses the earlier API version of the kind.
     pub(crate) fn new(
         door: &Door,
         request: Request<Body>,
@@ -75,7 +75,7 @@ impl Call {
         self.door.process.now()
     }
 
-    /// A message for the API, by whoever made this request.
+    /// Wraps a gRPC message with the credentials of this request.
     pub(crate) fn ask<T>(&self, message: T) -> tonic::Request<T> {
         let is_about_caller =
             |name: &HeaderName| *name == AUTHORIZATION || name.as_str().starts_with(IMPERSONATION);
@@ -87,7 +87,7 @@ impl Call {
         tonic::Request::from_parts(metadata, self.extensions.clone(), message)
     }
 
-    /// Whether everything is to be decided and nothing changed; `all` are the values that the request has for it.
+    /// Returns whether the request is a dry run. `more` are the `dryRun` values from its body.
     pub(crate) fn dry_run<'a>(&'a self, more: impl Iterator<Item = &'a str>) -> Result<bool, Failure> {
         let mut dry = false;
         for value in self.query.all("dryRun").chain(more) {
@@ -100,7 +100,7 @@ impl Call {
         Ok(dry)
     }
 
-    /// What the history calls it: what kubectl says that it does, where it says it.
+    /// Returns the verb for the object's history: kubectl's command if the request names one.
     pub(crate) fn verb(&self, otherwise: &str) -> String {
         let said = self.headers.get(COMMAND).and_then(|said| said.to_str().ok());
         let plain = |c: char| c.is_ascii_lowercase() || matches!(c, ' ' | '-');

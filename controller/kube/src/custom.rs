@@ -1,4 +1,4 @@
-//! Kinds that programs have brought along: their paths, and their objects as clients know them. What they may say is for the API to judge.
+//! Custom resources: their paths and their JSON representation. The gRPC API validates them.
 
 mod discovery;
 mod part;
@@ -23,14 +23,14 @@ use crate::write::{WARNINGS_MAX, fit};
 pub(crate) use discovery::{answer, with_groups};
 pub(crate) use part::{read_scale, rescale, strategic, write_status};
 
-/// Such a kind, in the version that a client asks for.
+/// A CRD in the version that the client requested.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Custom {
     definition: Arc<Definition>,
     version: String,
 }
 
-/// What a path leads to, if it is one of such a kind.
+/// Resolves the path of a custom resource.
 pub(crate) fn place(definitions: &Definitions, path: &str) -> Option<Place> {
     let steps: Vec<String> = path.trim_matches('/').split('/').map(decode).collect();
     let steps: Vec<&str> = steps.iter().map(String::as_str).collect();
@@ -95,12 +95,12 @@ impl Custom {
         self.definition.api_version(&self.version)
     }
 
-    /// The name under which an object is kept; without one that of all.
+    /// Returns the stored name of an object. For an empty name, it returns the prefix that all objects of the CRD share.
     pub(crate) fn name(&self, own: &str) -> String {
         custom::name(self.definition.name(), own)
     }
 
-    /// A selector of fields as the API takes it. It always names the definition.
+    /// Translates a field selector for the gRPC API. The result always selects this CRD.
     pub(crate) fn fields(&self, text: &str) -> Result<String, Failure> {
         let mut terms = Vec::new();
         let mut is_named = false;
@@ -132,8 +132,8 @@ impl Custom {
         Ok(terms.join(","))
     }
 
-    /// An object that a client has sent, and what it is to be warned of. Fields that the schema does not have are left out, or refused where the
-    /// client asks for that.
+    /// Parses an object from a client and returns it with its warnings. Unknown fields are pruned, or rejected with
+    /// `fieldValidation=Strict`.
     pub(crate) fn read(
         &self,
         call: &Call,
@@ -169,7 +169,7 @@ impl Custom {
         Ok((self.version().written(metadata, body), warnings))
     }
 
-    /// One object.
+    /// Formats a single object.
     pub(crate) fn object(&self, form: Form, object: &Object, now: i64) -> Value {
         match form {
             Form::Whole | Form::Older => self.version().shown(object),
@@ -182,7 +182,7 @@ impl Custom {
         }
     }
 
-    /// One of many.
+    /// Formats an item of a list.
     pub(crate) fn item(&self, form: Form, object: &Object, now: i64) -> Value {
         let Form::Table(included) = form else {
             return self.object(form, object, now);
@@ -197,14 +197,14 @@ impl Custom {
         json!({ "cells": cells, "object": object })
     }
 
-    /// What stands before the items of a list, as [`Form::opening`].
+    /// Returns the text before the items of a list, like [`Form::opening`].
     pub(crate) fn opening(&self, form: Form, revision: u64, go_on: &str) -> String {
         let names = self.definition.names();
         let kind = (custom::list_kind(names), self.api_version());
         form.open(kind, revision, go_on, || table::columns(&self.version()))
     }
 
-    /// Of a watch: how far it is.
+    /// Formats a watch bookmark.
     pub(crate) fn bookmark(&self, form: Form, revision: u64, over: bool) -> Value {
         let mark = form.mark(self.kind(), &self.api_version(), revision, over);
         match form {
@@ -219,7 +219,7 @@ impl Custom {
     }
 }
 
-/// Without the name of the definition.
+/// Strips the CRD's name from a stored name.
 pub(crate) fn own_name(name: &str) -> &str {
     name.split_once(SEPARATOR).map_or(name, |(_, own)| own)
 }

@@ -33,7 +33,7 @@ const RETURNED_WHEN_DELETED: [Kind; 4] = [
     Kind::StorageClass,
 ];
 
-/// How something is to be deleted.
+/// Kubernetes' `DeleteOptions`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Options {
     grace_seconds: Option<i32>,
@@ -44,7 +44,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// They stand in the body, in the query, or in both.
+    /// Reads the options from the body and the query.
     pub(crate) fn read(call: &Call, body: Option<Value>) -> Result<Self, Failure> {
         let body = body.unwrap_or_default();
         let text = |name: &str| match body[name].as_str() {
@@ -189,7 +189,7 @@ fn readable(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> 
     }
 }
 
-/// Deletes one object and says nothing.
+/// Deletes one object without building a response.
 pub(crate) async fn delete(call: &Call, target: &Target, options: &Options) -> Result<(), Failure> {
     let request = DeleteRequest {
         targets: vec![options.of(target.key(), &options.uid)],
@@ -202,7 +202,7 @@ pub(crate) async fn delete(call: &Call, target: &Target, options: &Options) -> R
     Ok(())
 }
 
-/// Ends a pod if its budgets let it go. Who is refused asks again a little later, as `kubectl drain` does.
+/// Evicts a pod if its PodDisruptionBudgets allow it. After a rejection, clients such as `kubectl drain` retry.
 pub(crate) async fn evict(call: &Call, target: &Target, options: &Options) -> Result<(), Failure> {
     if !options.resource_version.is_empty() {
         return Err(failure::bad(
@@ -288,7 +288,7 @@ async fn delete_all(call: &Call, objects: &[Object], options: &Options) -> Resul
     Ok(())
 }
 
-/// That something was done of which nothing is left to show.
+/// A successful `Status` response.
 pub(crate) fn success(code: StatusCode, details: Value) -> Response<Body> {
     let status = json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details, "code": code.as_u16(),

@@ -1,4 +1,4 @@
-//! What goes wrong, as Kubernetes' `Status`: clients decide by its reason and its code, and show its message.
+//! Errors as Kubernetes `Status` objects. Clients branch on the reason and the code, and display the message.
 
 use http::header::RETRY_AFTER;
 use http::{HeaderValue, Method, Response, StatusCode};
@@ -17,7 +17,7 @@ use crate::shown;
 const MODIFIED: &str =
     "the object has been modified; please apply your changes to the latest version and try again";
 
-/// Why a request is refused.
+/// The error of a failed request.
 #[derive(Debug)]
 pub(crate) struct Failure(Box<Said>);
 
@@ -35,7 +35,7 @@ pub(crate) struct Subject<'a> {
     pub(crate) kind: Kind,
     pub(crate) custom: Option<&'a Custom>,
     pub(crate) namespace: &'a str,
-    /// Empty: all of them, or one without a name yet.
+    /// Empty for a collection, and for an object that has no name yet.
     pub(crate) name: &'a str,
 }
 
@@ -53,7 +53,7 @@ impl Failure {
         self.0.code
     }
 
-    /// The `Status`, as an event of a watch has it too.
+    /// Returns the `Status` object, which is also the content of a watch's `ERROR` event.
     pub(crate) fn status(&self) -> Value {
         let Said {
             code,
@@ -77,8 +77,8 @@ impl Failure {
             self.0.code,
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
         );
-        // Whoever is told a time asks again by itself, ten times in silence (client-go, rest/with_retry.go): what a budget keeps is said at
-        // once, as in Kubernetes.
+        // With `Retry-After`, client-go silently retries ten times (rest/with_retry.go). A rejection by a PodDisruptionBudget must reach
+        // the user at once, as in Kubernetes.
         if is_busy && !self.0.details.contains_key("causes") {
             let second = HeaderValue::from_static("1");
             response.headers_mut().insert(RETRY_AFTER, second);
@@ -116,7 +116,7 @@ pub(crate) fn expired(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::GONE, "Expired", message)
 }
 
-/// A pod that a budget keeps.
+/// An eviction that would violate a PodDisruptionBudget.
 pub(crate) fn kept(why: &str) -> Failure {
     let message = format!("Cannot evict pod as it would violate the pod's disruption budget: {why}");
     Failure::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", message).with(
@@ -125,7 +125,7 @@ pub(crate) fn kept(why: &str) -> Failure {
     )
 }
 
-/// A path that leads nowhere.
+/// An unknown path.
 pub(crate) fn no_path() -> Failure {
     let message = "the server could not find the requested resource";
     Failure::new(StatusCode::NOT_FOUND, "NotFound", message)
@@ -144,7 +144,7 @@ pub(crate) fn media_type(message: impl Into<String>) -> Failure {
     )
 }
 
-/// A revision that nobody has come to: it is of another cluster, or another member's.
+/// A resourceVersion that this controller has not reached. It comes from another cluster or another member.
 pub(crate) fn ahead(asked: u64, newest: u64) -> Failure {
     let message = format!("Too large resource version: {asked}, current: {newest}");
     let cause = json!([{ "reason": "ResourceVersionTooLarge", "message": "Too large resource version" }]);
@@ -217,12 +217,12 @@ impl Subject<'_> {
         self.custom.map_or(self.kind.plural(), Custom::plural)
     }
 
-    /// As in `kind:`.
+    /// Returns the value of the object's `kind` field.
     pub(crate) fn kind(&self) -> &str {
         self.custom.map_or(self.kind.as_str(), Custom::kind)
     }
 
-    /// As `deployments.apps "web"`.
+    /// Formats the subject like `deployments.apps "web"`.
     fn words(&self) -> String {
         let plural = self.plural();
         match (self.group(), self.name) {
@@ -233,7 +233,7 @@ impl Subject<'_> {
         }
     }
 
-    /// What the API said of this object, in the words of Kubernetes, which people know and programs look for.
+    /// Translates a gRPC error about this object into Kubernetes' wording, which users know and clients match.
     pub(crate) fn failure(&self, status: Status) -> Failure {
         let refusals = Refusals::decode(status.details()).unwrap_or_default().refusals;
         let code = status.code();
@@ -283,14 +283,14 @@ impl Subject<'_> {
         let group = self.group();
         let dot = if group.is_empty() { "" } else { "." };
         failure.0.message = format!("{}{dot}{group} {:?} is invalid: {said}", self.kind(), self.name);
-        // Here it is the kind and not the resource, unlike above: kubectl says `The Deployment "web" is invalid`.
+        // Unlike above, `kind` is the kind and not the resource: kubectl prints `The Deployment "web" is invalid`.
         failure
             .with("name", self.name)
             .with("group", group)
             .with("kind", self.kind())
     }
 
-    /// What is wrong with an object as it was sent.
+    /// Translates the errors from parsing and validating a request body.
     pub(crate) fn refused(&self, refusals: &read::Refusals) -> Failure {
         let all = || refusals.refusals.iter();
         let line = |refusal: &read::Refusal| match refusal.path.as_str() {

@@ -1,4 +1,4 @@
-//! The status of an Ingress, which a controller of somebody else's writes where it serves it.
+//! The `status` subresource of an Ingress, which a third-party ingress controller writes.
 
 use http::{Method, Request, Response, StatusCode};
 use model::{object, patch};
@@ -41,7 +41,7 @@ pub(crate) async fn write_status(
     Err(target.subject().modified())
 }
 
-/// As in Kubernetes, of the rest of the object nothing counts but which one it is, and in which form.
+/// Writes the status. As in Kubernetes, only the identity and the resourceVersion of the rest of the object are used.
 async fn put(call: &Call, target: &Target, whole: Value, mode: &str) -> Result<Response<Body>, Failure> {
     let said = whole["status"].clone();
     let whole = fit(target, whole)?;

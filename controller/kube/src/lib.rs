@@ -1,12 +1,11 @@
-//! Kubernetes' REST API, for kubectl, helm and client libraries: a translator in front of the cluster's own API, in the same process.
+//! The Kubernetes REST API for kubectl, Helm and client libraries. It translates requests to the cluster's gRPC API in the same process.
 //!
-//! A request comes in as HTTP, goes on as calls of `service Api` with the credentials of whoever made it, and the answer is written as
-//! Kubernetes writes it. So rights, limits, audit, history and admission are those of every other caller, and no rule about an object
-//! stands here. What there is to translate: paths ([`place`]), bodies ([`body`], [`protobuf`]), objects ([`shown`], [`table`]), refusals
-//! ([`failure`]), and what clients ask about the API itself ([`discovery`], [`openapi`]).
+//! Each HTTP request becomes calls of `service Api` with the client's credentials, and the response gets Kubernetes' format. So RBAC,
+//! limits, audit, history and admission are the same as for every other client, and this crate has no rules about objects. It translates
+//! paths ([`place`]), bodies ([`body`], [`protobuf`]), objects ([`shown`], [`table`]) and errors ([`failure`]), and serves [`discovery`]
+//! and [`openapi`].
 //!
-//! What always holds: a request that asks for more than is carried out is refused by a `Status`; nothing in it is ignored that would
-//! change what it means.
+//! Invariant: a request for an unsupported feature fails with a `Status`. No part of a request that changes its meaning is ignored.
 
 mod amendment;
 mod body;
@@ -56,17 +55,17 @@ use call::Call;
 use failure::Failure;
 use place::{Place, Target};
 
-/// The version of Kubernetes that clients are to take this API for: the one whose manifests it knows. kubectl warns when it is more than
-/// one minor version away. What is behind the plus says whose it is; behind a minus helm would take it for a pre-release.
+/// The Kubernetes version that this API reports: the one whose manifests it supports. kubectl warns about a skew of more than one minor
+/// version. The product name follows a plus, because Helm treats a suffix after a minus as a pre-release.
 const VERSION: &str = concat!("v1.34.0+bulkhead.", env!("CARGO_PKG_VERSION"));
 const MINOR: &str = "34";
 
-/// The cluster's own API, guarded, in this process.
+/// The cluster's gRPC API behind its guard, called in-process.
 pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
-/// Takes note of bytes that are held of a request, or refuses them; what it has noted is let go with it.
+/// Charges the bytes of a request to its user, or rejects them at the limit. Dropping it releases the charge.
 pub type Held = Box<dyn FnMut(usize) -> Result<(), tonic::Status> + Send>;
 
-/// What the API stands on.
+/// The Kubernetes endpoint.
 #[derive(Clone)]
 pub struct Door {
     api: ApiClient<Channel>,
@@ -77,20 +76,20 @@ pub struct Door {
     lines: Arc<lines::Lines>,
 }
 
-/// What the process knows and no call says.
+/// Information from the controller process that no gRPC call provides.
 pub trait Process: Send + Sync {
-    /// Whether it does its work, or what keeps it from that.
+    /// Returns the reason if the controller is not ready.
     fn ready(&self) -> Result<(), String>;
     /// Seconds since 1970.
     fn now(&self) -> i64;
-    /// Kinds that programs have brought along. Whoever may ask anything may ask which there are.
+    /// Returns the CRDs. Every authenticated user may discover them.
     fn definitions(&self) -> Definitions;
-    /// For the body of a request of this user.
+    /// Starts accounting for one request body of this user.
     fn hold(&self, user: &str) -> Held;
 }
 
 impl Door {
-    /// In front of this API.
+    /// Creates an endpoint that forwards to `api`.
     pub fn new(api: Channel, process: impl Process + 'static) -> Self {
         Self {
             // Both ends are in this process, and the API has limits of its own.
@@ -102,7 +101,7 @@ impl Door {
         }
     }
 
-    /// Answers a request. Its extensions hold what the API needs to know of its connection.
+    /// Serves a request. Its extensions must identify the connection to the gRPC API.
     pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
         let door = self.clone();
         let serving = Box::pin(async move { door.translate_or_refuse(request).await });
@@ -139,7 +138,8 @@ impl Door {
         }
         let older = matches!(&place, Place::Objects(target) if target.older);
         let (call, request) = Call::new(self, request, older)?;
-        // Who calls is asked here only where no other call does it, and before a body is read: a stranger's is not held.
+        // A read authenticates through its own API call. Every other request authenticates here, so that no unauthenticated body is
+        // buffered.
         let reads = *request.method() == Method::GET || *request.method() == Method::HEAD;
         match &place {
             Place::Objects(target) if reads => self.read(&call, target, request).await,
@@ -169,7 +169,7 @@ impl Door {
         }
     }
 
-    /// What anybody may ask.
+    /// Serves the paths that need no authentication.
     fn for_strangers(&self, place: &Place, method: &Method) -> Option<Result<Response<Body>, Failure>> {
         let text = |code, text: String| shown::response(code, "text/plain; charset=utf-8", text);
         let answer = match place {

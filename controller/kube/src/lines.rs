@@ -1,4 +1,4 @@
-//! Lines that watches have just written: a change that a thousand informers follow becomes JSON once.
+//! Caches the JSON of recent watch events, so that a change is serialized once for all informers.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -8,16 +8,16 @@ use rpc::v1::WatchEvent;
 
 use crate::shown::Form;
 
-/// Of so many revisions one line each is kept: who is further behind writes its own.
+/// The number of recent revisions with one cached line each. A watch that lags further serializes its own events.
 const LINES_MAX: usize = 64;
-/// Longer ones are not kept, as they would stay until others come. Most pods have less than half.
+/// Longer lines are not cached, because a line stays until another replaces it. Most pods need less than half of this.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 pub(crate) struct Lines([Mutex<Option<Written>>; LINES_MAX]);
 
 struct Written {
     form: Form,
-    /// All of it is compared, so that nobody is given another object than the API gave them.
+    /// The whole event is compared, so that a client never receives another object than the gRPC API returned to it.
     event: WatchEvent,
     line: Bytes,
 }
@@ -29,7 +29,7 @@ impl Default for Lines {
 }
 
 impl Lines {
-    /// What `write` makes of an event, which has to follow from that and its form alone.
+    /// Returns the cached result of `write`, which must depend only on the event and the form.
     pub(crate) fn of(&self, form: Form, event: WatchEvent, write: impl FnOnce(WatchEvent) -> Bytes) -> Bytes {
         // Writing a large event under the lock would block other threads.
         if event.encoded_len() > LINE_BYTES_MAX {

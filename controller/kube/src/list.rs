@@ -1,4 +1,4 @@
-//! GET: one object, or a list of them, whole or in pages.
+//! GET of one object or of a list, whole or in pages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use crate::place::Target;
 use crate::query::Query;
 use crate::shown::{self, Form, Included};
 
-/// How often, and how far apart, a page in the middle of an answer is asked for while too much is not read, or nobody leads.
+/// Retries of a page in the middle of a response, while too many responses are unread or the cluster has no leader.
 const TRIES_MAX: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
 const PASSING: [StatusCode; 2] = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
-/// What `kubectl get` asks for unless `--chunk-size` says otherwise.
+/// The default of `kubectl get --chunk-size`.
 const KUBECTL_LIMIT: u64 = 500;
 
 /// The API's response counts against its caller for as long as its extensions exist. So they are kept until the text is sent.
@@ -34,12 +34,12 @@ fn unsent(mut text: Vec<u8>, count: Extensions) -> Bytes {
     load::hold_until_sent(text, count)
 }
 
-/// Which state of the cluster a client wants to see (Kubernetes, "API Concepts", resource versions).
+/// The state that a client requests (Kubernetes, "API Concepts", resource versions).
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Wanted {
-    /// Everything that was acknowledged.
+    /// Includes every acknowledged write.
     Newest,
-    /// Whatever this member has.
+    /// This member's state, which may be stale.
     Any,
     NotOlder(u64),
     Exactly(u64),
@@ -49,7 +49,7 @@ impl Wanted {
     fn parse(query: &Query) -> Result<Self, Failure> {
         let revision = query.number("resourceVersion")?;
         let exactly = match (query.text("resourceVersionMatch"), revision) {
-            // So it was before there was a word for it.
+            // The behaviour from before `resourceVersionMatch` existed.
             ("", _) => query.number("limit")?.is_some_and(|limit| limit > 0),
             ("NotOlderThan", Some(_)) => false,
             ("Exact", Some(1..)) => true,
@@ -70,7 +70,7 @@ impl Wanted {
         })
     }
 
-    /// Whether what was read is what was asked for. It was the newest there is: what is newer still is of nobody here.
+    /// Checks the revision that was read against the request. That revision was the latest, so a later one does not belong to this cluster.
     fn check(self, revision: u64) -> Result<(), Failure> {
         match self {
             Self::Newest | Self::Any => Ok(()),
@@ -115,7 +115,7 @@ async fn ask_one(call: &Call, target: &Target, stale: bool) -> Result<tonic::Res
     answer.map_err(|status| target.subject().failure(status))
 }
 
-/// What a list or a watch asks for, beside where it begins.
+/// Returns the kind, namespace and selectors of a list or a watch.
 pub(crate) fn request(call: &Call, target: &Target) -> Result<ListRequest, Failure> {
     let fields = call.query.text("fieldSelector");
     Ok(ListRequest {
@@ -141,7 +141,7 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
         ..request(call, target)?
     };
     let first = page(call, target, request.clone()).await?;
-    // A page that follows is of the revision of the first, whatever else is said.
+    // Later pages always have the revision of the first page.
     if go_on.is_empty() {
         wanted.check(first.get_ref().revision)?;
     }
@@ -153,7 +153,7 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
     let rest = first.r#continue;
     let mut text = opening(call, target, first.revision, "");
     text.extend(items(call, target, first.items, true).await?);
-    // The next pages are read as the client reads them.
+    // Further pages are fetched as the client reads the response.
     let (call, target) = (call.clone(), target.clone());
     let begun = stream::once(async move { Ok(Frame::data(unsent(text, count))) });
     let more = stream::unfold(Some(rest), move |rest| {
@@ -163,7 +163,7 @@ pub(crate) async fn many(call: &Arc<Call>, target: &Target) -> Result<Response<B
                 r#continue: rest?,
                 ..request
             };
-            // An answer that has begun can only break off.
+            // The status code is already sent, so an error can only abort the response.
             Some(match following(&call, &target, request).await {
                 Ok((text, rest)) => (Ok(Frame::data(text)), rest),
                 Err(failure) => (Err(Status::aborted(failure.status().to_string())), None),
@@ -201,8 +201,8 @@ fn opening(call: &Call, target: &Target, revision: u64, token: &str) -> Vec<u8> 
     text.into_bytes()
 }
 
-/// Deviation: the tables of `kubectl get` come in the largest pages that the API has, where nobody chose their size. kubectl asks for no
-/// more than five pages a second, so 150,000 pods would take a minute. Servers are free to send more (Kubernetes, `ListOptions.limit`).
+/// Differs from Kubernetes: with the default chunk size, the tables of `kubectl get` use the API's largest pages. kubectl requests at most
+/// five pages per second, so 150,000 pods would take a minute. Servers may return more than the limit (Kubernetes, `ListOptions.limit`).
 fn page_size(form: Form, limit: u64) -> u32 {
     match (form, limit) {
         (Form::Table(Included::Labels), KUBECTL_LIMIT) => u32::MAX,
@@ -210,13 +210,13 @@ fn page_size(form: Form, limit: u64) -> u32 {
     }
 }
 
-/// Another page of a list that is written whole, and where it goes on.
+/// Fetches the next page of an unpaginated list, and returns its text and the next `continue` token.
 async fn following(
     call: &Call,
     target: &Target,
     request: ListRequest,
 ) -> Result<(Bytes, Option<String>), Failure> {
-    // A client can ask again for what was refused, but not for the rest of an answer.
+    // A client can retry a rejected request, but not the rest of a response.
     let mut tries = 1;
     let (_, next, count) = loop {
         match page(call, target, request.clone()).await {

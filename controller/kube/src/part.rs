@@ -1,4 +1,4 @@
-//! Parts of objects: what stands behind their names in a path.
+//! Subresources.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +25,19 @@ use crate::review::audiences;
 use crate::shown::Form;
 use crate::{Held, custom, exec, forward, ingress, list, shown, write};
 
-/// The answer for a log that is followed begins after this time, also where the container has said nothing.
+/// The response for a followed log begins after this time, even if the container has written nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Group, version and kind.
 pub(crate) type Type = (&'static str, &'static str, &'static str);
 
-/// A part that objects of some kinds have.
+/// A subresource.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) name: &'static str,
-    /// Which kinds have it.
+    /// Selects the kinds that have this subresource.
     pub(crate) of: fn(Kind) -> bool,
-    /// What stands in it; none: the object itself.
+    /// The type of its content. None: the object itself.
     pub(crate) shows: Option<Type>,
     pub(crate) verbs: &'static [&'static str],
     does: Does,
@@ -49,7 +49,7 @@ enum Does {
     Scale,
     Log,
     Exec,
-    /// The pod is changed in this mode of an apply.
+    /// Changes the pod with this apply mode.
     Change(&'static str),
     Finalize,
     Attach,
@@ -135,7 +135,7 @@ pub(crate) const PARTS: &[Part] = &[
         verbs: &["create", "get"],
         does: Does::PortForward,
     },
-    // With its group and version: `kubectl drain` deletes where it does not find them.
+    // Without this group and version in discovery, `kubectl drain` deletes pods instead of evicting them.
     Part {
         name: "eviction",
         of: |kind| kind == Kind::Pod,
@@ -152,12 +152,12 @@ pub(crate) const PARTS: &[Part] = &[
     },
 ];
 
-/// The part of this name, of kinds that say themselves whether they have it.
+/// Returns a subresource by name, for custom resources, whose CRD enables it.
 pub(crate) fn named(name: &str) -> Option<&'static Part> {
     PARTS.iter().find(|part| part.name == name)
 }
 
-/// The part of this name, where the kind has it.
+/// Returns a subresource by name if the kind has it.
 pub(crate) fn find(kind: Kind, name: &str) -> Option<&'static Part> {
     PARTS.iter().find(|part| part.name == name && (part.of)(kind))
 }
@@ -236,7 +236,7 @@ pub(crate) async fn write(
             Ok(delete::success(StatusCode::CREATED, json!({})))
         }
         (Does::Token, &Method::POST) => token(call, target, &body::read(request, hold).await?).await,
-        // As kubectl asks where it speaks SPDY.
+        // kubectl uses POST for SPDY.
         (Does::Exec | Does::Attach | Does::PortForward, &Method::POST) => {
             converse(call, target, part, request).await
         }
@@ -244,7 +244,7 @@ pub(crate) async fn write(
     }
 }
 
-/// What goes on for as long as both sides have something to say.
+/// Starts a bidirectional stream: exec, attach or port forwarding.
 async fn converse(
     call: &Arc<Call>,
     target: &Target,
@@ -257,7 +257,7 @@ async fn converse(
     }
 }
 
-/// How many replicas there are to be, and there are; with the pods that are meant, in words.
+/// Builds the `Scale` object: the desired and current replicas, and the pod selector as a string.
 fn scale(object: &Object) -> Value {
     let meta = object::meta(object);
     let whole = shown::object(object.clone());
@@ -295,10 +295,10 @@ fn row(scale: &Value, age: &str) -> Value {
     })
 }
 
-/// A selector as a request for a list has it: `app=web,tier in (a,b)`.
+/// Formats a label selector as in a query: `app=web,tier in (a,b)`.
 fn words(selector: &Value) -> String {
     let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
-    // Of some kinds it is nothing but labels.
+    // For some kinds, the selector is a plain map of labels.
     let labels = selector.get("matchLabels").unwrap_or(selector).as_object();
     let labels = labels.into_iter().flatten();
     let labels = labels.filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?)));
@@ -341,7 +341,7 @@ async fn rescale(
     let wanted = patch::patched_json(before.clone(), None, &change.value, how);
     let mut wanted = wanted.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
     if !is_patch {
-        // It is whole: replicas that it leaves out are none.
+        // A PUT replaces the spec, so omitted replicas mean zero.
         wanted["spec"] = change.value["spec"].clone();
     }
     let version = &wanted["metadata"]["resourceVersion"];
@@ -359,7 +359,7 @@ async fn rescale(
     let replicas =
         number(&wanted).ok_or_else(|| failure::invalid("spec.replicas: must be a number of pods"))?;
     if call.dry_run(std::iter::empty())? {
-        // The API's own call has no dry run: it is asked whether that would be let in.
+        // The `Scale` call has no dry run, so only the permission is checked.
         let review = ReviewAccessRequest {
             verb: "update".to_owned(),
             group: target.kind.group().to_owned(),
@@ -421,7 +421,7 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     let follows = request.follow && !request.previous;
     let mut chunks = call.api().logs(call.ask(request)).await?.into_inner();
-    // What the node refuses is the first that comes, and an answer that has begun can only break off.
+    // An error from the node arrives as the first message. Wait for it, because a response that has begun can only be aborted.
     let first = tokio::select! {
         biased;
         first = chunks.message() => first.map_err(|status| match status.code() {
@@ -449,7 +449,7 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     Ok(shown::with_body(StatusCode::OK, "text/plain", body))
 }
 
-/// A token of a service account.
+/// Serves a TokenRequest for a ServiceAccount.
 async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response<Body>, Failure> {
     let spec = &request["spec"];
     let audiences = audiences(spec)?;

@@ -1,7 +1,7 @@
-//! Kubernetes' protobuf: what kubectl's typed commands, helm and operators send. It becomes the JSON that they would have sent else.
+//! Converts Kubernetes' protobuf encoding to the equivalent JSON. kubectl's typed commands, Helm and operators send it.
 //!
-//! Its messages are not ours. `numbers.tsv` has their fields by number: `MESSAGE TAB NUMBER NAME TYPE TAB ...`, from the `.proto` files of
-//! Kubernetes 1.34 (staging/src/k8s.io/api). A `-` for a name: the fields of that message belong to the one around it.
+//! Its messages differ from Bulkhead's schema. `numbers.tsv` lists their fields as `MESSAGE TAB NUMBER NAME TYPE TAB ...`, taken from the
+//! `.proto` files of Kubernetes 1.34 (staging/src/k8s.io/api). The name `-` marks a message whose fields are inlined into its parent.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -17,12 +17,12 @@ use serde_json::{Map, Value};
 use crate::failure::{self, Failure};
 
 const NUMBERS: &str = include_str!("numbers.tsv");
-/// What such a body begins with (apimachinery, pkg/runtime/serializer/protobuf).
+/// The prefix of a protobuf body (apimachinery, pkg/runtime/serializer/protobuf).
 const MAGIC: &[u8] = b"k8s\0";
-/// Messages within each other: a CronJob has some fifteen.
+/// Maximum nesting of messages. A CronJob needs about 15 levels.
 const DEPTH_MAX: usize = 64;
 
-/// An object of this form as JSON.
+/// Converts a protobuf body to JSON.
 pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
     let rest = body.strip_prefix(MAGIC);
     let rest = rest
@@ -47,7 +47,7 @@ pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
     let package = match (group, kind.as_str()) {
         (_, "DeleteOptions") => "meta",
         ("", _) => "core",
-        // Two versions of one kind, each with numbers of its own.
+        // The two versions of this kind have different field numbers.
         ("autoscaling", "HorizontalPodAutoscaler") if api_version.ends_with("/v2") => "autoscaling2",
         (group, _) => group.split('.').next().unwrap_or_default(),
     };
@@ -66,10 +66,10 @@ pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
     Ok(Value::Object(object))
 }
 
-/// What stands in the table of one field: its name, its type, and of a list or map that of its items.
+/// One field in the table: its name, its type, and for a list or map the type of its items.
 type Words = [&'static str; 3];
 
-/// The fields of a message by their numbers. A body may have millions of them: none is looked for line by line.
+/// Returns the fields of a message by number. The table is indexed once, because a body can have millions of fields.
 fn numbers(message: &str) -> Option<&'static HashMap<u64, Words>> {
     static TABLE: LazyLock<HashMap<&str, HashMap<u64, Words>>> = LazyLock::new(|| {
         let lines = NUMBERS.lines().map(|line| {
@@ -90,7 +90,7 @@ fn numbers(message: &str) -> Option<&'static HashMap<u64, Words>> {
     TABLE.get(message)
 }
 
-/// Puts the fields of a message to those of an object. `schema`: what we know of it.
+/// Adds the fields of a message to an object. `schema` describes the message if Bulkhead knows it.
 fn read(
     message: &str,
     bytes: &[u8],
@@ -131,8 +131,8 @@ fn read(
                 }
             }
             (of, wire) => {
-                // Go writes plain zeros always, and pointers to them only where somebody meant them.
-                // Of numbers that may be percentages those of ports alone are plain.
+                // Go always encodes the zero of a plain field, but that of a pointer only if it was set. Ports are the only plain
+                // `IntOrString` fields.
                 let is_pointer = of == "intstr.IntOrString" && !["port", "targetPort"].contains(&name);
                 let means =
                     schema.is_none() || is_pointer || below.as_ref().is_some_and(Explained::is_optional);
@@ -149,7 +149,7 @@ fn read(
     Ok(())
 }
 
-/// None: a time that is none.
+/// Converts one value. Returns none for an unset time.
 fn value(
     of: &str,
     wire: Wire<'_>,
@@ -161,7 +161,7 @@ fn value(
         ("string", Wire::Bytes(bytes)) => text(bytes)?.into(),
         ("bytes", Wire::Bytes(bytes)) => STANDARD.encode(bytes).into(),
         ("bool", Wire::Number(number)) => (number != 0).into(),
-        // Negative ones have all 64 bits (protobuf, "Encoding", signed integers).
+        // Negative numbers use all 64 bits (protobuf, "Encoding", signed integers).
         ("int32" | "int64", Wire::Number(number)) => number.cast_signed().into(),
         ("meta.Time" | "meta.MicroTime", Wire::Bytes([])) => return Ok(None),
         ("meta.Time" | "meta.MicroTime", Wire::Bytes(bytes)) => {
@@ -212,7 +212,7 @@ fn value(
     }))
 }
 
-/// An entry of a map, whose keys are texts.
+/// Converts a map entry with a string key.
 fn pair(of: &str, entry: &[u8], depth: usize, nodes: &mut usize) -> Result<(String, Value), Failure> {
     let of = if of.is_empty() { "string" } else { of };
     let (mut key, mut item) = (String::new(), None);
@@ -250,14 +250,14 @@ fn text(bytes: &[u8]) -> Result<String, Failure> {
         .map_err(|_| failure::bad("the body has a text that is no UTF-8"))
 }
 
-/// What stands behind a field's number.
+/// The value of an encoded field.
 #[derive(Clone, Copy, Debug)]
 enum Wire<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// The fields of a message, in their order.
+/// Iterates over the fields of an encoded message.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -288,7 +288,7 @@ impl<'a> Fields<'a> {
                 let length = self.number()?;
                 Wire::Bytes(self.bytes(length)?)
             }
-            // No message of Kubernetes' has numbers of a fixed length.
+            // Kubernetes' messages have no fixed-length numbers.
             _ => return None,
         };
         Some((tag >> 3, wire))
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn zeros_count_where_somebody_meant_them_and_empty_messages_always() {
-        // A volume whose source belongs to it; a container with `stdin: false` and an empty securityContext.
+        // A volume with an inlined source, and a container with `stdin: false` and an empty securityContext.
         let volume = [bytes(1, "v"), bytes(2, bytes(2, ""))].concat();
         let container = [bytes(1, "c"), bytes(2, "c:1"), vec![0x80, 0x01, 0], bytes(15, "")].concat();
         let pod = [bytes(1, volume), bytes(2, container)].concat();
@@ -382,7 +382,7 @@ mod tests {
         );
     }
 
-    /// `kubectl create pdb --min-available=0`, and a Service whose port has no other behind it.
+    /// `kubectl create pdb --min-available=0`, and a Service port without a targetPort.
     #[test]
     fn a_budget_of_none_counts_and_a_port_0_does_not() {
         let zero = [number(1, 0), number(2, 0), bytes(3, "")].concat();
@@ -407,8 +407,8 @@ mod tests {
         assert_eq!(code(&body("v1", "Secret", &[0xff; 12])), 400);
     }
 
-    /// Operators write any kind so, and do not fall back to JSON. Only definitions of kinds, whose schemas are JSON within it, come as JSON
-    /// from all clients.
+    /// Operators send every kind as protobuf and do not fall back to JSON. Only CRDs, which embed JSON schemas, are sent as JSON by all
+    /// clients.
     #[test]
     fn every_kind_that_people_write_has_its_numbers() {
         let is_json = |kind: &Kind| kind.is_custom() || *kind == Kind::CustomResourceDefinition;

@@ -1,4 +1,4 @@
-//! Watches: a line of JSON for each event, for as long as the client stays.
+//! Watches: one line of JSON for each event, until the client disconnects.
 
 mod events;
 
@@ -28,8 +28,8 @@ use crate::query::Query;
 use crate::shown::{self, Form};
 use events::{Encoded, Events};
 
-/// `/api/v1/watch/pods` is the old way to say `/api/v1/pods?watch=true`, which Ruby's client still goes (Kubernetes, apiserver,
-/// pkg/endpoints/request/requestinfo.go). None for other paths.
+/// Rewrites the legacy path `/api/v1/watch/pods`, which the Ruby client still uses, to `/api/v1/pods?watch=true` (Kubernetes,
+/// apiserver/pkg/endpoints/request/requestinfo.go). Returns none for other paths.
 pub(crate) fn by_query(uri: &Uri) -> Option<Uri> {
     let (version, rest) = uri.path().split_once("/watch/")?;
     if !matches!(
@@ -39,7 +39,7 @@ pub(crate) fn by_query(uri: &Uri) -> Option<Uri> {
         return None;
     }
     let rest = rest.trim_end_matches('/');
-    // One object is watched as a list of one.
+    // A watch of one object becomes a watch with a name selector.
     let (all, one) = match rest.rsplit_once('/') {
         Some((all, name)) if rest.split('/').count() % 2 == 0 => {
             (all, format!("&fieldSelector=metadata.name={name}"))
@@ -55,23 +55,23 @@ pub(crate) fn by_query(uri: &Uri) -> Option<Uri> {
     format!("{version}/{all}?watch=true{one}&{query}").parse().ok()
 }
 
-/// Where a watch begins, and which marks it has.
+/// The starting point of a watch, and the bookmarks that the client requested.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Asked {
     start: Start,
-    /// A mark behind what there was at the beginning.
+    /// Send a bookmark after the initial events.
     initial_end: bool,
-    /// Marks from time to time.
+    /// Send periodic bookmarks.
     bookmarks: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Start {
-    /// What there is, then what comes.
+    /// Existing objects first, then changes.
     Beginning,
-    /// What comes after this revision.
+    /// Changes after this revision.
     Revision(u64),
-    /// What comes from now on.
+    /// Only future changes.
     Now,
 }
 
@@ -104,7 +104,7 @@ impl Asked {
     }
 }
 
-/// A watch that is open.
+/// An open watch.
 struct Watching {
     writer: Arc<Writer>,
     events: Events,
@@ -172,7 +172,7 @@ pub(crate) async fn begin(call: &Arc<Call>, target: &Target) -> Result<Response<
 }
 
 impl Watching {
-    /// The next line, and the watch after it; none when it is over.
+    /// Returns the next line and the remaining watch, or none at the end.
     async fn next(mut self) -> Option<(Bytes, Option<Self>)> {
         loop {
             let end = self.end;
@@ -195,7 +195,8 @@ impl Watching {
             match converted {
                 Ok(Some(line)) => return Some((line, Some(self))),
                 Ok(None) => {}
-                // This member stops, or the credentials have ended: the client goes on elsewhere, or is told when it asks again.
+                // This member is stopping, or the credentials expired. The client reconnects, and then reaches another member or receives
+                // the error.
                 Err(status) if matches!(status.code(), Code::Unavailable | Code::Unauthenticated) => {
                     return None;
                 }
@@ -218,7 +219,7 @@ impl Watching {
 }
 
 impl Writer {
-    /// None: it is of no interest.
+    /// Returns none for a bookmark that the client did not request.
     fn shown(&self, event: WatchEvent) -> Option<Bytes> {
         let form = self.call.form;
         if event.object.is_none() {
@@ -232,7 +233,8 @@ impl Writer {
             };
             return Some(line(&event.r#type, mark.to_string().as_bytes()));
         }
-        // Each reads what there was at its own time. Tables show ages, and a program's own kinds are as their definition was.
+        // These lines are not cached: initial events differ between watches, tables contain ages, and custom resources depend on their
+        // CRD.
         let is_own = event.revision == 0 || matches!(form, Form::Table(_)) || self.target.custom.is_some();
         Some(match is_own {
             true => self.written(event),
@@ -242,7 +244,7 @@ impl Writer {
 
     fn written(&self, event: WatchEvent) -> Bytes {
         let mut object = event.object.unwrap_or_default();
-        // Clients go on from what the object says: that of one that is gone is what it was when it went.
+        // Clients resume from the object's resourceVersion, so a deleted object carries the revision of its deletion.
         if event.r#type == "DELETED" && event.revision > 0 {
             object::meta_mut(&mut object).resource_version = event.revision.to_string();
         }
@@ -250,7 +252,7 @@ impl Writer {
     }
 }
 
-/// With no room to spare: it is held for as long as the client does not read.
+/// Allocates no spare capacity, because the line stays in memory until the client reads it.
 fn line(happened: &str, object: &[u8]) -> Bytes {
     let before = format!("{{\"type\":{},\"object\":", Value::from(happened));
     let line = [before.as_bytes(), object, b"}\n"].concat();

@@ -1,4 +1,4 @@
-//! POST, PUT, PATCH: each becomes an apply of one object.
+//! POST, PUT and PATCH. Each becomes an apply of one object.
 
 use http::header::WARNING;
 use http::{HeaderValue, Method, Response, StatusCode};
@@ -17,9 +17,9 @@ use crate::failure::{self, Failure, Subject};
 use crate::place::Target;
 use crate::{amendment, list, shown};
 
-/// How often a patch is made anew of what came between, where whoever sent it did not say of which form it is.
+/// Maximum number of attempts for a patch without a resourceVersion, when concurrent writes change the object.
 pub(crate) const ATTEMPTS_MAX: u32 = 16;
-/// Metadata that the cluster sets. Clients send back what they have read, and typed ones without what they do not know: it is no wish.
+/// Metadata that the server sets. It is dropped from requests: clients send back the values that they read, and typed clients omit some.
 const SET_BY_CLUSTER: [&str; 6] = [
     "creationTimestamp",
     "deletionGracePeriodSeconds",
@@ -30,7 +30,7 @@ const SET_BY_CLUSTER: [&str; 6] = [
 ];
 /// Maximum number of warnings in a response, and of unknown fields in a message. Further ones are omitted.
 pub(crate) const WARNINGS_MAX: usize = 64;
-/// Longest warning that goes into a header; there may be several.
+/// Maximum length of one warning header.
 const WARNING_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<Response<Body>, Failure> {
@@ -51,7 +51,7 @@ pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<
     written(call, &target, answer, StatusCode::CREATED)
 }
 
-/// `mode`: of the apply that it becomes.
+/// `mode` is the mode of the resulting apply.
 pub(crate) async fn replace(
     call: &Call,
     target: &Target,
@@ -60,7 +60,7 @@ pub(crate) async fn replace(
 ) -> Result<Response<Body>, Failure> {
     let (object, warnings) = if target.kind == Kind::Service {
         amendment::read_back_service(&mut body);
-        // Only the cluster can tell whether it is right: a new type loses the node ports that came with the old one.
+        // Only the gRPC API can validate it: a change of the type releases the node ports of the old type.
         (part(target, body)?.object, Vec::new())
     } else {
         given(call, target, body, None)?
@@ -70,7 +70,7 @@ pub(crate) async fn replace(
     written(call, target, answer, StatusCode::OK)
 }
 
-/// `mode`: of the apply that it becomes.
+/// `mode` is the mode of the resulting apply.
 pub(crate) async fn patch(
     call: &Call,
     target: &Target,
@@ -87,7 +87,7 @@ pub(crate) async fn patch(
         let version = object::meta(&live).resource_version.clone();
         let (patched, adjusted) = patched(target, &live, &patch.value, how)?;
         let (object, warnings) = given(call, target, patched, Some(&live))?;
-        // The patch may say itself of which form it is. And where the object is as it was, something else speaks against it.
+        // Do not retry if the patch sets its own resourceVersion, or if the object is unchanged and the conflict has another cause.
         let is_final = object::meta(&object).resource_version != version || before == version;
         match apply(call, target, item(object, mode), "", "patch").await {
             Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => before = version,
@@ -101,8 +101,8 @@ pub(crate) async fn patch(
     Err(target.subject().modified())
 }
 
-/// What a patch makes of an object as clients see it: with its defaults, and without what nobody but the cluster writes. And which
-/// defaults have followed it.
+/// Patches the object as clients see it: with defaults, without server-set fields. Also returns a warning for each default that the patch
+/// changed indirectly.
 fn patched(
     target: &Target,
     live: &Object,
@@ -122,7 +122,7 @@ fn patched(
     let Some(before) = before else {
         return Ok((patched, Vec::new()));
     };
-    // It is shown as a copy of clusterIP, which a patch may take away.
+    // `clusterIPs` is only a copy of `clusterIP`, which the patch may have removed.
     if let Some(Value::Object(spec)) = patched.get_mut("spec")
         && spec.get("clusterIPs") == before.pointer("/spec/clusterIPs")
     {
@@ -137,7 +137,7 @@ fn patched(
     Ok((patched, warnings.collect()))
 }
 
-/// Server-side apply: what one manager says of the object, maybe a part of it, merged by the cluster into what is there.
+/// Server-side apply: the gRPC API merges one manager's complete or partial manifest into the stored object.
 async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response<Body>, Failure> {
     let manager = call.query.text("fieldManager");
     if manager.is_empty() {
@@ -157,7 +157,7 @@ async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response
     };
     let item = ApplyItem {
         object: Some(object),
-        // What others have applied is theirs, unless it is taken by force.
+        // Fields of other managers cause a conflict unless `force` is set.
         mode: if call.query.flag("force")? {
             "APPLY"
         } else {
@@ -180,7 +180,7 @@ async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response
     written(call, target, answer, code)
 }
 
-/// The object that a body says, and what whoever sent it is warned of.
+/// Parses a body into an object and the warnings for the client.
 fn given(
     call: &Call,
     target: &Target,
@@ -193,9 +193,9 @@ fn given(
     }
 }
 
-/// The object that a body says. What is wrong with one that is there already, `before`, may stay.
+/// Parses and validates a body. Errors that the stored object `before` already has are tolerated.
 fn read(target: &Target, body: Value, before: Option<&Object>) -> Result<Object, Failure> {
-    // The path of a new object has no name.
+    // The path of a POST has no name.
     let name = match target.name.as_str() {
         "" => model::text::shown(body["metadata"]["name"].as_str().unwrap_or_default()),
         name => name.to_owned(),
@@ -212,12 +212,12 @@ fn read(target: &Target, body: Value, before: Option<&Object>) -> Result<Object,
     one(manifests.map_err(|refusals| subject.refused(&refusals))?).map(|manifest| manifest.object)
 }
 
-/// What a body says, not held against any rule yet.
+/// Parses a body without validating it.
 pub(crate) fn part(target: &Target, body: Value) -> Result<Manifest, Failure> {
     part_of(target, &fit(target, body)?)
 }
 
-/// The same of one that fits its path.
+/// Like [`part`], for a body that already passed [`fit`].
 pub(crate) fn part_of(target: &Target, body: &Value) -> Result<Manifest, Failure> {
     let parts = read::parts("body", write::value_json(body).as_bytes());
     one(parts.map_err(|refusals| target.subject().refused(&refusals))?)
@@ -230,7 +230,7 @@ fn one(mut manifests: Vec<Manifest>) -> Result<Manifest, Failure> {
     }
 }
 
-/// A body that says what the path says too.
+/// Fills in the kind, namespace and name from the path, and rejects a body that contradicts the path.
 pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
     let api_version = match &target.custom {
         Some(custom) => custom.api_version(),
@@ -277,10 +277,10 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
     Ok(body)
 }
 
-/// Takes off what the cluster says of an object.
+/// Removes the status and the server-set metadata.
 fn bare(target: &Target, object: &mut Value) {
     let Value::Object(fields) = object else { return };
-    // Where a program's kind has no path for it, it is a field like others.
+    // If a CRD has no `status` subresource, the status is an ordinary field.
     if target
         .custom
         .as_ref()
@@ -309,7 +309,7 @@ pub(crate) async fn apply(
     verb: &str,
 ) -> Result<ApplyResponse, Failure> {
     match call.query.text("fieldValidation") {
-        // What is unknown is refused whichever of these is said.
+        // Unknown fields of built-in kinds are rejected in every mode.
         "" | "Strict" | "Warn" | "Ignore" => {}
         other => {
             return Err(failure::bad(format!(
@@ -330,7 +330,7 @@ pub(crate) async fn apply(
         .map_err(|status| target.subject().failure(status))
 }
 
-/// The object as it is now, with what the cluster has to say about it.
+/// Builds the response to a write: the stored object, and warning headers.
 pub(crate) fn written(
     call: &Call,
     target: &Target,
@@ -427,7 +427,7 @@ mod tests {
         assert_eq!(code(&web, |body| body["spec"]["replicas"] = (-1).into()), 422);
     }
 
-    /// As `kubectl apply` sends it, and `rollout undo`: what a client has seen is there to be patched.
+    /// `kubectl apply` and `kubectl rollout undo` patch fields that exist only in the client's view of the object.
     #[test]
     fn a_patch_is_of_what_clients_see() {
         let web = target(Kind::Deployment, "web");
@@ -461,7 +461,7 @@ mod tests {
         );
     }
 
-    /// Or each `kubectl label` would be a rollout.
+    /// Otherwise each `kubectl label` would start a rollout.
     #[test]
     fn what_only_clients_are_shown_is_no_change_when_it_comes_back() {
         let web = target(Kind::Deployment, "web");

@@ -1,4 +1,4 @@
-//! Delete: all targets or none.
+//! The `Delete` call. It deletes all targets or none.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +71,7 @@ impl Service {
     }
 }
 
-/// Every reason against it, or the transaction. `version`: the resourceVersion that the only target has to have; empty: any.
+/// Returns the transaction, or all reasons for rejecting it. `version` is the required resourceVersion of the only target, or empty.
 fn decide(
     state: &State,
     targets: Vec<DeleteOp>,
@@ -139,7 +139,7 @@ fn decide(
                 ..target
             })),
         };
-        // Each for itself: one that goes takes nothing along that another one names, that is left to the plans.
+        // Each target is checked separately. Deleting one never removes another at once: the garbage collector deletes dependents later.
         refusals.extend(refused_by_state(state, item, &operation, now));
         operations.push(operation);
     }
@@ -169,7 +169,7 @@ fn refused_by_state(state: &State, item: usize, operation: &Operation, now: Time
     }
 }
 
-/// A status for one object that is not there.
+/// The error for a missing object.
 pub(super) fn missing(kind: model::Kind, key: &proto::state::v1::Key) -> Status {
     refused_one(Reason::NotFound, not_found(kind, key))
 }

@@ -1,4 +1,4 @@
-//! What stands before a service: who calls, and whether everything in the request is understood.
+//! The guard in front of the gRPC API. It authenticates the caller, rejects unknown fields, and enforces the request limits.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -29,7 +29,7 @@ use crate::security::listen::Caller;
 #[derive(Clone)]
 pub(crate) struct Guard<S> {
     inner: S,
-    /// Behind one pointer: a service is cloned several times for each call.
+    /// One pointer, because the service is cloned several times for each call.
     shared: Arc<Shared>,
 }
 
@@ -38,7 +38,7 @@ struct Shared {
     audit: Audit,
     figures: Figures,
     intake: Intake,
-    /// Apart from requests: who does not read can still write.
+    /// Unread responses. They are counted apart from requests, so a client that does not read can still write.
     answers: Intake,
     /// The memory of expensive requests in progress, including those of the Kubernetes endpoint.
     work: Quota,
@@ -46,7 +46,7 @@ struct Shared {
 }
 
 impl<S> Guard<S> {
-    /// Who is not let in is noted.
+    /// Rejected callers are recorded in `audit`.
     pub(crate) fn new(inner: S, bearers: Bearers, audit: Audit, figures: Figures) -> Self {
         let shared = Arc::new(Shared {
             bearers,
@@ -79,7 +79,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // The one that is ready is the one that is called.
+        // Call the instance that `poll_ready` was called on.
         let next = self.inner.clone();
         let inner = std::mem::replace(&mut self.inner, next);
         let shared = self.shared.clone();
@@ -91,7 +91,7 @@ where
                 Ok((Ok(answer), Some(share))) => answer.map(|body| kube::hold_until_sent(body, share)),
                 Ok((Err(status), _)) | Err(status) => status.into_http(),
             };
-            // One that is refused has its status in front.
+            // An error response carries its status in the headers.
             let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code());
             let call = input.map_or("unknown", |input| input.call.as_str());
             shared.figures.answered(call, code, began.elapsed());
@@ -146,8 +146,8 @@ where
     })
 }
 
-/// The request, checked, and what ends its answers: that of the token or certificate which was shown. With it what is held
-/// of one that is one message, until it is answered.
+/// Authenticates and checks a request. Also returns the expiry of the credentials for a streamed response, and for a unary request its
+/// charge against the user's intake.
 async fn admit(
     mut request: Request<Body>,
     input: Option<&'static Input>,
@@ -193,12 +193,12 @@ async fn admit(
         let body = whole(body, input, &mut held).await?;
         (body, Some(held))
     };
-    // An answer that is one message is there at once: it is not to be taken for a refusal of what was done.
+    // A unary response is never cut off: the client would mistake a completed write for a rejected one.
     let end = input.answered_by_many.then(end).flatten();
     Ok((Request::from_parts(parts, body), end, held))
 }
 
-/// The line about a call that is not let in.
+/// Builds the audit entry of a rejected call.
 fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry {
     let caller = extensions.get::<Caller>();
     let user = caller.map_or_else(String::new, |caller| caller.authenticated.identity.to_string());
@@ -212,7 +212,7 @@ fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry 
     entry
 }
 
-/// Of a request that is one message.
+/// Buffers and checks the body of a unary request.
 async fn whole(body: Body, input: &Input, held: &mut Held) -> Result<Body, Status> {
     let bytes = collect(body, MESSAGE_BYTES_MAX, held).await?;
     let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;

@@ -1,4 +1,4 @@
-//! How much of requests a member holds at a time: who has a certificate or a token can send, whatever roles say then.
+//! Limits the request bytes that a member buffers. Any authenticated client can send a request, because RBAC is checked only afterwards.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -21,16 +21,16 @@ use super::wire::{self, Frames, Input, PREFIX_BYTES};
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
 
-/// A request that is one message has to be here whole within this time.
+/// A unary request must arrive completely within this time.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Of all callers together.
+/// The limit for all callers together.
 pub(super) const BYTES_MAX: usize = 256 << 20;
-/// Of one caller: nobody's requests take the place of all others.
+/// The limit for one caller, so that one caller cannot use up the common limit.
 pub(super) const BYTES_OF_ONE_MAX: usize = 64 << 20;
-/// Of one caller, whatever the others have: a few that take all there is keep out large requests only.
+/// The bytes that each caller may always use. When the common limit is reached, only large requests are rejected.
 const BYTES_OF_ONE_SURE: usize = 1 << 20;
 
-/// What is held; clones are the same.
+/// The bytes in use, by caller. Clones share the counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Intake(Arc<Mutex<Taken>>);
 
@@ -40,7 +40,7 @@ struct Taken {
     callers: HashMap<String, usize>,
 }
 
-/// What is held of one request; let go with it.
+/// The charge of one request, released when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Held {
     intake: Intake,
@@ -49,7 +49,7 @@ pub(crate) struct Held {
 }
 
 impl Intake {
-    /// Nothing yet, of a request of this caller.
+    /// Starts an empty charge for a request of this caller.
     pub(crate) fn hold(&self, caller: String) -> Held {
         Held {
             intake: self.clone(),
@@ -64,7 +64,7 @@ impl Intake {
 }
 
 impl Held {
-    /// More has come. Refused at once when it is too much: requests that wait for each other's room would never end.
+    /// Adds to the charge. It fails at once at the limit, because partly received requests that waited for each other could deadlock.
     pub(crate) fn more(&mut self, bytes: usize) -> Result<(), Status> {
         let mut taken = self.intake.taken();
         let of_one = taken.callers.get(&self.caller).copied().unwrap_or_default();
@@ -74,7 +74,7 @@ impl Held {
             ));
         }
         if taken.all + bytes > BYTES_MAX && of_one + bytes > BYTES_OF_ONE_SURE {
-            // Not the caller's doing, and soon over: clients try again by themselves.
+            // The caller is not at fault and the condition is brief, so use a status that clients retry.
             return Err(Status::unavailable(
                 "this controller has too many large requests under way; try again later",
             ));
@@ -85,7 +85,7 @@ impl Held {
         Ok(())
     }
 
-    /// So much of it was passed on.
+    /// Releases bytes that were passed on.
     pub(super) fn less(&mut self, bytes: usize) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
@@ -106,7 +106,7 @@ impl Drop for Held {
     }
 }
 
-/// The body of a request that is one message; None when that has more than `bytes_max`.
+/// Buffers the body of a unary request. Returns none if it exceeds `bytes_max`.
 pub(super) async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Result<Option<Bytes>, Status> {
     let collecting = async {
         let mut body = Limited::new(body, bytes_max + PREFIX_BYTES);
@@ -129,7 +129,7 @@ pub(super) async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Re
     collected.map_err(late)?
 }
 
-/// The body of a request that is many messages: each is passed on once it is whole, and checked if `input` says what it is.
+/// Wraps the body of a streaming request. Each message is passed on when it is complete, and checked if `input` gives its type.
 pub(super) fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
     struct Checked {
         body: Body,
@@ -171,7 +171,7 @@ pub(super) fn streamed(body: Body, input: Option<&'static Input>, held: Held) ->
                 },
                 Some(Err(status)) => return Some((Err(status), None)),
                 None => {
-                    // Half a message, if anything: the server says so.
+                    // Pass on an incomplete message, so that the server reports it.
                     let rest = checked.frames.rest();
                     return (!rest.is_empty()).then(|| (data(rest), None));
                 }
@@ -181,7 +181,7 @@ pub(super) fn streamed(body: Body, input: Option<&'static Input>, held: Held) ->
     Body::new(StreamBody::new(Box::pin(checked)))
 }
 
-/// A service that is not behind the guard: on many streams at a time even small messages are much.
+/// Limits the request bytes of a service that is not behind the guard. Even small messages add up over many streams.
 #[derive(Clone)]
 pub(crate) struct Bounded<S> {
     inner: S,
@@ -190,7 +190,7 @@ pub(crate) struct Bounded<S> {
 }
 
 impl<S> Bounded<S> {
-    /// `bytes_max`: of a request that is one message.
+    /// `bytes_max` is the limit for a unary request.
     pub(crate) fn new(inner: S, bytes_max: usize) -> Self {
         Self {
             inner,
@@ -218,7 +218,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // The one that is ready is the one that is called.
+        // Call the instance that `poll_ready` was called on.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let caller = request.extensions().get::<Caller>().map(name);
@@ -245,7 +245,7 @@ where
     }
 }
 
-/// Strangers all have one name: by their addresses, one of them does not keep out the others.
+/// Anonymous callers are counted by address, so that one of them cannot block the others.
 fn name(caller: &Caller) -> String {
     match &caller.authenticated.identity {
         Identity::Anonymous => caller.address.ip().to_string(),
@@ -284,7 +284,7 @@ mod tests {
     #[tokio::test]
     async fn a_stream_holds_what_is_no_whole_message_yet_until_it_ends() {
         let intake = Intake::default();
-        // One of three bytes, and the beginning of the next.
+        // One message of three bytes, and the beginning of the next.
         let sent = Bytes::from_static(&[0, 0, 0, 0, 3, 1, 2, 3, 0, 0]);
         let mut body = streamed(Body::new(Full::new(sent)), None, intake.hold("n1".to_owned()));
         let message = body.frame().await.unwrap().unwrap().into_data().unwrap();

@@ -1,5 +1,5 @@
-//! Watches of kinds that are made of others: EndpointSlices and Endpoints. What follows from a change is put together anew, and
-//! compared with what the reader was shown.
+//! Watches of generated EndpointSlices and Endpoints. After a change, the affected objects are generated again and compared with the
+//! versions that the client knows.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddrV4;
@@ -18,15 +18,15 @@ use super::filter::Filter;
 use super::watch_body::{Content, Queued};
 use crate::session::controllers;
 
-/// Of one reader.
+/// The generated objects of one watch.
 pub(super) struct Made {
     service: Service,
     kind: Kind,
-    /// Who serves the Service that leads to them: no change says so.
+    /// The endpoints of the `kubernetes` Service. No change of the state reports them.
     controllers: Vec<SocketAddrV4>,
     /// The generated objects that the reader knows, by the namespace and name of their Service. Their `resourceVersion` is empty.
     shown: BTreeMap<(String, String), Vec<Arc<Object>>>,
-    /// `shown` has what followed from changes up to here. A reader that goes on where it was may not have seen them.
+    /// `shown` reflects all changes up to this revision. A client that resumes from an earlier revision may not have seen them.
     since: u64,
 }
 
@@ -97,7 +97,7 @@ impl Made {
         }
     }
 
-    /// What follows from changes. The state may be newer: then the next ones bring nothing new.
+    /// Returns the events that these changes cause. The state may be newer than the changes; later changes then cause no further events.
     pub(super) fn events(&mut self, changes: &[Change], filter: &Filter) -> Result<Vec<Queued>, Status> {
         let Some(last) = changes.last() else {
             return Ok(Vec::new());
@@ -141,8 +141,8 @@ impl Made {
         Ok(events)
     }
 
-    /// A reader that has not seen some changes may know of EndpointSlices that there are no more: each change has taken one at most.
-    /// Who is told of the end of what it does not know passes it over.
+    /// Reports as deleted the EndpointSlices that a resuming client may still know. Each unseen change removed at most one. Clients ignore
+    /// the deletion of an unknown object.
     fn fewer(&self, service: &Key, count: usize, unseen: usize, revision: u64) -> Vec<Queued> {
         if self.kind != Kind::EndpointSlice {
             return Vec::new();
@@ -161,7 +161,7 @@ impl Made {
         gone.collect()
     }
 
-    /// What is made of a Service now, against what the reader was shown.
+    /// Compares the objects generated from a Service with the versions that the client knows.
     fn differ(&mut self, service: Key, now: Vec<Arc<Object>>, is_again: bool, revision: u64) -> Vec<Queued> {
         let service = (service.namespace, service.name);
         let before = self.shown.remove(&service).unwrap_or_default();
@@ -185,7 +185,7 @@ impl Made {
     }
 }
 
-/// Any number of objects may have gone with what it was.
+/// A changed or deleted Service may have removed any number of generated objects.
 fn changes_a_service(change: &Change) -> bool {
     change.happened != Happened::Added && change.kind() == Some(Kind::Service)
 }
@@ -252,7 +252,7 @@ mod tests {
         one.apply(endpoints("db"), "r4").await.unwrap();
         assert_eq!(next(&mut all).await, shown("ADDED", &first("db")));
 
-        // Whoever goes on from before hears of the same.
+        // A watch that resumes from an earlier revision receives the same objects.
         let request = by_admin(watch("EndpointSlice", begun));
         let mut later = one.service.watch(request).await.unwrap().into_inner();
         let mut heard = BTreeSet::new();
@@ -280,7 +280,7 @@ mod tests {
         };
         let web = get("web").await.unwrap().into_inner();
         assert_eq!(object::into::<Endpoints>(web).unwrap().subsets, []);
-        // People may write them, so they find nothing there.
+        // Users write the Endpoints of a Service without a selector, so none are generated.
         assert_eq!(get("db").await.unwrap_err().code(), Code::NotFound);
 
         let list = |limit, go_on: &str| {

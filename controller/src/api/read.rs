@@ -1,4 +1,4 @@
-//! Get, List, Why.
+//! The `Get`, `List` and `Why` calls.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -23,19 +23,19 @@ use super::{Service, blocking};
 use crate::session::controllers;
 use crate::{clock, why};
 
-/// Bytes of one page, unless one object alone has more.
+/// Maximum size of a page, unless a single object is larger.
 const PAGE_BYTES_MAX: usize = 16 << 20;
-/// Objects of one page.
+/// Maximum number of objects in a page.
 const PAGE_OBJECTS_MAX: usize = 10_000;
-/// Pages that are put together at a time: each is a copy of its objects, which counts against nobody before it is an answer.
+/// Maximum number of pages that are assembled concurrently. Each copies its objects before it counts as an unread response.
 const MADE_MAX: usize = 4;
 /// The share of one user in [`MADE_MAX`].
 const MADE_OF_USER_MAX: usize = 2;
 /// A larger page is encoded on the blocking thread pool.
 const IN_PLACE_BYTES_MAX: usize = 64 << 10;
-/// Lists that can be gone on with at the revision at which they began.
+/// Maximum number of snapshots that are kept for paginated lists.
 const PAGES_MAX: usize = 32;
-/// How long: a page follows the other within seconds.
+/// The lifetime of such a snapshot. Clients request the next page within seconds.
 pub(super) const PAGES_LIFE: Duration = Duration::from_secs(120);
 
 tokio::task_local! {
@@ -48,11 +48,11 @@ pub(super) fn keeping_turn<F: Future>(call: F) -> impl Future<Output = F::Output
     TURN.scope(Cell::new(None), call)
 }
 
-/// What a list is read from: it does not change.
+/// The snapshot that a list is read from.
 #[derive(Clone)]
 enum Source {
     State(Box<State>, Arc<PodCache>),
-    /// All events, by namespace and name.
+    /// All events, sorted by namespace and name.
     Events(Arc<Vec<Arc<Object>>>, u64),
 }
 
@@ -68,7 +68,7 @@ impl Source {
         matches!(self, Self::Events(..))
     }
 
-    /// One page, and where to go on.
+    /// Returns one page, and the key of its last object if more follow.
     fn page(
         &self,
         filter: &Filter,
@@ -101,7 +101,7 @@ impl Source {
     }
 }
 
-/// As many as one answer holds, and the key of the last one when there are more.
+/// Takes as many objects as fit a page, and returns the key of the last one if more follow.
 fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>, Option<Key>) {
     let mut page = Vec::new();
     let mut bytes = 0;
@@ -117,7 +117,7 @@ fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>
     (page, None)
 }
 
-/// What lists in pages are read from, until they are read.
+/// The snapshots of paginated lists, and the limit on concurrent scans.
 #[derive(Clone)]
 pub(super) struct Pages {
     kept: Arc<Mutex<VecDeque<(Instant, Source)>>>,
@@ -170,7 +170,7 @@ impl Pages {
     }
 }
 
-/// Where a list goes on: `1:REVISION:NAMESPACE/NAME` of the last object that was shown.
+/// Formats the `continue` token `1:REVISION:NAMESPACE/NAME` from the last returned object.
 fn go_on(revision: u64, key: &Key) -> String {
     format!("1:{revision}:{}/{}", key.namespace, key.name)
 }
@@ -267,7 +267,7 @@ impl Service {
         }
     }
 
-    /// What there is of this name, also where nobody has written it.
+    /// Returns the stored or generated object with this key.
     fn look_up(&self, state: &State, kind: Kind, key: &Key) -> Option<Object> {
         if !slices::is_made(kind) {
             return state.get(key);
@@ -286,7 +286,7 @@ impl Service {
         Ok(kept.unwrap_or_else(|| Source::State(Box::new(state), Arc::default())))
     }
 
-    /// What the list began with; also another member's, when nothing changed since.
+    /// Returns the snapshot of a list's first page. A list that began at another member can continue here if nothing has changed.
     fn same_source(&self, kind: Kind, revision: u64) -> Result<Source, Status> {
         let events = kind == Kind::Event;
         if let Some(source) = self.pages.find(events, revision) {

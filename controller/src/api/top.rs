@@ -1,4 +1,4 @@
-//! Top: what pods or nodes use.
+//! The `Top` call: resource usage of pods or nodes.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Watch: what there is, then what changes; pulled by the reader from the ring of recent changes.
+//! The `Watch` call: existing objects first, then changes. Each watch pulls from the ring of recent changes as its client reads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -25,28 +25,28 @@ use super::watch_body::{Content, Events, Outlet, Queued};
 use super::{Service, access};
 use crate::watch::{Part, Ring, happened};
 
-/// Changes or objects looked at in one step.
+/// Maximum number of changes or objects that one step examines.
 const STEP: usize = 256;
 /// A step also ends when its events have this size. They keep their objects alive until the reader takes them.
 const STEP_BYTES: usize = 16 << 10;
-/// A reader who is shown nothing hears this often how far it is, so that it can go on from there.
+/// A watch without events gets a bookmark this often, so that the client can resume from a recent revision.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(30);
-/// While a watch is open, whether its reader may still have it, and from this member, is looked at this often.
+/// The interval for checking that the client still has its permission and that this controller is still a member.
 const RIGHTS_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What there was at the beginning and is still to be shown.
+/// The initial objects that are not sent yet.
 enum Listing {
     State {
         state: Weak<State>,
         after: Option<Key>,
-        /// Holds the state, for a time.
+        /// Keeps the state alive for a limited time.
         kept: AbortOnDropHandle<()>,
     },
     Events(VecDeque<Arc<Object>>),
 }
 
 impl Listing {
-    /// A reader that does not read would keep all that has changed or gone since.
+    /// The snapshot expires after `life`. Otherwise a client that does not read would keep all old object versions in memory.
     fn of(state: State, life: Duration) -> Self {
         let whole = Arc::new(state);
         let state = Arc::downgrade(&whole);
@@ -62,22 +62,22 @@ impl Listing {
     }
 }
 
-/// One watch.
+/// The state of one watch.
 struct Watching {
     ring: Ring,
-    /// Whose changes it reads: of all, where its own is made of others.
+    /// The kind whose changes it reads. None means all kinds, for generated objects.
     kind: Option<Kind>,
     news: watch::Receiver<u64>,
     filter: Filter,
     listing: Option<Listing>,
-    /// Everything up to this revision was shown, or is in `next`.
+    /// All events up to this revision are sent or in `next`.
     revision: u64,
-    /// The last revision that the reader was told.
+    /// The revision of the last event sent.
     told: u64,
     next: VecDeque<Queued>,
-    /// Of a kind that is made of others.
+    /// Set for EndpointSlices and Endpoints.
     made: Option<Made>,
-    /// How often it hears at least how far it is.
+    /// The interval between bookmarks.
     bookmarks: Duration,
     /// True when this member stops.
     stopped: watch::Receiver<bool>,
@@ -99,7 +99,7 @@ impl Service {
         let events = admitted.done(self.do_watch(request).await).await?;
         let node = self.node.clone();
         let allowed = move || {
-            // Nothing changes here any more, and the reader would wait for ever.
+            // A removed member receives no more changes, so the client would wait forever.
             if !node.members().iter().any(|info| info.id == node.id()) {
                 return Err(Status::unavailable(
                     "this controller was removed from the cluster: watch at another",
@@ -170,7 +170,7 @@ impl Service {
             bookmarks: BOOKMARK_INTERVAL,
             stopped: self.stopped.clone(),
         };
-        // In the stream, as whatever ends a watch: readers list again at one place.
+        // The error is sent in the stream like every other expiry, so clients need only one code path to relist.
         if events && revision > ring.head() {
             let foreign = Status::out_of_range(format!(
                 "revision {revision} of events is another member's: list again"
@@ -181,7 +181,7 @@ impl Service {
     }
 }
 
-/// A watch that ends with the reason when its reader may have it no more.
+/// Ends a watch with an error when `allowed` fails.
 fn while_allowed(
     events: Events,
     interval: Duration,
@@ -214,7 +214,7 @@ fn stopping() -> Status {
     Status::unavailable("this controller is stopping: watch at another")
 }
 
-/// The next event and the watch after it; no watch after the last.
+/// Returns the next event and the remaining watch, which is none after the last event.
 async fn step(watching: Option<Watching>) -> Option<(Result<Queued, Status>, Option<Watching>)> {
     let mut watching = watching?;
     let mut mark = Instant::now() + watching.bookmarks;
@@ -234,7 +234,7 @@ async fn step(watching: Option<Watching>) -> Option<(Result<Queued, Status>, Opt
             }
             continue;
         }
-        // Seen before the look: what comes after it wakes us.
+        // Mark the notification as seen before reading the ring, so that any later change wakes this task.
         watching.news.borrow_and_update();
         match watching.look() {
             Err(status) => return Some((Err(status), None)),
@@ -247,7 +247,7 @@ async fn step(watching: Option<Watching>) -> Option<(Result<Queued, Status>, Opt
             }
             Ok(false) => tokio::select! {
                 biased;
-                // Whoever stops the member, or an end of the ring: nothing more comes from here.
+                // No more events come after the member stops or the ring closes.
                 _ = watching.stopped.wait_for(|stopped| *stopped) => return Some((Err(stopping()), None)),
                 changed = watching.news.changed() => {
                     if changed.is_err() {
@@ -382,7 +382,7 @@ mod tests {
         let (first, watch) = step(Some(watch)).await.unwrap();
         let first = first.unwrap().into_event();
         assert_eq!((first.r#type.as_str(), first.revision), ("ADDED", 11));
-        // Nothing of its own comes: after a while it hears that it may go on at 12.
+        // No further change matches, so a bookmark for revision 12 follows.
         let (told, watch) = step(watch).await.unwrap();
         let told = told.unwrap().into_event();
         assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 12));
@@ -409,7 +409,7 @@ mod tests {
         assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 13));
     }
 
-    /// What a reader is shown of its namespace until it has read `count` events, and where it then is.
+    /// Reads `count` events of the namespace `web`, and returns their revisions and the last of them.
     async fn read(ring: &Ring, from: u64, count: usize) -> (Vec<u64>, u64) {
         let (mut watch, _stop) = watching(ring, from, "web");
         watch.bookmarks = Duration::from_secs(3600);
@@ -440,7 +440,7 @@ mod tests {
             .filter(|revision| !revision.is_multiple_of(3))
             .collect();
         for cut in 0..wanted.len() {
-            // The other member is behind where the reader was, as far, or ahead; it got its changes in other portions.
+            // The second member is behind the client, level with it, or ahead, and received its changes in other batches.
             for ahead in [11, 20, 30, 40] {
                 let (first, second) = (Ring::new(10), Ring::new(10));
                 first.push((11..=40).map(entry));

@@ -1,4 +1,4 @@
-//! Requests as bytes: what prost would drop silently is refused with its place.
+//! Checks encoded requests before they are decoded: their decoded size, and fields that prost would silently drop.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -8,9 +8,9 @@ use model::plain::Shapes;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 use tonic::Status;
 
-/// Largest request: an apply as large as one entry of the log may be, and what the call puts around it.
+/// Maximum size of a request: an apply that fills a Raft log entry, with its envelope.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Flag and length before each message (the gRPC protocol over HTTP/2, Length-Prefixed-Message).
+/// The flag and length before each message (gRPC over HTTP/2, Length-Prefixed-Message).
 pub(super) const PREFIX_BYTES: usize = 5;
 /// Maximum decoded size of a request, without the content of its strings: an apply of 10,000 Deployments fits.
 const DECODED_BYTES_MAX: usize = 96 << 20;
@@ -18,25 +18,25 @@ const DECODED_BYTES_MAX: usize = 96 << 20;
 const STREAMED_DECODED_BYTES_MAX: usize = 1 << 20;
 /// Maximum decoded size of a request in which unknown fields are located. That takes about ten times the memory of decoding it.
 const EXAMINED_BYTES_MAX: usize = 4 << 20;
-/// Unknown fields that are named; one is enough to refuse.
+/// Maximum number of unknown fields that an error names.
 const NAMED_MAX: usize = 10;
 
-/// What a call takes.
+/// The request type of a call.
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
-    /// Its own name.
+    /// The name of the call.
     pub(crate) call: String,
-    /// The full name of its message.
+    /// The full name of the request message.
     pub(crate) message: String,
-    /// Many of them, one after the other.
+    /// The client sends a stream.
     pub(crate) streamed: bool,
-    /// Its answers come one after the other.
+    /// The server responds with a stream.
     pub(crate) answered_by_many: bool,
 }
 
-/// What nearly all requests need of the schema. Its descriptors take megabytes, and are kept only once one has needed more.
+/// The part of the schema that nearly all requests need. The full descriptors take megabytes, and are kept only once a request needs them.
 struct Calls {
-    /// By path.
+    /// Indexed by path.
     inputs: HashMap<String, Input>,
     shapes: Shapes,
 }
@@ -67,7 +67,7 @@ fn pool() -> DescriptorPool {
     DescriptorPool::decode(rpc::DESCRIPTORS).expect("the build compiled these descriptors")
 }
 
-/// What the call of this path takes.
+/// Returns the request type of the call with this path.
 pub(crate) fn input(path: &str) -> Option<&'static Input> {
     CALLS.inputs.get(path)
 }
@@ -97,8 +97,7 @@ fn decoded_size_of_one(input: &Input, message: &[u8]) -> Result<usize, Status> {
     size.map_err(|cause| Status::invalid_argument(cause.to_string()))
 }
 
-/// Refuses a message of which a part would be dropped: fields that this version does not know, or the first of two cases that
-/// exclude each other.
+/// Rejects a message that would lose data in decoding: unknown fields, or two cases of one `oneof`.
 pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
     if CALLS.shapes.is_plain(&input.message, bytes) {
         return Ok(());
@@ -133,7 +132,7 @@ pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
     )))
 }
 
-/// Checks the messages of a body. Half a one, or one that is compressed, is left to the server, which refuses it.
+/// Checks all messages of a body. The server itself rejects an incomplete or compressed message.
 pub(super) fn check_all(input: &Input, mut body: &[u8]) -> Result<(), Status> {
     while let Some(end) = first_end(body)? {
         if body[0] == 0 {
@@ -144,7 +143,7 @@ pub(super) fn check_all(input: &Input, mut body: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Where the first message of a body ends, if it is whole.
+/// Returns the end of the first message if it is complete.
 fn first_end(body: &[u8]) -> Result<Option<usize>, Status> {
     let Some(([_, length @ ..], rest)) = body.split_first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
@@ -155,14 +154,14 @@ fn first_end(body: &[u8]) -> Result<Option<usize>, Status> {
     }
 }
 
-/// Cuts a body into its messages.
+/// Splits a body into messages.
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
     buffer: BytesMut,
 }
 
 impl Frames {
-    /// More of the body.
+    /// Appends received bytes.
     pub(crate) fn push(&mut self, mut bytes: impl Buf) {
         while bytes.has_remaining() {
             let chunk = bytes.chunk();
@@ -172,7 +171,7 @@ impl Frames {
         }
     }
 
-    /// The next whole message with its prefix, checked.
+    /// Checks and returns the next complete message, with its prefix.
     pub(crate) fn next(&mut self, input: &Input) -> Result<Option<Bytes>, Status> {
         let frame = self.cut()?;
         decoded_size(input, frame.as_deref().unwrap_or_default())?;
@@ -180,18 +179,18 @@ impl Frames {
         Ok(frame)
     }
 
-    /// The same, whatever is in it.
+    /// Returns the next complete message without checking it.
     pub(super) fn cut(&mut self) -> Result<Option<Bytes>, Status> {
         Ok(first_end(&self.buffer)?.map(|end| self.buffer.split_to(end).freeze()))
     }
 
-    /// What no message came of.
+    /// Returns the bytes of an incomplete last message.
     pub(crate) fn rest(self) -> Bytes {
         self.buffer.freeze()
     }
 }
 
-/// A message above the limit.
+/// The error for a message above the size limit.
 pub(crate) fn too_large(bytes: usize) -> Status {
     Status::invalid_argument(format!(
         "a message of {bytes} bytes is more than {MESSAGE_BYTES_MAX}; split it"
@@ -227,7 +226,7 @@ mod tests {
     #[test]
     fn a_second_case_of_a_call_is_refused_with_its_place() {
         let taken = input("/bulkhead.rpc.v1.Api/Apply").unwrap();
-        // An emptyDir and a secret in one volume, with all that is around it.
+        // One volume with both an emptyDir and a secret, wrapped in an apply request.
         let mut bytes = vec![2 << 3 | 2, 0, 5 << 3 | 2, 0];
         for number in [3, 4, 3, 1, 1] {
             let length = u8::try_from(bytes.len()).unwrap();

@@ -1,4 +1,4 @@
-//! In which fields a manager says otherwise than others: what an apply would take over from them.
+//! Finds the conflicts of a server-side apply: fields that it would take over from other managers.
 
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
 use proto::v1::Object;
@@ -6,10 +6,10 @@ use proto::v1::Object;
 use crate::merge::{held, keyed, positions, said};
 use crate::schema::{self, facts, is_atomic};
 
-/// Paths of the fields that `new` mentions and `other`, what another manager's last apply said, has otherwise; only those that are still
-/// as that one said. `new` and `live` are whole objects.
+/// Returns the paths where `new` differs from `other`, another manager's last apply, and `live` still has that manager's value. `new` and
+/// `live` are complete objects.
 pub fn paths(live: &Object, new: &Object, other: &Object) -> Vec<String> {
-    // Of data only digests are known.
+    // For ConfigMap and Secret data, only digests are recorded.
     let (live, new) = (schema::inner(&said(live)), schema::inner(&said(new)));
     let mut paths = Vec::new();
     if let (Some(live), Some(new), Some(other)) = (live, new, schema::inner(other))
@@ -121,7 +121,7 @@ mod tests {
                 "spec.template.spec.containers[0].image"
             ]
         );
-        // Somebody has scaled it since: it is no longer as that manager said.
+        // The object was scaled since, so the field no longer has that manager's value.
         assert_eq!(
             paths(&web(5, "web:1", "x"), &web(3, "web:1", "x"), &theirs),
             Vec::<String>::new()

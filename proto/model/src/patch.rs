@@ -1,9 +1,9 @@
-//! Patches as Kubernetes has them: parts of an object that are merged into it, or a list of steps.
+//! The three patch types of Kubernetes.
 //!
-//! | type | is |
+//! | type | content |
 //! |---|---|
-//! | strategic | a part of the object. Lists whose items have a key are merged by it, as an apply does; null removes a field. Directives, which begin with `$`, say what is no part of it |
-//! | merge | RFC 7396: a part of the object, each list as a whole; null removes a field |
+//! | strategic | a partial object. Lists with a merge key are merged by it, null removes a field, and keys that begin with `$` are directives |
+//! | merge | RFC 7396: a partial object. Lists are replaced, and null removes a field |
 //! | json | RFC 6902: a list of operations |
 
 mod implied;
@@ -19,10 +19,10 @@ use serde_json::Value;
 use crate::json_size::JsonSize;
 use crate::{Kind, object, schema, write};
 
-/// How a patch is meant.
+/// The type of a patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patch {
-    /// Kubernetes' own.
+    /// Kubernetes' strategic merge patch.
     Strategic,
     /// RFC 7396.
     Merge,
@@ -30,13 +30,13 @@ pub enum Patch {
     Json,
 }
 
-/// Why a patch can't be carried out.
+/// The reason why a patch cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}{message}", if .path.is_empty() { String::new() } else { format!("{}: ", .path) })]
 pub struct PatchError {
-    /// The field; empty for the whole.
+    /// The field, or empty for the whole patch.
     pub path: String,
-    /// What is wrong.
+    /// The problem.
     pub message: String,
 }
 
@@ -47,12 +47,12 @@ fn refuse<T>(path: &str, message: impl Into<String>) -> Result<T, PatchError> {
     })
 }
 
-/// The object as JSON, patched. What it is worth is for whoever reads it as a manifest.
+/// Returns the patched object as JSON. The caller must parse and validate the result.
 pub fn patched(live: &Object, patch: &Value, how: Patch) -> Result<Value, PatchError> {
     patched_json(write::json(live), object::try_kind(live), patch, how)
 }
 
-/// The same of an object that is JSON already, as whoever made the patch has seen it.
+/// Like [`patched`], for an object in the JSON form that the client saw.
 pub fn patched_json(
     mut document: Value,
     kind: Option<Kind>,
@@ -153,7 +153,7 @@ mod tests {
         );
     }
 
-    /// As `kubectl apply` has it where an image changes and a container comes.
+    /// The patch that `kubectl apply` sends when an image changes and a container is added.
     #[test]
     fn items_stand_in_the_order_that_a_patch_says() {
         let patch = json!({
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(names(&patched), ["side", "new", "main"]);
         assert_eq!(pod(&patched)["containers"][2]["image"], "web:2");
         assert_eq!(patched["metadata"]["finalizers"], json!(["x/b", "x/a"]));
-        // What others have put there stays where it is.
+        // An item that another client added keeps its position.
         let some = json!({ "spec": { "template": { "spec": {
             "$setElementOrder/containers": [{ "name": "main" }],
             "containers": [{ "name": "main", "image": "web:3" }],

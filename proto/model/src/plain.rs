@@ -1,5 +1,5 @@
-//! A quick look at an encoded message, for whether decoding would keep all of it. Nearly every request is of that sort; only the others
-//! are taken apart, by [`crate::unknown`] and [`crate::cases`], which say what is wrong and where.
+//! A fast check that decoding a message loses no data. Nearly every request passes it. Only the others are examined by [`crate::unknown`]
+//! and [`crate::cases`], which report the fault and its path.
 
 mod decoded_size;
 
@@ -14,10 +14,10 @@ use crate::schema;
 use crate::wire::{Fields, Value};
 use decoded_size::StructSizes;
 
-/// Levels of messages within each other that are looked at; prost takes twice as many.
+/// Maximum nesting that is examined. prost accepts twice as much.
 const DEPTH_MAX: usize = 50;
 
-/// The fields of all messages of a schema, by their numbers.
+/// The fields of all messages of a schema, by number.
 #[derive(Debug)]
 pub struct Shapes {
     places: HashMap<String, usize>,
@@ -30,8 +30,8 @@ pub struct Shapes {
 #[derive(Clone, Copy, Debug)]
 struct Field {
     holds: Holds,
-    /// What it shares with the other cases of its `oneof`, or has by itself; none of a list. Bits may stand for several: that only
-    /// makes a message take the long way.
+    /// The bit that detects a second occurrence of the field or its `oneof`; zero for a list. Fields can share a bit, which only sends a
+    /// message to the slow check.
     once: u128,
     /// The memory that each occurrence adds to the decoded message.
     heap_bytes: usize,
@@ -42,12 +42,12 @@ enum Holds {
     Number,
     Text,
     Bytes,
-    /// By its place.
+    /// An index into `messages`.
     Message(usize),
 }
 
 impl Shapes {
-    /// Of our messages in a schema, and the times in them.
+    /// Indexes Bulkhead's messages and the timestamp type.
     pub fn of(pool: &DescriptorPool) -> Self {
         let is_used = |message: &MessageDescriptor| {
             message.package_name().starts_with("bulkhead.") || message.name() == "Timestamp"
@@ -71,7 +71,7 @@ impl Shapes {
         }
     }
 
-    /// Whether these bytes are the message of this full name, with known fields alone, each of them once. False says nothing.
+    /// Returns true if the bytes are a valid message of this type with only known fields and no duplicates. False is inconclusive.
     pub fn is_plain(&self, message: &str, bytes: &[u8]) -> bool {
         let place = self.places.get(message);
         place.is_some_and(|place| self.walk(*place, bytes, DEPTH_MAX))

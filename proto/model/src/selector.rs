@@ -13,14 +13,14 @@ use serde_json::Value;
 
 use crate::{Kind, custom, name, schema, text, write};
 
-/// Longest text of a selector: far above what a command line holds in practice.
+/// Maximum length of a selector, far above that of real command lines.
 const TEXT_MAX: usize = 64 * 1024;
 
-/// A text or message that is no selector.
+/// An invalid selector.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct SelectorError {
-    /// What is wrong.
+    /// The problem.
     pub reason: String,
 }
 
@@ -30,7 +30,6 @@ fn refused(reason: impl Into<String>) -> SelectorError {
     }
 }
 
-/// One requirement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Requirement {
     key: String,
@@ -44,13 +43,13 @@ enum Test {
     NotIn(Vec<String>),
     Exists,
     Absent,
-    /// A whole number above this one: of nodes alone, as `Below`.
+    /// An integer above this value. Like `Below`, it applies only to nodes.
     Above(i64),
     Below(i64),
 }
 
 impl Test {
-    /// Of an operator, as labels of all kinds know it.
+    /// Parses an operator that every label selector supports.
     fn of(operator: &str, values: &[String]) -> Result<Test, SelectorError> {
         match (operator, values) {
             ("In" | "NotIn", []) => Err(refused("In and NotIn need values")),
@@ -65,7 +64,7 @@ impl Test {
         }
     }
 
-    /// Whether a label may have this value, or not be there.
+    /// Evaluates the test for the value of a label, or for its absence.
     fn holds(&self, value: Option<&str>) -> bool {
         let is_one = |values: &[String]| value.is_some_and(|value| values.iter().any(|one| one == value));
         let number = || value.and_then(|value| value.parse::<i64>().ok());
@@ -80,14 +79,14 @@ impl Test {
     }
 }
 
-/// Which labels are meant; every requirement must hold. Without any, everything is.
+/// A label selector. All requirements must hold; an empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Labels {
     requirements: Vec<Requirement>,
 }
 
 impl Labels {
-    /// Reads `a=b,c==d,e!=f,g in (x,y),h notin (z),i,!j`; empty means everything.
+    /// Parses `a=b,c==d,e!=f,g in (x,y),h notin (z),i,!j`. An empty string matches everything.
     pub fn parse(text: &str) -> Result<Labels, SelectorError> {
         if text.len() > TEXT_MAX {
             return Err(refused(format!("a selector has at most {TEXT_MAX} bytes")));
@@ -99,8 +98,8 @@ impl Labels {
         Ok(Labels { requirements })
     }
 
-    /// From a workload's selector. An absent or empty one means everything, as in Kubernetes' API; `validate` refuses it
-    /// where that would be a mistake.
+    /// Converts a workload's selector. An empty one matches everything, as in Kubernetes; `validate` rejects it where that would be a
+    /// mistake.
     pub fn from_selector(selector: &LabelSelector) -> Result<Labels, SelectorError> {
         let mut requirements: Vec<Requirement> = selector
             .match_labels
@@ -119,7 +118,7 @@ impl Labels {
         Ok(Labels { requirements })
     }
 
-    /// The same, and that a label has this value, or has not.
+    /// Adds the requirement that a label has, or does not have, this value.
     #[must_use]
     pub fn and(mut self, key: &str, value: &str, has: bool) -> Labels {
         let value = vec![value.to_owned()];
@@ -130,7 +129,7 @@ impl Labels {
         self
     }
 
-    /// Labels that whatever is meant has, with their values.
+    /// Returns the labels and values that every matching object has.
     pub fn certain(&self) -> impl Iterator<Item = (&str, &str)> {
         self.requirements
             .iter()
@@ -140,12 +139,12 @@ impl Labels {
             })
     }
 
-    /// Whether it means everything.
+    /// Returns whether the selector matches everything.
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty()
     }
 
-    /// Whether these labels are meant.
+    /// Returns whether these labels match.
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         let value = |key: &str| labels.get(key).map(String::as_str);
         let mut requirements = self.requirements.iter();
@@ -181,7 +180,7 @@ impl fmt::Display for Labels {
     }
 }
 
-/// Cuts at commas outside of parentheses.
+/// Splits at commas outside parentheses.
 fn split(text: &str) -> Result<Vec<&str>, SelectorError> {
     if text.trim().is_empty() {
         return Ok(Vec::new());
@@ -254,15 +253,15 @@ fn requirement(part: &str) -> Result<Requirement, SelectorError> {
     checked(part, Test::Exists)
 }
 
-/// Which objects are meant by their fields: `metadata.name=x,status.phase!=Running`.
+/// A field selector, such as `metadata.name=x,status.phase!=Running`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fields {
-    /// Path, whether equal, value.
+    /// Each term has a path, a flag that is true for `=` and false for `!=`, and a value.
     terms: Vec<(Vec<String>, bool, String)>,
 }
 
 impl Fields {
-    /// Reads `path=value`, `path==value` and `path!=value`, joined by commas.
+    /// Parses a comma-separated list of `path=value`, `path==value` and `path!=value`.
     pub fn parse(text: &str) -> Result<Fields, SelectorError> {
         if text.len() > TEXT_MAX {
             return Err(refused(format!("a selector has at most {TEXT_MAX} bytes")));
@@ -282,8 +281,7 @@ impl Fields {
         Ok(Fields { terms })
     }
 
-    /// Whether objects of this kind have these fields, as single values: else a misspelled path would mean nothing, or
-    /// everything.
+    /// Checks that every path is a scalar field of this kind. Otherwise a misspelled path would silently match nothing or everything.
     pub fn fits(&self, kind: Kind) -> Result<(), SelectorError> {
         self.terms.iter().try_for_each(|(path, ..)| {
             if kind.is_custom()
@@ -306,7 +304,7 @@ impl Fields {
                     return Err(refused(format!("a {kind} has no field `{path}`{hint}")));
                 };
                 let inner = field.holds.message();
-                // The end of a map's path is a key.
+                // The last step of a path into a map is a key.
                 if field.count == schema::Count::Map && step + 2 == path.len() {
                     return Ok(());
                 }
@@ -322,12 +320,12 @@ impl Fields {
         })
     }
 
-    /// Whether it means everything.
+    /// Returns whether the selector matches everything.
     pub fn is_empty(&self) -> bool {
         self.terms.is_empty()
     }
 
-    /// The one name that it asks for, if it does.
+    /// Returns the name that the selector requires, if any.
     pub fn name(&self) -> Option<&str> {
         self.required(&["metadata", "name"])
     }
@@ -351,7 +349,8 @@ impl Fields {
         result
     }
 
-    /// Whether this object is meant. An absent field is the empty text; a number or a flag that is not written has its zero too.
+    /// Returns whether an object matches. An absent field equals the empty string, and an absent number or boolean also equals its zero
+    /// value.
     pub fn matches(&self, object: &Object) -> bool {
         if self.terms.is_empty() {
             return true;
@@ -360,7 +359,7 @@ impl Fields {
             return false;
         };
         let meta = crate::object::meta(object);
-        // The usual fields without making JSON of a whole object.
+        // Common fields are compared without converting the object to JSON.
         let mut tree = None;
         let pod = crate::object::of::<proto::v1::Pod>(object);
         let secret = crate::object::of::<Secret>(object);
@@ -394,7 +393,7 @@ impl Fields {
     }
 }
 
-/// The field that a path stands for: a few have another name in selectors (Kubernetes, "Field Selectors", supported fields).
+/// Resolves the few fields that have another name in selectors (Kubernetes, "Field Selectors", supported fields).
 fn meant(kind: Kind, path: &[String]) -> Vec<&str> {
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     match (kind, path.as_slice()) {
@@ -404,7 +403,7 @@ fn meant(kind: Kind, path: &[String]) -> Vec<&str> {
     }
 }
 
-/// What a flag or a number is that JSON leaves out; none where silence is something else than that.
+/// Returns the zero value of a boolean or number that JSON omits. None: absence differs from zero for this field.
 fn zero(kind: Kind, path: &[&str]) -> Option<&'static str> {
     use schema::Type;
 
@@ -420,7 +419,7 @@ fn zero(kind: Kind, path: &[&str]) -> Option<&'static str> {
     }
 }
 
-/// Whether an object is of a program's kind, and the name of its definition stands alone where its own is asked for.
+/// Returns whether `wanted` is the name prefix of a CRD and the object belongs to that CRD.
 fn is_of(object: &Object, wanted: &str) -> bool {
     let is_custom = crate::object::try_kind(object).is_some_and(Kind::is_custom);
     is_custom && wanted.ends_with(custom::SEPARATOR) && crate::object::meta(object).name.starts_with(wanted)

@@ -1,4 +1,4 @@
-//! Parts of objects of programs' kinds: `status`, which their programs write, and `scale`.
+//! The `status` and `scale` subresources of custom resources.
 
 use http::{Method, Request, Response, StatusCode};
 use model::{custom, object, patch};
@@ -14,7 +14,7 @@ use crate::place::Target;
 use crate::write::{ATTEMPTS_MAX, apply, fit, item, written};
 use crate::{Held, list, shown};
 
-/// What a request wants something to be.
+/// The body of a PUT or PATCH.
 enum Change {
     Whole(Value),
     Part(Patch),
@@ -28,7 +28,7 @@ impl Change {
         }
     }
 
-    /// As it was sent.
+    /// Returns the body as the client sent it.
     fn value(&self) -> &Value {
         match self {
             Self::Whole(value) => value,
@@ -37,14 +37,14 @@ impl Change {
     }
 }
 
-/// What comes of it, of an object as its clients see it.
+/// Applies a change to the JSON of an object.
 fn changed(custom: &Custom, live: &Value, change: &Change) -> Result<Value, Failure> {
     let change = match change {
         Change::Whole(value) => return Ok(value.clone()),
         Change::Part(patch) => patch,
     };
     match change.how {
-        // Nobody keeps books of who has said what of a status: what is not mentioned stays.
+        // Field ownership is not tracked for a status, so omitted fields keep their values.
         How::Apply => {
             let schema = custom.version().schema();
             Ok(custom::joined(schema, live, &change.value, None, &[]))
@@ -57,7 +57,7 @@ fn changed(custom: &Custom, live: &Value, change: &Change) -> Result<Value, Fail
     }
 }
 
-/// As Kubernetes says it.
+/// The error for a strategic merge patch of a custom resource, with Kubernetes' message.
 pub(crate) fn strategic() -> Failure {
     failure::media_type(
         "the body of the request was in an unknown format - accepted media types include: application/json-patch+json, \
@@ -109,7 +109,7 @@ pub(crate) async fn write_status(
     Err(target.subject().modified())
 }
 
-/// What stands at a path of fields, as .spec.replicas.
+/// Returns the value at a path such as `.spec.replicas`.
 fn at<'v>(value: &'v Value, path: &str) -> &'v Value {
     let mut steps = path.trim_start_matches('.').split('.');
     steps

@@ -1,5 +1,5 @@
-//! EndpointSlices and Endpoints, as Kubernetes has them. What follows from Services and pods is stored nowhere and put together
-//! when somebody reads it; beside it stand those that people have written.
+//! EndpointSlices and Endpoints as in Kubernetes. They are generated from Services and pods when they are read, and never stored. Objects
+//! that users wrote are returned beside them.
 
 mod listing;
 
@@ -27,14 +27,14 @@ use crate::services::written::{Group, groups, service_of};
 use crate::services::{kubernetes, kubernetes_key};
 use crate::store::State;
 
-/// Says that nobody else is to change an EndpointSlice, with Kubernetes' own words for those who do.
+/// The label that marks an EndpointSlice as managed, and the names of Kubernetes' controllers as its values.
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const BY_SELECTOR: &str = "endpointslice-controller.k8s.io";
 const BY_ENDPOINTS: &str = "endpointslicemirroring-controller.k8s.io";
-/// Endpoints of one object: Kubernetes' largest.
+/// Maximum number of endpoints in one object, as in Kubernetes.
 const ENDPOINTS_MAX: usize = 1_000;
 
-/// Whether there are objects of a kind that are made when they are read.
+/// Returns whether objects of this kind are generated when they are read.
 pub fn is_made(kind: Kind) -> bool {
     matches!(kind, Kind::EndpointSlice | Kind::Endpoints)
 }
@@ -48,22 +48,22 @@ pub fn service_name(generated: &Object) -> &str {
     }
 }
 
-/// The name of the EndpointSlice with this number that is made of a Service: the same at every member.
+/// Returns the name of a Service's EndpointSlice with this index. It is the same on every member.
 pub fn name(namespace: &str, service: &str, index: usize) -> String {
     identity::name(&format!("{service}-"), &[namespace, service, &index.to_string()])
 }
 
-/// Reads a state. `controllers` serve the Service that leads to them: they are in no state.
+/// Generates EndpointSlices and Endpoints from a state.
 #[derive(Clone, Copy, Debug)]
 pub struct Slices<'a> {
-    /// What they are made of.
+    /// The Services and pods.
     pub state: &'a State,
-    /// The members of the cluster.
+    /// The endpoints of the `kubernetes` Service, which are not part of the state.
     pub controllers: &'a [SocketAddrV4],
 }
 
 impl Slices<'_> {
-    /// Services of which something else may be made since a change.
+    /// Returns the Services whose generated objects a change may affect.
     pub fn touched(&self, change: &Change) -> Vec<Key> {
         if let Some((key, before, after)) = change.pod() {
             if let (Some(before), Some(after)) = (before, after)
@@ -93,7 +93,7 @@ impl Slices<'_> {
         }
     }
 
-    /// What is made of a Service.
+    /// Returns the objects generated from one Service.
     pub fn of_service(&self, kind: Kind, service: &Key) -> Vec<Object> {
         self.of_one(
             kind,
@@ -128,7 +128,7 @@ impl Slices<'_> {
         let (by, groups) = match (&own, spec.selector.is_empty()) {
             (Some(_), _) => (BY_SELECTOR, vec![self.of_controllers(spec)]),
             (None, false) => (BY_SELECTOR, self.of_pods(key, spec, pods)),
-            // What people write they write themselves, and Endpoints are EndpointSlices too.
+            // Users write the Endpoints of a Service without a selector, and those are mirrored to EndpointSlices.
             (None, true) if kind == Kind::Endpoints => return Vec::new(),
             (None, true) => (BY_ENDPOINTS, self.of_endpoints(key)),
         };
@@ -174,7 +174,7 @@ impl Slices<'_> {
         written.into_iter().flat_map(groups).collect()
     }
 
-    /// Pods that a Service selects: those whose ports have other numbers stand apart. There is a group also where there is no pod.
+    /// Groups the pods of a Service by their port numbers. Without pods, there is one empty group.
     fn of_pods(&self, key: &ObjectKey, spec: &ServiceSpec, pods: &BTreeSet<ObjectKey>) -> Vec<Group> {
         let numbers = |pod: &PodSpec| -> Vec<u32> {
             let ports = spec.ports.iter();
@@ -202,7 +202,7 @@ impl Slices<'_> {
         groups.collect()
     }
 
-    /// None as long as the pod has no address.
+    /// Returns none until the pod has an address.
     fn endpoint(
         &self,
         service: &ObjectKey,
@@ -233,7 +233,7 @@ impl Slices<'_> {
     }
 }
 
-/// The Service's ports, with the numbers that they have where it leads; those that are nowhere are left out.
+/// Returns the Service's ports with their target numbers. A port whose target does not exist is omitted.
 fn ports(spec: &ServiceSpec, numbers: &[u32]) -> Vec<EndpointPort> {
     let ports = spec.ports.iter().zip(numbers).filter(|(_, number)| **number > 0);
     let ports = ports.map(|(port, number)| EndpointPort {
@@ -245,7 +245,7 @@ fn ports(spec: &ServiceSpec, numbers: &[u32]) -> Vec<EndpointPort> {
     ports.collect()
 }
 
-/// As many groups as an EndpointSlice each can hold.
+/// Splits a group into groups that each fit one EndpointSlice.
 fn parts(group: Group) -> Vec<Group> {
     if group.endpoints.is_empty() {
         return vec![group];
@@ -312,7 +312,7 @@ fn endpoints(key: &ObjectKey, mut meta: ObjectMeta, groups: Vec<Group>) -> Objec
             let all = match (is_ready, ends) {
                 (true, _) => &mut subset.addresses,
                 (false, false) => &mut subset.not_ready_addresses,
-                // As in Kubernetes, whose Endpoints know nothing of pods that end.
+                // As in Kubernetes, Endpoints omit terminating pods.
                 (false, true) => continue,
             };
             if room == 0 {
