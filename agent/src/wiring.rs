@@ -1,4 +1,4 @@
-//! Opens the node's network once its range is known, and keeps routes to the other nodes as they are told.
+//! Opens the node's network once its range is known, and keeps the routes to the other nodes up to date.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use crate::objects::Services;
 use crate::pods::Pods;
 use crate::settings::Settings;
 
-/// Pause between two looks at the kernel: others change it too, and what they took away is to be back within ten seconds.
+/// Pause between two checks of the kernel. Foreign changes must be repaired within ten seconds.
 const LOOK: Duration = Duration::from_secs(5);
 /// Pause after a first failure; later ones last up to `LOOK`.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 /// After this time all pods that an earlier agent has left were attached again, or never will be.
 const SETTLED: Duration = Duration::from_secs(30);
 
-/// What the wiring works with.
+/// The dependencies of the network task.
 pub(crate) struct Wiring {
     pub(crate) settings: Settings,
     pub(crate) pods: Arc<Pods>,
@@ -35,7 +35,7 @@ pub(crate) struct Wiring {
     pub(crate) guarding: Guarding,
 }
 
-/// By what policies are made to hold from the start.
+/// The inputs for enforcing policies from the start.
 #[derive(Clone)]
 pub(crate) struct Guarding {
     /// This node's name.
@@ -43,7 +43,7 @@ pub(crate) struct Guarding {
     pub(crate) told: watch::Receiver<Arc<Services>>,
 }
 
-/// Pods as policies know them, with the addresses that the ledger has for them. The others have no interface yet.
+/// Returns the pods that have an address in the ledger, with their identities. The other pods have no interface yet.
 pub(crate) fn tenants<'a>(
     ledger: &Ledger,
     pods: impl Iterator<Item = &'a Pod>,
@@ -52,14 +52,14 @@ pub(crate) fn tenants<'a>(
     for pod in pods {
         let uid = desired::uid(pod);
         let slot = match ledger.slot(uid) {
-            // Its pod takes another one.
+            // The pod gets a new slot.
             Err(LedgerError::Damaged { .. }) => None,
             slot => slot?,
         };
         let Some(address) = slot.and_then(|slot| slot.address) else {
             continue;
         };
-        // Of one whose entry was damaged there is the uid alone.
+        // Only the uid is known of a pod whose entry was damaged.
         let identity = pod.spec.is_some().then(|| Identity::of(pod));
         tenants.push((uid.to_owned(), Tenant { address, identity }));
     }
@@ -67,7 +67,7 @@ pub(crate) fn tenants<'a>(
 }
 
 impl Wiring {
-    /// Follows what is known of the cluster until the task is dropped.
+    /// Follows the cluster's ranges and nodes until the task is dropped.
     pub(crate) async fn run(mut self, open: Option<ClusterFacts>) {
         let mut open = open;
         let mut settles_at = Instant::now() + SETTLED;
@@ -83,7 +83,7 @@ impl Wiring {
             let done = match &facts {
                 None => Ok(()),
                 Some(_) if is_open => {
-                    // It says what is wrong with them, so once.
+                    // `routes` logs invalid peers, so it runs only when they change.
                     let peers = (told.as_ref() != Some(&now)).then(|| routes(&now));
                     self.look(peers, settles_at <= Instant::now()).await
                 }
@@ -121,7 +121,7 @@ impl Wiring {
         Ok(())
     }
 
-    /// Puts back what is gone. `peers` are the other nodes, when they are others now.
+    /// Repairs the network. `peers` is set if the other nodes have changed.
     async fn look(&self, peers: Option<Vec<Peer>>, settled: bool) -> Result<(), NetworkError> {
         let Some(network) = self.network.borrow().clone() else {
             return Ok(());
@@ -149,7 +149,7 @@ impl Wiring {
     }
 }
 
-/// Sets the network up, or takes over what stands; the interfaces of pods that are not in `uids` go. Policies hold for `tenants`.
+/// Creates or takes over the network, removes the interfaces of pods that are not in `uids`, and enforces policies for `tenants`.
 pub(crate) async fn open(
     settings: &Settings,
     facts: &ClusterFacts,

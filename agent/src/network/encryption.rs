@@ -1,11 +1,11 @@
-//! Encryption of what pods send to other nodes, by WireGuard.
+//! WireGuard encryption of pod traffic between nodes.
 //!
-//! The cluster says whether, and by which of its two interfaces a node sends (`Encryption` in `proto/schema/node.proto`); it takes what
-//! comes by either. So a change of keys moves routes from one to the other, each node in its own time, and no packet is lost. When all
-//! nodes have done so, each gives the interface that nobody uses another key, for the next change.
+//! A node has two interfaces and receives on both. The cluster selects the one to send through (`Encryption` in
+//! `proto/schema/node.proto`). A key rotation moves the routes to the other interface, so nodes can switch at different times without
+//! losing packets. When all nodes have switched, each node gives its idle interface a new key for the next rotation.
 //!
-//! Private keys are made here. They are in the kernel's interfaces and in the memory of this process, which puts back an interface
-//! that somebody removed; nothing of them is on a disk, so that a machine has others after each start.
+//! Private keys are generated here. They exist in the kernel and in this process, which needs them to restore a removed interface.
+//! They are never written to disk, so a machine has new keys after each boot.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -36,29 +36,29 @@ pub(super) fn interfaces(bridge: &str) -> [String; 2] {
     [format!("{bridge}-w1"), format!("{bridge}-w2")]
 }
 
-/// Whether the kernel is able to do it.
+/// Whether the kernel supports WireGuard.
 pub(crate) fn is_there() -> bool {
     matches!(Wireguard::open(), Ok(Some(_)))
 }
 
-/// What the cluster says of it.
+/// The cluster's encryption settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Said {
-    /// Nothing yet: nothing is to be sent that might have to be encrypted.
+    /// Not known yet. Nothing may be sent that might have to be encrypted.
     #[default]
     Nothing,
-    /// Packets travel as this agent is set to send them.
+    /// Packets use the agent's configured backend.
     Plain,
-    /// They are encrypted, or will be.
+    /// Encryption is enabled or being enabled.
     Encrypted(Told),
 }
 
-/// How, and for whom.
+/// The encryption phase and the other nodes' keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Told {
     /// Packets leave encrypted or not at all.
     pub sends: bool,
-    /// And none are taken that come in the clear.
+    /// Unencrypted packets are dropped on arrival.
     pub closed: bool,
     /// The interface to send by.
     pub key: usize,
@@ -88,7 +88,7 @@ pub struct Far {
 }
 
 impl Said {
-    /// As the items have it; `node` is the name of this one.
+    /// Reads the settings from the node's items. `node` is the name of this node.
     pub(crate) fn of(services: &Services, node: &str) -> Self {
         let Some(told) = &services.encryption else {
             return match services.revision {
@@ -127,7 +127,7 @@ impl Said {
         })
     }
 
-    /// What is told, where anything is.
+    /// Returns the settings if encryption is enabled or being enabled.
     pub(super) fn told(&self) -> Option<&Told> {
         match self {
             Self::Encrypted(told) => Some(told),
@@ -136,12 +136,12 @@ impl Said {
     }
 }
 
-/// What this process knows of an interface.
+/// The last known state of an interface.
 #[derive(Clone, Debug, Default)]
 struct Known {
     secret: Option<Secret>,
     key: Option<Key>,
-    /// As they were last written: the kernel follows a peer that moves by itself.
+    /// The peers as last written. The kernel updates the endpoint of a roaming peer by itself.
     peers: BTreeMap<Key, Peer>,
 }
 
@@ -149,17 +149,17 @@ struct Known {
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     known: [Known; 2],
-    /// All nodes send by the interface that is said.
+    /// All nodes send through the selected interface.
     is_settled: bool,
 }
 
 impl Keys {
-    /// Says whether all nodes send by the interface that is said; whether that is news.
+    /// Records whether all nodes send through the selected interface. Returns whether that changed.
     pub(super) fn settle(&mut self, is_settled: bool) -> bool {
         std::mem::replace(&mut self.is_settled, is_settled) != is_settled
     }
 
-    /// Gives the interfaces of a bridge, which are there, their keys and peers. Returns how many changes it took.
+    /// Writes the keys and peers of a bridge's existing interfaces. Returns the number of changes.
     pub(super) fn write(&mut self, bridge: &str, told: &Told) -> Result<usize, NetworkError> {
         let failed = |name: &str| NetworkError::io(format!("set up the encryption of {name}"));
         let wireguard = Wireguard::open().map_err(failed(bridge))?;
@@ -171,7 +171,7 @@ impl Keys {
             let wanted = peers(told, index);
             let is_idle = told.closed && self.is_settled && index != told.key;
             let is_spent = is_idle && found.peers.values().any(|peer| peer.is_used);
-            // What somebody else has written there is not what others were told.
+            // The known key wins over a key that another program wrote, because the other nodes have its public key.
             let secret = match known.secret.or(found.secret) {
                 Some(secret) if !is_spent => secret,
                 _ => Secret::random().map_err(failed(name))?,
@@ -201,7 +201,7 @@ impl Keys {
         Ok(changes)
     }
 
-    /// The public ones, as the cluster is told; none before there are both.
+    /// Returns the public keys to report; empty until both exist.
     fn public(&self) -> Vec<String> {
         let keys: Option<Vec<Key>> = self.known.iter().map(|known| known.key).collect();
         keys.unwrap_or_default()
@@ -223,7 +223,7 @@ fn peers(told: &Told, index: usize) -> BTreeMap<Key, Peer> {
     told.nodes.iter().filter_map(peer).collect()
 }
 
-/// What makes an interface what it is to be. `before` are peers as they were last written.
+/// Computes the change from `found` to the desired state. `before` holds the peers as last written.
 fn change(
     found: &Device,
     secret: Secret,
@@ -235,7 +235,7 @@ fn change(
     let stands = |(key, peer): &(&Key, &Peer)| {
         let there = found.peers.get(*key).filter(|_| !is_new);
         there.is_some_and(|there| {
-            // One that has moved by itself since is where its packets came from.
+            // A peer that has roamed keeps the endpoint that the kernel learned.
             let is_reached = there.endpoint == Some(peer.endpoint.into()) || before.get(*key) == Some(peer);
             is_reached && there.ranges == [peer.range]
         })
@@ -254,12 +254,12 @@ fn change(
     }
 }
 
-/// How packets of the node's pods travel to other nodes, as people are told.
+/// The transport of pod traffic between nodes, for the node's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Travel {
     keys: Vec<String>,
     how: &'static str,
-    /// Its pods reach no others: the cluster wants encrypted what this kernel can't encrypt.
+    /// The cluster requires encryption and this kernel has no WireGuard, so pods cannot reach other nodes.
     is_cut_off: bool,
 }
 
@@ -286,7 +286,7 @@ impl Travel {
         &self.keys
     }
 
-    /// Adds it to what the node says of itself.
+    /// Adds the transport and the keys to the node's status.
     pub(crate) fn tell(&self, status: &mut NodeStatus) {
         let info = status.node_info.get_or_insert_default();
         info.wireguard_keys.clone_from(&self.keys);
@@ -306,7 +306,7 @@ impl Travel {
     }
 }
 
-/// Follows what the cluster says until nobody tells anything any more.
+/// Applies the cluster's encryption settings until the agent stops.
 pub(crate) async fn run(
     node: Arc<Node>,
     mut services: watch::Receiver<Arc<Services>>,
@@ -315,7 +315,7 @@ pub(crate) async fn run(
     let mut network = node.network_changes();
     let mut settled = node.settled.clone();
     let mut trouble = None;
-    // Since which revision the same interface is to be sent by.
+    // The selected interface, and the revision at which it was selected.
     let mut sends_by = (None, 0);
     loop {
         let (said, revision) = {

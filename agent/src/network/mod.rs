@@ -1,10 +1,10 @@
-//! The node's pod network: a bridge, a veth for each pod, WireGuard, VXLAN or routes to the other nodes, and nftables' tables for
-//! the node's rules, for services and for policies.
+//! The node's pod network: a bridge, a veth pair per pod, WireGuard, VXLAN or routes to the other nodes, and the nftables tables for
+//! the node, for Services and for NetworkPolicies.
 //!
-//! Every pod has a /32 address and reaches everything through the bridge's own address, by way of isolated bridge ports:
-//! so all traffic is routed, also between two pods of one node, and nothing depends on the host's br_netfilter. All
-//! calls are idempotent; what stands in the kernel survives the agent, and a new agent finds it by its names. `plan` says what
-//! is missing there, whoever took it away, and `mend` puts it back.
+//! Every pod has a /32 address and uses the bridge's address as its gateway. Bridge ports are isolated, so all traffic is routed,
+//! even between two pods of one node, and nothing depends on the host's br_netfilter. All calls are idempotent. The kernel's
+//! state survives the agent, and a new agent finds it by name. `plan` computes the differences from the desired state, and `mend`
+//! repairs them.
 
 mod connect;
 pub mod connections;
@@ -46,7 +46,7 @@ use firewall::Firewall;
 use pod::Attached;
 use policy::{Guard, Identity, Tenant};
 
-/// Where the node's pods are and how they reach those of other nodes.
+/// The address ranges of the node and the cluster, and the transport between nodes.
 #[derive(Clone, Debug)]
 pub struct NetworkConfig {
     /// Name of the bridge, `bulkhead0` unless several agents share a network namespace.
@@ -55,9 +55,9 @@ pub struct NetworkConfig {
     pub backend: Backend,
     /// Addresses of this node's pods; the first one is the bridge's.
     pub range: Ipv4Net,
-    /// Addresses of all pods of the cluster: between these nothing is masqueraded.
+    /// The cluster's pod range. Traffic within it is not masqueraded.
     pub cluster: Ipv4Net,
-    /// Addresses of all services, which nobody has: packets to them are led to others. None where the cluster did not say.
+    /// The range of cluster IPs; `None` if the cluster has not reported one.
     pub services: Option<Ipv4Net>,
     /// Address by which other nodes reach this one.
     pub node_address: Ipv4Addr,
@@ -81,7 +81,7 @@ pub struct Peer {
     pub range: Ipv4Net,
 }
 
-/// What one pod needs of the network.
+/// The network configuration of one pod.
 #[derive(Debug)]
 pub struct PodNet {
     /// The pod's uid; names its interfaces.
@@ -90,43 +90,43 @@ pub struct PodNet {
     pub netns: OwnedFd,
     /// Its address, out of the node's range.
     pub address: Ipv4Addr,
-    /// What it may take of the network.
+    /// Its bandwidth limits.
     pub bandwidth: Bandwidth,
-    /// Ports of the node that lead to it.
+    /// Its host ports.
     pub ports: Vec<HostPort>,
-    /// By what policies know it.
+    /// The properties that NetworkPolicies match.
     pub identity: Identity,
 }
 
 /// Limits of a pod's traffic, in bits a second; none for no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bandwidth {
-    /// Of what reaches the pod.
+    /// Limit of incoming traffic.
     pub ingress_bps: Option<u64>,
-    /// Of what leaves it.
+    /// Limit of outgoing traffic.
     pub egress_bps: Option<u64>,
 }
 
 /// Why the network could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// Netlink refused.
+    /// A netlink request failed.
     #[error("failed to {what}")]
     Netlink {
-        /// What was being done.
+        /// The failed operation.
         what: String,
-        /// The kernel's answer.
+        /// The kernel's error.
         source: rtnetlink::Error,
     },
     /// A file, a thread or a namespace failed.
     #[error("failed to {what}")]
     Io {
-        /// What was being done.
+        /// The failed operation.
         what: String,
         /// Cause.
         source: io::Error,
     },
-    /// A program such as `nft` or `tc` refused what it was given.
+    /// A program such as `nft` or `tc` refused its input.
     #[error("{program} refused its rules: {message}")]
     Rules {
         /// Which program.
@@ -140,7 +140,7 @@ pub enum NetworkError {
     /// No interface has the node's address.
     #[error("no interface of this node has the address {address}; give the right one with --node-address")]
     NoSuchAddress {
-        /// What was configured.
+        /// The configured address.
         address: Ipv4Addr,
     },
     /// Another pod holds the node's port.
@@ -150,7 +150,7 @@ pub enum NetworkError {
         port: u16,
         /// Its protocol.
         protocol: Protocol,
-        /// Who has it.
+        /// The uid of the pod that holds it.
         uid: String,
     },
 }
@@ -177,31 +177,31 @@ pub struct Network {
     is_able: bool,
     state: Mutex<State>,
     guard: Guard,
-    /// That pods' traffic may be dropped by others is said once, not at each look.
+    /// The warning that the host's firewall may drop pod traffic is logged only once.
     warned: Once,
 }
 
-/// What should stand in the kernel, and what is known of it.
+/// The desired state, and the known state of the kernel.
 #[derive(Debug)]
 struct State {
     /// By uid.
     pods: BTreeMap<String, Attached>,
     firewall: Firewall,
-    /// None until they were told: what leads to them stays as it is.
+    /// `None` until the other nodes are known; existing routes are kept until then.
     peers: Option<Vec<Peer>>,
     said: Said,
     keys: Keys,
-    /// The kernel has what was said.
+    /// The kernel has the encryption settings of `said`.
     is_obeyed: bool,
 }
 
 impl Network {
-    /// Makes the bridge, the tunnel and the table, or takes over those that are there.
+    /// Creates the bridge, the tunnel and the table, or takes over existing ones.
     pub async fn open(config: NetworkConfig) -> Result<Self, NetworkError> {
         Self::open_as(config, Said::Plain).await
     }
 
-    /// As `open`, in a cluster that has said this of encryption.
+    /// Like `open`, with the cluster's encryption settings.
     pub async fn open_as(config: NetworkConfig, said: Said) -> Result<Self, NetworkError> {
         let handle = link::connect()?;
         let underlay = node::underlay_mtu(&handle, config.node_address).await?;
@@ -234,8 +234,8 @@ impl Network {
         node::mtu(self.underlay, self.config.backend, state.said.told().is_some())
     }
 
-    /// Has packets to other nodes encrypted as the cluster says, or no longer. `is_settled`: all nodes send by the interface that it
-    /// says.
+    /// Applies the cluster's encryption settings. `is_settled` means that all nodes already send through the interface that the
+    /// settings name.
     pub async fn encrypt(&self, said: Said, is_settled: bool) -> Result<Travel, NetworkError> {
         let mut state = self.state.lock().await;
         let are_keys_due = state.keys.settle(is_settled) && said.told().is_some();
@@ -245,7 +245,7 @@ impl Network {
         }
         if !state.is_obeyed {
             let mended = self.put_right(&link::connect()?, &mut state, &[]).await?;
-            // A pod that can't be reached has nothing to do with it.
+            // An unreachable pod is not a failure of encryption.
             if let Some(error) = mended.failed.into_iter().next() {
                 return Err(error);
             }
@@ -259,8 +259,8 @@ impl Network {
         ))
     }
 
-    /// Has policies hold that are told by `told`: at once for `pods`, which an earlier agent has attached, and for each other one
-    /// before it has an interface. `node` is the name of this one.
+    /// Starts enforcing the policies of `told`: at once for `pods`, which an earlier agent attached, and for every later pod before it
+    /// has an interface. `node` is the name of this node.
     pub async fn guard(
         &self,
         pods: Vec<(String, Tenant)>,
@@ -271,7 +271,7 @@ impl Network {
         self.shut_gates(&link::connect()?, begins).await
     }
 
-    /// From now on nothing passes that policies have not seen.
+    /// Adds the routing rules that drop every packet that the policy tables have not checked.
     async fn shut_gates(&self, handle: &rtnetlink::Handle, begins: bool) -> Result<(), NetworkError> {
         for gate in node::gates(&self.config).into_iter().filter(|_| begins) {
             kernel::add(handle, &plan::Entry::Gate(gate), 0).await?;
@@ -279,13 +279,13 @@ impl Network {
         Ok(())
     }
 
-    /// Addresses that policies of some node may still let in although their pods are gone. `settled` is what all nodes have reached.
+    /// Returns addresses of deleted pods that some node's policies may still admit. `settled` is the revision that all nodes have reached.
     pub async fn resting(&self, settled: u64) -> BTreeSet<Ipv4Addr> {
         self.guard.resting(settled).await
     }
 
-    /// Follows them, and puts right what others change, until nobody tells anything any more. `reached` gets the revision that the
-    /// kernel is at.
+    /// Enforces policies and repairs foreign changes until the sender of `told` is dropped. `reached` receives the revision that the
+    /// kernel enforces.
     pub async fn enforce(&self, told: &mut watch::Receiver<Arc<Services>>, reached: &watch::Sender<u64>) {
         self.guard.keep(&self.config, told, reached).await;
     }
@@ -296,8 +296,8 @@ impl Network {
         self.state.lock().await
     }
 
-    /// Gives a pod its `eth0`, routes, bandwidth limits and host ports. Repeated for a pod that has them, it changes
-    /// nothing but limits that are others now; after a failure nothing of it is left but what the end of its namespace removes.
+    /// Gives a pod its `eth0`, routes, bandwidth limits and host ports. A repeated call only updates the limits. After a failure,
+    /// removing the pod's network namespace removes all leftovers.
     pub async fn attach(&self, pod: &PodNet) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
         if let Some((port, uid)) = state.firewall.ports.conflict(&pod.uid, &pod.ports) {
@@ -337,14 +337,14 @@ impl Network {
         state.firewall.write(&self.config).await
     }
 
-    /// Takes away what does not end with the pod's network namespace: host ports, the way to it and the limiter of its egress.
+    /// Removes the objects that outlive the pod's network namespace: host ports, routes and the egress limiter.
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
         state.firewall.ports.take(uid);
         state.firewall.write(&self.config).await?;
         let handle = link::connect()?;
         if let Some(pod) = state.pods.get(uid) {
-            // The route first: nothing is to look for the pod any more.
+            // The route is removed first, so that no packet triggers a neighbour lookup.
             let entries = pod::entries(&self.config.bridge, &pod::host_name(uid), pod.address);
             for entry in entries.iter().rev() {
                 kernel::delete(&handle, entry).await?;
@@ -367,7 +367,7 @@ impl Network {
         self.guard.set_peers(&self.config, peers).await
     }
 
-    /// Routes to the other nodes: those of `peers`, and no more.
+    /// Sets the routes to the other nodes, and removes the routes to nodes that are not in `peers`.
     pub async fn set_peers(&self, peers: &[Peer]) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
         state.peers = Some(peers.to_vec());
@@ -396,7 +396,7 @@ impl Network {
         self.guard.retain(&self.config, &stays).await
     }
 
-    /// Ends host ports of pods that were not attached since `open`: whoever was to come has come.
+    /// Removes the host ports of pods that have not been attached since `open`.
     pub async fn settle(&self) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
         state.firewall.ports.settle();
@@ -435,7 +435,7 @@ pub fn gateway(range: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(range.network().to_bits() | 1)
 }
 
-/// Where the names of the cluster are served on every node: the tenth address of Services, as manifests have it that name one.
+/// Returns the DNS address on every node: the tenth address of the Service range, which manifests commonly hard-code.
 pub fn name_server(services: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(services.network().to_bits() | 10)
 }

@@ -1,8 +1,8 @@
-//! Netlink with the kernel's packet filter: elements of nftables' sets in transactions, the connections that it follows, and word
-//! of what others change. No other file of the agent has such a socket.
+//! The netlink client for netfilter: transactions on nftables set elements, conntrack entries, and notifications of foreign
+//! changes. No other module of the agent opens such a socket.
 //!
-//! Rules are written by the program `nft`, which takes 10 ms to start; an element by netlink takes a thousandth of that. The kernel
-//! carries out what it is sent, and has its answer ready, before `sendto` returns: nothing here waits.
+//! The program `nft` writes rules and takes 10 ms to start; an element by netlink takes a thousandth of that. The kernel executes a
+//! request and queues its response before `sendto` returns, so nothing here blocks.
 
 mod chains;
 mod news;
@@ -22,7 +22,7 @@ use nix::sys::socket::{
 use super::Protocol;
 use super::front::{Flow, Front};
 
-/// Kinds of messages: the part of the filter (linux/netfilter/nfnetlink.h), then the verb (nf_tables.h, nfnetlink_conntrack.h).
+/// Message types: the subsystem (linux/netfilter/nfnetlink.h), then the operation (nf_tables.h, nfnetlink_conntrack.h).
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 const GET_CONNECTION: u16 = (1 << 8) | 1;
@@ -36,26 +36,26 @@ const NEW_GENERATION: u16 = NFTABLES | 15;
 /// NFNLGRP_NFTABLES, as a bit.
 const GROUP: u32 = 1 << (7 - 1);
 
-/// netlink(7): a request, one for an answer in any case, for a list; and to make what is not there.
+/// Flags of netlink(7): request, acknowledge, dump and create.
 const REQUEST: u16 = libc::NLM_F_REQUEST as u16;
 const ANSWER: u16 = libc::NLM_F_ACK as u16;
 const LIST: u16 = REQUEST | libc::NLM_F_DUMP as u16;
 const CREATE: u16 = REQUEST | libc::NLM_F_CREATE as u16;
-/// Set in answers: what was listed has changed meanwhile (NLM_F_DUMP_INTR).
+/// Set in a dump that a concurrent change has interrupted (NLM_F_DUMP_INTR).
 const CHANGED: u16 = 0x10;
-/// How often such a list is asked for.
+/// Most attempts of an interrupted dump.
 const LISTS_MAX: usize = 20;
 
 /// Length, kind, flags, number, sender.
 const HEADER_BYTES: usize = 16;
 
-/// Elements in one message: with all their attributes they have to fit the 16 bits of an attribute's length.
+/// Elements per message. With their attributes they must fit the 16 bits of an attribute's length.
 const MESSAGE_ELEMENTS: usize = 600;
-/// A transaction is one packet to the kernel. One of 65,536 elements that each replace one has 7 MiB.
+/// A transaction is one datagram. Replacing 65,536 elements takes 7 MiB.
 const TRANSACTION_BYTES_MAX: usize = 16 << 20;
-/// What may wait to be read of others' changes. Where it is too little the kernel says so.
+/// Receive buffer for notifications. The kernel reports an overflow.
 const NEWS_BYTES: usize = 4 << 20;
-/// The kernel makes no longer packets of answers; an error has the request in it, of which a message is the most.
+/// Largest response datagram. An error response quotes at most one message of the request.
 const ANSWER_BYTES: usize = 64 << 10;
 
 /// A table's family, as NFPROTO_INET, NFPROTO_IPV4 and NFPROTO_BRIDGE (linux/netfilter.h), and its name.
@@ -71,25 +71,25 @@ pub(super) const NODE: Table = Table {
     name: "bulkhead",
 };
 
-/// How services are reached.
+/// The table of Services.
 pub(super) const SERVICES: Table = Table {
     family: 2,
     name: "bh-svc",
 };
 
-/// Who may reach pods, and whom they may reach.
+/// The table of NetworkPolicies.
 pub(super) const POLICY: Table = Table {
     family: 1,
     name: "bh-pol",
 };
 
-/// As whom pods may send.
+/// The table that prevents pods from spoofing their source address.
 pub(super) const OWN: Table = Table {
     family: 7,
     name: "bh-own",
 };
 
-/// All that there are.
+/// All tables of the agent.
 pub(super) const TABLES: [Table; 4] = [NODE, SERVICES, POLICY, OWN];
 
 impl fmt::Display for Table {
@@ -111,24 +111,24 @@ pub(super) struct Entry {
     pub(super) data: Data,
 }
 
-/// What an element leads to.
+/// The value of an element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Data {
     None,
     Value(Vec<u8>),
-    /// To a chain of this name; `Return` to none.
+    /// A verdict and its chain. `Return` has no chain.
     Verdict(Verdict, String),
 }
 
-/// An element by the name of its set, its key and what it leads to.
+/// An element as set name, key and value.
 pub(super) type Named<'a> = (&'a str, &'a [u8], &'a Data);
 
-/// How.
+/// The verdict of a map element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Jump,
     Goto,
-    /// Back to whoever jumped here.
+    /// Returns to the calling chain.
     Return,
 }
 
@@ -143,21 +143,21 @@ impl Verdict {
     }
 }
 
-/// A connection, or what stands for one where the protocol has none.
+/// A conntrack entry.
 struct Connection {
     flow: Flow,
     /// Attributes by which the kernel finds it.
     handle: Vec<u8>,
 }
 
-/// Messages in the making.
+/// A buffer of encoded messages.
 #[derive(Debug, Default)]
 struct Messages(Vec<u8>);
 
 impl Messages {
     fn message(&mut self, kind: u16, flags: u16, family: u8, fill: impl FnOnce(&mut Self)) {
         let start = self.0.len();
-        // A batch says there whom it is for: nftables. Nobody else reads it.
+        // Batch messages name their subsystem in this field. Other messages ignore it.
         let resource = (NFTABLES >> 8).to_be_bytes();
         self.0.extend([0; 4]);
         self.0.extend(kind.to_ne_bytes());
@@ -214,7 +214,7 @@ impl Messages {
     }
 }
 
-/// Kinds and values of attributes that follow each other, as far as they are whole.
+/// Iterates over the types and values of attributes, and stops at a truncated one.
 fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let number = |at| Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?));
@@ -238,7 +238,7 @@ struct Message<'a> {
     flags: u16,
     /// Port of the socket whose request it is about.
     sender: u32,
-    /// What follows netlink's header.
+    /// The payload after the netlink header.
     body: &'a [u8],
 }
 
@@ -278,12 +278,12 @@ impl Netfilter {
         })
     }
 
-    /// What the kernel calls the socket.
+    /// Returns the socket's netlink port id.
     pub(super) fn port(&self) -> u32 {
         self.port
     }
 
-    /// Sends messages and reads all answers. The first error that the kernel has with any of them is returned.
+    /// Sends messages and reads all responses. Returns the first error that the kernel reports.
     fn ask(&mut self, request: &Messages, mut take: impl FnMut(&Message)) -> io::Result<()> {
         let socket = self.socket.as_raw_fd();
         sendto(socket, &request.0, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
@@ -297,7 +297,7 @@ impl Netfilter {
             for message in messages(&self.buffer[..length]) {
                 let is_end = [libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&i32::from(message.kind));
                 let error = message.body.first_chunk().filter(|_| is_end);
-                // An answer that says no error has the number 0.
+                // An acknowledgement has the error number 0.
                 let error = error.map_or(0, |error| i32::from_ne_bytes(*error).saturating_neg());
                 let error = match message.flags & CHANGED {
                     0 => error,
@@ -311,7 +311,7 @@ impl Netfilter {
         }
     }
 
-    /// Deletes elements and then adds others, in one transaction: all of it or nothing. `NotFound` where one was not there.
+    /// Deletes `gone` and adds `new` in one transaction. Fails with `NotFound` if an element of `gone` does not exist.
     pub(super) fn commit(&mut self, table: Table, gone: Vec<Entry>, new: Vec<Entry>) -> io::Result<()> {
         self.commit_named(table, named(&gone), named(&new))
     }
@@ -334,7 +334,7 @@ impl Netfilter {
             }
         }
         let Some((place, flags)) = last else { return Ok(()) };
-        // Not on the end of the batch: Linux 6.1 does not answer that.
+        // The flag is set on the last message, because Linux 6.1 does not acknowledge the end of a batch.
         request.0[place..place + 2].copy_from_slice(&(flags | ANSWER).to_ne_bytes());
         request.message(BATCH_END, REQUEST, 0, |_| {});
         let mut answered = false;
@@ -345,7 +345,7 @@ impl Netfilter {
         }
     }
 
-    /// The elements of a set; none where there is no such set.
+    /// Returns the elements of a set; empty if the set does not exist.
     pub(super) fn elements(&mut self, table: Table, set: &'static str) -> io::Result<Vec<Entry>> {
         let mut request = Messages::default();
         request.message(GET_ELEMENT, LIST, table.family, |message| {
@@ -366,7 +366,7 @@ impl Netfilter {
         }
     }
 
-    /// All answers to a question for a list, which is asked again where it changed meanwhile.
+    /// Collects the responses of a dump, and repeats an interrupted dump.
     fn list<T>(
         &mut self,
         request: &Messages,
@@ -386,8 +386,8 @@ impl Netfilter {
         }
     }
 
-    /// Has the kernel forget the connections to any of `fronts` that are stale: where the next packet goes is decided anew. Those
-    /// of TCP go on with their endpoint, for as long as it answers; but one that was led nowhere never gets an answer.
+    /// Deletes stale conntrack entries for `fronts`, so that the next packet chooses an endpoint again. TCP connections keep their
+    /// endpoint, unless they were never translated and therefore cannot get a response.
     pub(super) fn lead_anew(
         &mut self,
         fronts: &BTreeSet<Front>,
@@ -398,7 +398,7 @@ impl Netfilter {
                 continue;
             }
             let connections = match self.connections(protocol) {
-                // The kernel was built without this part: clients have to wait until it forgets by itself.
+                // The kernel lacks conntrack's netlink interface, so the entries must expire by themselves.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Ok(()),
                 connections => connections?,
             };
@@ -419,7 +419,7 @@ impl Netfilter {
             message.nest(1, |asked| {
                 asked.nest(2, |ports| ports.attribute(1, &[protocol.number()]))
             });
-            // CTA_FILTER: of the attribute before, the protocol's number counts.
+            // CTA_FILTER: match the protocol number of the preceding attribute.
             message.nest(25, |filter| filter.attribute(1, &8u32.to_ne_bytes()));
         });
         self.list(&request, |message, connections| {
@@ -428,11 +428,11 @@ impl Netfilter {
         })
     }
 
-    /// Has the kernel forget all connections in which this address is the one that answers.
+    /// Deletes all conntrack entries whose server has this address.
     pub(super) fn forget_answers_of(&mut self, address: Ipv4Addr) -> io::Result<()> {
         let mut request = Messages::default();
         request.message(GET_CONNECTION, LIST, SERVICES.family, |message| {
-            // CTA_TUPLE_REPLY with the source's address, and CTA_FILTER: of that attribute, this counts.
+            // CTA_TUPLE_REPLY with the source address, and CTA_FILTER to match that address.
             message.nest(2, |reply| {
                 reply.nest(1, |addresses| addresses.attribute(1, &address.octets()));
             });
@@ -443,7 +443,7 @@ impl Netfilter {
             connections.extend(connection(message).filter(|found| *found.flow.endpoint.ip() == address));
         });
         let connections = match found {
-            // The kernel was built without this part.
+            // The kernel lacks conntrack's netlink interface.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Ok(()),
             found => found?,
         };
@@ -466,7 +466,7 @@ fn named(entries: &[Entry]) -> Vec<Named<'_>> {
     named.collect()
 }
 
-/// Takes what was to be deleted and is not there for done.
+/// Treats the deletion of a missing object as success.
 pub(super) fn unless_gone(done: io::Result<()>) -> io::Result<()> {
     match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -511,7 +511,7 @@ fn connection(message: &[u8]) -> Option<Connection> {
     };
     let mut handle = Messages::default();
     handle.nest(1, |handle| handle.0.extend(asked));
-    // CTA_ID: not another one that has come in its place.
+    // CTA_ID prevents deleting a newer entry with the same tuple.
     handle.attribute(12, attribute(message, 12)?);
     let flow = Flow {
         client: address(asked, 1)?,

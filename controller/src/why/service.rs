@@ -1,4 +1,4 @@
-//! Services: whether somebody serves them, and what keeps those that could.
+//! Services: whether they have endpoints, and why their pods are not ready.
 
 use model::kinds::endpoint_slice::SERVICE;
 use model::kinds::service::{EXTERNAL_NAME, pod_port, selector_text};
@@ -8,7 +8,7 @@ use state::view::selected;
 use super::{Cause, Look, Severity, cause, condition, holds};
 use crate::events::millis;
 
-/// Pods that are looked into: their reasons repeat.
+/// Most unready pods to explain; their reasons repeat.
 const PODS_MAX: usize = 5;
 
 impl Look<'_> {
@@ -24,7 +24,7 @@ impl Look<'_> {
         let (Some(spec), subject) = (&service.spec, format!("service/{}", meta.name)) else {
             return Vec::new();
         };
-        // The controllers' own has no pods, and no selector.
+        // ExternalName Services and the `kubernetes` Service have no pods.
         if spec.r#type == EXTERNAL_NAME || (&*meta.namespace, &*meta.name) == ("default", "kubernetes") {
             return Vec::new();
         }
@@ -76,7 +76,7 @@ impl Look<'_> {
         causes
     }
 
-    /// Since when none of them is.
+    /// Formats the time since the last of these pods became unready.
     fn since(&self, pods: &[&Pod]) -> String {
         let changed = pods.iter().filter_map(|pod| {
             let ready = condition(&pod.status.as_ref()?.conditions, "Ready")?;
@@ -101,7 +101,7 @@ pub(super) fn is_ready(pod: &Pod) -> bool {
         .is_some_and(|status| holds(&status.conditions, "Ready"))
 }
 
-/// Ports that a name leads to which no container has.
+/// Reports named target ports that no container has.
 fn nameless(subject: &str, spec: &ServiceSpec, pods: &[Pod]) -> Vec<Cause> {
     let lost = spec.ports.iter().filter(|port| {
         let mut specs = pods.iter().filter_map(|pod| pod.spec.as_ref());

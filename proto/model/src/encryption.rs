@@ -1,13 +1,13 @@
-//! Whether what pods send to other nodes is encrypted: how people say it, for the whole cluster.
+//! The annotations that configure encryption of pod traffic for the whole cluster.
 
 use std::collections::BTreeMap;
 
 use crate::kinds::service::NODE_PORTS;
 use crate::schema;
 
-/// The annotation that says it.
+/// Enables or disables encryption.
 pub const ANNOTATION: &str = "bulkhead.io/encryption";
-/// Any text. With another one nodes change to their next keys.
+/// Any string. A new value rotates the keys.
 pub const KEYS: &str = "bulkhead.io/encryption-keys";
 /// The first of the two consecutive UDP ports on which every node's WireGuard interfaces listen.
 pub const PORT: &str = "bulkhead.io/encryption-port";
@@ -15,15 +15,15 @@ pub const PORT: &str = "bulkhead.io/encryption-port";
 pub const DEFAULT_PORTS: [u16; 2] = [51820, 51821];
 /// The namespace that carries these annotations. Every cluster has it, and it cannot be deleted.
 pub const NAMESPACE: &str = "kube-system";
-/// What asks for it, once every node is able to; `none` switches it off.
+/// The value that enables encryption once every node supports it. `none` disables it.
 pub const ASKED: &str = "wireguard";
 
 /// Nodes listen on this port while pod traffic is not encrypted.
 const VXLAN_PORT: u16 = 4789;
-/// Longest text of `KEYS`: it is noted when it is done.
+/// Longest value of `KEYS`, which is copied into a condition after the rotation.
 const KEYS_BYTES_MAX: usize = 64;
 
-/// Whether the annotations of the namespace ask for it; none where they leave it as it is.
+/// Whether the annotations request encryption; `None` if they leave it unchanged.
 pub fn is_asked(annotations: &BTreeMap<String, String>) -> Option<bool> {
     annotations.get(ANNOTATION).map(|value| value == ASKED)
 }

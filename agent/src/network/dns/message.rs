@@ -1,4 +1,4 @@
-//! Messages of DNS (RFC 1035, and RFC 6891 for what came later) as they come in and go out. Pure.
+//! Parses and builds DNS messages (RFC 1035, with EDNS from RFC 6891). Pure.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -12,24 +12,24 @@ use domain::rdata::{A, AllRecordData, Cname, Ns, Ptr, Soa, Srv, Txt};
 
 use super::zone::{Data, ZoneFacts};
 
-/// Largest message by UDP: nothing between a pod and its node cuts it in two, nor on most ways to a resolver (RFC 9715).
+/// Largest UDP message. It avoids fragmentation between a pod and its node, and on most paths to a resolver (RFC 9715).
 pub(super) const DATAGRAM_BYTES_MAX: u16 = 1_232;
-/// What everybody takes by UDP who says nothing else (RFC 1035, section 4.2.1).
+/// Largest UDP message for a client without EDNS (RFC 1035, section 4.2.1).
 const DATAGRAM_BYTES_MIN: u16 = 512;
 /// An OPT record without options.
 const OPT_BYTES: usize = 11;
-/// How long anybody may keep what is said of the cluster, also that there is no such name: a stale one lives no longer.
+/// TTL of cluster records and of negative responses, which bounds how long a client uses stale data.
 const TTL: Ttl = Ttl::from_secs(5);
-/// What an answer says that was kept beyond its time.
+/// TTL of an expired record that is served from the cache.
 const TTL_STALE: Ttl = Ttl::from_secs(5);
 
 type Target = StaticCompressor<BytesMut>;
 
-/// A question as somebody asks it.
+/// A client's query.
 #[derive(Clone, Debug)]
 pub(super) struct Query {
     id: u16,
-    /// As it was written: who mixes cases wants to see them again.
+    /// In the client's spelling, because clients that randomize case compare it.
     name: Name<Bytes>,
     pub(super) kind: Rtype,
     class: Class,
@@ -38,33 +38,33 @@ pub(super) struct Query {
     extension: Option<Extension>,
 }
 
-/// What an OPT record says.
+/// The content of an OPT record.
 #[derive(Clone, Copy, Debug)]
 struct Extension {
     bytes: u16,
     dnssec: bool,
 }
 
-/// What is no question that could be answered.
+/// A message that is not a supported query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Unreadable {
-    /// It is told so.
+    /// The client receives this error response.
     Answered(Bytes),
-    /// It could be an answer of ours that comes back, or nothing at all.
+    /// It is a response or unparsable, so it gets no response.
     Ignored,
 }
 
-/// What is said of the cluster's own names.
+/// The records for a cluster name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) rcode: Rcode,
-    /// Names that stand for each other, from the one that was asked for.
+    /// The CNAME chain, starting after the queried name.
     pub(super) aliases: Vec<String>,
-    /// Those of the last name.
+    /// The records of the last name.
     pub(super) records: Vec<Data>,
 }
 
-/// What a resolver is asked.
+/// A query to an upstream resolver.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Asked {
     name: Name<Bytes>,
@@ -83,7 +83,7 @@ pub(super) enum Dialect {
     Plain,
 }
 
-/// What a resolver answered.
+/// A response of an upstream resolver.
 #[derive(Debug)]
 pub(super) struct Heard {
     message: Message<Bytes>,
@@ -130,7 +130,7 @@ impl Query {
                 OptRcode::BADVERS,
             ))),
             _ if query.class != Class::IN => Err(Unreadable::Answered(query.failure(Rcode::REFUSED))),
-            // Zones as a whole, and records about a connection: nobody has them from here.
+            // Zone transfers and other meta queries are not supported.
             _ if (Rtype::TKEY..=Rtype::MAILA).contains(&query.kind) => {
                 Err(Unreadable::Answered(query.failure(Rcode::NOTIMP)))
             }
@@ -138,7 +138,7 @@ impl Query {
         }
     }
 
-    /// The name in lower case, without a dot at the end. What no name of the cluster has in it is `?`, dots inside a label too.
+    /// Returns the name in lower case, without a trailing dot. Bytes that no cluster name contains, including dots in a label, become `?`.
     pub(super) fn text(&self) -> String {
         let mut text = String::with_capacity(self.name.len());
         for label in self.name.iter_labels().filter(|label| !label.is_root()) {
@@ -158,7 +158,7 @@ impl Query {
         text
     }
 
-    /// Most bytes of the answer by UDP.
+    /// Returns the largest response that the client accepts by UDP.
     pub(super) fn room(&self) -> usize {
         let told = self
             .extension
@@ -166,12 +166,12 @@ impl Query {
         told.clamp(DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX).into()
     }
 
-    /// An answer that says no more than that.
+    /// Builds a response with only an error code.
     pub(super) fn failure(&self, rcode: Rcode) -> Bytes {
         self.end(self.begin(rcode, usize::MAX).additional(), OptRcode::NOERROR)
     }
 
-    /// What the cluster has.
+    /// Builds the response for a cluster name.
     pub(super) fn reply(&self, reply: &Reply, zone: &ZoneFacts, room: usize) -> Bytes {
         let mut answer = self.begin(reply.rcode, room);
         answer.header_mut().set_aa(true);
@@ -184,7 +184,7 @@ impl Query {
             }
         }
         let mut authority = answer.authority();
-        // RFC 2308, section 2: without it nobody knows how long there is nothing.
+        // RFC 2308, section 2: the SOA record carries the TTL of a negative response.
         let is_answered = !reply.records.is_empty() || self.kind == Rtype::CNAME && !reply.aliases.is_empty();
         if !is_answered && reply.rcode != Rcode::SERVFAIL {
             let soa = name(&zone.domain).zip(authority_of(zone));
@@ -211,7 +211,7 @@ impl Query {
         self.end(additional, OptRcode::NOERROR)
     }
 
-    /// What a resolver has heard, `age` ago, of the last alias or of the name itself.
+    /// Builds the response from an upstream response of this `age`, which is for the last alias or for the queried name.
     pub(super) fn pass_on(&self, aliases: &[String], heard: &Heard, age: Duration, room: usize) -> Bytes {
         let message = &heard.message;
         let mut answer = self.begin(message.header().rcode(), room);
@@ -224,7 +224,7 @@ impl Query {
             Some(left) => Ttl::from_secs(left),
             None => TTL_STALE,
         };
-        // It was read whole when it came.
+        // `Heard::read` has already validated the sections.
         let Ok((_, answers, authorities, more)) = message.sections() else {
             return self.failure(Rcode::SERVFAIL);
         };
@@ -267,7 +267,7 @@ impl Query {
         self.end(additional, OptRcode::NOERROR)
     }
 
-    /// Header and question. What does not fit into `room` can't be pushed, so that an OPT record still can.
+    /// Writes the header and the question, and limits the message to `room`, less the space for an OPT record.
     fn begin(&self, rcode: Rcode, room: usize) -> AnswerBuilder<Target> {
         let target = StaticCompressor::new(BytesMut::with_capacity(256));
         let mut builder = MessageBuilder::from_target(target).expect("a buffer grows");
@@ -286,7 +286,7 @@ impl Query {
         question.answer()
     }
 
-    /// A CNAME for each; the name that records stand under then. None where they have no room, or one is no name.
+    /// Writes the CNAME records and returns the final name. Returns `None` if they do not fit or an alias is invalid.
     fn aliases(&self, answer: &mut AnswerBuilder<Target>, aliases: &[String]) -> Option<Name<Bytes>> {
         let mut owner = self.name.clone();
         for alias in aliases {
@@ -297,7 +297,7 @@ impl Query {
         Some(owner)
     }
 
-    /// An answer of which only a part has room: who takes it for whole has something, others ask by TCP.
+    /// Finishes a truncated response. Clients use the partial data or retry by TCP.
     fn cut(&self, mut answer: AnswerBuilder<Target>) -> Bytes {
         answer.header_mut().set_tc(true);
         self.end(answer.additional(), OptRcode::NOERROR)
@@ -321,7 +321,7 @@ impl Query {
 }
 
 impl Asked {
-    /// `alias`: another name than the one that was asked for. None where it is no name.
+    /// Builds the upstream query for `alias`, or else for the queried name. Returns `None` if the alias is invalid.
     pub(super) fn of(query: &Query, alias: Option<&String>) -> Option<Self> {
         Some(Self {
             name: match alias {
@@ -346,7 +346,7 @@ impl Asked {
         header.set_id(id);
         header.set_rd(true);
         header.set_cd(self.unchecked);
-        // RFC 6840, section 5.7: who sets it understands it in the answer.
+        // RFC 6840, section 5.7: the AD bit in a query requests that bit in the response.
         header.set_ad(dialect == Dialect::Edns);
         let mut question = builder.question();
         let pushed = question.push((&self.name, self.kind, self.class));
@@ -366,7 +366,7 @@ impl Asked {
 }
 
 impl Heard {
-    /// None for what is no answer to this question: from somebody who guesses, or broken.
+    /// Returns `None` for a malformed message, or one that does not match the query and may be spoofed.
     pub(super) fn read(bytes: &[u8], asked: &Asked, id: u16) -> Option<Self> {
         let message = Message::from_octets(Bytes::copy_from_slice(bytes)).ok()?;
         let header = message.header();
@@ -400,12 +400,12 @@ impl Heard {
         Some(Self { message, ttl })
     }
 
-    /// There is more, for who asks by TCP.
+    /// Whether the response is truncated.
     pub(super) fn is_cut(&self) -> bool {
         self.message.header().tc()
     }
 
-    /// Nobody else would know more.
+    /// Whether the response is definitive, so that no other resolver needs to be tried.
     pub(super) fn is_final(&self) -> bool {
         matches!(self.message.header().rcode(), Rcode::NOERROR | Rcode::NXDOMAIN)
     }
@@ -416,7 +416,7 @@ impl Heard {
         !self.is_final() && (self.message.header().rcode() == Rcode::FORMERR || self.message.opt().is_none())
     }
 
-    /// How long all of its answers last; none where there are none.
+    /// Returns the lowest TTL of the answer records, if there are any.
     pub(super) fn ttl(&self) -> Option<Duration> {
         self.ttl
     }
@@ -433,7 +433,7 @@ fn name(text: &str) -> Option<Name<Bytes>> {
 fn authority_of(zone: &ZoneFacts) -> Option<Soa<Name<Bytes>>> {
     let day = Ttl::from_secs(86_400);
     let contact = name(&format!("hostmaster.{}", zone.domain))?;
-    // Nobody copies this zone, so that its number need not rise.
+    // The zone is never transferred, so its serial number is constant.
     let serial = Serial::from(1);
     Some(Soa::new(
         name(&zone.server_name())?,
@@ -446,7 +446,7 @@ fn authority_of(zone: &ZoneFacts) -> Option<Soa<Name<Bytes>>> {
     ))
 }
 
-/// Whether it had room. What can't be a name in DNS is left out.
+/// Appends a record and returns whether it fit. A record with an invalid name is skipped.
 fn push(answer: &mut AnswerBuilder<Target>, owner: &Name<Bytes>, data: &Data, zone: &ZoneFacts) -> bool {
     let done = match data {
         Data::Address(address) => answer.push((owner, Class::IN, TTL, A::new(*address))),

@@ -1,7 +1,7 @@
-//! The names of the cluster, as Kubernetes' DNS specification 1.1 has them. Pure.
+//! The cluster's DNS records, according to Kubernetes' DNS specification 1.1. Pure.
 //!
-//! Nothing is made ahead: a name is looked up in the table of Services as it stands, so that a change costs nothing here. Only who
-//! asks for the name of an address has a table made, once for each state of the Services.
+//! Lookups read the table of Services directly, so a change costs nothing here. The indexes for reverse lookups and pod names are
+//! built on first use, once per state of the Services.
 
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv4Addr;
@@ -13,14 +13,14 @@ use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 
 use crate::objects::Services;
 
-/// The version of the specification that `dns-version` tells.
+/// The version of the specification, for the `dns-version` record.
 const VERSION: &str = "1.1.0";
-/// The end of names that stand for IPv4 addresses (RFC 1035, section 3.5).
+/// The suffix of reverse lookups (RFC 1035, section 3.5).
 const REVERSE: &str = ".in-addr.arpa";
 /// Namespace and name of Kubernetes' DNS Service. Charts configure it as the resolver of nginx and HAProxy.
 const KUBE_DNS: (&str, &str) = ("kube-system", "kube-dns");
 
-/// What is known of the cluster's names.
+/// One state of the cluster's records.
 #[derive(Debug)]
 pub(super) struct Zone {
     pub(super) facts: ZoneFacts,
@@ -33,45 +33,45 @@ pub(super) struct Zone {
     pods: OnceLock<HashSet<(Ipv4Addr, String)>>,
 }
 
-/// What stays while Services come and go.
+/// The settings of the zone, which do not depend on Services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ZoneFacts {
     /// The cluster's domain, in lower case and without a dot at its end.
     pub(super) domain: String,
-    /// Where the cluster's names are served.
+    /// The address of the DNS server.
     pub(super) server: Ipv4Addr,
-    /// The cluster's own addresses: nobody else knows their names.
+    /// The cluster's address ranges. Reverse lookups in them are never forwarded.
     pub(super) ranges: Vec<Ipv4Net>,
 }
 
-/// What there is under a name.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     /// The name is not the cluster's.
     Elsewhere,
-    /// Nothing has this name, nor a name that ends with it.
+    /// Neither the name nor any name below it exists (NXDOMAIN).
     Nothing,
-    /// Records of the type that was asked for; none where the name has others alone.
+    /// The records of the queried type; empty if the name has only other types.
     Records(Vec<Data>),
-    /// Another name, in whose place this one stands.
+    /// The target of a CNAME.
     Alias(String),
 }
 
-/// What a record says. Names are whole, without a dot at the end.
+/// The data of a record. Names are fully qualified, without a trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Data {
     Address(Ipv4Addr),
     Port {
         number: u16,
         target: String,
-        /// The target's address, which spares a question.
+        /// The target's address, which saves the client a query.
         address: Option<Ipv4Addr>,
     },
     Pointer(String),
     Text(&'static str),
     /// The name server of the zone.
     Server(String),
-    /// The beginning of the zone.
+    /// The SOA record.
     Authority,
 }
 
@@ -116,7 +116,7 @@ impl Zone {
         }
     }
 
-    /// Labels of a name below the cluster's domain, the last one first. None of a name that is elsewhere.
+    /// Returns the labels below the cluster's domain in reverse order, or `None` for a name outside the domain.
     fn below<'a>(&self, name: &'a str) -> Option<Vec<&'a str>> {
         let rest = name.strip_suffix(self.facts.domain.as_str())?;
         match rest {
@@ -131,14 +131,14 @@ impl Zone {
         found.map(|view| &**view).or(built_in)
     }
 
-    /// Whether any name ends with this one: an answer that there is none would be taken for those below it too (RFC 8020).
+    /// Whether any name exists below this namespace. Clients apply NXDOMAIN to all names below the queried one (RFC 8020).
     fn has_namespace(&self, namespace: &str) -> bool {
         let first = format!("Service/{namespace}/");
         let mut from = self.services.by_key.range(first.clone()..);
         namespace == KUBE_DNS.0 || from.next().is_some_and(|(key, _)| key.starts_with(&first))
     }
 
-    /// `labels`: what stands before the service's own name, the last one first.
+    /// Looks up a name at or below a Service. `labels` precede the Service's name, in reverse order.
     fn of_service(&self, view: &ServiceView, labels: &[&str], kind: Rtype) -> Found {
         if !view.external_name.is_empty() {
             return match labels {
@@ -160,7 +160,7 @@ impl Zone {
                 Some(address) => vec![Data::Address(address)],
                 None => endpoints(view).filter_map(address).map(Data::Address).collect(),
             }),
-            // The specification has these records below names of ports alone. Programs ask for all of them at once too.
+            // The specification defines SRV records only for named ports, but clients also query the Service's name.
             [] if kind == Rtype::SRV => Found::Records(
                 ports()
                     .flat_map(|(index, _)| self.ways(view, own, index))
@@ -198,7 +198,7 @@ impl Zone {
         }
     }
 
-    /// Where a port of a service is served: by the service's own address, else by each endpoint.
+    /// Returns the SRV records of a port: one for the cluster IP, or one per endpoint of a headless Service.
     fn ways(&self, view: &ServiceView, own: Option<Ipv4Addr>, index: usize) -> Vec<Data> {
         let name = self.name(view);
         if own.is_some() {
@@ -246,8 +246,8 @@ impl Zone {
         names
     }
 
-    /// Deviation: the specification (2.6, deprecated) has a name for each address whether a pod has it or not, by which anybody
-    /// could be called a pod of a namespace. Here a pod has one while a Service leads to it.
+    /// Deviation: the specification (2.6, deprecated) resolves every address in every namespace, which lets any host pose as a pod
+    /// of a namespace. Here the name exists only while the address is an endpoint of a Service in that namespace.
     fn has_pod(&self, pod: Ipv4Addr, namespace: &str) -> bool {
         let pods = self.pods.get_or_init(|| {
             let views = self.services.by_key.values();
@@ -298,7 +298,7 @@ fn way(port: u32, target: String, address: Option<Ipv4Addr>) -> Option<Data> {
     })
 }
 
-/// Those that anybody may be sent to.
+/// Returns the endpoints that accept traffic from all nodes.
 fn endpoints(view: &ServiceView) -> impl Iterator<Item = &Endpoint> {
     view.endpoints.iter().filter(|endpoint| !endpoint.near_only)
 }
@@ -307,7 +307,7 @@ fn address(endpoint: &Endpoint) -> Option<Ipv4Addr> {
     endpoint.address.parse().ok()
 }
 
-/// An endpoint's own label: one that has no hostname goes by its address.
+/// Returns an endpoint's DNS label: its hostname, or else its address.
 fn hostname(endpoint: &Endpoint) -> String {
     match endpoint.hostname.as_str() {
         "" => endpoint.address.replace('.', "-"),
@@ -315,7 +315,7 @@ fn hostname(endpoint: &Endpoint) -> String {
     }
 }
 
-/// 10-244-1-5
+/// Parses a label such as `10-244-1-5`.
 fn dashed(label: &str) -> Option<Ipv4Addr> {
     label.replace('-', ".").parse().ok()
 }

@@ -11,14 +11,14 @@ use crate::key::ObjectKey;
 use crate::store::State;
 use crate::view::endpoints::{service, serving_nodes};
 
-/// Addresses that are said of one Service: enough for every name server and balancer in front of it, and few enough that a node which
-/// comes or goes does not write long lists for thousands of them.
+/// Most addresses in one status: enough for DNS records and external load balancers, and few enough that a node change does not
+/// write long lists for thousands of Services.
 pub(super) const ADDRESSES_MAX: usize = 100;
-/// The label of nodes that balancers leave alone, whatever its value.
+/// Nodes with this label are omitted, whatever its value.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The type of the address at which a node serves.
 const INTERNAL_IP: &str = "InternalIP";
-/// Packets reach the node with the address that is said here.
+/// The `ipMode` for traffic that reaches the node with the listed address as its destination.
 const AS_ADDRESSED: &str = "VIP";
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
@@ -78,7 +78,7 @@ fn ingress(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalance
     ingress.take(ADDRESSES_MAX).collect()
 }
 
-/// The address at which a node serves LoadBalancers; none while it is not ready, or is to be left alone.
+/// Returns the address at which a node serves LoadBalancers, unless the node is not ready or is excluded.
 pub(crate) fn entrance(node: &Node) -> Option<&str> {
     let (meta, status) = (node.metadata.as_ref()?, node.status.as_ref()?);
     if meta.labels.contains_key(EXCLUDED) || !conditions::holds(&status.conditions, "Ready") {

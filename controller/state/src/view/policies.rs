@@ -1,8 +1,8 @@
-//! NetworkPolicies as nodes are to enforce them: what each says, and which pods its rules mean.
+//! The items for NetworkPolicies: each policy's rules, and the pods that the rules select.
 //!
-//! A rule names selections by ids that follow from their content: policies that say the same share one, and what a node is told of
-//! a policy follows from that policy alone. The pods of a selection are told node by node, so that one pod more costs a message of
-//! that node's pods and not of all.
+//! A rule refers to selections by ids derived from their content. Equal selectors therefore share a selection, and a policy's item
+//! depends only on that policy. A selection has one item per node, so a new pod costs a message with that node's pods instead of all
+//! pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,26 +22,26 @@ use crate::namespaces;
 use crate::record::{PodRecord, Record};
 use crate::store::State;
 
-/// How keys of selections begin.
+/// Prefix of the keys of selections.
 pub(super) const SELECTION: &str = "Selection/";
-/// Bytes of a digest by which selections are told apart: who makes two of the same id can't be waited for.
+/// Length of a selection's id; long enough that a collision cannot be constructed.
 const ID_BYTES: usize = 16;
 
-/// Which namespaces a selection is about.
+/// The namespaces of a selection.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Places {
     One(String),
     All,
-    /// Those with such labels.
+    /// The namespaces with matching labels.
     With(LabelSelector),
 }
 
-/// Which pods a rule means.
+/// The pods that a rule selects.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Asked {
     places: Places,
     pods: LabelSelector,
-    /// A port by its name, of a protocol: only pods that have one.
+    /// A named port and its protocol. Only pods that have this port are selected.
     port: Option<(String, String)>,
 }
 
@@ -64,7 +64,7 @@ impl Asked {
     }
 }
 
-/// Texts behind their number and lengths, so that no two lists of them look alike.
+/// Hashes strings with their count and lengths, so that different lists have different encodings.
 fn note(digest: &mut Sha256, texts: &[&str]) {
     digest.update((texts.len() as u64).to_le_bytes());
     for text in texts {
@@ -89,26 +89,26 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A pod that a selection means: its address, and its port where one is asked for.
+/// A selected pod's address, and the number of the named port if there is one.
 type Member = (u32, u32);
 
 /// One selection.
 #[derive(Debug)]
 struct Selected {
     asked: Asked,
-    /// Which pods are meant, read once; none: nobody.
+    /// The parsed pod selector. An invalid selector selects no pod.
     labels: Option<Labels>,
-    /// The policies that name it, and whether in a rule on who may reach pods.
+    /// The policies that use it, and whether each uses it in an ingress rule.
     users: BTreeMap<ObjectKey, bool>,
-    /// None while it is not known: of a new one, and where namespaces have changed.
+    /// `None` until it is computed, and after its namespaces have changed.
     known: Option<Known>,
-    /// Nodes that were told of some of its pods.
+    /// The nodes for which an item exists.
     told: BTreeSet<SmolStr>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Of those `With` labels.
+    /// The matching namespaces, for `Places::With`.
     namespaces: BTreeSet<String>,
     pods: BTreeMap<SmolStr, BTreeMap<ObjectKey, Member>>,
 }
@@ -143,7 +143,7 @@ impl Selected {
         is_meant.then(|| self.place_of(pod)).flatten()
     }
 
-    /// Where a pod that is meant is reached.
+    /// Returns a selected pod's address and port.
     fn place_of(&self, pod: &PodRecord) -> Option<Member> {
         let address = address(pod)?;
         let port = match &self.asked.port {
@@ -170,7 +170,7 @@ impl Selected {
             Places::One(name) => Some(name.as_str()),
             Places::All | Places::With(_) => None,
         };
-        // Pods are many, and their templates few.
+        // Many pods share a template, so the last result is reused.
         let mut last = None;
         for (key, record) in state.entries(Kind::Pod, place, None) {
             let Some(pod) = record.pod() else { continue };
@@ -192,7 +192,7 @@ impl Selected {
     }
 }
 
-/// The address of a pod that others may mean: one that is its node has none of its own, and one that has finished uses none.
+/// Returns the address by which a pod can be selected. Finished pods and `hostNetwork` pods have none.
 fn address(pod: &PodRecord) -> Option<u32> {
     let is_node = pod.template.spec().is_some_and(|spec| spec.host_network);
     let counts = pod.bound() && !pod.status.finished && !is_node;
@@ -202,7 +202,7 @@ fn address(pod: &PodRecord) -> Option<u32> {
         .map(|address| address.to_bits())
 }
 
-/// What has to be told anew.
+/// An item that must be recomputed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Due {
     Policy(ObjectKey),
@@ -210,22 +210,22 @@ enum Due {
     Pods(String, SmolStr),
 }
 
-/// All policies, and the pods that their rules mean. It follows the state change by change.
+/// All policies and their selected pods, updated incrementally.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
-    /// Ids of the selections that each names.
+    /// The ids of each policy's selections.
     named: BTreeMap<ObjectKey, BTreeSet<String>>,
     selections: BTreeMap<String, Selected>,
-    /// Ids by the namespace that they are about; under the empty name those of several.
+    /// Ids by namespace. Selections that span namespaces are under the empty name.
     by_place: BTreeMap<String, BTreeSet<String>>,
     due: BTreeSet<Due>,
 }
 
-/// An item by its key; none: it is gone.
+/// An item by its key; `None` removes the item.
 pub(super) type Told = (String, Option<item::Item>);
 
 impl Policies {
-    /// Of everything that there is. Pods are looked at when it is told.
+    /// Indexes all policies. `renew` computes their pods.
     pub(crate) fn of(state: &State) -> Self {
         let mut policies = Self::default();
         for (key, record) in state.entries(Kind::NetworkPolicy, None, None) {
@@ -238,7 +238,7 @@ impl Policies {
         !self.due.is_empty()
     }
 
-    /// Takes over one change.
+    /// Applies one change.
     pub(crate) fn follow(&mut self, change: &Change) {
         if let Some((key, before, after)) = change.pod() {
             return self.follow_pod(key, before, after);
@@ -320,7 +320,7 @@ impl Policies {
         }
     }
 
-    /// A policy came, went or is another one.
+    /// Records a created, updated or deleted policy.
     fn exchange(&mut self, key: &ObjectKey, new: Option<&NetworkPolicy>) {
         let mut asked = Vec::new();
         if let Some(policy) = new {
@@ -361,7 +361,7 @@ impl Policies {
         }
     }
 
-    /// What is another one since the last call. `state` has all changes that were followed, and no later ones.
+    /// Returns the items that changed since the last call. `state` must contain exactly the changes that were followed.
     pub(super) fn renew(&mut self, state: &State) -> Vec<Told> {
         let mut told = Vec::new();
         for due in std::mem::take(&mut self.due) {
@@ -431,7 +431,7 @@ fn pods_on(id: &str, selected: &mut Selected, node: &SmolStr) -> Told {
         return (key_of_pods(id, node), None);
     };
     selected.told.insert(node.clone());
-    // In the order of their addresses: another pod's name changes nothing.
+    // Sorted by address, so that a different pod name does not change the item.
     let members: BTreeSet<Member> = pods.values().copied().collect();
     let port = selected.asked.port.as_ref();
     let selected = SelectedPods {
@@ -447,7 +447,7 @@ fn pods_on(id: &str, selected: &mut Selected, node: &SmolStr) -> Told {
     (key_of_pods(id, node), Some(item::Item::Selected(selected)))
 }
 
-/// What is stored of a policy.
+/// Returns the policy in a record.
 pub(crate) fn policy(record: &Record) -> Option<&NetworkPolicy> {
     match record {
         Record::Whole(object) => object::of(object),
@@ -455,7 +455,7 @@ pub(crate) fn policy(record: &Record) -> Option<&NetworkPolicy> {
     }
 }
 
-/// What nodes are told of a policy. `asked` gets the pods that its rules mean, and whether to let them in.
+/// Builds a policy's item. `asked` receives its selectors, each with whether it belongs to an ingress rule.
 pub(super) fn view(key: &ObjectKey, policy: &NetworkPolicy, asked: &mut Vec<(Asked, bool)>) -> PolicyView {
     let spec = policy.spec.clone().unwrap_or_default();
     let (ingress, egress) = (is_about(&spec, INGRESS), is_about(&spec, EGRESS));
@@ -493,7 +493,7 @@ fn peer_rule(
         nodes: peers.iter().any(selects_ingress_controller),
         ..PeerRule::default()
     };
-    // Which number a name is for, of a node's own pods the node knows. Others' are asked for.
+    // A node resolves the named ports of its own pods. Named ports of egress rules need a selection.
     let names = ports
         .iter()
         .filter_map(|port| match port.port.as_ref()?.value.as_ref()? {

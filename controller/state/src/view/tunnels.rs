@@ -1,5 +1,5 @@
-//! Nodes as others reach their pods by encrypted packets, and how far the cluster is with that. Nothing of it is told where nobody
-//! asks for encryption.
+//! The items for WireGuard: the cluster's encryption phase, and each node's address and keys. They exist only while encryption is
+//! enabled or being enabled.
 
 use std::collections::BTreeSet;
 
@@ -13,15 +13,15 @@ use crate::encryption::{Phase, Standing, info};
 use crate::level::{ENCRYPTION_PORTS, of_node};
 use crate::store::State;
 
-/// The item that says how far it is.
+/// The key of the item with the encryption phase.
 const KEY: &str = "Encryption";
 
-/// Follows nodes, and the namespace that says it.
+/// Follows the nodes, and the namespace that holds the encryption settings.
 #[derive(Debug)]
 pub(super) struct Tunnels {
-    /// Names of nodes to be looked at.
+    /// Names of nodes whose item may have changed.
     due: BTreeSet<String>,
-    /// How far it is may be something else.
+    /// The phase or the port may have changed.
     is_standing_new: bool,
     is_told: bool,
 }
@@ -66,7 +66,7 @@ impl Tunnels {
         }
     }
 
-    /// What is to be told in place of what was: by key, none where there is nothing any more.
+    /// Returns the changed items by key. `None` removes an item.
     pub(super) fn renew(&mut self, state: &State) -> Vec<(String, Option<item::Item>)> {
         let mut told = Vec::new();
         if std::mem::take(&mut self.is_standing_new) {
@@ -114,7 +114,7 @@ fn standing(namespace: &Namespace) -> Standing {
     Standing::of(status.map_or(&[], |status| &status.conditions))
 }
 
-/// None before it has keys, a range and an address.
+/// Returns `None` until the node has keys, a pod range and an address.
 fn tunnel(node: &Node) -> Option<Tunnel> {
     let status = node.status.as_ref()?;
     let keys = &status.node_info.as_ref()?.wireguard_keys;

@@ -1,4 +1,4 @@
-//! NetworkPolicy: who may reach pods, and whom they may reach (Kubernetes, pkg/apis/networking/validation).
+//! NetworkPolicy: defaults, validation and matching (Kubernetes, pkg/apis/networking/validation).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,13 +13,13 @@ use crate::validate::Errors;
 use crate::workload::requirements;
 use crate::{default, name, sidecar};
 
-/// A direction: who may reach pods.
+/// The policy type for incoming connections.
 pub const INGRESS: &str = "Ingress";
-/// A direction: whom they may reach.
+/// The policy type for outgoing connections.
 pub const EGRESS: &str = "Egress";
 /// A `namespaceSelector` that requires this label with the value `true` selects the built-in ingress controller.
 pub const INGRESS_CONTROLLER: &str = "bulkhead.io/ingress-controller";
-/// What nodes have to keep for one rule: each peer comes together with each port.
+/// Limits of one rule. Nodes store every combination of a peer and a port.
 const PEERS_MAX: usize = 500;
 const PORTS_MAX: usize = 100;
 
@@ -44,7 +44,7 @@ impl Rules for NetworkPolicy {
         let spec = self.spec.get_or_insert_default();
         spec.pod_selector.get_or_insert_default();
         if spec.policy_types.is_empty() {
-            // A list of egress rules that is there and empty says nothing (Kubernetes, pkg/apis/networking/v1/defaults.go).
+            // An empty list of egress rules does not imply the type (Kubernetes, pkg/apis/networking/v1/defaults.go).
             let egress = (!spec.egress.is_empty()).then_some(EGRESS);
             let types = [INGRESS].into_iter().chain(egress);
             spec.policy_types = types.map(str::to_owned).collect();
@@ -110,12 +110,12 @@ impl Rules for NetworkPolicy {
     }
 }
 
-/// As kubectl has it for a selector that selects everything.
+/// Returns kubectl's text for a selector that selects everything.
 fn none() -> String {
     "<none>".to_owned()
 }
 
-/// The pods that it holds for: `app=web,tier in (a,b)`.
+/// Formats the pod selector, as in `app=web,tier in (a,b)`.
 pub fn selector_text(spec: &NetworkPolicySpec) -> String {
     let selector = spec.pod_selector.as_ref().map(Labels::from_selector);
     let selector = selector.and_then(Result::ok).unwrap_or_default();
@@ -125,22 +125,22 @@ pub fn selector_text(spec: &NetworkPolicySpec) -> String {
     }
 }
 
-/// Whether it holds for a pod of its namespace that has these labels.
+/// Whether the policy selects a pod of its namespace that has these labels.
 pub fn selects(policy: &NetworkPolicy, labels: &BTreeMap<String, String>) -> bool {
     let spec = policy.spec.as_ref();
     let selector = spec
         .and_then(|spec| spec.pod_selector.as_ref())
         .map(Labels::from_selector);
-    // Without one it holds for all, and where it can't be read nothing is to be open.
+    // A missing selector selects all pods. An invalid selector does too, so that it fails closed.
     !matches!(selector, Some(Ok(selector)) if !selector.matches(labels))
 }
 
-/// Whether it is about this direction.
+/// Whether `policyTypes` contains this direction.
 pub fn is_about(spec: &NetworkPolicySpec, direction: &str) -> bool {
     spec.policy_types.iter().any(|one| one == direction)
 }
 
-/// The number that a pod has for the name of a port; of a protocol, as `TCP`.
+/// Returns the number of a pod's named port. `protocol` is spelled as in manifests, such as `TCP`.
 pub fn port_of_name(pod: &PodSpec, name: &str, protocol: &str) -> Option<u16> {
     let mut ports = sidecar::lasting(pod).flat_map(|container| &container.ports);
     let port = ports.find(|port| port.name == name && port.protocol == protocol)?;
@@ -288,7 +288,7 @@ impl Range {
         let (address, prefix) = text.split_once('/')?;
         let address: IpAddr = address.parse().ok()?;
         let number: u32 = prefix.parse().ok()?;
-        // One way to write it: whoever reads it is to read the same.
+        // Only the canonical spelling is accepted, so that all parsers agree.
         let prefix = (number.to_string() == prefix).then_some(number)?;
         let most = if address.is_ipv4() { 32 } else { 128 };
         (prefix <= most).then_some(Self { address, prefix })
@@ -298,7 +298,7 @@ impl Range {
         self.address.is_ipv4()
     }
 
-    /// Whether another one lies in it and is smaller.
+    /// Whether `part` is a strict subset of this range.
     fn has_part(&self, part: &Self) -> bool {
         self.contains(part.address) && part.prefix > self.prefix
     }
