@@ -1,9 +1,9 @@
-//! What outlives the agent's process: what is desired on this node, and what its pods hold of the machine.
+//! The agent's durable state: the node's desired state, and the resources that its pods hold.
 //!
-//! One file, synced before anything is done by what it says; a second process that opens it is refused. A user-id range, an address or a pair of
-//! SELinux categories has one holder at most, from `allot` to `vacate` or `release`, whatever crashes meanwhile. Ranges and pairs
-//! come out of a part of the machine's that this ledger has claimed for itself (`claim`), so that two agents of one
-//! machine never hand out the same.
+//! The ledger is one file, which is synced before the agent acts on a change. A second process cannot open it. From `allot` to
+//! `vacate` or `release`, a user id range, an address or a pair of SELinux categories has at most one holder, also across crashes.
+//! Each ledger claims its own partition of the machine's ranges and pairs (`claim`), so two agents on one machine never allocate the
+//! same one.
 //!
 //! The file is verified when it is opened (`integrity`), and a damaged file is rebuilt (`pod::recover`). An entry that cannot be
 //! decoded is skipped until a controller sends it again.
@@ -43,9 +43,9 @@ const PODS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("pods");
 const CONFIG_MAPS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("config-maps");
 /// Items by key.
 const ITEMS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("items");
-/// What pods hold of the machine, by uid.
+/// The slots of pods, by uid.
 const SLOTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("slots");
-/// What is known of volumes, by uid.
+/// Notes about volumes, by uid.
 const VOLUMES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("volumes");
 /// Actors' own records, by uid.
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
@@ -56,10 +56,10 @@ const PEERS: &str = "peers";
 const ITEMS_REVISION: &str = "items";
 const PART: &str = "part";
 const CLUSTER: &str = "cluster";
-/// Last address handed out: the next search begins behind it.
+/// The last allocated address. The next search starts after it.
 const ADDRESS: &str = "address";
 
-/// Why the ledger did not do it. Nothing was changed then.
+/// A failed ledger operation. It has changed nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
     /// Another process has it open.
@@ -78,27 +78,27 @@ pub enum LedgerError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The file or the disk.
+    /// A database or I/O error.
     #[error("the ledger failed")]
     Database(#[source] Box<redb::Error>),
-    /// What is in it is not what was put there.
+    /// An entry cannot be encoded or decoded.
     #[error("the ledger's {what} is damaged: {reason}")]
     Damaged {
-        /// Which entry.
+        /// The entry's name.
         what: String,
-        /// What is wrong with it.
+        /// The decoding error.
         reason: String,
     },
     /// No part of the machine's ids could be claimed.
     #[error("failed to claim user ids")]
     Claim(#[from] ClaimError),
-    /// Nothing is left to hand out.
+    /// A resource is exhausted.
     #[error("this node has no free {what} for another pod")]
     Exhausted {
-        /// Of what.
+        /// The resource's name.
         what: &'static str,
     },
-    /// Addresses are not known yet.
+    /// No controller has assigned the node's pod CIDR yet.
     #[error("this node has no range of pod addresses yet: no controller has told it one")]
     NoRange,
 }
@@ -109,7 +109,7 @@ impl<E: Into<redb::Error>> From<E> for LedgerError {
     }
 }
 
-/// What a pod holds of the machine.
+/// The node resources that are allocated to one pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Slot {
@@ -124,11 +124,11 @@ pub struct Slot {
 /// The items of a ledger.
 #[derive(Clone, Debug, Default)]
 pub struct Items {
-    /// Everything up to here was told.
+    /// The revision up to which all items were received.
     pub revision: u64,
-    /// Nothing is missing: none was damaged, nor left out by another version that had no use for it.
+    /// No item is damaged, and none was skipped by another version of the agent.
     pub whole: bool,
-    /// Those that there are.
+    /// The stored items.
     pub items: Vec<Item>,
 }
 
@@ -141,7 +141,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Opens or makes the ledger. `claims` is the directory that all agents of the machine share.
+    /// Opens or creates the ledger. `claims` is the directory that all agents of the machine share.
     pub fn open(path: &Path, claims: &Path) -> Result<Self, LedgerError> {
         let (database, damage) = integrity::open(path)?;
         let transaction = database.begin_write()?;
@@ -167,8 +167,8 @@ impl Ledger {
         self.damage.as_ref()
     }
 
-    /// The cluster that this node is in. When it is another one than before, what that one desired is forgotten: its pods
-    /// are no longer listed, and whoever clears up finds what they hold.
+    /// Records the node's cluster. If the cluster has changed, this discards the previous desired state and marks the volumes as
+    /// inherited. The slots stay, so that the previous pods are cleaned up.
     pub fn enter_cluster(&self, id: &str) -> Result<(), LedgerError> {
         let transaction = self.database.begin_write()?;
         let before = value(&transaction, CLUSTER)?;
@@ -189,7 +189,7 @@ impl Ledger {
         Ok(transaction.commit()?)
     }
 
-    /// Pods that are to be here. Of one whose entry is damaged there is the uid alone.
+    /// Returns the desired pods. A pod with a damaged entry has only its uid.
     pub fn pods(&self) -> Result<Vec<Pod>, LedgerError> {
         let pods = self.messages::<Pod>(PODS)?.into_iter();
         let whole = |uid: String, pod: Option<Pod>| {
@@ -211,14 +211,14 @@ impl Ledger {
         Ok(maps.filter_map(|(key, map)| Some((key, map?))).collect())
     }
 
-    /// Revision up to which the agent knows what is desired.
+    /// The revision of the stored desired state.
     pub fn revision(&self) -> Result<u64, LedgerError> {
         let bytes = self.read_value(REVISION)?;
         let revision = bytes.map(|bytes| unless_damaged(number(&bytes, REVISION)));
         Ok(revision.transpose()?.flatten().unwrap_or_default())
     }
 
-    /// The other nodes, as last told.
+    /// The other nodes, as last received.
     pub fn peers(&self) -> Result<Vec<Peer>, LedgerError> {
         let Some(bytes) = self.read_value(PEERS)? else {
             return Ok(Vec::new());
@@ -227,7 +227,7 @@ impl Ledger {
         Ok(told.unwrap_or_default().peers)
     }
 
-    /// What else the node was told of the cluster.
+    /// The cluster-wide items, such as Services and NetworkPolicies.
     pub fn items(&self) -> Result<Items, LedgerError> {
         let entries = self.messages::<Item>(ITEMS)?;
         let all = entries.len();
@@ -245,14 +245,14 @@ impl Ledger {
         })
     }
 
-    /// The cluster, as last told.
+    /// The cluster's address ranges and domain, as last received.
     pub fn facts(&self) -> Result<Option<ClusterFacts>, LedgerError> {
         let bytes = self.read_value(FACTS)?;
         let facts = bytes.map(|bytes| unless_damaged(read_facts(&bytes)));
         Ok(facts.transpose()?.flatten())
     }
 
-    /// Remembers what a controller said of the cluster.
+    /// Stores the cluster's address ranges and domain.
     pub fn put_facts(&self, facts: &ClusterFacts) -> Result<(), LedgerError> {
         let stored = StoredFacts {
             pod_range: facts.pod_range.to_string(),
@@ -265,7 +265,7 @@ impl Ledger {
         Ok(transaction.commit()?)
     }
 
-    /// Gives a pod what it wants and does not have yet. It keeps what it has, until `release`.
+    /// Allocates the wanted resources that a pod does not have yet. The pod keeps them until `release`.
     pub fn allot(&self, uid: &str, want: Want) -> Result<Slot, LedgerError> {
         self.allot_but(uid, want, BTreeSet::new(), None)
     }
@@ -277,7 +277,7 @@ impl Ledger {
         allot::ids(&taken, &self.pool, preferred)
     }
 
-    /// As `allot`; but an address that rests is given to nobody, and `preferred` ids are if they are free.
+    /// Like `allot`, but skips the `resting` addresses and uses the `preferred` ids if they are free.
     pub fn allot_but(
         &self,
         uid: &str,
@@ -318,33 +318,33 @@ impl Ledger {
         Ok(slot)
     }
 
-    /// Nobody else writes until it is dropped.
+    /// Blocks all other writes until the transaction is dropped.
     #[cfg(test)]
     pub(crate) fn hold(&self) -> WriteTransaction {
         self.database.begin_write().unwrap()
     }
 
-    /// Whether a write has failed: redb refuses everything after that until the file is opened anew. Waits for no other
-    /// change, and a transaction without one does not touch the file.
+    /// Whether a write has failed, after which redb rejects every operation until the file is reopened. This neither waits for other
+    /// transactions nor touches the file.
     pub fn is_stuck(&self) -> bool {
         let begun = self.database.try_begin_write().map_err(redb::Error::from);
         matches!(begun, Err(redb::Error::PreviousIo))
     }
 
-    /// What a pod holds.
+    /// Returns the resources that are allocated to a pod.
     pub fn slot(&self, uid: &str) -> Result<Option<Slot>, LedgerError> {
         let bytes = self.read(SLOTS, uid)?;
         bytes.map(|bytes| from_json(SLOTS_NAME, &bytes)).transpose()
     }
 
-    /// Takes back what a pod holds that has finished; its actor's record stays.
+    /// Frees the slot of a finished pod and keeps its record.
     pub fn vacate(&self, uid: &str) -> Result<(), LedgerError> {
         let transaction = self.database.begin_write()?;
         transaction.open_table(SLOTS)?.remove(uid)?;
         Ok(transaction.commit()?)
     }
 
-    /// Takes back what a pod holds and forgets its actor's record: nothing of it is on the machine any more.
+    /// Frees a pod's slot and removes its record, after all its other resources were removed.
     pub fn release(&self, uid: &str) -> Result<(), LedgerError> {
         let transaction = self.database.begin_write()?;
         for table in [SLOTS, RECORDS] {
@@ -353,29 +353,29 @@ impl Ledger {
         Ok(transaction.commit()?)
     }
 
-    /// What a pod's actor put down.
+    /// Returns the record that a pod's actor has stored.
     pub fn record(&self, uid: &str) -> Result<Option<Vec<u8>>, LedgerError> {
         self.read(RECORDS, uid)
     }
 
-    /// Puts down what a pod's actor must not forget; `release` removes it.
+    /// Stores the record of a pod's actor. `release` removes it.
     pub fn put_record(&self, uid: &str, bytes: &[u8]) -> Result<(), LedgerError> {
         let transaction = self.database.begin_write()?;
         transaction.open_table(RECORDS)?.insert(uid, bytes)?;
         Ok(transaction.commit()?)
     }
 
-    /// Whether a pod is to be here, and not to go.
+    /// Whether a pod is desired and not terminating.
     pub fn wants(&self, uid: &str) -> Result<bool, LedgerError> {
         let pod = self.read(PODS, uid)?;
         let pod = pod.map(|bytes| unless_damaged(decode::<Pod>(uid, &bytes)));
-        // One that is damaged is wanted until a controller says otherwise.
+        // A pod with a damaged entry counts as desired until a controller removes it.
         let pod = pod.transpose()?.map(Option::unwrap_or_default);
         let is_going = |pod: Pod| pod.metadata.is_some_and(|meta| meta.deletion_timestamp.is_some());
         Ok(pod.is_some_and(|pod| !is_going(pod)))
     }
 
-    /// Pods that hold something or have a record: they are, or were, on this machine.
+    /// The uids of the pods that have a slot or a record.
     pub fn uids(&self) -> Result<Vec<String>, LedgerError> {
         let transaction = self.database.begin_read()?;
         let mut uids = Vec::new();
@@ -403,7 +403,7 @@ impl Ledger {
         self.read(VALUES, name)
     }
 
-    /// All of a table by their keys; none for what is damaged.
+    /// Returns all entries of a table with their keys. A damaged entry is `None`.
     fn messages<M: Message + Default>(
         &self,
         table: TableDefinition<'_, &'static str, &'static [u8]>,
@@ -421,7 +421,7 @@ impl Ledger {
 
 const SLOTS_NAME: &str = "slots";
 
-/// What a pod holds; what all others hold is added to `taken`.
+/// Returns a pod's slot, and adds the slots of all other pods to `taken`.
 fn holdings(
     slots: &impl ReadableTable<&'static str, &'static [u8]>,
     uid: &str,
@@ -430,7 +430,7 @@ fn holdings(
     let mut have = Slot::default();
     for entry in slots.iter()? {
         let (holder, bytes) = entry?;
-        // Its pod gives up what it has, and takes anew.
+        // The pod of a damaged slot is restarted with a new one.
         let Some(slot) = unless_damaged(from_json::<Slot>(SLOTS_NAME, bytes.value()))? else {
             continue;
         };
@@ -457,7 +457,7 @@ struct StoredFacts {
 #[serde(rename_all = "camelCase")]
 struct StoredRevision {
     revision: u64,
-    /// Of the version that wrote it.
+    /// The schema level of the agent that wrote the items.
     schema_level: u32,
 }
 
@@ -496,7 +496,7 @@ fn number(bytes: &[u8], what: &str) -> Result<u64, LedgerError> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// None for what is damaged, which is said.
+/// Logs a damaged entry and returns `None` for it.
 fn unless_damaged<T>(read: Result<T, LedgerError>) -> Result<Option<T>, LedgerError> {
     match read {
         Err(error @ LedgerError::Damaged { .. }) => {

@@ -1,4 +1,4 @@
-//! The pods of this node: which actors there are, what they are told, and what they report.
+//! Manages the actors of this node's pods: starts them, sends them their desired state, and collects their reports.
 
 mod found;
 
@@ -23,21 +23,21 @@ use crate::node::Node;
 use crate::pod::{self, Desired, Finished, Handle, Leaving};
 use crate::wiring::tenants;
 
-/// A pod whose actor ended by a bug gets another one after this time.
+/// The pause before an actor that crashed is replaced.
 const RESPAWN_PAUSE: Duration = Duration::from_secs(5);
-/// Most pods run by then. Each report of a step on the way there would be an entry of the cluster's log, and a change for all who watch.
+/// The longest delay of a new pod's first report. Most pods run by then, and each intermediate report would cost a log entry and a
+/// watch event.
 const FIRST_WORD_MAX: Duration = Duration::from_millis(50);
-/// Most reports in one message.
+/// The maximum number of reports in one message.
 const REPORTS_MAX: usize = 128;
-/// Bytes of reports after which no further one is added; with the largest status it stays below the 4 MiB that a message
-/// may have.
+/// No report is added to a message beyond this size. With the largest status, the message stays below its limit of 4 MiB.
 const REPORT_BYTES_MAX: usize = 1 << 20;
 
-/// One for the process.
+/// The process has one instance.
 #[derive(Debug)]
 pub(crate) struct Pods {
     node: Arc<Node>,
-    /// Where actors run, whoever starts them: not that of the session, whose heartbeats must not wait for them.
+    /// The runtime of all actors. It is not the session's runtime, because heartbeats must not wait for actors.
     runtime: Runtime,
     inner: Mutex<Inner>,
     reported: Notify,
@@ -51,22 +51,22 @@ struct Inner {
     finished: BTreeMap<String, Finished>,
     unconfirmed: BTreeMap<String, Remains>,
     configs: Arc<Configs>,
-    /// Since when the machine stops.
+    /// The time at which the machine's shutdown began.
     halted: Option<Instant>,
     /// Uids whose report has not been sent since it changed.
     dirty: BTreeSet<String>,
-    /// Counts actors, so that the end of one is not taken for that of its successor.
+    /// Numbers the actors, to distinguish the exit of an actor from that of its successor.
     actors: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// None: it is to go.
+    /// `None` if the pod is being removed.
     pod: Option<Arc<Pod>>,
     actor: u64,
     desired: watch::Sender<Desired>,
     handle: Handle,
-    /// Its actor has ended, with nothing left of the pod.
+    /// The actor has removed the pod and exited.
     gone: bool,
 }
 
@@ -113,7 +113,7 @@ impl Pods {
         Ok(pods)
     }
 
-    /// The change that a message makes to what is held. `kept`: what stays though no pod uses it.
+    /// Computes the change for a controller's message. `kept` lists the ConfigMaps and Secrets that stay although no pod uses them.
     pub(crate) fn change(&self, message: Told, kept: BTreeSet<Used>) -> Change {
         let inner = self.lock();
         let uses_nothing = Pod::default();
@@ -139,7 +139,7 @@ impl Pods {
         change
     }
 
-    /// Tells the actors of a change that is in the ledger.
+    /// Passes a committed change to the actors.
     pub(crate) fn apply(self: &Arc<Self>, change: Change) {
         let mut inner = self.lock();
         if let Some(configs) = inner.configs.after(&change) {
@@ -184,7 +184,7 @@ impl Pods {
             }
             let pod = Some(Arc::new(pod));
             match inner.entries.get_mut(&uid) {
-                // Deleted while it was already gone: the last report says so again.
+                // The pod is already removed, so repeat its last report.
                 Some(entry) if entry.gone && is_deleted(pod.as_deref()) => {
                     entry.pod = pod;
                     inner.dirty.insert(uid);
@@ -208,8 +208,8 @@ impl Pods {
         self.reported.notify_one();
     }
 
-    /// Ends the containers of all pods, each with its grace, since the machine stops; the next start of it brings them back.
-    /// Returns once none runs. `grace` hears the longest first, in seconds.
+    /// Stops all containers for a machine shutdown, each with its grace period, and returns when none runs. The next boot restarts
+    /// them. `grace` first receives the longest grace period, in seconds.
     pub(crate) async fn halt(&self, since: Instant, grace: impl FnOnce(u64)) {
         let handles: Vec<Handle> = {
             let mut inner = self.lock();
@@ -229,7 +229,7 @@ impl Pods {
         }
     }
 
-    /// Whether the machine stops.
+    /// Whether the machine is shutting down.
     pub(crate) fn halts(&self) -> bool {
         self.lock().halted.is_some()
     }
@@ -246,14 +246,14 @@ impl Pods {
         self.lock().entries.get(uid)?.pod.clone()
     }
 
-    /// Tells people of a pod's trouble that its actor does not see.
+    /// Records a warning event for a problem that the pod's actor cannot observe.
     pub(crate) fn tell(&self, uid: &str, reason: &str, message: String) {
         if let Some(pod) = self.pod(uid) {
             self.node.events.record(&pod, "Warning", reason, message);
         }
     }
 
-    /// What the ledger holds, for Hello.
+    /// The versions of the ledger's pods, for `Hello`.
     pub(crate) fn held(&self) -> Vec<HeldPod> {
         let inner = self.lock();
         let pods = inner
@@ -272,7 +272,7 @@ impl Pods {
         held.collect()
     }
 
-    /// Pods that are or are to go: what they have on the machine stays.
+    /// The uids of all pods whose files and logs must be kept, including terminating pods.
     pub(crate) fn uids(&self) -> Vec<String> {
         let inner = self.lock();
         let inactive = inner.finished.keys().chain(inner.unconfirmed.keys());
@@ -289,7 +289,7 @@ impl Pods {
             .collect()
     }
 
-    /// The same, as policies of the network know them. What the ledger can't tell is closed until its pod is attached again.
+    /// The desired pods, as NetworkPolicies see them. A pod whose address cannot be read is isolated until it is attached again.
     pub(crate) fn tenants(&self) -> Vec<(String, Tenant)> {
         let pods = self.desired();
         let tenants = tenants(&self.node.ledger, pods.iter().map(AsRef::as_ref));
@@ -299,7 +299,8 @@ impl Pods {
         })
     }
 
-    /// What actors have last said of their pods; none while one has said nothing: nobody knows yet what its pod runs.
+    /// The latest statuses of the pods that have an actor. Returns `None` while a pod has not reported, because its images are
+    /// unknown.
     pub(crate) fn statuses(&self) -> Option<Vec<PodStatus>> {
         let inner = self.lock();
         let mut statuses = Vec::new();
@@ -322,7 +323,7 @@ impl Pods {
         }
     }
 
-    /// Reports that changed, and are taken to be sent. `report_all` brings them back.
+    /// Takes the changed reports for sending. `report_all` queues them again.
     pub(crate) fn take_reports(&self) -> Vec<PodReport> {
         let mut inner = self.lock();
         let mut reports = Vec::new();
@@ -345,12 +346,12 @@ impl Pods {
         reports
     }
 
-    /// Whether `take_reports` has something to look at.
+    /// Whether `take_reports` may return a report.
     pub(crate) fn has_reports(&self) -> bool {
         !self.lock().dirty.is_empty()
     }
 
-    /// A new session: the controller hears of everything again.
+    /// Queues the reports of all pods for a new session.
     pub(crate) fn report_all(&self) {
         let mut inner = self.lock();
         inner.dirty = inner
@@ -405,10 +406,10 @@ impl Pods {
         inner.entries.insert(uid, entry);
     }
 
-    /// Passes on what an actor reports until it ends.
+    /// Forwards an actor's reports until the actor exits or its pod has finished.
     async fn follow(self: Arc<Self>, uid: String, actor: u64, handle: Handle) {
         let mut report = handle.report();
-        // Policies of other nodes need its address before it starts.
+        // With NetworkPolicies, other nodes need the pod's address before it starts, so its first report is not delayed.
         if self.node.told.borrow().policies.selections.is_empty() {
             first_word(report.clone()).await;
         }
@@ -432,7 +433,7 @@ impl Pods {
         let gone = report.borrow().gone;
         handle.join().await;
         if !gone {
-            // It ended with its pod still there: a bug, which must not cost the pod.
+            // The actor exited before its pod was removed. That is a bug, and the pod must survive it.
             tokio::time::sleep(RESPAWN_PAUSE).await;
         }
         self.ended(&uid, actor, gone);
@@ -478,7 +479,7 @@ impl Pods {
             entry.gone = true;
             inner.dirty.insert(uid.to_owned());
         } else {
-            // It was to go, and went, and is wanted again.
+            // The pod was removed and is desired again.
             self.start(&mut inner, uid.to_owned(), pod);
         }
         drop(inner);
@@ -486,7 +487,7 @@ impl Pods {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic elsewhere leaves the entries whole: each is inserted or removed as one.
+        // A panic leaves the entries consistent, because each is inserted or removed in one step.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -496,7 +497,7 @@ fn is_deleted(pod: Option<&Pod>) -> bool {
     meta.is_some_and(|meta| meta.deletion_timestamp.is_some())
 }
 
-/// Returns when a new pod is no longer pending, or has taken long enough to say that it is.
+/// Returns when a new pod has left the phase Pending, or after `FIRST_WORD_MAX`.
 async fn first_word(mut report: watch::Receiver<PodReport>) {
     let is_worth_it = |report: &PodReport| {
         report

@@ -1,9 +1,8 @@
-//! A node that is short of memory, disk or inodes says so, and frees some before the kernel has to (Kubernetes, "Node-pressure
-//! Eviction").
+//! Reports memory, disk and inode pressure, and frees resources before the kernel has to (Kubernetes, "Node-pressure Eviction").
 //!
-//! First goes what nobody runs: files of pods that have ended, images that no pod uses, logs of pods that are gone or have ended.
-//! Then pods are evicted one at a time, each only if the previous eviction did not free enough. The writers of a
-//! PersistentVolumeClaim that exceeds its request are evicted first. The data of a claim is never deleted.
+//! Unused data is removed first: files of finished pods, unused images, and logs of deleted or finished pods. Then pods are evicted
+//! one at a time, each only if the previous eviction did not free enough. The writers of a PersistentVolumeClaim that exceeds its
+//! request are evicted first. The data of a claim is never deleted.
 
 mod claims;
 mod thresholds;
@@ -32,21 +31,22 @@ pub use thresholds::Thresholds;
 use thresholds::{Signal, Supply, Threshold};
 use victim::{Candidate, Victim};
 
-/// From one look to the next: two small reads. Also what the kernel gets to count what an evicted pod has freed.
+/// The interval between two checks, which cost two small reads. It also gives the kernel time to account for an evicted pod's
+/// resources.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// After nothing could be freed, until all pods are measured again; a kubelet's interval.
+/// The pause before all pods are measured again if nothing could be freed. It equals the kubelet's interval.
 const PAUSE: Duration = Duration::from_secs(10);
-/// How long pods are waited for until they have let go of their files; then others go too. A kubelet's own time.
+/// The longest wait for pods to release their files before the next eviction. It equals the kubelet's timeout.
 const CLEARED_MAX: Duration = Duration::from_secs(30);
-/// A pod that came while the node was short stays for so long. It tolerates that, and may be the successor that a DaemonSet makes
-/// at once: that would be evicted again and again, and nobody else.
+/// A pod that arrived during the pressure is not evicted for this long. It tolerates the pressure and may be a DaemonSet's immediate
+/// replacement, which would otherwise be evicted repeatedly in place of all other pods.
 const NEWCOMER_SECONDS: i64 = 60;
 
-/// What a node is short of, in words that stay the same while it is.
+/// The messages of the node's pressure conditions. They do not change while the pressure lasts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pressure {
     pub(crate) memory: Option<String>,
-    /// Of bytes or inodes.
+    /// Covers bytes and inodes.
     pub(crate) disk: Option<String>,
 }
 
@@ -77,7 +77,7 @@ impl Pressure {
     }
 }
 
-/// What is said before the first look: a node whose agent starts again is not well for a moment.
+/// The pressure before the first periodic check, so that a restarting agent does not briefly report a healthy node.
 pub(crate) fn at_start(settings: &Settings) -> Pressure {
     Pressure::of(
         settings
@@ -88,13 +88,13 @@ pub(crate) fn at_start(settings: &Settings) -> Pressure {
     )
 }
 
-/// Looks and relieves until the task is dropped.
+/// Monitors and relieves pressure until the task is dropped.
 pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
     let short = Notify::new();
     let relief = async {
         // The current episode, and the last time at which a threshold was passed.
         let mut current: Option<(Arc<Mutex<Episode>>, Instant)> = None;
-        // Before their actors have looked nothing is known of pods, and whichever is known first would be evicted.
+        // Wait for all statuses. Otherwise the first pod to report would be evicted.
         if tokio::time::timeout(PAUSE, known(&pods)).await.is_err() {
             tracing::warn!("of some pods nothing is known yet: under pressure others are evicted");
         }
@@ -116,7 +116,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
     tokio::join!(look(&node, &short), relief);
 }
 
-/// Keeps what the node says up to date, also while a pod is waited for.
+/// Updates the node's pressure conditions, also while an eviction is in progress.
 async fn look(node: &Node, short: &Notify) {
     let Thresholds { all, lasts } = &node.settings.thresholds;
     let mut passed: Vec<Option<Instant>> = vec![None; all.len()];
@@ -143,7 +143,7 @@ async fn look(node: &Node, short: &Notify) {
     }
 }
 
-/// Without a figure nobody is evicted.
+/// Returns false if the signal cannot be measured.
 fn is_passed(settings: &Settings, threshold: &Threshold) -> bool {
     supply(settings, threshold.signal).is_some_and(|supply| threshold.is_passed(supply))
 }
@@ -163,7 +163,7 @@ fn supply(settings: &Settings, signal: Signal) -> Option<Supply> {
         }
         Signal::Inodes => disk().map(|disk| (disk.f_favail, disk.f_files))?,
     };
-    // A file system that has no fixed number of something says 0.
+    // A file system without a fixed number of blocks or inodes reports 0.
     (all > 0).then_some(Supply { free, all })
 }
 
@@ -257,7 +257,7 @@ async fn cleared(pods: &[Handle]) {
     }
 }
 
-/// Whether removing logs frees anything on the disk that is looked at.
+/// Whether the logs are on the monitored disk.
 fn has_logs(settings: &Settings) -> bool {
     let [data, logs] = [&settings.data_dir, &settings.logs_dir()].map(fs::metadata);
     matches!((data, logs), (Ok(data), Ok(logs)) if data.dev() == logs.dev())
@@ -303,7 +303,7 @@ fn choose_victim(node: &Node, pods: &Pods, threshold: &Threshold, episode: &mut 
     )
 }
 
-/// Pods that may be evicted, with what they use. One that is being deleted is among them: its grace may be an hour.
+/// Measures the pods that may be evicted. This includes terminating pods, whose grace period may be an hour.
 fn candidates(node: &Node, pods: &Pods, signal: Signal, since: i64) -> Vec<Candidate> {
     let now = events::now().seconds;
     let running = handles(pods).into_iter().filter(|(_, handle)| {

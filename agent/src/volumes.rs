@@ -1,15 +1,14 @@
-//! The data of claims on this node's disk: `volumes/UID/data` in the data directory, by the uid of the PersistentVolume, so that no
-//! later claim of the same name finds old files.
+//! The data of PersistentVolumeClaims on this node: `volumes/UID/data` in the data directory. UID is that of the PersistentVolume, so
+//! a later claim with the same name does not find old files.
 //!
-//! Two rules stand above everything. **What was there once is never made anew**: a volume is made under another name and put in
-//! place whole, the ledger notes it, and no pod writes into it before the cluster has noted it too; from then on a missing one is an
-//! error that its pods wait with. **Nothing is removed because a list lacks it**: only an order that names the volume removes it,
-//! and a directory that nobody knows stays.
+//! Two rules apply. **A volume is never recreated.** It is built under a temporary name, renamed into place, and noted in the ledger.
+//! No pod writes to it before the cluster has recorded it too. From then on, a missing volume makes its pods wait with an error. **A
+//! volume is removed only by an order that names it**, never because a list omits it, so an unknown directory stays.
 //!
-//! The directory can be a disk of its own. A file in it says that it is there: while a disk that was there once is away, nothing is
-//! made in its place, and what is to be removed goes when it is back.
+//! The directory can be a separate disk, which a marker file identifies. While that disk is not mounted, no volume is created, and
+//! removals wait until the disk is back.
 //!
-//! Nothing is held open here: mounts live in the pods, and that of an image until no pod has it.
+//! This module keeps no files open. Mounts belong to the pods, and an image stays mounted until no pod uses it.
 
 mod image;
 mod inherited;
@@ -43,22 +42,22 @@ use self::quota::Disk;
 pub(crate) use self::request::Request;
 use self::size::Size;
 
-/// The file that says that the disk is there. It is no uid.
+/// The marker file of the volumes' disk. Its name is not a valid uid.
 const DISK: &str = ".disk";
-/// What an unfinished volume's name begins with.
+/// The name prefix of a volume that is being created.
 const NEW: &str = ".new-";
-/// And that of one that is being removed.
+/// The name prefix of a volume that is being removed.
 const GONE: &str = ".gone-";
 /// The part of a volume that pods see.
 const DATA: &str = "data";
-/// Volumes that a node tells of: with more its status would be too large. Those beyond are kept like the others.
+/// The maximum number of volumes in a node's status, which would otherwise be too large. Further volumes are kept but not reported.
 const TOLD_MAX: usize = 1_000;
-/// After this time an order is tried again that could not be carried out.
+/// The pause before a failed removal is retried.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How often it is looked whether a disk is back on which something is to be removed.
+/// The interval for checking whether a disk with pending removals is back.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// Why a volume cannot be had.
+/// The reason why a volume is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error("failed to {action} {}", .path.display())]
@@ -98,30 +97,30 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Volume
 pub struct Volumes {
     directory: PathBuf,
     monitors: PathBuf,
-    /// Uids of those that were removed by an order that stands.
+    /// Uids of the removed volumes whose removal order still exists.
     removed: Mutex<BTreeSet<String>>,
-    /// Uids of those of which the cluster may not know yet that they were made.
+    /// Uids of the volumes whose creation the cluster may not have recorded yet.
     new: Mutex<BTreeSet<String>>,
-    /// Uids of those that are put in place, until that is on the disk. The cluster must not hear of them: after a power cut their pods
-    /// would wait for ever for a volume that nobody may make again.
+    /// Uids of the volumes whose rename is not synced yet. They must not be reported: after a power failure, their pods would wait
+    /// forever for a volume that may not be recreated.
     unsynced: Mutex<BTreeSet<String>>,
-    /// How large they are, by uid.
+    /// The measured sizes, by uid.
     sizes: Mutex<BTreeMap<String, Size>>,
     /// NAMESPACE/NAME of the claims of inherited volumes, by uid.
     inherited: Mutex<BTreeMap<String, String>>,
     disk: Disk,
-    /// Why those are still there that are to be removed, by uid.
+    /// The last error of each pending removal, by uid.
     kept: Mutex<BTreeMap<String, String>>,
-    /// Who makes or removes one has it: two pods of one claim may begin together.
+    /// Serializes creation and removal, because two pods of one claim may start together.
     turn: Mutex<()>,
     news: Notify,
 }
 
 impl Volumes {
-    /// Those of an agent with these settings.
+    /// Opens the volumes' directory of an agent with these settings.
     pub fn new(settings: &Settings) -> Self {
         let directory = settings.volumes_dir();
-        // An agent that was killed may have put one in place or taken one away without that.
+        // A killed agent may have renamed a volume without syncing the directory.
         if directory.exists()
             && let Err(error) = sync(&directory)
         {
@@ -147,7 +146,7 @@ impl Volumes {
         locked(&self.removed)
     }
 
-    /// What the node says of them.
+    /// The volumes for the node's status.
     pub(crate) fn told(&self) -> Vec<NodeVolume> {
         let mut there = names(&self.directory).unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to look for volumes");
@@ -178,12 +177,12 @@ impl Volumes {
         volumes
     }
 
-    /// Returns once there is something new to tell.
+    /// Returns when the result of `told` may have changed.
     pub(crate) async fn news(&self) {
         self.news.notified().await;
     }
 
-    /// Whether the disk is there that the volumes were on. The first look at an empty directory takes it for that.
+    /// Whether the volumes' disk is mounted. The first call marks the directory as that disk.
     fn has_disk(&self, ledger: &Ledger) -> Result<bool, VolumeError> {
         let mark = self.directory.join(DISK);
         if !mark.exists() {
@@ -199,7 +198,7 @@ impl Volumes {
         Ok(true)
     }
 
-    /// Has a volume ready for a pod, and makes one that never was. `claim`: NAMESPACE/NAME.
+    /// Prepares a volume for a pod, and creates it if it has never existed. `claim` is NAMESPACE/NAME.
     pub(crate) fn publish(
         &self,
         ledger: &Ledger,
@@ -229,7 +228,7 @@ impl Volumes {
         let path = self.directory.join(uid);
         let note = ledger.volume(uid)?;
         if !path.join(DATA).is_dir() && !image::is_one(&path) {
-            // Also where something of it is left: it was put in place whole.
+            // A partial directory is also an error, because a volume is renamed into place complete.
             if volume.made || note.is_some() || path.exists() {
                 return Err(VolumeError::Missing { path });
             }
@@ -270,7 +269,7 @@ impl Volumes {
         if volume.image {
             let bytes = volume.size.max(0).unsigned_abs();
             label.held_bytes = Some(bytes);
-            // Its room is given back at once: the next try may be far.
+            // Free the space at once, because the next attempt may be much later.
             image::make(&new, bytes).or_else(|error| remove_whole(&new).and(Err(error)))?;
         } else {
             if subvolume::is_btrfs(&new) && self.disk.keeps_limits(&self.directory) {
@@ -284,7 +283,7 @@ impl Volumes {
         fs::rename(&new, &path).map_err(failed("put in place", &path))
     }
 
-    /// Uids and names of the pods of this node that have a volume.
+    /// Uids and names of this node's pods that use a volume.
     fn users(&self, uid: &str) -> Result<Vec<(String, String)>, VolumeError> {
         let mut users = Vec::new();
         for pod in names(&self.monitors).map_err(failed("look at", &self.monitors))? {
@@ -293,7 +292,7 @@ impl Volumes {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.map_err(failed("read", &path))?,
             };
-            // What can't be read was written by an agent that was killed before anything of the pod ran.
+            // An unreadable file was written by an agent that was killed before the pod ran.
             let seen = Pod::decode(&seen).unwrap_or_default();
             if seen.spec.iter().flat_map(of_pod).any(|volume| volume.uid == uid) {
                 let name = seen
@@ -306,7 +305,7 @@ impl Volumes {
         Ok(users)
     }
 
-    /// A pod that has a volume and is not wanted any more. Two that are both wanted may have it together.
+    /// Returns a terminating pod that still uses a volume. Desired pods may share a volume.
     fn holder(&self, ledger: &Ledger, uid: &str, but: &str) -> Result<Option<String>, VolumeError> {
         for (other, name) in self.users(uid)? {
             if other != but && !ledger.wants(&other)? {
@@ -316,7 +315,7 @@ impl Volumes {
         Ok(None)
     }
 
-    /// Carries out the order to remove a volume. It is gone for everybody at once; its files follow.
+    /// Executes a removal order. The volume is renamed at once, and its files are deleted later.
     fn remove(&self, ledger: &Ledger, uid: &str) -> Result<(), VolumeError> {
         let _turn = locked(&self.turn);
         if !is_uid(uid) {
@@ -326,7 +325,7 @@ impl Volumes {
             return Err(VolumeError::Held { pod });
         }
         if ledger.volume(uid)?.is_some() && !self.has_disk(ledger)? {
-            // The order is kept here: it would be gone before the disk is back.
+            // Store the order, because the controller withdraws it before the disk is back.
             ledger.note_volume(uid, VolumeNote::ToRemove)?;
             tracing::warn!(
                 uid,
@@ -355,9 +354,8 @@ impl Volumes {
         }
     }
 
-    /// Removes what was to go while its disk was away, and the files of volumes that are gone or were never finished, also those that an
-    /// earlier agent left.
-    /// Whether some wait for their disk.
+    /// Executes the removals that waited for the disk, and deletes the files of removed or incomplete volumes, also those of an
+    /// earlier agent. Returns whether removals still wait for the disk.
     fn clear(&self, ledger: &Ledger) -> Result<bool, VolumeError> {
         let late = ledger.volumes_to_remove()?;
         let waits = !late.is_empty() && !self.has_disk(ledger)?;
@@ -368,13 +366,13 @@ impl Volumes {
             }
         }
         let there = names(&self.directory).map_err(failed("look at", &self.directory))?;
-        // Each is tried: one that can't be removed keeps no other's room.
+        // Try every entry, so that one failure does not keep the space of the others.
         let cleared: Vec<_> = there.iter().map(|name| self.clear_one(name)).collect();
         cleared.into_iter().collect::<Result<(), _>>()?;
         Ok(waits)
     }
 
-    /// Removes an entry of the volumes' directory if it is what is left of one.
+    /// Deletes an entry of the volumes' directory if it is a removed or incomplete volume.
     fn clear_one(&self, name: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(name);
         if name.starts_with(NEW) {
@@ -401,7 +399,7 @@ pub(crate) fn of_pod(spec: &PodSpec) -> impl Iterator<Item = &BoundVolume> {
     by_claim(spec).map(|(_, volume)| volume)
 }
 
-/// The same, each with the name of its claim.
+/// The volumes of a pod's claims, each with the claim's name.
 pub(crate) fn by_claim(spec: &PodSpec) -> impl Iterator<Item = (&str, &BoundVolume)> {
     let sources = spec.volumes.iter().filter_map(|volume| volume.source.as_ref());
     sources.filter_map(|source| match source {
@@ -410,7 +408,7 @@ pub(crate) fn by_claim(spec: &PodSpec) -> impl Iterator<Item = (&str, &BoundVolu
     })
 }
 
-/// What pods see of a volume: in the directory of all, or where somebody else has made it.
+/// The directory that pods mount: below `volumes`, or the path of a static PersistentVolume.
 pub(crate) fn data_of(volumes: &Path, volume: &BoundVolume) -> PathBuf {
     match volume.path.as_str() {
         "" if image::is_one(&volumes.join(&volume.uid)) => image::data(&volumes.join(&volume.uid)),
@@ -419,13 +417,13 @@ pub(crate) fn data_of(volumes: &Path, volume: &BoundVolume) -> PathBuf {
     }
 }
 
-/// It becomes a name in a directory.
+/// Validates a uid, which is used as a directory name.
 fn is_uid(text: &str) -> bool {
     let is_of_uid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     !text.is_empty() && text.len() <= 128 && text.bytes().all(is_of_uid)
 }
 
-/// Names in a directory; none where it is not there.
+/// Lists a directory. A missing directory is empty.
 fn names(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -439,13 +437,13 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Whatever the agent's umask is.
+/// Creates a directory with this mode, regardless of the umask.
 fn make_directory(path: &Path, mode: u32) -> Result<(), VolumeError> {
     fs::create_dir_all(path).map_err(failed("create", path))?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed("set the mode of", path))
 }
 
-/// The directory of a volume, of whatever sort that is.
+/// Removes the directory of a volume: a plain directory, a subvolume or an image.
 fn remove_whole(path: &Path) -> Result<(), VolumeError> {
     image::unmount(path)?;
     subvolume::remove(&path.join(DATA)).map_err(failed("remove", path))?;
@@ -457,7 +455,7 @@ fn sync(directory: &Path) -> Result<(), VolumeError> {
     synced.map_err(failed("sync", directory))
 }
 
-/// Removes volumes as ordered and measures the others, until it is dropped.
+/// Executes removal orders and measures the volumes until the task is dropped.
 pub(crate) async fn run(
     node: Arc<Node>,
     services: watch::Receiver<Arc<Services>>,
@@ -469,7 +467,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Nobody waits for it: what Services need is in force without it.
+/// Acknowledges each revision at once, because Services do not depend on removals.
 async fn follow(node: Arc<Node>, mut services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) {
     loop {
         let told = services.borrow_and_update().clone();
@@ -489,13 +487,13 @@ async fn follow(node: Arc<Node>, mut services: watch::Receiver<Arc<Services>>, r
     }
 }
 
-/// When to try again; none where all orders are carried out.
+/// Returns the delay before a retry, or `None` if all orders were executed.
 fn carry_out(node: &Node, orders: &BTreeSet<String>) -> Option<Duration> {
     let volumes = &node.volumes;
-    // The controller has heard of those whose orders are gone.
+    // A withdrawn order means that the controller has recorded the removal.
     volumes.removed().retain(|uid| orders.contains(uid));
     let mut again = None;
-    // What keeps each, so that it is told once and not at each try.
+    // Log each cause once, not at every attempt.
     let mut kept = locked(&volumes.kept);
     kept.retain(|uid, _| orders.contains(uid));
     for uid in orders {

@@ -1,4 +1,4 @@
-//! Which range, address and pair of categories a pod gets. Pure.
+//! Chooses a pod's user id range, address and SELinux categories. Pure.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -9,14 +9,14 @@ use runtime::spec::IdRange;
 
 use super::{LedgerError, Slot};
 
-/// First user id of pods: beyond those of people, of subordinate ids (/etc/subuid begins at 100,000) and of systemd's
-/// dynamic users.
+/// The first user id of pods. It is above the ids of users, subordinate ids (/etc/subuid starts at 100,000) and systemd's dynamic
+/// users.
 const IDS_BEGIN: u32 = 1_000_000_000;
 /// Ids of one pod.
 pub(super) const IDS: u32 = 65_536;
-/// Ledgers of one machine: `ctl dev up` makes at most 100 nodes.
+/// The maximum number of ledgers on one machine. `ctl dev up` creates at most 100 nodes.
 pub(super) const PARTS: u32 = 128;
-/// Ranges of one ledger: twice the pods of a full node, for those that are on their way out.
+/// The id ranges of one ledger: twice the pods of a full node, to allow for terminating pods.
 const RANGES: u32 = 256;
 const _: () = assert!(
     (IDS_BEGIN as u64) + (PARTS as u64) * (RANGES as u64) * (IDS as u64) < u32::MAX as u64,
@@ -27,7 +27,7 @@ const CATEGORIES: u32 = 1024;
 /// Pairs of two different categories.
 const PAIRS: u32 = CATEGORIES * (CATEGORIES - 1) / 2;
 
-/// Which things a pod wants.
+/// The resources that a pod needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Want {
     /// User ids of its own.
@@ -38,7 +38,7 @@ pub struct Want {
     pub categories: bool,
 }
 
-/// What this ledger may hand out.
+/// The resources that this ledger may allocate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pool {
     /// Numbers of ranges.
@@ -59,7 +59,7 @@ impl Pool {
     }
 }
 
-/// What other pods hold.
+/// The resources that other pods hold.
 #[derive(Debug, Default)]
 pub(super) struct Taken {
     starts: BTreeSet<u32>,
@@ -68,7 +68,7 @@ pub(super) struct Taken {
 }
 
 impl Taken {
-    /// Addresses that nobody holds and nobody is to get yet.
+    /// Starts with the addresses that are free but must not be reused yet.
     pub(super) fn resting(addresses: BTreeSet<Ipv4Addr>) -> Self {
         Self {
             addresses,
@@ -93,7 +93,8 @@ impl Taken {
     }
 }
 
-/// `have` with what is missing of `want`. `last` is the number of the address handed out last, and is returned anew.
+/// Returns `have` with the missing resources of `want` added. `last` is the number of the last allocated address; its new value is
+/// returned too.
 pub(super) fn allot(
     have: Slot,
     want: Want,
@@ -110,7 +111,7 @@ pub(super) fn allot(
     }
     if want.address {
         let range = range.ok_or(LedgerError::NoRange)?;
-        // One of another range is of another cluster, which the node has left.
+        // An address outside the range belongs to a cluster that the node has left.
         if !slot.address.is_some_and(|address| range.contains(&address)) {
             let (address, number) = address(range, &taken.addresses, last)?;
             slot.address = Some(address);
@@ -130,7 +131,8 @@ pub(super) fn allot(
     Ok((slot, last))
 }
 
-/// The range that is preferred, if that is free; else the lowest that is, so that copies of layers with shifted owners are found again.
+/// Returns the preferred range if it is free. Otherwise returns the lowest free range, so that cached layers with shifted owners are
+/// reused.
 pub(super) fn ids(taken: &Taken, pool: &Pool, preferred: Option<IdRange>) -> Result<IdRange, LedgerError> {
     let all = pool.ranges.clone().map(|number| IdRange {
         start: IDS_BEGIN + number * IDS,
@@ -143,7 +145,7 @@ pub(super) fn ids(taken: &Taken, pool: &Pool, preferred: Option<IdRange>) -> Res
         })
 }
 
-/// The next free address behind the last one, so that one that was just given back rests: peers may still have it in mind.
+/// Returns the next free address after the last one. This delays the reuse of a freed address, which peers may still have cached.
 fn address(range: Ipv4Net, taken: &BTreeSet<Ipv4Addr>, last: u32) -> Result<(Ipv4Addr, u32), LedgerError> {
     let first = range.network().to_bits();
     // 0 is the network's own, 1 the bridge's, the last one the broadcast address.
@@ -282,7 +284,7 @@ mod tests {
                 let have = held.get(&pod).copied().unwrap_or_default();
                 let mut taken = Taken::default();
                 held.iter().filter(|(other, _)| **other != pod).for_each(|(_, slot)| taken.add(slot));
-                // Another's, or one of no pool, is not given however much it is preferred.
+                // A preferred range is never allocated if another pod holds it or if it is outside the pool.
                 let preferred = held.values().find_map(|slot: &Slot| slot.ids).or(Some(IdRange { start: 1, count: IDS }));
                 match allot(have, want, &taken, &pool, preferred, range, last) {
                     Ok((slot, number)) => {

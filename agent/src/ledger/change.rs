@@ -1,4 +1,4 @@
-//! What a controller has said, on its way into the ledger.
+//! Writes a controller's message to the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ use super::{
 use crate::configs::key_of;
 use crate::objects;
 
-/// A change of what is desired: all of it or nothing is in the ledger afterwards.
+/// A change of the desired state, which is committed atomically.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Change {
-    /// Revision that is complete with it.
+    /// The revision that this change completes.
     pub revision: Option<u64>,
     /// New or changed pods.
     pub pods: Vec<Pod>,
-    /// Uids of pods that are to go.
+    /// Uids of the pods to remove.
     pub removed: Vec<String>,
     /// The subset of `removed` that has finished and has no actor. Their records are removed in the same transaction.
     pub released: BTreeSet<String>,
@@ -29,22 +29,22 @@ pub struct Change {
     pub config_maps: Vec<ConfigMap>,
     /// NAMESPACE/NAME of those that are gone.
     pub removed_config_maps: Vec<String>,
-    /// New or changed Secrets: they do not come into the ledger.
+    /// New or changed Secrets. They are never written to the ledger.
     pub secrets: Vec<Secret>,
     /// NAMESPACE/NAME of those that are gone.
     pub removed_secrets: Vec<String>,
-    /// Of service accounts, the Secrets by which images of their pods are pulled: all of them. Neither do they.
+    /// The complete list of image pull Secrets by ServiceAccount. It is not written to the ledger either.
     pub pullers: Option<BTreeMap<String, Vec<String>>>,
     /// All other nodes.
     pub peers: Option<Vec<Peer>>,
-    /// Of `pods`, those that are to go and that a Service leads to: the revision with which no node does any more.
+    /// For terminating pods that back a Service: the revision from which no node routes to the pod.
     pub leaving: BTreeMap<String, u64>,
-    /// What else the node is told of the cluster.
+    /// Changes of cluster-wide items, such as Services.
     pub objects: objects::Change,
 }
 
 impl Change {
-    /// Whether it brings pods, and nothing else that the ledger keeps but revisions.
+    /// Whether the ledger stores only pods and revisions for this change.
     fn is_of_pods_alone(&self) -> bool {
         let removes = [&self.removed, &self.removed_config_maps, &self.objects.removed];
         !self.pods.is_empty()
@@ -56,8 +56,8 @@ impl Change {
 }
 
 impl Ledger {
-    /// Takes over a change of what is desired. New pods alone reach the disk with the next change, `allot` at the latest: until then they have
-    /// no more than directories, and after a crash a controller tells them again.
+    /// Commits a change. A change that only adds pods is synced with the next write, at the latest by `allot`. Until then those pods
+    /// have only directories, and after a crash a controller sends them again.
     pub fn commit(&self, change: &Change) -> Result<(), LedgerError> {
         let mut transaction = self.database.begin_write()?;
         let mut can_wait = change.is_of_pods_alone();

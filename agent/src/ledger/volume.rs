@@ -1,15 +1,15 @@
-//! What is remembered of volumes: their directories alone could be those of another disk.
+//! Notes about volumes. The directories alone are not enough, because another disk may be mounted in their place.
 
 use redb::{ReadableDatabase, ReadableTable, WriteTransaction};
 
 use super::{Ledger, LedgerError, VOLUMES};
 
-/// What is known of a volume whose directory may be missing.
+/// The state of a volume whose directory may be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeNote {
-    /// It was made here: it is not made again.
+    /// It was created on this node and must never be recreated.
     Made,
-    /// It was to be removed while its disk was away, and is once that is back.
+    /// Its deletion was ordered while its disk was not mounted, and runs when the disk is back.
     ToRemove,
     /// It was created before the node joined its present cluster, and no pod of this cluster has used it.
     Inherited,
@@ -26,7 +26,7 @@ impl VolumeNote {
 }
 
 impl Ledger {
-    /// Remembers this of a volume, in the place of what was known.
+    /// Replaces the note of a volume.
     pub fn note_volume(&self, uid: &str, note: VolumeNote) -> Result<(), LedgerError> {
         if self.volume(uid)? == Some(note) {
             return Ok(()); // nothing to sync
@@ -36,10 +36,10 @@ impl Ledger {
         Ok(transaction.commit()?)
     }
 
-    /// What is known of a volume.
+    /// Returns the note of a volume.
     pub fn volume(&self, uid: &str) -> Result<Option<VolumeNote>, LedgerError> {
         let bytes = self.read(VOLUMES, uid)?;
-        // What is damaged says at least that there was one.
+        // A damaged note still proves that the volume existed.
         Ok(bytes.map(|bytes| {
             let mut notes = [VolumeNote::ToRemove, VolumeNote::Inherited].into_iter();
             notes
@@ -48,7 +48,7 @@ impl Ledger {
         }))
     }
 
-    /// Its data were removed as ordered.
+    /// Removes the note of a volume whose data was deleted.
     pub fn forget_volume(&self, uid: &str) -> Result<(), LedgerError> {
         if self.volume(uid)?.is_none() {
             return Ok(()); // nothing to sync

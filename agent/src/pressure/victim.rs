@@ -1,4 +1,4 @@
-//! Which pod is evicted next (Kubernetes, "Node-pressure Eviction", Pod selection for kubelet eviction). Pure.
+//! Chooses the next pod to evict (Kubernetes, "Node-pressure Eviction", Pod selection for kubelet eviction). Pure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,18 +8,18 @@ use model::quantity::Amount;
 
 use super::thresholds::{Signal, Supply, Threshold};
 
-/// Less of the disk than this a pod has by being there. Deviation: a kubelet ends pods whose end frees nothing, and so all of them
-/// where claims or others' files fill the disk.
+/// Even an idle pod uses up to this much disk space, so its eviction is pointless. The kubelet differs: it evicts such pods too, and
+/// therefore all pods if claims or other files fill the disk.
 const BYTES_MIN: u64 = 1 << 20;
-/// The same of inodes.
+/// The same limit for inodes.
 const INODES_MIN: u64 = 256;
 
-/// A pod that runs.
+/// A running pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub(super) uid: String,
     pub(super) priority: i32,
-    /// Of what the node is short of.
+    /// Its usage of the resource under pressure.
     pub(super) uses: u64,
     pub(super) requests: u64,
 }

@@ -1,4 +1,4 @@
-//! `volume.json` beside the data: whose they are, for whoever has the disk and no cluster; and how large the kernel lets them be.
+//! `volume.json` beside the data. It names the claim, for a user who has the disk but no cluster, and stores the volume's size.
 
 use std::fs;
 use std::path::Path;
@@ -13,9 +13,9 @@ const NAME: &str = "volume.json";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Label {
-    /// NAMESPACE/NAME of the claim that it was made for.
+    /// NAMESPACE/NAME of the claim that the volume was created for.
     pub(super) claim: String,
-    /// The size that an image or a subvolume was given last. The kernel tells that of a project itself.
+    /// The last size that was set for an image or a subvolume. The kernel itself reports the size of a project quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) held_bytes: Option<u64>,
     /// The size that the claim requested when a pod last used the volume.
@@ -24,7 +24,7 @@ pub(super) struct Label {
 }
 
 impl Label {
-    /// Of the volume in a directory. Without one that can be read its size is given once more, which does no harm.
+    /// Reads the label of a volume. If it is unreadable, the size is set again, which is harmless.
     pub(super) fn of(volume: &Path) -> Self {
         let text = fs::read(volume.join(NAME)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()

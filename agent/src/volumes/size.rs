@@ -13,23 +13,23 @@ use super::{DATA, VolumeError, Volumes, failed, image, is_uid, locked, names, qu
 use crate::node::Node;
 use crate::pod::bytes_in;
 
-/// How often they are looked through.
+/// The interval between two measurements.
 const MEASURE: Duration = Duration::from_secs(60);
-/// A look that takes long comes less often: the disk is there for the pods.
+/// The pause is at least this multiple of a measurement's duration, to leave the disk to the pods.
 const SHARE: u32 = 50;
-/// Bits of a size that are told: a database that writes all the time is no news each time.
+/// The significant bits of a reported size. Rounding keeps a busy database from changing the node's status at every measurement.
 const BITS: u32 = 5;
 
 /// How large a volume is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Size {
-    /// What its files take, to some percent.
+    /// The disk usage of its files, accurate to a few percent.
     pub(super) bytes: i64,
-    /// The kernel refuses more than was asked for.
+    /// The kernel enforces the requested size.
     pub(super) is_held: bool,
 }
 
-/// Measures them again and again, until it is dropped.
+/// Measures the volumes periodically until the task is dropped.
 pub(super) async fn measure(node: Arc<Node>) {
     loop {
         let began = Instant::now();
@@ -79,7 +79,7 @@ impl Volumes {
         }
     }
 
-    /// Unmounts an image that no pod has.
+    /// Unmounts an image that no pod uses.
     fn put_away(&self, uid: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(uid);
         if !image::is_one(&path) {
@@ -92,7 +92,7 @@ impl Volumes {
         }
     }
 
-    /// None where it has more files than are looked at.
+    /// Returns `None` if the volume has too many files to count.
     fn size(&self, uid: &str) -> io::Result<Option<Size>> {
         let (path, size) = (self.directory.join(uid), |bytes, is_held| Size { bytes, is_held });
         if image::is_one(&path) {
@@ -110,8 +110,8 @@ impl Volumes {
         Ok(bytes_in(&data)?.map(|bytes| size(coarse(bytes), is_held)))
     }
 
-    /// Has the kernel keep a volume that is published to its size, where it can. One that can't be given its size stays as it is, and
-    /// its pods go on.
+    /// Enforces a published volume's size where the kernel can, and stores its request. After a failure the volume keeps its previous
+    /// size, and its pods keep running.
     pub(crate) fn hold(&self, volume: &BoundVolume) -> Result<(), VolumeError> {
         let bytes = request::requested_bytes(volume);
         let Some(bytes) = bytes.filter(|_| volume.path.is_empty()) else {
@@ -134,7 +134,7 @@ impl Volumes {
         }
     }
 
-    /// Whether the kernel keeps it to that.
+    /// Returns whether the kernel enforces the size.
     fn give_size(&self, uid: &str, bytes: u64) -> Result<bool, VolumeError> {
         let path = self.directory.join(uid);
         let (data, is_image) = (path.join(DATA), image::is_one(&path));
@@ -152,7 +152,7 @@ impl Volumes {
         match is_image {
             true if has_it => {}
             true => image::grow(&path, bytes)?,
-            // Each time: limits go when quotas are switched off.
+            // Set the limit every time, because disabling quotas discards it.
             false => subvolume::hold(&data, bytes).map_err(failed("set the quota of", &data))?,
         }
         if !has_it {
@@ -163,7 +163,7 @@ impl Volumes {
     }
 }
 
-/// The first bits of a size.
+/// Rounds a size down to its `BITS` most significant bits.
 fn coarse(bytes: u64) -> i64 {
     let dropped = (u64::BITS - bytes.leading_zeros()).saturating_sub(BITS);
     i64::try_from(bytes >> dropped << dropped).unwrap_or(i64::MAX)
