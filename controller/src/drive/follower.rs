@@ -1,4 +1,4 @@
-//! The leader's board, which follows what this member applies.
+//! Keeps the leader's board in step with the changes that this member applies.
 
 use state::{Board, State};
 use tokio::sync::broadcast::error::RecvError;
@@ -7,15 +7,15 @@ use tokio::sync::{broadcast, watch};
 use crate::clock;
 use crate::raft::{Applied, Changed, Node};
 
-/// So long nothing may be due when everything is looked at, in milliseconds: what waits for its time was not overlooked.
+/// The full reconcile runs only if nothing is due within this many milliseconds, so that it cannot mistake a timer for a missed change.
 const QUIET_MS: i64 = 15_000;
 
-/// A board with what keeps it up to date.
+/// A board and its subscriptions.
 pub(super) struct Follower {
     pub(super) board: Board,
-    /// Changes were missed, or another state took the place of the whole: the board is made anew.
+    /// Changes were missed or the state was replaced, so the board must be rebuilt.
     is_outdated: bool,
-    /// When it decided last, by the wall clock.
+    /// The time of the last turn.
     pub(super) decided_ms: i64,
     terminated_pod_gc_threshold: usize,
     #[cfg(test)]
@@ -25,7 +25,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Its board is made when the state is asked for.
+    /// The first call of [`Follower::state`] builds the board.
     pub(super) fn new(node: &Node, terminated_pod_gc_threshold: usize) -> Self {
         Self {
             board: Board::default(),
@@ -34,19 +34,18 @@ impl Follower {
             terminated_pod_gc_threshold,
             #[cfg(test)]
             retry_check: super::retry_check::RetryCheck::default(),
-            // First, so that nothing comes between them and the state.
+            // Subscribe before reading the state, so that no change is missed.
             changes: node.changes(),
             applied: node.applied(),
         }
     }
 
-    /// Makes the board anew when the state is asked for next.
+    /// Rebuilds the board at the next call of [`Follower::state`].
     pub(super) fn start_over(&mut self) {
         self.is_outdated = true;
     }
 
-    /// When the board has something to decide, as [`Board::due`] says it. At once where the clock was set back: what it waits for
-    /// was worked out by a time that was wrong.
+    /// Like [`Board::due`], but immediate after the clock was set back, because the board's timers are then wrong.
     pub(super) fn due(&self) -> Option<i64> {
         if self.is_outdated || clock::now_ms() < self.decided_ms {
             Some(i64::MIN)
@@ -55,7 +54,7 @@ impl Follower {
         }
     }
 
-    /// Takes in what is applied next. Whether more can come.
+    /// Waits for the next changes and follows them. Returns false if Raft has stopped.
     pub(super) async fn follow(&mut self) -> bool {
         match self.changes.recv().await {
             Ok(Changed::By(set)) => {
@@ -69,7 +68,7 @@ impl Follower {
         true
     }
 
-    /// The state that the board has followed up to: the newest. None when consensus has ended.
+    /// Returns the newest state once the board has caught up with it; `None` if Raft has stopped.
     pub(super) async fn state(&mut self) -> Option<State> {
         loop {
             let state = self.applied.borrow().state.clone();
@@ -83,7 +82,7 @@ impl Follower {
                     }
                 }
             }
-            // Readers see a state before they are told what has changed.
+            // A state is published before its changes.
             while !self.is_outdated && self.board.revision() < state.revision() {
                 if !self.follow().await {
                     return None;
@@ -101,14 +100,14 @@ impl Follower {
         self.due().is_none_or(|due| due > until)
     }
 
-    /// Looks at everything though nothing is due. There should be nothing to do; if there is, somebody forgot to say whom a change
-    /// concerns, and the board is made anew. False when consensus has ended.
+    /// Runs a full reconcile, which should produce no step. A step means that a trigger is missing, and the board is rebuilt.
+    /// Returns false if Raft has stopped.
     pub(super) async fn check(&mut self) -> bool {
         let Some(state) = self.state().await else {
             return false;
         };
         if !self.is_quiet() {
-            return true; // something has come meanwhile
+            return true; // a change has arrived meanwhile
         }
         let (world, now) = (self.board.world(), clock::now_ms());
         let threshold = self.terminated_pod_gc_threshold;

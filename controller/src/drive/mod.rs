@@ -1,8 +1,7 @@
-//! The leader's loop: what follows from the state is proposed until nothing follows.
+//! The leader's loop: it proposes the steps of the reconcilers and the scheduler.
 //!
-//! It runs on the member that leads and stops with its leadership. A [`state::Board`] follows what is applied and says what
-//! is due; the loop proposes that, waits until it is applied, and rests while nothing is due. Each turn looks at a state in which
-//! the proposals of the turn before are applied.
+//! It runs on the leader and stops with the leadership. A [`state::Board`] follows the applied changes and computes the steps. The loop
+//! proposes them, waits until they are applied, and sleeps while nothing is due. Each turn sees the results of the previous turn.
 
 mod follower;
 #[cfg(test)]
@@ -26,26 +25,26 @@ use crate::raft::{Node, ProposeError};
 use crate::security::new_uuid;
 use crate::session::node_key;
 
-/// Some steps wait for a time, and clocks may be set: they are looked at this often.
+/// Longest sleep while a step waits for a time, because the clock may be set meanwhile.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Where nothing came of what was due, the next look waits at least this long.
+/// Shortest pause after a turn without steps.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Commands of one turn under way at a time: they share the disks' syncs, and enter the log in their order.
+/// Commands in flight. They share disk syncs and enter the log in order.
 const PROPOSALS_MAX: usize = 32;
-/// After a command of which nothing is known.
+/// Pause after a command with an unknown outcome.
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
-/// How often members are asked what they can apply while some know less than this one.
+/// How often the members' schema levels are queried while the cluster's level is below this member's.
 const LEVEL_INTERVAL: Duration = Duration::from_secs(5);
-/// How old the times of lost nodes may be, by which pods are replaced.
+/// Maximum age of the lease data that pods of lost nodes are replaced by.
 const LOST_AGE_MAX: Duration = Duration::from_millis(100);
-/// How often all that there is is looked at, in case something was overlooked.
+/// Interval of the full reconcile that detects missed changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 600 });
 
-/// The loop with what it needs.
+/// The leader's loop and its dependencies.
 pub(crate) struct Drive {
     pub(crate) node: Node,
     pub(crate) leases: Leases,
-    /// What all nodes have reached.
+    /// The revision that all nodes have reached.
     pub(crate) settled: watch::Receiver<u64>,
     pub(crate) events: Events,
     pub(crate) figures: Figures,
@@ -53,38 +52,38 @@ pub(crate) struct Drive {
     pub(crate) terminated_pod_gc_threshold: usize,
 }
 
-/// What the loop has from one turn to the next.
+/// The state that the loop keeps between turns.
 struct Turn {
     term: u64,
     follower: Follower,
     heard: Option<Heard>,
 }
 
-/// How a turn went.
+/// The outcome of a turn.
 enum Went {
-    /// Something was proposed: more may follow.
+    /// Steps were proposed; more may follow.
     On,
-    /// Nothing came of what was due.
+    /// The due objects needed no step.
     Nowhere,
     /// Nothing was due.
     Resting,
-    /// Consensus has.
+    /// Raft has stopped.
     Ended,
 }
 
-/// What the loop knows of leases.
+/// A snapshot of the node leases.
 struct Heard {
     at: Instant,
-    /// When the next one ends, unless it is renewed.
+    /// When the next lease expires, unless it is renewed.
     end: Option<Instant>,
-    /// Nodes that are lost; those that were deleted are not counted.
+    /// Lost nodes, excluding deleted ones.
     lost: usize,
-    /// Some lease has ended, of whichever node.
+    /// Some lease has expired, possibly of a deleted node.
     misses: bool,
 }
 
 impl Heard {
-    /// Whether it still is what leases say.
+    /// Whether the snapshot is still current.
     fn holds(&self) -> bool {
         let is_ended = self.end.is_some_and(|end| end <= Instant::now());
         !is_ended && (!self.misses || self.at.elapsed() < LOST_AGE_MAX)
@@ -92,7 +91,7 @@ impl Heard {
 }
 
 impl Drive {
-    /// Runs while this member leads, again and again, until consensus ends.
+    /// Runs the loop in every term that this member leads, until Raft stops.
     pub(crate) async fn run(self) {
         let mut leadership = self.node.leadership();
         loop {
@@ -116,7 +115,7 @@ impl Drive {
     }
 
     async fn lead(&self, term: u64) {
-        // A new leader first has to have applied all that was committed before it.
+        // A new leader must first apply all entries of earlier terms.
         while let Err(cause) = self.node.read().await {
             tracing::info!(%cause, "the new leader waits for most of the members");
             tokio::time::sleep(FAILED_PAUSE).await;
@@ -133,7 +132,7 @@ impl Drive {
                 levels_asked = Some(Instant::now());
                 self.raise_level().await;
                 if turn.follower.board.level() != Some(self.node.stale().level()) {
-                    turn.follower.start_over(); // other steps follow in another level
+                    turn.follower.start_over(); // the steps depend on the schema level
                 }
             }
             let pause = match self.turn(&mut turn).await {
@@ -168,7 +167,7 @@ impl Drive {
         }
     }
 
-    /// Proposes what follows now, and waits until it is applied.
+    /// Proposes the due steps and waits until they are applied.
     async fn turn(&self, turn: &mut Turn) -> Went {
         let is_due = turn.follower.due().is_some_and(|due| due <= clock::now_ms());
         let is_heard = self.leases.changed().now_or_never().is_none()
@@ -180,7 +179,7 @@ impl Drive {
         let Some(state) = turn.follower.state().await else {
             return Went::Ended;
         };
-        // The board may be another one now, which was told nothing yet.
+        // The board may have been rebuilt, and then has no leases yet.
         if !is_heard || turn.follower.board.asks_for_leases() {
             turn.heard = Some(self.hear(&mut turn.follower, &state));
         }
@@ -196,7 +195,7 @@ impl Drive {
         if batches.is_empty() {
             return Went::Nowhere;
         }
-        // Whose state has what a later leader committed does not decide by its own leases any more.
+        // A deposed leader may already have its successor's entries, and must not act on its own stale leases.
         if misses && !self.node.leads_in(turn.term).await {
             for batch in &batches {
                 turn.follower.board.refused(batch, clock::now_ms());
@@ -230,7 +229,7 @@ impl Drive {
         heard
     }
 
-    /// Lets the cluster write what every member can apply: after the last one was upgraded.
+    /// Raises the cluster's schema level once every member supports a higher one.
     async fn raise_level(&self) {
         let used = self.node.stale().level();
         if used >= self.node.schema_level() {
@@ -256,7 +255,7 @@ impl Drive {
         }
     }
 
-    /// Proposes in order; each answer comes once its command is applied here. False when nothing is known of one.
+    /// Proposes the batches in order and waits until each is applied here. Returns false if an outcome is unknown.
     async fn propose(&self, term: u64, follower: &mut Follower, batches: Vec<Batch>) -> bool {
         let mut is_known = true;
         let proposals = batches.into_iter().map(|batch| async move {
@@ -299,8 +298,8 @@ impl Drive {
         is_known
     }
 
-    /// After a proposal of which nothing is known: returns true when nothing of before can still be applied, since what
-    /// follows it in the log was. False when consensus has ended.
+    /// Commits an empty command after a proposal with an unknown outcome, so that the proposal cannot be applied later.
+    /// Returns false if Raft has stopped.
     async fn barrier(&self) -> bool {
         loop {
             tokio::time::sleep(FAILED_PAUSE).await;
@@ -322,7 +321,7 @@ impl Drive {
     }
 }
 
-/// Decides off the async threads: of a large cluster that is new to this leader it takes a while. None when that failed.
+/// Computes the next batches on a blocking thread, because the first turn in a large cluster is slow. Returns `None` on failure.
 async fn decide(follower: &mut Follower, state: State) -> Option<Vec<Batch>> {
     let mut board = std::mem::take(&mut follower.board);
     let work = move || {

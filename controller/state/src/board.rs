@@ -1,17 +1,17 @@
-//! What the leader keeps beside the state, so that deciding costs what has changed and not what there is: the sums of pods by
-//! class, the room of each node, and which objects are to be looked at when. Pure, made of the state alone, and in no snapshot.
+//! The leader's cache and work queue: pod counts by class, the capacity of each node, and when to reconcile each object. With it a
+//! reconcile costs in proportion to the change. It is pure, derived only from the state, and not part of snapshots.
 //!
 //! ```text
-//! Board::of(state)          a new leader: everything is due
-//! follow(change)            moves sums, notes whom it may concern
-//! hear(world)               likewise, of leases
-//! next(state, now)          what the loops say of the objects that are due, and where pods go; in turn
-//! refused(batch, now)       its objects are retried with backoff, each in commands of its own
-//! due()                     when to ask next
+//! Board::of(state)          a new leader: every object is due
+//! follow(change)            updates the counts and queues the affected objects
+//! hear(world)               the same for node leases
+//! next(state, now)          reconciles the due objects or schedules pods, alternately
+//! refused(batch, now)       retries the batch's objects with backoff, each in commands of its own
+//! due()                     the time of the next call
 //! ```
 //!
-//! What always holds (`tests/state/board.rs`): a board that followed is the one that would be made anew, and where nothing is due
-//! a look at everything says nothing. So who missed a change makes the board anew, and nobody repairs one.
+//! Invariant (`tests/state/board.rs`): an incrementally updated board equals a new one, and if nothing is due, a full reconcile
+//! produces no step. A caller that has missed a change therefore rebuilds the board.
 
 mod batch;
 mod births;
@@ -46,21 +46,20 @@ use crate::place::preempt::Loads;
 use crate::record::Record;
 use crate::store::State;
 
-/// Who said something of an object that long ago waits until then where only counts have changed: of hundreds of pods that become
-/// ready, one status says it.
+/// After a write for an object, changes that only affect its counts wait this long, so one status update covers hundreds of pods.
 const GATHER_MS: i64 = 100;
 
-/// What the leader knows beside the state.
+/// The leader's knowledge outside the replicated state.
 #[derive(Clone, Debug, Default)]
 pub struct World {
-    /// Leases by node. Of a node that is not in here nothing is known yet, and nothing is decided.
+    /// Leases by node. No decision is made about a node that is missing here.
     pub leases: BTreeMap<String, Lease>,
-    /// The revision that all nodes with a lease have reached: what they are told of Services up to there is in force.
+    /// The revision up to which every node with a lease has programmed its Services.
     pub settled: u64,
 }
 
 impl World {
-    /// Names of the nodes that it is to speak of: those that there are, and those that were deleted and have pods left.
+    /// Returns the nodes that need a lease entry: existing nodes, and deleted nodes that still have pods.
     pub fn nodes(state: &State) -> impl Iterator<Item = &str> {
         let there = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
         let deleted = state.by_node.keys().map(SmolStr::as_str);
@@ -71,9 +70,9 @@ impl World {
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub struct Board {
-    /// Of the last change that it followed.
+    /// The revision of the last change that was followed.
     revision: u64,
-    /// The level of the state, and whether it has settings, when everything was due last.
+    /// The schema level, and whether the cluster had settings, at the last full reconcile.
     basis: Option<(u32, bool)>,
     now: i64,
     queue: Queue,
@@ -82,30 +81,30 @@ pub struct Board {
     leases: BTreeMap<String, Lease>,
     is_any_lost: bool,
     settled: u64,
-    /// What waits for nodes to reach a revision.
+    /// Objects that wait for all nodes to reach a revision.
     unsettled: BTreeSet<(u64, ObjectKey)>,
-    /// What has fewer pods than it is to have, for want of room in a quota.
+    /// Workloads that lack pods because a quota is exhausted.
     short: BTreeSet<ObjectKey>,
     replacement: Replacement,
     news: News,
     places: Places,
-    /// Pods that wait for room that others give up for them.
+    /// Pods that wait for their preemption victims to exit.
     nominated: BTreeSet<ObjectKey>,
-    /// What pods ask of nodes by their importance, as long as some may have to end for others.
+    /// Requests per node and priority; cached only while preemption may be needed.
     loads: Option<Loads>,
     /// Objects whose reconciler's steps were rejected.
     refused: Retries,
     /// Pods whose scheduling steps were rejected. The oldest waiting pod represents its class, unless each pod has its own claims.
     unscheduled: Retries,
     finished: FinishedPods,
-    /// When something was said of an object, as long as that matters.
+    /// When each object last had a step, within `GATHER_MS`.
     lately: HashMap<ObjectKey, i64, Fixed>,
-    /// Pods that wait for a node have the next turn.
+    /// The scheduler has the next turn.
     is_placing_next: bool,
 }
 
 impl Board {
-    /// Of a state, with everything due.
+    /// Builds the board for a state, with every object due.
     pub fn of(state: &State) -> Board {
         let mut board = Board {
             revision: state.revision(),
@@ -131,22 +130,22 @@ impl Board {
         self.news.is_pod_gc_due = true;
     }
 
-    /// Of the last change that is in here.
+    /// Returns the revision of the last change that was followed.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The schema level that it decides for; `None` before it decides first.
+    /// Returns the schema level of its decisions; `None` before the first decision.
     pub fn level(&self) -> Option<u32> {
         self.basis.map(|(level, _)| level)
     }
 
-    /// Whether nodes came or went since somebody last said which of them are heard.
+    /// Whether nodes were added or deleted since the last call of [`Board::hear`].
     pub fn asks_for_leases(&self) -> bool {
         self.news.is_node_new
     }
 
-    /// What it was told of leases last.
+    /// Returns the leases that it last received.
     pub fn world(&self) -> World {
         World {
             leases: self.leases.clone(),
@@ -167,7 +166,7 @@ impl Board {
         }
     }
 
-    /// Which nodes are heard, from now on.
+    /// Updates the node leases.
     pub fn hear(&mut self, world: World) {
         self.settle(world.settled);
         let is_live = |lease: Option<&Lease>| lease.map(|lease| *lease == Lease::Live);
@@ -185,8 +184,7 @@ impl Board {
         self.news.is_verdict_due |= self.is_any_lost || self.replacement != Replacement::Goes;
     }
 
-    /// When there is something to decide next, in milliseconds since 1970; long ago: at once. `None`: nothing is due until
-    /// something changes.
+    /// Returns the time of the next work in milliseconds since 1970; a past time means now. `None`: idle until the next change.
     pub fn due(&self) -> Option<i64> {
         if self.basis.is_none() || !self.news.is_empty() {
             return Some(i64::MIN);
@@ -195,8 +193,8 @@ impl Board {
         times.into_iter().flatten().min()
     }
 
-    /// What follows, in the order in which it is to be proposed: from what the loops say, or where pods go, in turn, since each
-    /// counts on what the other said. The state has the revision of this board. Where this says nothing, nothing is due.
+    /// Returns the batches to propose, in order. Reconcilers and the scheduler alternate, because each depends on the other's results.
+    /// `state` must have this board's revision. An empty result means that nothing is due.
     pub fn next(&mut self, state: &State, now: i64) -> Vec<Batch> {
         for _ in 0..2 {
             let is_placing = self.is_placing_next;
@@ -209,11 +207,11 @@ impl Board {
                 return batches;
             }
         }
-        self.is_placing_next = false; // a node is called ready before pods are told that it isn't
+        self.is_placing_next = false; // a node becomes Ready before pods report that it is not
         Vec::new()
     }
 
-    /// What the loops say of the objects that are due. New pods may have their nodes (`births`).
+    /// Reconciles the due objects. New pods may be scheduled in the same step (`births`).
     pub fn plan(&mut self, state: &State, now: i64) -> Vec<Batch> {
         self.take_in(state, now);
         let due = self.take_due(now);
@@ -230,7 +228,7 @@ impl Board {
             replacement: &self.replacement,
             now,
         };
-        // What the steps of this turn change: who looks at it, or changes it too, has to wait for that.
+        // Objects that this turn's steps change. Other reconciles of these objects wait until the steps are applied.
         let mut changed: HashSet<ObjectKey, Fixed> = HashSet::default();
         let (mut again, mut unsettled, mut short) = (Vec::new(), Vec::new(), Vec::new());
         let mut postponed = BTreeSet::new();
@@ -320,7 +318,7 @@ impl Board {
         due
     }
 
-    /// What differs from a board of this state made anew; `None`: nothing does.
+    /// Returns the part that differs from a new board for this state, if any.
     pub fn differs(&self, state: &State) -> Option<&'static str> {
         let [one, other] = [self.clone(), Board::of(state)].map(|mut board| {
             board.take_in(state, self.now);
@@ -342,10 +340,10 @@ impl Board {
         same.iter().find(|(_, same)| !same).map(|(part, _)| *part)
     }
 
-    /// Turns what was told since into objects that are due.
+    /// Turns the recorded changes into due objects.
     fn take_in(&mut self, state: &State, now: i64) {
         if now < self.now {
-            // The clock was set back: nobody waits for a time that was to come before.
+            // The clock was set back, so the stored times may be far in the future.
             self.queue.hasten(now);
             self.places.hasten(now);
             self.refused.hasten(now);
@@ -365,7 +363,7 @@ impl Board {
         self.take_news(state);
     }
 
-    /// Every object is due that anything could follow from.
+    /// Queues every object that a reconciler handles.
     fn everything(&mut self, state: &State) {
         let watched = Kind::ALL.into_iter().filter(|kind| loops::is_watched(*kind));
         let watched = watched.flat_map(|kind| state.entries(kind, None, None));
@@ -379,7 +377,7 @@ impl Board {
         self.places.add(self.classes.waiting());
     }
 
-    /// Due now, or a little later if something was said of it a moment ago and this only adds to it.
+    /// Queues an object. Unless `at_once` is set, a recently written object waits for further changes.
     fn soon(&mut self, key: ObjectKey, at_once: bool) {
         let said = self.lately.get(&key).filter(|_| !at_once);
         let due = said.map_or(self.now, |said| said.saturating_add(GATHER_MS));

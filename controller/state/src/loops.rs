@@ -1,13 +1,13 @@
-//! What follows for one object: each loop is a pure function of it, which returns steps, the events that tell of them, and
-//! when to look again. Level-triggered: a look assumes nothing of the one before, so it is always safe to look again, and
-//! an object that is as it should be comes to nothing.
+//! The reconcilers. Each is a pure function that returns the steps for one object, their events, and the time of the next reconcile.
+//! They are level-triggered: a reconcile assumes nothing about the previous one, so repeating it is safe, and an object in its desired
+//! state produces no step.
 //!
-//! **To add a loop**, as for DaemonSets:
-//! 1. `loops/daemon_set.rs` with `pub(super) fn look(view: &View, key: &ObjectKey) -> Look`. The object may be gone.
-//! 2. Its line in [`LOOPS`]. From then on it is called when the object changes, or one that it owns, or what counts of its pods.
-//! 3. Pods are judged by [`View::classes`], whose sums cost the same for ten as for ten thousand.
-//! 4. What only time brings is said by [`Look::again`]; what else wakes it, a line in `board/news.rs`.
-//! 5. `tests/state/board.rs` compares it with a look at everything: let its random steps (`board/incident.rs`) make some.
+//! **To add a reconciler**, with DaemonSets as the example:
+//! 1. Write `loops/daemon_set.rs` with `pub(super) fn look(view: &View, key: &ObjectKey) -> Look`. The object may be deleted.
+//! 2. Add it to [`LOOPS`]. It then runs when the object, one of its dependents or the counts of its pods change.
+//! 3. Count pods with [`View::classes`], whose cost does not depend on the number of pods.
+//! 4. Set [`Look::again`] for timers, and add other triggers to `board/news.rs`.
+//! 5. `tests/state/board.rs` compares the result with a full reconcile: add the kind to its random steps (`board/incident.rs`).
 
 mod budget;
 mod cron_job;
@@ -54,19 +54,19 @@ use crate::place::Fleet;
 use crate::record::Template;
 use crate::store::State;
 
-/// Operations of one command: a log entry stays small, and one conflict undoes little.
+/// Operations per command: log entries stay small, and a conflict rejects little work.
 pub(crate) const BATCH_MAX: usize = 500;
-/// Operations of one look: what is left is done in the next, so that others have their turn.
+/// Operations per reconcile. The rest waits for the next one, so that other objects are not starved.
 pub(crate) const OPERATIONS_MAX: usize = 4 * BATCH_MAX;
 
-/// One loop.
+/// One reconciler.
 pub(crate) struct Loop {
-    /// Whose objects it looks at.
+    /// The kinds that it reconciles; empty: all kinds.
     kinds: &'static [Kind],
     pub(crate) look: fn(&View, &ObjectKey) -> Look,
 }
 
-/// All of them, in the order in which their steps are proposed.
+/// All reconcilers, in the order in which their steps are proposed.
 pub(crate) const LOOPS: &[Loop] = &[
     Loop {
         kinds: &[
@@ -151,13 +151,12 @@ impl Loop {
     }
 }
 
-/// Whether any change of an object of this kind may be followed by something; of others only that it comes, goes, is to go or
-/// has other owners.
+/// Whether every change of this kind triggers a reconcile. For other kinds only creation, deletion and changes of owners do.
 pub(crate) fn is_watched(kind: Kind) -> bool {
     LOOPS.iter().any(|one| one.kinds.contains(&kind))
 }
 
-/// What a loop sees.
+/// The input of a reconciler.
 pub(crate) struct View<'a> {
     pub(crate) state: &'a State,
     /// Sums of the pods.
@@ -169,9 +168,9 @@ pub(crate) struct View<'a> {
     pub(crate) refused: &'a Retries,
     /// Finished pods above the cluster's threshold.
     pub(crate) surplus_pods: &'a BTreeSet<ObjectKey>,
-    /// What all nodes have reached.
+    /// The revision that all nodes have reached.
     pub(crate) settled: u64,
-    /// The verdict over all lost nodes.
+    /// Whether the pods of lost nodes are replaced.
     pub(crate) replacement: &'a Replacement,
     /// Milliseconds since 1970.
     pub(crate) now: i64,
@@ -183,7 +182,7 @@ impl<'a> View<'a> {
         self.classes.of(uid)
     }
 
-    /// Whether nothing new is to come into a namespace.
+    /// Whether a namespace is missing or terminating.
     fn is_leaving(&self, namespace: &str) -> bool {
         self.state.namespace(namespace).is_none_or(|namespace| {
             let meta = namespace.metadata.as_ref();
@@ -192,44 +191,44 @@ impl<'a> View<'a> {
     }
 }
 
-/// Whether a node's agent is heard.
+/// Whether a node's agent sends heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lease {
     /// Heartbeats arrive in time.
     Live,
-    /// None came for the length of a lease.
+    /// No heartbeat arrived for the length of a lease.
     Lost {
         /// When the lease ended, in milliseconds since 1970.
         since: i64,
-        /// How long ago that is by a clock that is never set, in milliseconds.
+        /// Milliseconds since then, by the monotonic clock.
         past_ms: i64,
     },
 }
 
-/// What a look comes to.
+/// The result of a reconcile.
 #[derive(Debug, Default)]
 pub(crate) struct Look {
     pub(crate) steps: Vec<Step>,
-    /// When the next is due though nothing changes.
+    /// When to reconcile again even without a change.
     pub(crate) again: Option<i64>,
-    /// Or once all nodes have reached this revision.
+    /// Reconcile again once all nodes have reached this revision.
     pub(crate) settles: Option<u64>,
-    /// It has fewer pods than it is to have, for want of room in a quota: it is looked at again when there is some.
+    /// A quota blocks some pods; reconcile again when the quota changes.
     pub(crate) is_short: bool,
     /// A `FailedCreate` event. It is sent with the next status update, so a blocked workload does not repeat it at every reconcile.
     failed_create: Option<Notice>,
-    /// Objects that the steps change beside its own: nobody looks at those before the steps are applied.
+    /// Other objects that the steps change. They are not reconciled until the steps are applied.
     pub(crate) changed: Vec<ObjectKey>,
 }
 
-/// Operations that are carried out together or not at all.
+/// Operations that are applied atomically.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
     pub(crate) preconditions: Vec<Precondition>,
     pub(crate) operations: Vec<Op>,
-    /// What people are told of it.
+    /// The events to record once it is applied.
     pub(crate) events: Vec<Notice>,
-    /// Members below this schema level would do something else; 0 for what all know.
+    /// The schema level that applying it needs; 0: any level.
     pub(crate) level: u32,
 }
 
@@ -246,24 +245,24 @@ impl Look {
         });
     }
 
-    /// An operation that holds by itself: it goes with those of others.
+    /// Adds an operation without preconditions, which may share a command with other objects' steps.
     fn alone(&mut self, operation: Op, events: Vec<Notice>) {
         self.step(Vec::new(), vec![operation], events);
     }
 
-    /// The object is put as it is now, if it is still the one that was seen.
+    /// Replaces the object if its resourceVersion is still `seen`.
     fn put(&mut self, key: &ObjectKey, seen: &str, object: Object) {
         let put = Op::Put(Box::new(Put { object: Some(object) }));
         self.step(vec![unchanged(key, seen)], vec![put], Vec::new());
     }
 
-    /// Of several times the first counts.
+    /// Sets the next reconcile; the earliest time wins.
     fn again(&mut self, time: Option<i64>) {
         self.again = self.again.into_iter().chain(time).min();
     }
 }
 
-/// The object is as it was seen.
+/// Returns the precondition that an object has this resourceVersion.
 pub(crate) fn unchanged(key: &ObjectKey, resource_version: &str) -> Precondition {
     Precondition {
         key: Some(key.to_proto()),

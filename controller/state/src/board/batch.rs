@@ -1,4 +1,4 @@
-//! Steps on their way into the log: those that stand on their own go together.
+//! Groups steps into Raft commands. Steps without preconditions share a command.
 
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, Key, Operation, Transaction};
@@ -10,10 +10,10 @@ use crate::key::ObjectKey;
 use crate::loops::{BATCH_MAX, Step};
 use crate::record::timestamp;
 
-/// Steps that are carried out together or not at all.
+/// Steps that are applied atomically.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch {
-    /// What to propose.
+    /// The command to propose.
     pub command: Command,
     events: Vec<Notice>,
     /// The objects that the steps were decided for, each with the index of its first operation.
@@ -34,7 +34,7 @@ impl Batch {
         self.keys.iter().map(|(_, key)| key.to_proto())
     }
 
-    /// What people are told once it is applied.
+    /// Returns the events to record once the command is applied.
     pub fn into_events(self) -> impl Iterator<Item = Event> {
         self.events.into_iter().map(Event::from)
     }
@@ -46,9 +46,9 @@ pub(super) struct Batches<'a> {
     origin: Origin,
     /// The steps of these objects get commands of their own, so that another rejection affects no other object.
     refused: &'a Retries,
-    /// Each in a command of its own.
+    /// Steps with a command of their own.
     single: Vec<Batch>,
-    /// Carried out behind those: what they expect is not changed before.
+    /// Shared commands. They come last, so that they cannot invalidate a precondition in `single`.
     together: Vec<Batch>,
 }
 

@@ -1,4 +1,4 @@
-//! Pods that wait for a node.
+//! The scheduler's queue and turn.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -23,51 +23,51 @@ use crate::record::{PodRecord, Template};
 use crate::storage::{self, Reach};
 use crate::store::State;
 
-/// Pods that get a node in one turn: what is left does in the next, so that loops have theirs.
+/// Pods scheduled in one turn. The rest waits for the next turn, so that the reconcilers are not starved.
 const PLACED_MAX: usize = 10 * BATCH_MAX;
 
-/// Of those so many are told of it by an event, and as many of those that get none. A member keeps 10,000 events: more of these would only
-/// drive out the ones that matter.
+/// Events per turn for scheduled pods, and separately for unschedulable pods. A member keeps 10,000 events; more would displace
+/// the important ones.
 pub(super) const TOLD_MAX: usize = BATCH_MAX;
 
-/// Classes with pods that wait.
+/// The classes that have pending pods.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Places {
-    /// A node may have room for these.
+    /// Classes to try in the next turn.
     due: ClassSet,
     /// Every class with waiting pods is due.
     is_all_due: bool,
-    /// No node has.
+    /// Classes that no node fits.
     parked: ClassMap<Parked>,
-    /// Nodes that may take what they did not take before.
+    /// Nodes that may now fit pods that they rejected before.
     better: BTreeSet<SmolStr>,
-    /// Nodes have changed since the parked ones were told why.
+    /// Nodes have changed since the parked classes got their reasons.
     is_moved: bool,
-    /// When some are told again.
+    /// When the next reason is due for an update.
     tell: Option<i64>,
-    /// Some of the parked ones look at other pods.
+    /// A parked class has inter-pod constraints.
     is_any_looking: bool,
-    /// Classes of which pods came to a node or left one since.
+    /// Classes with pods that were bound or left a node since the last turn.
     movers: ClassSet,
-    /// Labels by which nodes or namespaces are grouped have changed since.
+    /// Labels of nodes or namespaces have changed since the last turn.
     is_regrouped: bool,
 }
 
 #[derive(Clone, Debug)]
 struct Parked {
-    /// How many pods it is about.
+    /// The number of parked pods.
     pods: usize,
     message: String,
-    /// What other pods do decides about these, too.
+    /// The class has inter-pod constraints.
     looks_at_pods: bool,
-    /// Nodes have changed since, or not every pod was told.
+    /// Nodes have changed, or some pods do not have the message yet.
     is_stale: bool,
-    /// Another reason is told no sooner.
+    /// The earliest time to update the message.
     again: i64,
 }
 
 impl Parked {
-    /// Of others of the same class, too; the first message stands for all.
+    /// Merges two groups of one class, keeping the first message.
     fn with(self, other: Parked) -> Parked {
         Parked {
             pods: self.pods + other.pods,
@@ -88,7 +88,7 @@ impl Places {
         self.is_all_due = true;
     }
 
-    /// Claims, volumes or classes have changed: whoever waits for some is due.
+    /// Wakes the parked classes that use claims, after a change of a claim, volume or StorageClass.
     pub(super) fn claims_changed(&mut self) {
         let names_claims = |class: &&ClassKey| {
             let spec = class.shape.template.spec();
@@ -97,20 +97,20 @@ impl Places {
         self.due.extend(self.parked.keys().filter(names_claims).cloned());
     }
 
-    /// A node has changed; its name if that may be for the better.
+    /// Records a node's change. `better` names the node if it may fit more pods now.
     pub(super) fn moved(&mut self, better: Option<SmolStr>) {
         self.is_moved = true;
         self.better.extend(better);
     }
 
-    /// A pod of a class has come to a node, or left it.
+    /// Records that a pod was bound to a node or left it.
     pub(super) fn pod_moved(&mut self, class: impl FnOnce() -> ClassKey) {
         if self.is_any_looking {
             self.movers.insert(class());
         }
     }
 
-    /// What is near is another question now.
+    /// Records that topology domains have changed.
     pub(super) fn regrouped(&mut self) {
         self.is_regrouped = true;
         self.is_moved = true;
@@ -141,13 +141,13 @@ impl Places {
 }
 
 impl Board {
-    /// Why each pod waits that no node takes.
+    /// Returns the reason for each unschedulable pod.
     pub fn unplaced(&self) -> impl Iterator<Item = &str> {
         let parked = self.places.parked.values();
         parked.flat_map(|parked| std::iter::repeat_n(parked.message.as_str(), parked.pods))
     }
 
-    /// A node for each pod that fits somewhere; of every other it is said why it does not.
+    /// Binds each pending pod that fits a node, and records the reason in the status of the other pods.
     pub fn place(&mut self, state: &State, now: i64) -> Vec<Batch> {
         self.take_in(state, now);
         self.wake_parked(state, now);
@@ -156,7 +156,7 @@ impl Board {
         if std::mem::take(&mut self.places.is_all_due) || !retried.is_empty() {
             self.places.add(self.classes.waiting());
         }
-        // The most important come first, and of those who waits longest.
+        // Order by priority, then by age.
         let due = self.places.due.drain();
         let mut due: Vec<_> = due
             .filter_map(|class| {
@@ -194,7 +194,7 @@ impl Board {
             postponed,
             ..
         } = turn;
-        // Where they were made of this turn, those count that are still to be bound: they would be counted again then.
+        // Loads that were built in this turn include its bindings, which would be counted again when they are applied.
         let is_ahead = !had_loads && placed.iter().any(|(_, nodes)| !nodes.is_empty());
         if self.places.parked.is_empty() || is_ahead {
             self.loads = None;
@@ -207,7 +207,7 @@ impl Board {
         for node in &held {
             self.nodes.set_load(node, state.load_of(node));
         }
-        // What was taken is given back: only changes count, so a refusal needs no repair.
+        // Undo the tentative counts. Only applied changes count, so a rejection needs no repair.
         for (class, nodes) in placed {
             self.classes.count_placed(&class, &nodes, -1);
             self.news.taken.extend(nodes);
@@ -215,13 +215,13 @@ impl Board {
         batches
     }
 
-    /// Whether pods wait that may get room now, or for which some is kept.
+    /// Whether pending pods may be schedulable now, or have a nominated node.
     pub(super) fn is_anybody_first(&mut self, state: &State) -> bool {
         self.wake_parked(state, self.now);
         self.places.is_all_due || !self.places.due.is_empty() || !self.nominated.is_empty()
     }
 
-    /// Parked classes are due that a better node takes, and those that may be told another reason.
+    /// Wakes the parked classes that a changed node may fit, or whose reason is due for an update.
     fn wake_parked(&mut self, state: &State, now: i64) {
         let (classes, nodes, places) = (&self.classes, &self.nodes, &mut self.places);
         let (better, is_moved) = (
@@ -267,7 +267,7 @@ impl Board {
             return;
         }
         let template = &key.shape.template;
-        // The data of pods whose claims are their own are elsewhere for each.
+        // Pods with their own claims have their volumes on different nodes, so each is scheduled separately.
         let is_each_alone = template.spec().is_some_and(storage::has_own_claims);
         let waiting = class.waiting.len();
         let pods = turn.pods(class, if is_each_alone { waiting } else { turn.room });
@@ -329,7 +329,7 @@ impl Board {
         }
     }
 
-    /// Nodes for up to so many pods of a class; with why there are no more, where they are fewer.
+    /// Chooses nodes for up to `count` pods of a class. If it finds fewer, it also returns the reason.
     pub(super) fn choose(
         &mut self,
         state: &State,
@@ -344,7 +344,7 @@ impl Board {
             Ok(reach) => {
                 let beside = match shape.pinned {
                     None => classes.on_node(&key.manager).collect(),
-                    Some(_) => Vec::new(), // nothing is to be chosen
+                    Some(_) => Vec::new(), // there is only one candidate
                 };
                 let ask = Ask {
                     template: &shape.template,
@@ -363,13 +363,13 @@ impl Board {
     }
 }
 
-/// Why pods go nowhere.
+/// The reason why pods are unschedulable.
 pub(super) struct Refusal {
     message: String,
     looks_at_pods: bool,
 }
 
-/// Why no node takes pods of a template. `pinned`: the only node that they may go to.
+/// Explains why no node fits a template. `pinned`: the only node that its pods may use.
 fn why(
     nodes: &Fleet,
     reach: &Result<Reach, String>,
@@ -388,7 +388,7 @@ fn spec_with_claims(template: &Template) -> Option<&PodSpec> {
     template.spec().filter(|spec| storage::has_claims(spec))
 }
 
-/// One look at the pods that wait.
+/// One scheduling turn.
 pub(super) struct Turn<'a> {
     pub(super) state: &'a State,
     pub(super) now: i64,
@@ -397,20 +397,20 @@ pub(super) struct Turn<'a> {
     reservations: Reservations,
     /// Pods that wait for the next turn, because a binding of this turn takes one of their claims or volumes.
     postponed: BTreeSet<ObjectKey>,
-    /// How many operations may still come.
+    /// Operations left in this turn.
     room: usize,
-    /// How many pods were given a reason why they wait. Counted by itself: many that get a node do not silence one that gets none.
+    /// Pods that got a reason in this turn. It is a separate count, so that many bindings do not suppress these events.
     unplaced: usize,
-    /// Who got a node, by class.
+    /// The chosen nodes, by class.
     placed: Vec<(ClassKey, Vec<SmolStr>)>,
-    /// Who ends for others.
+    /// Preemption victims.
     pub(super) ending: BTreeSet<ObjectKey>,
-    /// Nodes where room is kept for that.
+    /// Nodes with capacity reserved for a preemptor.
     pub(super) held: Vec<SmolStr>,
 }
 
 impl<'a> Turn<'a> {
-    /// Those of a class that wait, the oldest first.
+    /// Returns the pending pods of a class, the oldest first.
     fn pods(&self, class: &Class, count: usize) -> Vec<(ObjectKey, &'a PodRecord)> {
         let state = self.state;
         let waiting = class.waiting.iter().take(count).filter_map(|(_, key)| {
@@ -474,7 +474,7 @@ impl<'a> Turn<'a> {
         self.batches.add(first, step);
     }
 
-    /// Says why these pods go nowhere, of a class of which so many waited.
+    /// Records why these pods are unschedulable. `waiting`: the number of pending pods in their class.
     fn tell(
         &mut self,
         first: &ObjectKey,

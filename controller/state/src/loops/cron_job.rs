@@ -1,8 +1,8 @@
-//! CronJob: a Job at each time of a schedule.
+//! The CronJob controller: it creates a Job at each scheduled time.
 //!
-//! Of all times that have passed since the last Job only the latest counts, however many there were (Kubernetes gives up after a
-//! hundred, kubernetes#42649). A schedule that is new, changed or goes on counts from then: nobody had planned what passed before
-//! (kubernetes#63371). A Job is named by its time, and comes in the step that notes the time: there are never two for one.
+//! Only the latest missed time runs, however many were missed (Kubernetes gives up after a hundred, kubernetes#42649). A new, changed or
+//! resumed schedule ignores earlier times (kubernetes#63371). A Job is named after its time and is created in the step that records the
+//! time, so a time never gets two Jobs.
 
 use model::kinds::cron_job::{FAILED, FORBID, REPLACE, SUCCESSFUL};
 use model::schedule::{self, Schedule};
@@ -20,13 +20,13 @@ use crate::key::ObjectKey;
 use crate::record::{controller, millis, timestamp};
 use crate::{conditions, identity};
 
-/// For which time of the schedule a Job is.
+/// The annotation with a Job's scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// A clock that is set back by less shows again what has been (cron(8): "less than 3 hours"); by more, it was wrong before.
+/// A recorded time that is further in the future always comes from a wrong clock (cron(8) uses the same 3 hours).
 const SET_BACK_SECONDS_MAX: i64 = 3 * 3600;
 /// The clocks of two controllers may differ by this much without one of them being wrong.
 const CLOCK_SKEW_SECONDS_MAX: i64 = 30;
-/// So many of the newest Jobs are told as active; nobody reads more, and status is replicated.
+/// Newest Jobs listed in `status.active`; the limit bounds the replicated status.
 const ACTIVE_MAX: usize = 100;
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
@@ -54,7 +54,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-/// One look at one CronJob. Times are seconds since 1970, as those of schedules.
+/// One reconcile of a CronJob. Times are seconds since 1970.
 struct Turn<'a> {
     view: &'a View<'a>,
     key: &'a ObjectKey,
@@ -65,11 +65,11 @@ struct Turn<'a> {
     now: i64,
 }
 
-/// A Job of it.
+/// A Job that the CronJob owns.
 struct Made<'a> {
     key: &'a ObjectKey,
     meta: &'a ObjectMeta,
-    /// How it has ended: Complete or Failed.
+    /// Its final condition: Complete or Failed.
     ended: Option<&'static str>,
     completed: Option<proto::Timestamp>,
     is_going: bool,
@@ -98,7 +98,7 @@ impl Turn<'_> {
             match self.view.state.records.get(&made) {
                 // This time ran before the clock was set back.
                 Some(_) if jobs.iter().any(|job| *job.key == made) => {}
-                // Somebody has made one of this name: that time is had.
+                // Another Job has this name, so the time is skipped.
                 Some(_) => {
                     let message = format!("{} is there already and is not its own", made.name());
                     events.push(self.subject().warning("FailedCreate", message));
@@ -133,7 +133,7 @@ impl Turn<'_> {
         look.step(preconditions, operations, events);
     }
 
-    /// Its Jobs, the oldest first.
+    /// Returns the CronJob's Jobs, the oldest first.
     fn jobs(&self) -> Vec<Made<'_>> {
         let uid = self.meta.uid.as_str();
         let owned = self.view.state.owned(uid).filter_map(|(key, record)| {
@@ -155,7 +155,7 @@ impl Turn<'_> {
         jobs
     }
 
-    /// Its status, with since when times count.
+    /// Returns the status with the time from which the schedule counts.
     fn counted(&self, before: &CronJobStatus) -> CronJobStatus {
         let mut status = before.clone();
         let counts_for = match self.spec.suspend {
@@ -198,7 +198,7 @@ impl Turn<'_> {
         time > self.now + SET_BACK_SECONDS_MAX || next.is_some_and(|next| next < time)
     }
 
-    /// The time for which a Job is to come now, and how its zone shows it.
+    /// Returns the scheduled time that is due now, and its text in the CronJob's time zone.
     fn due(
         &self,
         look: &mut Look,
@@ -209,7 +209,7 @@ impl Turn<'_> {
         if self.spec.suspend {
             return None;
         }
-        // Validated before they were stored; what nobody understands has no times.
+        // Validation has accepted both; an unparsable schedule never runs.
         let schedule = Schedule::parse(&self.spec.schedule).ok()?;
         let zone = schedule::zone(&self.spec.time_zone).ok()?;
         let marks = [status.last_schedule_time, status.counts_from];
@@ -233,7 +233,7 @@ impl Turn<'_> {
         match self.spec.concurrency_policy.as_str() {
             FORBID | REPLACE if active.is_empty() => Some((time, shown)),
             FORBID => None,
-            // With its pods: they would run beside those of the next.
+            // Foreground deletion keeps its pods from running beside the next Job's.
             REPLACE => {
                 let running: Vec<&Made> = active.iter().filter(|job| !job.is_going).copied().collect();
                 self.delete(look, &running, "Foreground");
@@ -264,7 +264,7 @@ impl Turn<'_> {
         })
     }
 
-    /// What is told of Jobs that were active and have ended.
+    /// Returns the events for active Jobs that have finished.
     fn ends(&self, before: &CronJobStatus, jobs: &[Made]) -> Vec<Notice> {
         let was_active = |job: &&Made| before.active.iter().any(|active| active.uid == job.meta.uid);
         let told = jobs.iter().filter(was_active).filter_map(|job| {
@@ -274,7 +274,7 @@ impl Turn<'_> {
         told.collect()
     }
 
-    /// Removes the oldest that have ended, beyond the limits.
+    /// Deletes the oldest finished Jobs above the history limits.
     fn forget(&self, look: &mut Look, jobs: &[Made]) {
         for (end, limit) in [
             (

@@ -1,7 +1,7 @@
-//! Job: pods that run to their end, until enough have succeeded or too many have failed.
+//! The Job controller: it runs pods until enough have succeeded or too many have failed.
 //!
-//! How many have ended is counted where they end (`apply/job.rs`). What follows from it is decided once and stays: a condition says
-//! how the Job ends, and another one that it has, when nothing of it runs any more.
+//! Raft's apply counts each pod when it finishes (`apply/job.rs`). The outcome is decided once and recorded in a condition. A second
+//! condition marks the Job as finished when none of its pods runs any more.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -46,7 +46,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-/// One look at one Job.
+/// One reconcile of a Job.
 struct Turn<'a> {
     view: &'a View<'a>,
     key: &'a ObjectKey,
@@ -55,18 +55,18 @@ struct Turn<'a> {
     spec: &'a JobSpec,
 }
 
-/// Its pods, counted.
+/// Counts of the Job's pods.
 #[derive(Default)]
 struct Counts {
     active: i32,
     ready: i32,
-    /// Those on their way out included.
+    /// Including terminating pods.
     running: i32,
-    /// On their way out, and not to be replaced before they are gone.
+    /// Terminating pods that must exit before they are replaced.
     leaving: i32,
 }
 
-/// How it ends.
+/// The outcome of a Job.
 enum Verdict {
     Open,
     Success { reason: String, message: String },
@@ -98,7 +98,7 @@ impl Turn<'_> {
             return self.expire(look, ended);
         }
         if self.adopt(look) {
-            return; // they are counted when they are its own
+            return; // pods are counted once the change of ownership is applied
         }
         let counts = self.counts();
         let mut status = JobStatus {
@@ -125,7 +125,7 @@ impl Turn<'_> {
             }
             Verdict::Failure { reason, message } => {
                 let why = (reason.as_str(), message.as_str());
-                // Each pod that goes now is counted, which is another Job: what is decided comes first.
+                // Deleting a pod changes the Job's counts and would fail the precondition, so the decision is recorded first.
                 if conditions::holds(&before.conditions, "FailureTarget") {
                     self.give_up(look, why);
                 }
@@ -183,7 +183,7 @@ impl Turn<'_> {
         taker.release(look) || adopted
     }
 
-    /// Notes when it began, was suspended and went on.
+    /// Records the start, suspension and resumption.
     fn begin(&self, status: &mut JobStatus) -> Vec<Notice> {
         let now = timestamp(self.view.now);
         let was_suspended = conditions::holds(&status.conditions, "Suspended");
@@ -248,7 +248,7 @@ impl Turn<'_> {
         }
     }
 
-    /// What single indexes decide, in Kubernetes' words (pkg/controller/job/job_controller.go).
+    /// Returns the outcome that individual indexes decide, with Kubernetes' reasons (pkg/controller/job/job_controller.go).
     fn verdict_of_indexes(&self, status: &JobStatus) -> Option<Verdict> {
         let given_up = Indexes::of(&status.failed_indexes).count();
         if self.spec.max_failed_indexes.is_some_and(|most| given_up > most) {
@@ -262,7 +262,7 @@ impl Turn<'_> {
         (given_up > 0 && is_over).then(|| failure("FailedIndexes", "Job has failed indexes"))
     }
 
-    /// With restartPolicy: OnFailure pods do not fail: their containers are started again.
+    /// With `restartPolicy: OnFailure` pods do not fail, so container restarts count towards the backoff limit.
     fn is_restarted_too_often(&self) -> bool {
         let template = self.spec.template.as_ref();
         let spec = template.and_then(|template| template.spec.as_ref());
@@ -274,7 +274,7 @@ impl Turn<'_> {
         restarts.sum::<i64>() >= i64::from(job::backoff_limit(self.spec).max(1))
     }
 
-    /// As many pods as it is to have now.
+    /// Creates or deletes pods to reach the wanted number.
     fn balance(&self, look: &mut Look, status: &mut JobStatus, counts: &Counts) {
         let wanted = job::wanted(self.job, counts.active);
         self.delete(look, (counts.active - wanted).max(self.beyond()));
@@ -296,9 +296,9 @@ impl Turn<'_> {
         status.conditions = failing(&status.conditions, hindrance, self.view.now);
     }
 
-    /// Pods of indexes that an Indexed Job had before it shrank.
+    /// Counts the pods whose indexes were removed by scaling an Indexed Job down.
     fn beyond(&self) -> i32 {
-        // Only one of this form may shrink.
+        // Only a Job with equal completions and parallelism can be scaled down.
         if !job::is_indexed(self.spec) || self.spec.completions != self.spec.parallelism {
             return 0;
         }
@@ -308,7 +308,7 @@ impl Turn<'_> {
         i32::try_from(beyond.count()).unwrap_or(i32::MAX)
     }
 
-    /// There may be more ends than this look knows of: the room for these pods is looked at again where they are made.
+    /// Checks only the uid: more pods may finish meanwhile, and apply checks the number of pods again.
     fn this(&self) -> Precondition {
         Precondition {
             key: Some(self.key.to_proto()),
@@ -320,8 +320,8 @@ impl Turn<'_> {
         create(self.view, self.subject(), self.this(), look, missing);
     }
 
-    /// The lowest indexes first. Names and uids come from the Job, its index and the state's revision, so that a late command of an old
-    /// leader makes nothing twice.
+    /// Creates pods for the lowest free indexes. Names and uids derive from the Job, the index and the revision, so a late command of
+    /// an old leader creates no duplicate.
     fn create_indexed(&self, look: &mut Look, status: &JobStatus, missing: usize) {
         let state = self.view.state;
         let there = unfinished_pods(state, &self.meta.uid)
@@ -333,7 +333,7 @@ impl Turn<'_> {
         let revision = state.revision.to_string();
         let new = due.into_iter().map(|index| {
             let number = index.to_string();
-            // Only a CronJob makes Jobs with names that leave no room for it.
+            // Only a CronJob creates Jobs whose names are too long for the suffix.
             let room = GENERATED_PREFIX_MAX.saturating_sub(number.len() + 2);
             let job = self.key.name();
             let prefix = format!("{}-{number}-", job.get(..room).unwrap_or(job));
@@ -360,8 +360,8 @@ impl Turn<'_> {
         (!self.view.state.has_account(namespace, name)).then(|| rbac::no_account(namespace, name))
     }
 
-    /// Ends all of its pods, as it has failed. Where they ran they stay, with their logs: Kubernetes deletes them, and with them what they
-    /// said about why (kubernetes/kubernetes#74848).
+    /// Terminates all pods of a failed Job but keeps them, with their logs. Kubernetes deletes them, which hides the cause of the
+    /// failure (kubernetes/kubernetes#74848).
     fn give_up(&self, look: &mut Look, (reason, message): (&str, &str)) {
         let state = self.view.state;
         let active = active_pods(state, &self.meta.uid).filter(|(_, pod)| !pod.status.given_up);
@@ -387,7 +387,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Ends so many of its pods, which it no longer wants: they count for nothing.
+    /// Deletes `count` surplus pods without counting them as failed.
     fn delete(&self, look: &mut Look, count: i32) {
         let count = usize::try_from(count).unwrap_or(0).min(OPERATIONS_MAX);
         let victims = self.victims(count);
@@ -417,7 +417,7 @@ impl Turn<'_> {
         active
     }
 
-    /// One that has ended goes after its time, and its pods with it.
+    /// Deletes a finished Job and its pods when its TTL expires.
     fn expire(&self, look: &mut Look, ended: &Condition) {
         let Some(seconds) = self.spec.ttl_seconds_after_finished else {
             return;
@@ -441,9 +441,9 @@ impl Turn<'_> {
     }
 
     fn tell(&self, look: &mut Look, before: &JobStatus, status: JobStatus, events: Vec<Notice>) {
-        // Counts are mended by the next look; what is decided is decided of this very Job.
+        // The next reconcile repairs stale counts, but a new condition requires an unchanged Job.
         let is_decided = status.conditions != before.conditions;
-        // What is counted stays as it is counted.
+        // Apply keeps its own values of these fields.
         let status = JobStatus {
             completed_indexes: String::new(),
             failed_indexes: String::new(),

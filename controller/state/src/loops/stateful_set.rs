@@ -1,8 +1,7 @@
-//! StatefulSet: pods with ordinals, each followed by one of the same name.
+//! The StatefulSet controller: pods with ordinals, each replaced by a pod of the same name.
 //!
-//! A name is free only once the pod that had it is gone, and a pod on a node that is lost goes only when nothing of it can run
-//! ([`super::node`]): so there never are two of one ordinal. Which pods are next is said by [`order`]; the templates that pods
-//! have or had are kept by [`super::revisions`].
+//! A name is free only after its pod is deleted, and a pod on a lost node is deleted only when it cannot be running ([`super::node`]).
+//! So an ordinal never has two pods. [`order`] picks the next pods, and [`super::revisions`] stores the templates.
 
 mod claims;
 mod order;
@@ -26,7 +25,7 @@ use crate::view::endpoints::is_served;
 use crate::{identity, ordinal};
 use order::{Rules, Seen, Stage};
 
-/// From the start of a pod that ended for good (its node refused it) to the next of its name.
+/// Shortest time from the creation of a pod that has finished, for example because its node rejected it, to its replacement.
 const RETRY_MS: i64 = 10_000;
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
@@ -54,7 +53,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
 /// The pods of a set by their ordinals.
 type Pods<'a> = BTreeMap<i32, (&'a ObjectKey, &'a PodRecord)>;
 
-/// One look at one StatefulSet.
+/// One reconcile of a StatefulSet.
 struct Turn<'a> {
     view: &'a View<'a>,
     key: &'a ObjectKey,
@@ -66,7 +65,7 @@ struct Turn<'a> {
 impl Turn<'_> {
     fn run(&self, look: &mut Look) {
         if self.adopt(look) {
-            return; // they count when they are its own
+            return; // pods are counted once the change of ownership is applied
         }
         let pods = self.pods();
         let Some(template) = &self.spec.template else {
@@ -87,7 +86,7 @@ impl Turn<'_> {
             .map(|status| status.current_revision.as_str());
         let told = told.filter(|told| !told.is_empty()).or(lowest);
         let Some(revisions) = Revisions::of(&owner, look, told) else {
-            return; // the present template has to be kept before pods are made from it
+            return; // the template must be stored as a revision before pods are created from it
         };
         let seen: BTreeMap<i32, Seen> = pods
             .iter()
@@ -102,7 +101,7 @@ impl Turn<'_> {
         let rules = self.rules();
         let next = rules.next(&seen);
         if self.keep_claims(look, &rules, &pods, &next) {
-            return; // what becomes of the claims of pods that go is noted first
+            return; // the claims' owners must be updated before their pods are deleted
         }
         self.delete(look, &next.deleted, &pods);
         let (old, new): (Vec<i32>, Vec<i32>) = next
@@ -132,7 +131,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Its pods; others that somebody has given it have no ordinal, or the name of another set, and are left alone.
+    /// Returns the set's pods. Owned pods without an ordinal or with another set's name are ignored.
     fn pods(&self) -> Pods<'_> {
         let owned = pods(self.view.state, &self.meta.uid);
         let numbered = owned.filter_map(|(key, pod)| Some((self.ordinal(key, pod)?, (key, pod))));
@@ -151,7 +150,7 @@ impl Turn<'_> {
         if pod.status.finished {
             let made = millis(pod.created.as_ref());
             let next = made.saturating_add(RETRY_MS);
-            // One that is still to be made was made before the clock was set back.
+            // A creation time in the future means that the clock was set back.
             let due = next <= self.view.now || made > self.view.now;
             if !due {
                 look.again(Some(next));
@@ -171,7 +170,7 @@ impl Turn<'_> {
             look.again(Some(since.saturating_add(wait)));
             return Stage::Ready;
         }
-        // Nodes may still lead elsewhere, as with pods of a Deployment.
+        // As for a Deployment, the pod is not available until every node routes to it.
         let is_on_its_way = pod.turned_revision > self.view.settled && may_be_unknown(since, self.view.now);
         if is_on_its_way && is_served(self.view.state, key, pod) {
             look.again(Some(since.saturating_add(SETTLED_MS_MAX)));
@@ -202,8 +201,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Makes pods from a revision where their names are free. Uids come from the set, its ordinal and the state's revision: a late
-    /// command of an old leader makes nothing twice.
+    /// Creates pods from a revision if their names are free. Uids derive from the set, the ordinal and the state's revision, so a late
+    /// command of an old leader creates no duplicate.
     fn create(&self, look: &mut Look, ordinals: &[i32], revision: &str) {
         let state = self.view.state;
         let spec = self
@@ -213,7 +212,7 @@ impl Turn<'_> {
             .and_then(|template| template.spec.as_ref());
         let account = spec.map_or("", |spec| &spec.service_account_name);
         if !state.has_account(self.key.namespace(), account) {
-            return; // `why` says so, and the account wakes the set
+            return; // `why` reports this, and creating the ServiceAccount wakes the set
         }
         let now = state.revision.to_string();
         let named = ordinals
@@ -230,7 +229,7 @@ impl Turn<'_> {
             .collect();
         let template = state.revision_template(self.key.namespace(), revision);
         let (leave, _) = allowed(self.view, self.key, template, look, new.len());
-        new.truncate(leave); // `why` says what keeps the others
+        new.truncate(leave); // `why` reports the quota that blocks the rest
         for pods in new.chunks(BATCH_MAX) {
             let names = pods.iter().map(|pod| pod.name.as_str());
             let events = self.subject().pods("SuccessfulCreate", "Created", names);
@@ -319,7 +318,7 @@ impl Turn<'_> {
     }
 }
 
-/// The name of the revision that a pod was made from.
+/// Returns the name of the revision that a pod was created from.
 fn revision_of(pod: &PodRecord) -> &str {
     pod.template.labels().get(REVISION).map_or("", String::as_str)
 }

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use crate::loops::OPERATIONS_MAX;
 
-/// How far a pod is.
+/// The lifecycle stage of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// It is terminating.
@@ -21,30 +21,30 @@ pub(super) enum Stage {
     Starting,
     /// It was ready before, so it may hold data or a vote that the other pods need.
     Unready,
-    /// Ready, and not for long enough.
+    /// It is ready but not yet available.
     Ready,
-    /// It counts.
+    /// It is available.
     Available,
 }
 
-/// What is looked at of a pod.
+/// The facts about a pod that decide the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Seen {
     pub(super) stage: Stage,
-    /// It is of another revision than all are to have.
+    /// It does not have the update revision.
     pub(super) outdated: bool,
 }
 
-/// What the set asks for.
+/// The parts of the spec that decide the order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rules {
-    /// Those that there are to be.
+    /// The ordinals that should exist.
     pub(super) wanted: Range<i32>,
-    /// One after the other.
+    /// The policy is `OrderedReady`.
     pub(super) ordered: bool,
-    /// Those that are replaced when they are outdated.
+    /// The ordinals that a rolling update covers.
     pub(super) updated: Range<i32>,
-    /// So many may be unavailable while others are replaced.
+    /// The `maxUnavailable` of a rolling update.
     pub(super) unavailable_max: usize,
 }
 
