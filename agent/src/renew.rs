@@ -17,9 +17,9 @@ const RENEWED_PAUSE: Duration = Duration::from_secs(60);
 /// The pause after a failure while the certificate is expired and no controller responds. Until a renewal succeeds the node has no
 /// session, and after a power failure it may start before the controllers.
 const EXPIRED_RETRY: Duration = Duration::from_secs(2);
-/// After a failure; half a certificate's life is hours.
+/// The pause after a failure. A certificate stays valid for hours after its renewal is due.
 const RETRY: Duration = Duration::from_secs(60);
-/// Within this time all nodes renew that are asked to: 5,000 of them are 170 signatures a second.
+/// Renewals that a controller requests are spread over this time: 5,000 nodes cause 170 signatures per second.
 const SPREAD: Duration = Duration::from_secs(30);
 /// How long a controller may take to sign.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,13 +70,13 @@ pub(crate) async fn run(link: Arc<Link>) {
         };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            // All nodes are asked at once.
+            // A CA rotation requests a renewal from all nodes at once.
             Ok(()) = unwanted.changed() => tokio::time::sleep(part_of(SPREAD)).await,
         }
     }
 }
 
-/// At random.
+/// Returns a random fraction of `time`.
 fn part_of(time: Duration) -> Duration {
     time.mul_f64(f64::from(random()) / f64::from(u32::MAX))
 }

@@ -1,4 +1,4 @@
-//! What a member keeps beside its log, and how it comes to be: `init` begins a cluster, `join` enters one.
+//! A member's files besides its log, and the subcommands that create and repair them.
 //!
 //! | file                    | what                                                          |
 //! |-------------------------|---------------------------------------------------------------|
@@ -43,53 +43,53 @@ use crate::store::Disk;
 use crate::store::os::OsDir;
 use seal::Keys;
 
-/// Nothing that we read here is larger.
+/// The size limit of a configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Prefix length of a node's share of the pod network.
 const NODE_PREFIX: u32 = 24;
 
-/// Why there is no member.
+/// Why a member cannot be created, loaded or repaired.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// `init` or `join` was run before.
     #[error("{} exists: this controller is already set up; empty the data directory to begin anew", .path.display())]
     Exists {
-        /// The file that says so.
+        /// The existing `member.json`.
         path: PathBuf,
     },
-    /// Nothing is written over.
+    /// The output file exists.
     #[error("{} exists; name another file", .path.display())]
     InTheWay {
         /// The file.
         path: PathBuf,
     },
-    /// An `init` that was cut off, or a lost `member.json`: only a person can tell.
+    /// An `init` was interrupted, or `member.json` was lost. Only the operator can determine which.
     #[error(
         "{} exists, but no member.json beside it: if an earlier `init` was cut off, empty the data directory and run \
          it again",
         .path.display()
     )]
     Leftover {
-        /// The log that nobody owns.
+        /// The leftover log.
         path: PathBuf,
     },
-    /// Neither was run.
+    /// Neither `init` nor `join` was run.
     #[error("{} does not exist: run `bulkhead-controller init` or `join` first", .path.display())]
     Missing {
-        /// The file that should be there.
+        /// The missing file.
         path: PathBuf,
     },
     /// The operating system failed.
     #[error("failed to {what} {}", .path.display())]
     Io {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
-        /// With which file.
+        /// The file.
         path: PathBuf,
         /// Cause.
         source: io::Error,
     },
-    /// Not the JSON that we wrote.
+    /// The file is not valid JSON of the expected form.
     #[error("{} is damaged", .path.display())]
     Damaged {
         /// The file.
@@ -97,33 +97,33 @@ pub enum SetupError {
         /// Cause.
         source: serde_json::Error,
     },
-    /// The CA.
+    /// The CA cannot be used.
     #[error("the cluster's CA can't be used")]
     Ca(#[from] CaError),
-    /// What this member seals its files with.
+    /// The keys for encryption at rest cannot be used.
     #[error("the storage keys can't be used")]
     StorageKeys(#[from] StorageKeysError),
-    /// TLS.
+    /// TLS cannot be configured.
     #[error("TLS can't be set up")]
     Tls(#[from] TlsError),
-    /// Consensus.
+    /// Raft cannot start.
     #[error("the first member can't start")]
     Start(#[from] StartError),
-    /// Its first write.
+    /// The first write failed.
     #[error("the new cluster takes no writes")]
     Propose(#[from] ProposeError),
-    /// Bad networks, for example.
+    /// The cluster's settings are invalid, for example its CIDRs.
     #[error("the settings are refused: {0}")]
     Settings(String),
-    /// The token.
+    /// The join token is malformed.
     #[error("the join token can't be read")]
     Token(#[from] TokenError),
-    /// The cluster said no, or could not be reached.
+    /// The cluster refused the join, or was unreachable.
     #[error("{server} did not let this controller join: {message}")]
     Refused {
-        /// Whom we asked.
+        /// The controller that received the request.
         server: String,
-        /// Its answer.
+        /// Its error message.
         message: String,
     },
     /// The data of a stopped member cannot be used.
@@ -155,10 +155,10 @@ pub enum SetupError {
         /// This member's name.
         name: String,
     },
-    /// The answer's CA is not that of the token.
+    /// The CA in the response does not match the token.
     #[error("{server} answered with another CA than the token's")]
     OtherCa {
-        /// Whom we asked.
+        /// The controller that received the request.
         server: String,
     },
 }
@@ -172,20 +172,20 @@ pub struct Places {
     pub config: PathBuf,
 }
 
-/// Who this member is.
+/// The contents of `member.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster's id.
     pub cluster_id: String,
-    /// Its own number.
+    /// The member's id.
     pub id: MemberId,
     /// Its name.
     pub name: String,
     /// HOST:PORT of its API, as others reach it.
     pub address: String,
-    /// HOST:PORT of its members' port.
+    /// HOST:PORT of its peer port.
     pub peer_address: String,
-    /// Its log had entries once: one that is empty now was lost, and such a member could vote twice.
+    /// Whether its log ever had entries. If so, an empty log was lost, and the member could vote twice.
     pub began: bool,
     /// Whether it may run.
     #[serde(default)]
@@ -196,7 +196,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// As the cluster has it.
+    /// Returns the member's entry in the Raft membership.
     pub fn member(&self) -> Member {
         Member {
             name: self.name.clone(),
@@ -206,14 +206,14 @@ impl Identity {
     }
 }
 
-/// What a new cluster is to be.
+/// The settings of a new cluster.
 #[derive(Clone, Debug)]
 pub struct NewCluster {
     /// Name of the first member.
     pub name: String,
     /// HOST:PORT of its API.
     pub address: String,
-    /// HOST:PORT of its members' port.
+    /// HOST:PORT of its peer port.
     pub peer_address: String,
     /// Addresses of pods.
     pub pod_cidr: String,
@@ -221,7 +221,7 @@ pub struct NewCluster {
     pub service_cidr: String,
     /// DNS domain of services and pods.
     pub cluster_domain: String,
-    /// How long a node counts as there after its last heartbeat, in milliseconds.
+    /// The duration of a node's lease after a heartbeat, in milliseconds.
     pub lease_ms: u32,
 }
 
@@ -249,7 +249,7 @@ impl Places {
         Ok((open("log")?, open("snapshots")?))
     }
 
-    /// The audit log of the member of this name.
+    /// Opens the audit log of the named member.
     pub(crate) fn open_audit(&self, member: &str) -> Result<Audit, SetupError> {
         let path = self.data.join("audit");
         Audit::open(&path, member).map_err(|source| SetupError::Io {
@@ -259,14 +259,14 @@ impl Places {
         })
     }
 
-    /// Reads who this member is.
+    /// Reads `member.json`.
     pub fn identity(&self) -> Result<Identity, SetupError> {
         let path = self.member_file();
         let text = read(&path)?;
         serde_json::from_str(&text).map_err(|source| SetupError::Damaged { path, source })
     }
 
-    /// Writes who this member is.
+    /// Writes `member.json`.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), SetupError> {
         let path = self.member_file();
         let bytes = serde_json::to_vec_pretty(identity);
@@ -277,7 +277,7 @@ impl Places {
         write(&path, &bytes)
     }
 
-    /// Notes that others reach this member at another host now, by the ports that it has; the cluster hears of it when it runs.
+    /// Records a new host for this member and keeps its ports. The member reports the change to the cluster when it runs.
     pub fn move_to(&self, host: &str) -> Result<(), SetupError> {
         let mut identity = self.identity()?;
         for address in [&mut identity.address, &mut identity.peer_address] {
@@ -287,19 +287,19 @@ impl Places {
         if identity == self.identity()? {
             return Ok(());
         }
-        // A name that no certificate can have is refused before it is written down.
+        // A host that is invalid in a certificate is refused before it is recorded.
         self.authorities()?
             .newest()
             .issue(&member_subject(&identity), unix_now())?;
         self.write_identity(&identity)
     }
 
-    /// Reads the CA with its key, or both while the cluster changes it.
+    /// Reads the CA with its key, or both CAs during a rotation.
     pub fn authorities(&self) -> Result<Authorities, SetupError> {
         Authorities::open(&self.config)
     }
 
-    /// Makes the directories; refuses where a member already is.
+    /// Creates the directories. Fails if they contain a member.
     fn begin(&self) -> Result<(), SetupError> {
         for path in [&self.data, &self.config] {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
@@ -323,7 +323,7 @@ impl Places {
         [self.data.join("log"), self.data.join("snapshots")]
     }
 
-    /// Takes back what a failed `init` began.
+    /// Removes the log and snapshots of a failed `init`.
     fn undo(&self) {
         for path in self.stores() {
             if let Err(cause) = fs::remove_dir_all(&path)
@@ -356,7 +356,7 @@ pub(crate) fn read(path: &Path) -> Result<String, SetupError> {
     fs::read_to_string(path).map_err(failed)
 }
 
-/// Whole or not at all, for its owner only.
+/// Writes a file atomically, with mode 0600.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
     let tmp = path.with_added_extension("tmp");
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -391,7 +391,7 @@ pub fn host_of(address: &str) -> String {
     host.trim_start_matches('[').trim_end_matches(']').to_owned()
 }
 
-/// The certificate of a member, made by itself: it holds the CA's key.
+/// The subject of a member's certificate. The member has the CA's key and issues the certificate itself.
 pub fn member_subject(identity: &Identity) -> Subject {
     let mut hosts = vec![host_of(&identity.address), host_of(&identity.peer_address)];
     hosts.dedup();
@@ -403,23 +403,23 @@ pub fn member_subject(identity: &Identity) -> Subject {
     }
 }
 
-/// What is long, and of a nameless type otherwise: whoever waits for that compiles it, with all of consensus in it, once more.
+/// A boxed future. With an `impl Future`, the calling crate would compile it again, including all of Raft.
 type Setup<'a, T> = Pin<Box<dyn Future<Output = Result<T, SetupError>> + Send + 'a>>;
 
-/// What `run` needs of all this.
+/// The configuration that `run` needs.
 pub struct Loaded {
-    /// Who this member is.
+    /// The contents of `member.json`.
     pub identity: Identity,
-    /// The CA, or both while the cluster changes it.
+    /// The CA, or both CAs during a rotation.
     pub authorities: Authorities,
-    /// Its own certificate, fresh.
+    /// A newly issued certificate for this member.
     pub live: LiveCertificate,
-    /// What its files are sealed with.
+    /// The keys for encryption at rest.
     pub keys: Keys,
 }
 
 impl Places {
-    /// Reads everything and makes this member a fresh certificate.
+    /// Reads the configuration and issues a new certificate for this member.
     pub fn load(&self) -> Result<Loaded, SetupError> {
         let identity = self.identity()?;
         let authorities = self.authorities()?;

@@ -1,4 +1,4 @@
-//! The file of a backup: a snapshot's records, sealed chunk by chunk with a key of the operator's.
+//! The backup file: a snapshot's records, encrypted chunk by chunk with the operator's key.
 //!
 //! | content |                                                                                     |
 //! |---------|-------------------------------------------------------------------------------------|
@@ -11,9 +11,9 @@
 //! | chunks  | length u32, sealed records with their tag, CRC-32C of both, u32                     |
 //! | last    | a length of 0, the tag of an empty last chunk, SHA-256 of all before                |
 //!
-//! Numbers are little-endian. A chunk opens only with its own number, in the file with this very beginning, and as the last
-//! or not the last: the tags show what was altered, moved, left out or cut off. The other checksums show damage to whoever
-//! has no key; somebody who wants to deceive can make them anew.
+//! Numbers are little-endian. Each tag authenticates the chunk's number, the file's header and whether the chunk is the last, so the
+//! tags detect altered, moved, missing and truncated chunks. The checksums detect damage without the key, but an attacker can
+//! recompute them.
 
 use std::io::{self, Read, Write};
 
@@ -24,23 +24,23 @@ use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 8] = b"BHBACKUP";
 const VERSION: u32 = 1;
-/// What a backup is of: an id, a time and a number for each kind.
+/// The size limit of `BackupStart`, which has an id, a time and a count for each kind.
 const START_BYTES_MAX: usize = 64 << 10;
-/// Largest chunk: what one message to the cluster may have.
+/// The largest chunk: the size limit of one API message.
 pub const CHUNK_BYTES_MAX: usize = 8 << 20;
 
 /// Why a file can't be read as a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// Something else.
+    /// The file is not a backup.
     #[error("it is no backup of a cluster")]
     Other,
-    /// Not what was written.
+    /// The bytes differ from the bytes that were written.
     #[error("it is damaged at byte {offset}: {what}")]
     Damaged {
-        /// Where in the file the piece begins.
+        /// The offset of the damaged part.
         offset: u64,
-        /// What is wrong with it.
+        /// A description of the damage.
         what: &'static str,
     },
     /// Written by a newer version.
@@ -51,14 +51,14 @@ pub enum FormatError {
         /// Its version.
         version: u32,
     },
-    /// It is sealed with another key.
+    /// The file is encrypted with another key.
     #[error(
         "it is sealed with key {needed}, and the key that was named is {given}: name the one that it was made with"
     )]
     Key {
-        /// The right one.
+        /// The key of the file.
         needed: KeyId,
-        /// The one that was tried.
+        /// The key that was given.
         given: KeyId,
     },
     /// The operating system failed.
@@ -70,14 +70,14 @@ fn damaged<T>(offset: u64, what: &'static str) -> Result<T, FormatError> {
     Err(FormatError::Damaged { offset, what })
 }
 
-/// Where a chunk belongs, beside its number.
+/// The associated data of a chunk.
 fn place(head: &[u8; 32], last: bool) -> [u8; 33] {
     let mut place = [u8::from(last); 33];
     place[..32].copy_from_slice(head);
     place
 }
 
-/// A backup while it is written.
+/// Writes a backup.
 pub struct Writer<W> {
     out: W,
     sealer: Sealer,
@@ -88,7 +88,7 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins in an empty file.
+    /// Writes the header to an empty file.
     pub fn begin(out: W, key: &Key, start: &BackupStart) -> io::Result<Self> {
         let start = start.encode_to_vec();
         if start.len() > START_BYTES_MAX {
@@ -113,7 +113,7 @@ impl<W: Write> Writer<W> {
         Ok(writer)
     }
 
-    /// Seals and writes some records.
+    /// Encrypts and writes one chunk of records.
     pub fn chunk(&mut self, mut records: Vec<u8>) -> io::Result<()> {
         if records.is_empty() || records.len() > CHUNK_BYTES_MAX {
             let bytes = records.len();
@@ -134,7 +134,7 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Writes the end. Syncing is the caller's.
+    /// Writes the trailer. The caller must sync the file.
     pub fn finish(mut self) -> io::Result<W> {
         let tag = self.seal(true, &mut [])?;
         self.put(&0u32.to_le_bytes())?;
@@ -161,13 +161,13 @@ impl<W: Write> Writer<W> {
 /// One chunk, checked.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Chunk {
-    /// What is in it.
+    /// The decrypted records.
     Records(Vec<u8>),
-    /// There is no key: only its checksum was looked at.
+    /// The reader has no key, so only the checksum was verified.
     Sealed,
 }
 
-/// A backup while it is read, from its start to its end.
+/// Reads a backup sequentially.
 pub struct Reader<R> {
     input: R,
     start: BackupStart,
@@ -180,7 +180,7 @@ pub struct Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads and checks what it is a backup of. Without a key the chunks stay closed.
+    /// Reads and verifies the header. Without a key, chunks are not decrypted.
     pub fn open(mut input: R, key: Option<&Key>) -> Result<Self, FormatError> {
         let mut head = vec![0; HEADER_BYTES + 8];
         fill(&mut input, &mut head, 0)?;
@@ -233,12 +233,12 @@ impl<R: Read> Reader<R> {
         })
     }
 
-    /// What it is a backup of; proved by the first chunk that opens.
+    /// The description of the backup. The first decrypted chunk authenticates it.
     pub fn start(&self) -> &BackupStart {
         &self.start
     }
 
-    /// The key that it is sealed with.
+    /// The id of the backup's key.
     pub fn key(&self) -> KeyId {
         self.key
     }
@@ -248,7 +248,7 @@ impl<R: Read> Reader<R> {
         self.offset
     }
 
-    /// The next chunk; None once all of the file is as it was written.
+    /// Returns the next chunk, or `None` after the whole file was verified.
     pub fn next_chunk(&mut self) -> Result<Option<Chunk>, FormatError> {
         let begin = self.offset;
         let len = self.take(4)?;
@@ -296,7 +296,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Of the chunk that begins there.
+    /// Returns the number of the chunk at offset `begin`.
     fn number(&mut self, begin: u64) -> Result<u32, FormatError> {
         let number = self.next;
         match number.checked_add(1) {

@@ -27,7 +27,7 @@ pub enum KeyFileError {
         /// The cause.
         source: io::Error,
     },
-    /// The file contains something else.
+    /// The file does not contain a key.
     #[error(
         "{} holds no key: that is 32 random bytes in hex or base64, as `openssl rand -base64 32` prints them",
         .path.display()
@@ -75,7 +75,7 @@ pub struct Fresh {
 }
 
 impl Fresh {
-    /// From the kernel's random bytes.
+    /// Generates a key from the kernel's random bytes.
     pub fn make() -> Self {
         let mut secret = [0; SECRET_BYTES];
         getrandom::fill(&mut secret).expect("the kernel has random bytes once it has booted");

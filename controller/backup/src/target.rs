@@ -1,4 +1,4 @@
-//! A file that is there whole or not at all: written beside its place, synced, and moved there.
+//! Creates a file atomically: a temporary file in the same directory is written, synced and renamed.
 //!
 //! | crash before | what is there                         |
 //! |--------------|---------------------------------------|
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-/// The temporary file; dropped before it is in its place it goes.
+/// The temporary file. It is removed if it is dropped before the rename.
 pub struct Target {
     path: PathBuf,
     temporary: PathBuf,
@@ -20,7 +20,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// Begins beside `path`, with a file that only its owner reads.
+    /// Creates a temporary file beside `path` that only its owner can read.
     pub fn create(path: &Path) -> io::Result<(Self, File)> {
         let name = path
             .file_name()
@@ -40,19 +40,19 @@ impl Target {
         Ok((target, file))
     }
 
-    /// Where it is until then.
+    /// The path of the temporary file.
     pub fn temporary(&self) -> &Path {
         &self.temporary
     }
 
-    /// Moves the file, which was synced, to its place, also over one that is there.
+    /// Renames the synced file, and replaces an existing file.
     pub fn replace(mut self) -> io::Result<()> {
         fs::rename(&self.temporary, &self.path)?;
         self.done = true;
         sync_directory_of(&self.path)
     }
 
-    /// As [`Self::replace`], where nothing is.
+    /// As [`Self::replace`], but fails if the file exists.
     pub fn place(mut self) -> io::Result<()> {
         renameat_with(CWD, &self.temporary, CWD, &self.path, RenameFlags::NOREPLACE)?;
         self.done = true;

@@ -1,5 +1,5 @@
-//! The replicated state out and in again, as `ctl cluster backup` and `restore` have it. Its parts are those of a snapshot;
-//! who reads them here seals them before they touch a disk.
+//! The `Backup` and `Restore` calls, which stream the replicated state as snapshot records. The client encrypts the records before it
+//! writes them to a disk.
 
 use std::time::Duration;
 
@@ -20,18 +20,18 @@ use super::{By, Service, blocking};
 use crate::backup_records;
 use crate::security::new_uuid;
 
-/// Backups that are read from one member at a time: each holds a state that the member itself has left behind.
+/// Concurrent backups on one member. Each keeps an old version of the state in memory.
 pub(super) const BACKUPS_MAX: usize = 2;
-/// Parts that wait for the reader, of 256 KiB, or of a largest object.
+/// Buffered chunks of one backup. A chunk has 256 KiB, or the size of the largest object.
 const PARTS_MAX: usize = 4;
-/// Whoever takes no part, or sends none, for this long is given up.
+/// The call fails if the client reads or sends no chunk for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A reader that never stalls, yet never ends, must not hold a place for ever: a gigabyte at 300 KB a second.
+/// The time limit for a whole backup, so that a slow client cannot keep its slot forever: a gigabyte at 300 KB per second.
 const WHOLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
-/// The last part of a restore reads and checks all of them, which takes seconds in a large cluster: longer than a
-/// proposal is waited for. It is asked for again, as one request.
+/// The last part of a restore decodes and validates all parts. In a large cluster that exceeds the timeout of a proposal, so the
+/// proposal is retried with the same request id for this long.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two such questions.
+/// The pause between those retries.
 const SWITCH_PAUSE: Duration = Duration::from_secs(1);
 
 impl Service {
@@ -60,7 +60,7 @@ impl Service {
             };
             if let Err(status) = sent {
                 tracing::warn!(%status, "a backup was not read to its end");
-                // Without room the reader finds no `end` instead, which says the same.
+                // If the buffer is full, the client detects the failure by the missing `end`.
                 drop(parts.try_send(Err(status)));
             }
             drop::<OwnedSemaphorePermit>(place);
@@ -78,7 +78,7 @@ impl Service {
                 "the first message of a restore is `start`",
             ));
         };
-        // Before much is sent; each part asks again.
+        // An early check, before the client sends much data. Each part is checked again when it is applied.
         let state = self.state().await?;
         if start.schema_level > state.level() {
             return Err(Status::failed_precondition(format!(
@@ -103,7 +103,7 @@ impl Service {
                 abandon: true,
                 ..Default::default()
             };
-            // What stays is dropped ten minutes later, or by the next restore.
+            // Leftover parts are dropped after ten minutes, or by the next restore.
             if let Err(cause) = self.propose_part(abandon, by).await {
                 tracing::warn!(id, %cause, "what a restore had put aside was not dropped");
             }
@@ -118,7 +118,7 @@ impl Service {
         })
     }
 
-    /// Hands on part by part; the end makes them the state.
+    /// Proposes the parts in order. The last part replaces the state.
     async fn restore_parts(
         &self,
         id: &str,
@@ -157,7 +157,7 @@ impl Service {
     }
 
     async fn propose_part(&self, restore: Restore, by: &By) -> Result<(), Status> {
-        // A repetition is answered as the first was.
+        // A retry has the same request id, and so gets the first reply.
         let request = match restore.abandon {
             true => format!("{}/abandon", restore.id),
             false => format!("{}/{}", restore.id, restore.part),
@@ -190,7 +190,7 @@ impl Service {
     }
 }
 
-/// The next message, from a client that does not stall; None at the end.
+/// Returns the next message, or `None` at the end of the stream. Fails if the client stalls.
 async fn next(input: &mut Streaming<BackupPart>) -> Result<Option<Part>, Status> {
     let message = tokio::time::timeout(STALL_TIMEOUT, input.message()).await;
     let message = message.map_err(|_| Status::deadline_exceeded("no part of the backup came in time"))??;
@@ -203,7 +203,7 @@ async fn next(input: &mut Streaming<BackupPart>) -> Result<Option<Part>, Status>
 
 type Parts = mpsc::Sender<Result<BackupPart, Status>>;
 
-/// Sends the whole state; each part is made when there is room for it.
+/// Streams the state. Each chunk is encoded only when the buffer has space.
 async fn send(start: BackupStart, state: State, parts: &Parts, stall: Duration) -> Result<(), Status> {
     let tell = async |part| {
         let part = Ok(BackupPart { part: Some(part) });

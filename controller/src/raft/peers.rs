@@ -1,4 +1,4 @@
-//! Connections to the other members: mTLS, each member known by the name that the CA gave it, made when first used.
+//! Connections to the other members. They use mTLS with each member's server name, and are opened at first use.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use super::generation::SUPERSEDED;
 use super::types::{Member, MemberId};
 use crate::security::identity::member_server_name;
 
-/// What a connection is for: bulk on one must not hold up a heartbeat on another.
+/// The purpose of a connection. Each lane has its own connection, so that bulk data cannot delay a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// The log, and votes.
@@ -30,12 +30,12 @@ pub enum Lane {
     Calls,
 }
 
-/// What calls to another member are made over.
+/// A gRPC channel to another member.
 pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 
 /// How members are reached: over mTLS, or over a simulated network.
 pub trait Transport: Send + Sync + 'static {
-    /// What calls to this member are made over; it connects when it is first used.
+    /// Returns a channel to a member, which connects at first use.
     fn channel(&self, id: MemberId, member: &Member, lane: Lane) -> Result<Channel, TlsError>;
 }
 
@@ -54,7 +54,7 @@ struct Known {
 }
 
 impl Peers {
-    /// None connected yet.
+    /// Creates the set without any connection.
     pub fn new(transport: impl Transport) -> Self {
         Self {
             transport: Arc::new(transport),
@@ -77,7 +77,7 @@ impl Peers {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where a member is from now on: calls that begin later go there.
+    /// Records a member's address for later calls.
     pub fn know(&self, id: MemberId, member: &Member) {
         let mut known = self.known();
         if known.get(&id).is_none_or(|there| there.member != *member) {
@@ -86,7 +86,7 @@ impl Peers {
         }
     }
 
-    /// The channel to a member, to where it is known to be; None when it is not known.
+    /// Returns the channel to a member, or `None` if the member is unknown.
     pub fn channel(&self, id: MemberId, lane: Lane) -> Option<Result<Channel, TlsError>> {
         let mut known = self.known();
         let Known { member, channels } = known.get_mut(&id)?;
@@ -99,7 +99,7 @@ impl Peers {
         }))
     }
 
-    /// New calls go over new connections, which show the certificate that this member has by now; what is open goes on.
+    /// Makes later calls open new connections, which present the current certificate. Open calls continue.
     pub fn renew(&self) {
         for known in self.known().values_mut() {
             known.channels.clear();
@@ -112,7 +112,7 @@ impl Peers {
     }
 }
 
-/// With the certificate that we show to others.
+/// Uses mTLS with this client configuration.
 impl From<ClientConfig> for Peers {
     fn from(tls: ClientConfig) -> Self {
         let superseded = CancellationToken::new();

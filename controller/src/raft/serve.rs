@@ -1,4 +1,4 @@
-//! The members' port.
+//! The peer port.
 
 use std::future::Future;
 use std::time::Duration;
@@ -21,17 +21,17 @@ use crate::store::Dir;
 
 /// Connections of other members: a few lanes each, and those that are being replaced.
 const CONNECTIONS_MAX: usize = 256;
-/// Calls at a time on one of them.
+/// Concurrent calls on one connection.
 const STREAMS_MAX: u32 = 1024;
-/// Bytes on their way: a snapshot's chunks and large entries should not wait for the window.
+/// The HTTP/2 flow control window: large enough for snapshot chunks and large entries.
 const WINDOW_BYTES: u32 = 4 << 20;
-/// Of HTTP/2: most entries are one frame, and one write.
+/// The HTTP/2 frame size: most entries fit in one frame and one write.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Dir> Node<D> {
-    /// What other members call, beside `more`.
+    /// Adds the Raft service to `more`.
     pub(crate) fn routes(&self, more: Routes) -> Routes {
         let service = RaftServer::new(PeerService { node: self.clone() })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -1,7 +1,7 @@
-//! The CAs that a member signs with: one, or two while the cluster changes to a new one.
+//! The CAs that a member signs with: one, or two during a CA rotation.
 //!
-//! `CONFIG/ca.pem` and `CONFIG/ca.key` hold them, the older first. Certificates and keys find each other by their hashes, and one
-//! without the other is none yet, or no more; so a crash between the two files leaves a member that works:
+//! `CONFIG/ca.pem` and `CONFIG/ca.key` contain them, the older first. Certificates and keys are paired by their hashes, and an unpaired
+//! entry is ignored. A crash between the writes of the two files therefore leaves a working member:
 //!
 //! | step                    | `ca.key`   | `ca.pem` | a member that starts there has             |
 //! |-------------------------|------------|----------|--------------------------------------------|
@@ -32,24 +32,24 @@ use crate::setup::{self, SetupError};
 const CERTIFICATES: &str = "ca.pem";
 const KEYS: &str = "ca.key";
 
-/// Clones are the same.
+/// The CAs of a member. Clones share them.
 #[derive(Clone)]
 pub struct Authorities(Arc<Shared>);
 
 struct Shared {
     held: ArcSwap<Held>,
     trust: Trust,
-    /// Where they are kept; None: of a simulated member, which has no such files.
+    /// The configuration directory; `None` for a simulated member.
     config: Option<PathBuf>,
-    /// Whoever changes them, one after the other.
+    /// Serializes changes.
     changing: Mutex<()>,
     /// See [`Authorities::renewal_window`].
     renewal_seconds: AtomicU64,
 }
 
-/// As they are at one moment.
+/// The current CAs.
 struct Held {
-    /// That of a change which is not finished.
+    /// The previous CA, during a rotation.
     old: Option<Arc<Authority>>,
     newest: Arc<Authority>,
 }
@@ -81,12 +81,12 @@ impl Held {
     }
 }
 
-/// What names a CA in the replicated state.
+/// The id of a CA in the replicated state.
 pub(crate) fn id(authority: &Authority) -> String {
     hex::encode(authority.sha256())
 }
 
-/// PEM blocks of a text, each by itself.
+/// Splits a string into PEM blocks.
 fn blocks(text: &str) -> Vec<String> {
     let mut blocks = vec![String::new()];
     for line in text.lines() {
@@ -101,7 +101,7 @@ fn blocks(text: &str) -> Vec<String> {
     blocks
 }
 
-/// Each certificate with its key, as far as both are there; one of them is.
+/// Pairs certificates with their keys. Fails if there is no pair.
 fn pairs(certificates: &str, keys: &str) -> Result<Vec<Authority>, CaError> {
     let keys = blocks(keys);
     let mut pairs = Vec::new();
@@ -132,19 +132,19 @@ impl Authorities {
         })))
     }
 
-    /// What the configuration directory has.
+    /// Reads the CAs from the configuration directory.
     pub fn open(config: &Path) -> Result<Self, SetupError> {
         let certificates = setup::read(&config.join(CERTIFICATES))?;
         let all = pairs(&certificates, &setup::read(&config.join(KEYS))?)?;
         Ok(Self::new(all, Some(config.to_owned()))?)
     }
 
-    /// From certificates and keys in PEM, the older first, as a member that joins is given them. Nothing is written yet.
+    /// Loads the PEM certificates and keys that a joining member receives, the older first. Writes no file.
     pub fn given(certificates: &str, keys: &str, config: &Path) -> Result<Self, CaError> {
         Self::new(pairs(certificates, keys)?, Some(config.to_owned()))
     }
 
-    /// One that is in no file: for tests and simulated members.
+    /// A single CA without files, for tests and simulated members.
     #[cfg(test)]
     pub(crate) fn only(authority: &Authority) -> Self {
         let all = pairs(authority.certificate(), authority.key());
@@ -152,7 +152,7 @@ impl Authorities {
         held.expect("a CA that works does so again")
     }
 
-    /// Puts them into their files, where there are any.
+    /// Writes the CAs to their files, if there is a configuration directory.
     pub(crate) fn write(&self) -> Result<(), SetupError> {
         self.write_as(&self.0.held.load(), [KEYS, CERTIFICATES])
     }
@@ -181,12 +181,12 @@ impl Authorities {
         self.0.renewal_seconds.store(window.as_secs(), Ordering::Relaxed);
     }
 
-    /// Whose certificates this member takes.
+    /// The CAs that this member trusts.
     pub fn trust(&self) -> &Trust {
         &self.0.trust
     }
 
-    /// Signs whatever is given to others while the change to a new CA is so far, as the state says in which that is decided.
+    /// Returns the CA that signs for clients in this phase of the rotation.
     pub fn issuing(&self, rotation: Option<&Arc<CaRotation>>) -> Arc<Authority> {
         let held = self.0.held.load();
         let turned =
@@ -197,28 +197,28 @@ impl Authorities {
         }
     }
 
-    /// Signs this member's own certificate: the new one from the moment that it is here, as the old one vouches for it.
+    /// Returns the CA for this member's own certificate. A new CA is used immediately, because the old CA cross-signs it.
     pub fn newest(&self) -> Arc<Authority> {
         self.0.held.load().newest.clone()
     }
 
-    /// Certificates of all of them, PEM, the older first.
+    /// The certificates of all CAs, PEM, the older first.
     pub fn certificates(&self) -> String {
         self.0.held.load().pem(Authority::certificate)
     }
 
-    /// Their keys, likewise: secret.
+    /// The secret keys of all CAs, in the same order.
     pub(crate) fn keys(&self) -> String {
         self.0.held.load().pem(Authority::key)
     }
 
-    /// The one that the replicated state names so, if it is here.
+    /// Returns the CA with this id, if this member has it.
     pub(crate) fn get(&self, ca: &str) -> Option<Arc<Authority>> {
         let held = self.0.held.load();
         held.all().find(|one| id(one) == ca).cloned()
     }
 
-    /// What a service account's token says that one of them signed, and which.
+    /// Verifies a ServiceAccount token. Returns its claims and the id of the CA that signed it.
     pub(crate) fn open_token(&self, token: &[u8]) -> Result<(Claims, String), TokenRefused> {
         let held = self.0.held.load();
         let mut opened = Err(TokenRefused::Foreign);
@@ -231,7 +231,7 @@ impl Authorities {
         opened
     }
 
-    /// Held by who changes them, from when they look what is to be changed until it is done.
+    /// Locks the CAs for a change. Take the lock before reading the state that decides the change.
     pub(crate) async fn change(&self) -> Change<'_> {
         Change {
             authorities: self,
@@ -240,7 +240,7 @@ impl Authorities {
     }
 }
 
-/// The right to change what is held.
+/// The lock for changing the CAs.
 pub(crate) struct Change<'a> {
     authorities: &'a Authorities,
     _alone: MutexGuard<'a, ()>,
@@ -253,7 +253,7 @@ impl Change<'_> {
         Ok(self.authorities.0.trust.replace(&trusted)?)
     }
 
-    /// Has the next CA beside the one that the cluster has, in its files first, and no other.
+    /// Sets the CAs to `current` and `next`, and writes the files first.
     pub(crate) fn add(&self, current: &Authority, next: Authority) -> Result<(), SetupError> {
         let current = Authority::load(current.certificate(), current.key())?;
         let held = Held::of(vec![current, next])?;
@@ -261,11 +261,11 @@ impl Change<'_> {
         self.take(held)
     }
 
-    /// Forgets all others than this one: what they signed is refused, and connections that were opened with it are cut. Whether
-    /// there was another.
+    /// Removes all other CAs, so that their certificates are refused and their connections are closed. Returns whether there was
+    /// another CA.
     pub(crate) fn keep_only(&self, one: &Authority) -> Result<bool, SetupError> {
         let held = Held::of(vec![Authority::load(one.certificate(), one.key())?])?;
-        // Also where a crash left the old key in its file.
+        // The files are always rewritten, because a crash may have left the old key.
         self.authorities.write_as(&held, [CERTIFICATES, KEYS])?;
         let others = self.authorities.0.held.load().old.is_some();
         if others {

@@ -18,24 +18,24 @@ use crate::raft::types::MemberId;
 /// Clocks of nodes may be behind by this much.
 pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Of nodes and members, which renew at half of it.
+/// The lifetime of node and member certificates, which are renewed at half of it.
 pub const SHORT_LIFE: Duration = DAY;
-/// Of the first administrator, who has nobody to renew for them.
+/// The lifetime of the first administrator's certificate, which is not renewed automatically.
 pub const ADMIN_LIFE: Duration = Duration::from_secs(365 * DAY.as_secs());
-/// Of a CA: an operator changes it for a new one before (`authorities.rs`).
+/// The lifetime of a CA. An operator rotates it before it expires (`authorities.rs`).
 const CA_LIFE: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
-/// Largest certificate signing request that is looked at.
+/// The size limit of a certificate signing request.
 pub const CSR_BYTES_MAX: usize = 8 << 10;
 /// Longest name in a certificate: that of a DNS subdomain.
 const NAME_BYTES_MAX: usize = 253;
 
-/// Why nothing was signed.
+/// Why a CA cannot be loaded, or a certificate cannot be signed.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     /// The certificate or the key of the CA can't be read.
     #[error("failed to read the CA's {what}")]
     Load {
-        /// Which.
+        /// `key` or `certificate`.
         what: &'static str,
         /// Cause.
         source: rcgen::Error,
@@ -43,13 +43,13 @@ pub enum CaError {
     /// The CA's certificate can't be read.
     #[error("failed to read the CA's certificate")]
     Certificate(#[source] rpc::tls::TlsError),
-    /// Not one of ours.
+    /// The CA's certificate has no common name.
     #[error("the CA's certificate has no common name")]
     Nameless,
-    /// More than a change of the CA needs.
+    /// There are more CAs than a rotation needs.
     #[error("there are {count} CAs: expected one, or the old and the new one while the cluster changes it")]
     TooMany {
-        /// How many.
+        /// The number of CAs.
         count: usize,
     },
     /// Key and certificate are not of one CA.
@@ -58,16 +58,16 @@ pub enum CaError {
     /// The request is damaged or not signed by its own key.
     #[error("the certificate signing request is not valid")]
     Request(#[source] rcgen::Error),
-    /// Larger than any honest request.
+    /// The request exceeds [`CSR_BYTES_MAX`].
     #[error("the certificate signing request has {bytes} bytes, more than {CSR_BYTES_MAX}")]
     RequestTooLarge {
         /// Its size.
         bytes: usize,
     },
-    /// Not a name that may stand in a certificate.
+    /// The name is invalid in a certificate.
     #[error("`{name}` can't be a name here: expected lower-case letters, digits, `-` and `.`")]
     Name {
-        /// The text.
+        /// The name.
         name: String,
     },
     /// Not a name of a user or a group.
@@ -75,13 +75,13 @@ pub enum CaError {
         "`{name}` can't be the name of a user or group: expected up to {NAME_BYTES_MAX} letters, digits and -._@:+/"
     )]
     UserName {
-        /// The text.
+        /// The name.
         name: String,
     },
-    /// It means something to the cluster itself.
+    /// The name is reserved for the cluster.
     #[error("`{name}` is a name of the cluster's own; choose another")]
     Reserved {
-        /// The text.
+        /// The name.
         name: String,
     },
     /// Signing failed.
@@ -89,14 +89,14 @@ pub enum CaError {
     Sign(#[source] rcgen::Error),
 }
 
-/// Who a certificate is for. The role decides its organization and what it may be used for.
+/// The subject of a certificate. The role determines the organization and the key usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// A controller, reached at these hosts.
     Member {
-        /// Its number.
+        /// Its member id.
         id: MemberId,
-        /// Names or addresses of hosts, for people's own tools; ours look at the fixed names only.
+        /// Host names or addresses for third-party clients. Bulkhead's clients verify only the fixed server names.
         hosts: Vec<String>,
     },
     /// A node's agent.
@@ -104,18 +104,18 @@ pub enum Subject {
         /// Its name.
         name: String,
     },
-    /// A person with every right.
+    /// An administrator.
     Admin {
         /// Their name.
         name: String,
     },
-    /// A person or a program, with the rights that roles give.
+    /// A user whose permissions come from RBAC.
     User {
         /// Their name.
         name: String,
         /// Their groups.
         groups: Vec<String>,
-        /// How long the certificate is good.
+        /// The lifetime of the certificate.
         life: Duration,
     },
 }
@@ -134,7 +134,7 @@ pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     name: String,
     certificate: String,
-    /// What follows each certificate that it signs, PEM.
+    /// The chain that follows each certificate that this CA signs, PEM.
     chain: String,
     key: String,
     sha256: [u8; 32],
@@ -142,12 +142,12 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes a new CA for a new cluster.
+    /// Creates the CA of a new cluster.
     pub fn generate(cluster_id: &str, now: u64) -> Result<Self, CaError> {
         Self::called(&format!("bulkhead {cluster_id}"), now)
     }
 
-    /// Makes another one for a cluster that has one: their names tell them apart.
+    /// Creates the next CA for a rotation. A random suffix distinguishes its name.
     pub fn generate_next(cluster_id: &str, now: u64) -> Result<Self, CaError> {
         let random = new_uuid();
         // RFC 5280, appendix A.1: a common name has at most 64 letters; these are 54.
@@ -156,13 +156,13 @@ impl Authority {
 
     fn called(name: &str, now: u64) -> Result<Self, CaError> {
         let key = KeyPair::generate().map_err(CaError::Sign)?; // ECDSA P-256
-        // It may vouch for the next one, which signs.
+        // A path length of 1 lets it cross-sign the next CA.
         let certificate = params_of_ca(name, 1, now).self_signed(&key);
         Self::load(&certificate.map_err(CaError::Sign)?.pem(), &key.serialize_pem())
     }
 
-    /// The same, with what makes those trust it who know only the one before: its word for this one, and its own
-    /// certificate, whose hash the join tokens have that were made before.
+    /// Returns this CA with a chain for clients that trust only the previous CA: a cross-signed certificate, and the previous CA's
+    /// certificate, whose hash is in older join tokens.
     pub fn vouched_for_by(self, before: &Self, now: u64) -> Result<Self, CaError> {
         let word = params_of_ca(&self.name, 0, now).signed_by(self.issuer.key(), &before.issuer);
         let word = word.map_err(CaError::Sign)?;
@@ -229,7 +229,7 @@ impl Authority {
         self.sha256
     }
 
-    /// A new key with its certificate.
+    /// Generates a key and issues its certificate.
     pub fn issue(&self, subject: &Subject, now: u64) -> Result<Issued, CaError> {
         let key = KeyPair::generate().map_err(CaError::Sign)?;
         let certificate = params_for(subject, now)?
@@ -241,7 +241,7 @@ impl Authority {
         })
     }
 
-    /// A certificate for the key of a signing request, of which nothing else is taken. PEM, with the CA's behind it.
+    /// Signs the public key of a signing request and ignores its other fields. Returns the certificate and its chain, PEM.
     pub fn sign(&self, request: &[u8], subject: &Subject, now: u64) -> Result<String, CaError> {
         self.sign_with(request, params_for(subject, now)?)
     }
@@ -267,7 +267,7 @@ impl Authority {
         Ok(self.chain(&certificate))
     }
 
-    /// Servers send the CA's certificate too: who knows only its hash must see it.
+    /// Appends the CA's certificate, which a client that knows only its hash needs.
     fn chain(&self, certificate: &rcgen::Certificate) -> String {
         format!("{}{}", certificate.pem(), self.chain)
     }
@@ -279,7 +279,7 @@ fn common_name(certificate: &[u8]) -> Option<String> {
     name.as_str().ok().map(str::to_owned)
 }
 
-/// `below`: how many CAs may stand between it and what is signed.
+/// `below` is the path length constraint.
 fn params_of_ca(name: &str, below: u8, now: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -340,7 +340,7 @@ fn params_for(subject: &Subject, now: u64) -> Result<CertificateParams, CaError>
             for text in groups.iter().chain([name]) {
                 user_name(text)?;
             }
-            // These make a node or a controller of whoever bears them.
+            // These groups would make the user a node or a member.
             if let Some(taken) = groups
                 .iter()
                 .find(|group| [MEMBERS, NODES].contains(&group.as_str()))
@@ -362,7 +362,7 @@ fn params_for(subject: &Subject, now: u64) -> Result<CertificateParams, CaError>
     Ok(params)
 }
 
-/// Of a user or a group: an address of mail, say. What begins with `system:` is the cluster's own.
+/// Validates the name of a user or group, such as an email address. The prefix `system:` is reserved.
 pub(crate) fn user_name(name: &str) -> Result<(), CaError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._@:+/".contains(&b);
     if name.starts_with("system:") {
@@ -378,7 +378,7 @@ pub(crate) fn user_name(name: &str) -> Result<(), CaError> {
     Ok(())
 }
 
-/// Names become part of a certificate: nothing that could be read as more than a name.
+/// Validates a name, so that it cannot inject other attributes into a certificate's subject.
 fn checked(name: &str) -> Result<&str, CaError> {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'.';
     let edges = |b: Option<u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());

@@ -1,4 +1,4 @@
-//! Who speaks, as their certificate or token says.
+//! The identity of a client, from its certificate or token.
 
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -9,40 +9,40 @@ use crate::raft::types::MemberId;
 pub const MEMBERS: &str = "bulkhead:members";
 /// Organization of nodes.
 pub const NODES: &str = "bulkhead:nodes";
-/// Organization of people with every right.
+/// Organization of administrators.
 pub const ADMINS: &str = state::rbac::ADMINS;
 
-/// Groups in one organization: whoever makes our certificates can write one value for each attribute only. No group has
-/// it in its name.
+/// Separates the groups in the organization, because rcgen writes only one value for each attribute. Group names cannot contain
+/// this character.
 pub const GROUP_SEPARATOR: char = '\n';
 
-/// The server name by which a member is dialled by the others: its address may pass to another member, this doesn't.
+/// The TLS server name of a member. Its address can pass to another member, but this name cannot.
 pub fn member_server_name(id: MemberId) -> String {
     format!("member-{id}.{}", rpc::tls::CONTROLLER_NAME)
 }
 
-/// Whom a connection belongs to.
+/// The client of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     /// A controller.
     Member(MemberId),
     /// The agent of a node.
     Node(String),
-    /// A person or a program of theirs.
+    /// A user or a ServiceAccount.
     User {
         /// Common name of the certificate, or the user that the token's service account acts as.
         name: String,
         /// Organizations of the certificate.
         groups: Vec<String>,
     },
-    /// No certificate or token was shown: such a caller may only join.
+    /// The client presented no certificate or token, and may only join.
     Anonymous,
 }
 
-/// An identity with the time at which it ends.
+/// An identity with the properties of its credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Authenticated {
-    /// Who.
+    /// The client.
     pub identity: Identity,
     /// Seconds since 1970; connections outlive certificates, so each request is checked.
     pub not_after: u64,
@@ -52,26 +52,26 @@ pub struct Authenticated {
     pub issuer: String,
     /// The uid of the Node that the certificate was issued for. Empty for other clients and in certificates of earlier versions.
     pub node_uid: String,
-    /// It was revoked before the connection was made.
+    /// Whether the certificate was already revoked when the connection was opened.
     pub revoked: bool,
 }
 
-/// Why a certificate says nothing to us. It was signed by our CA, so this is a bug or an attack.
+/// Why a certificate has no valid identity. The cluster's CA signed it, so this is a bug or an attack.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// Not X.509.
     #[error("the certificate can't be read")]
     Damaged,
-    /// A name or role that we never give.
+    /// The cluster never issues this name or role.
     #[error("the certificate's subject `{subject}` is none of ours")]
     Subject {
-        /// As written.
+        /// The certificate's subject.
         subject: String,
     },
 }
 
 impl Authenticated {
-    /// No certificate.
+    /// The identity of a client without a certificate.
     pub fn anonymous() -> Self {
         Self {
             identity: Identity::Anonymous,
@@ -116,7 +116,7 @@ impl Authenticated {
                 let node = name.strip_prefix("system:node:").filter(|node| !node.is_empty());
                 Identity::Node(node.ok_or_else(refused)?.to_owned())
             }
-            // The reserved groups stand alone, and nobody is called like one of the system's own.
+            // A reserved group cannot be combined with other groups, and a user's name cannot start with `system:`.
             groups if groups.iter().any(|group| group == MEMBERS || group == NODES) => return Err(refused()),
             _ if name.is_empty() || name.starts_with("system:") => return Err(refused()),
             _ => Identity::User {
@@ -146,7 +146,7 @@ impl Authenticated {
         })
     }
 
-    /// The identity, unless its certificate is good no more.
+    /// Returns the identity, unless its certificate is expired or revoked.
     pub fn current(&self, now: u64) -> Result<&Identity, Ended> {
         if now > self.not_after {
             Err(Ended::Expired)
@@ -160,22 +160,22 @@ impl Authenticated {
     }
 }
 
-/// Why the certificate of a connection is good no more.
+/// Why the certificate of a connection is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Ended {
-    /// Its time is over: a connection may be open for longer.
+    /// The certificate has expired.
     #[error("the certificate of this connection has expired")]
     Expired,
-    /// Somebody had it refused.
+    /// The certificate was revoked.
     #[error("the certificates of {name} that were issued so far were revoked; ask for a new one")]
     Revoked {
-        /// Whose.
+        /// The revoked identity.
         name: String,
     },
 }
 
 impl Identity {
-    /// Whether this is a person of the administrators' group.
+    /// Whether this is a user in the administrators' group.
     pub fn is_admin(&self) -> bool {
         matches!(self, Self::User { groups, .. } if groups.iter().any(|group| group == ADMINS))
     }

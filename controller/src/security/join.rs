@@ -1,4 +1,4 @@
-//! The one service that callers without a certificate may use: a token opens the cluster to a node or a member.
+//! The join service, which needs no client certificate: a join token admits a node or a member.
 
 use std::net::SocketAddr;
 
@@ -28,20 +28,20 @@ use crate::audit::{self, Audit, Touched};
 use crate::raft::{ChangeError, Member, MemberInfo, Node, ProposeError, ReadError};
 use crate::store::Dir;
 
-/// Labels that a node may ask for when it joins.
+/// The most labels that a node can set when it joins.
 const LABELS_MAX: usize = 64;
 /// Longest key or value of a label: a prefix, a slash and a name.
 const LABEL_BYTES_MAX: usize = 317;
 /// Longest HOST:PORT.
 const ADDRESS_BYTES_MAX: usize = 300;
-/// Largest message: anybody may send one, on many streams at a time.
+/// The size limit of a request. Unauthenticated clients can send one on each of many streams.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 128 << 10;
 const _: () = assert!(
     MESSAGE_BYTES_MAX > 2 * (LABELS_MAX * 2 * LABEL_BYTES_MAX + CSR_BYTES_MAX),
     "whoever has every label that there may be can join"
 );
 
-/// Signs for who brings a good token.
+/// Issues credentials to clients with a valid join token.
 pub struct JoinService<D: Dir> {
     node: Node<D>,
     authorities: Authorities,
@@ -49,7 +49,7 @@ pub struct JoinService<D: Dir> {
 }
 
 impl<D: Dir> JoinService<D> {
-    /// Over this member.
+    /// Creates the service on this member.
     pub(crate) fn new(node: Node<D>, authorities: Authorities, audit: Audit) -> Self {
         Self {
             node,
@@ -58,7 +58,7 @@ impl<D: Dir> JoinService<D> {
         }
     }
 
-    /// Notes who came in, and who tried to.
+    /// Writes a join attempt to the audit log.
     fn note<T>(
         &self,
         call: &str,
@@ -85,7 +85,7 @@ impl<D: Dir> JoinService<D> {
         self.audit.record_stranger(entry);
     }
 
-    /// Checks the token, so that a bad request costs none of its uses. Gives how it is to be used.
+    /// Validates the token without using it, so that a bad request costs none of its uses.
     fn check(
         &self,
         state: &State,
@@ -133,7 +133,7 @@ impl<D: Dir> JoinService<D> {
         self.propose(command::Kind::Token(change)).await
     }
 
-    /// Uses the token and lets the node in: both or neither.
+    /// Uses the token and adds the node in one atomic command.
     async fn enter(
         &self,
         entry: Entry,
@@ -153,7 +153,7 @@ impl<D: Dir> JoinService<D> {
         self.use_token(usage).await.map(|_| ()).map_err(taken)
     }
 
-    /// The same where some controller does not know that yet: in steps, between which it may break off.
+    /// As `enter`, for a schema level without that command. The steps are not atomic.
     async fn enter_in_steps(
         &self,
         entry: Entry,
@@ -164,7 +164,7 @@ impl<D: Dir> JoinService<D> {
         self.use_token(entry.usage).await?;
         let joined = self.propose(command::Kind::NodeJoin(NodeJoin { node: Some(node) }));
         let joined = joined.await?.objects;
-        // Another machine may have come under the name since the look at it.
+        // Another machine may have joined under the name since the check.
         if !entry.bound && !joined.iter().any(|node| object::meta(node).uid == uid) {
             return Err(taken(&name));
         }
@@ -203,12 +203,12 @@ impl<D: Dir> JoinService<D> {
     }
 }
 
-/// A good token, and how it is used.
+/// A valid token and its use.
 struct Entry {
     usage: UseToken,
-    /// This machine used it before, and may not have got the answer.
+    /// This machine used the token before, and may have missed the response.
     again: bool,
-    /// The token is made out to the name.
+    /// The token is bound to the name.
     bound: bool,
 }
 
@@ -229,7 +229,7 @@ fn reading(cause: ReadError) -> Status {
     Status::unavailable(cause.to_string())
 }
 
-/// Who may join is not who may take over: that takes a token made out to the name.
+/// The error for a name in use. Only a token that is bound to the name can take over a node.
 fn taken(name: &str) -> Status {
     Status::already_exists(format!(
         "there already is a node {name}; to join it again, use a token from `ctl token create --name {name}`"
@@ -251,7 +251,7 @@ fn address(text: &str, what: &str) -> Result<(), Status> {
     }
 }
 
-/// Where a call comes from.
+/// The client's address.
 fn address_of<T>(request: &Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<Caller>().map(|caller| caller.address)
 }
@@ -321,10 +321,10 @@ impl<D: Dir> JoinService<D> {
                 request.name, pod.namespace, pod.name
             )));
         }
-        // A node whose certificates were revoked comes back with this one.
+        // The new certificate must be issued after any revocation of this name.
         let identity = Identity::Node(request.name.clone()).to_string();
         let now = issuing_time(&state, &identity, unix_now());
-        // Another machine that had the name must not come back as this one, and its certificate may still be good.
+        // A machine that had this name before may still have a usable certificate, which must be revoked.
         let known = !entry.again && (state.get(&key).is_some() || !state.history(&key).is_empty());
         let revocation = known.then(|| revoked::revocation(&identity, REVOCATION_LIFE, unix_now()));
         let now = now.max(revocation.as_ref().map_or(0, revoked::after));
@@ -341,7 +341,7 @@ impl<D: Dir> JoinService<D> {
             labels: request.labels,
             ..ObjectMeta::default()
         };
-        // Who does not come before the CA is changed has to join again, and who has joined since does not.
+        // The issuer shows whether the node must join again after a CA rotation, even if its agent has not connected yet.
         let info = (state.level() >= CHANGES_OF_THE_CA).then(|| NodeSystemInfo {
             certificate_issuer: authority.name().to_owned(),
             ..NodeSystemInfo::default()
@@ -393,7 +393,7 @@ impl<D: Dir> JoinService<D> {
         let cluster_id = Self::cluster_id(&state)?;
         let known = self.node.members();
         match known.iter().find(|info| info.member.name == request.name) {
-            // It never heard its number, and gets another one: without a vote nobody counted on it.
+            // The member missed the response with its id, and gets a new one. It is only a learner, so removing it is safe.
             Some(info) if entry.again && !info.voter => {
                 let removing = self.node.remove(info.id).await;
                 removing.map_err(|cause| Status::unavailable(cause.to_string()))?;
@@ -421,7 +421,7 @@ impl<D: Dir> JoinService<D> {
             if !matches!(cause, ChangeError::Refused(_)) {
                 return Err(Status::unavailable(cause.to_string()));
             }
-            // Another one that joins at the same time may have got this number; each time it is one member more.
+            // A concurrent join may have taken this id. Each retry means that another member has joined.
             self.node.read().await.map_err(reading)?;
             let taken = |info: &MemberInfo| info.id == number && info.member.name != request.name;
             if !self.node.members().iter().any(taken) {

@@ -30,39 +30,39 @@ use super::live::ServerTls;
 use super::revoked::Revoked;
 use super::trust::Changes;
 
-/// A caller has this long for the TLS handshake.
+/// The time limit for a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections handed over but not yet taken by the server.
+/// Established connections that wait for the server to take them.
 const HANDOVER_MAX: usize = 32;
-/// After a failed accept (no descriptors left), before the next try.
+/// The pause after a failed accept, for example when no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// An old connection is closed after this time, so that its peer shows its new certificate.
+/// A connection is closed at this age, so that its peer reconnects with its renewed certificate.
 pub const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// A caller who was told that its certificate has ended is cut off after this time, in which the answer reaches it: its next
-/// connection shows its new one. Clocks may be set, so no timer knows when a certificate ends.
+/// The time between refusing an expired certificate and closing its connection, so that the error reaches the client. The client then
+/// reconnects with its new certificate. A timer cannot detect the expiry, because the wall clock can be stepped.
 const LAST_ANSWER_TIME: Duration = Duration::from_secs(1);
-/// A silent connection is asked for this often whether the other end is still there.
+/// TCP keepalive, which detects a peer that has disappeared.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(10));
 /// The lifetime of a connection without valid credentials. It can only join, renew a node's certificate or present a token.
 const STRANGER_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// What a request's extensions hold about its connection.
+/// The connection of a request, stored in the request's extensions.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Who.
+    /// The client's identity.
     pub authenticated: Arc<Authenticated>,
-    /// From where.
+    /// The client's address.
     pub address: SocketAddr,
-    /// Of a connection without a certificate.
+    /// Set if the connection has no certificate.
     pub(crate) stranger: Option<Arc<Stranger>>,
-    /// Ends the connection, after a last answer: its certificate has ended, or it does not take what it asked for.
+    /// Closes the connection after a last response: its certificate has expired, or the client does not read its responses.
     pub(crate) dismissed: Arc<Notify>,
 }
 
-/// A connection that showed no certificate. It is anybody's, and for a short time, until a token says whose it is.
+/// A connection without a certificate. It is anonymous and short-lived until a bearer token identifies its client.
 #[derive(Debug)]
 pub(crate) struct Stranger {
     counts: Counts,
@@ -78,8 +78,8 @@ enum Place {
 }
 
 impl Caller {
-    /// The same caller, known by a token. Its connection counts as the first bearer's from then on and may stay as long as a
-    /// token that it showed is good. None when that one has as many connections as one may have.
+    /// Returns this caller with the identity of a bearer token. The connection then counts against the first bearer's limit and stays
+    /// open while any token that it presented is valid. Returns `None` if that bearer has reached a connection limit.
     pub(crate) fn recognised(&self, bearer: Authenticated, now: u64) -> Option<Self> {
         if let Some(stranger) = &self.stranger {
             stranger.recognise(&bearer, now)?;
@@ -111,7 +111,7 @@ impl Stranger {
     }
 }
 
-/// Until a stranger has to leave.
+/// Resolves at the deadline of a connection without a certificate.
 async fn stay(mut until: watch::Receiver<Instant>) {
     loop {
         let end = *until.borrow_and_update();
@@ -127,8 +127,8 @@ async fn stay(mut until: watch::Receiver<Instant>) {
 pub struct Connection {
     stream: TlsStream<TcpStream>,
     caller: Caller,
-    /// When it is to be cut, whoever uses it: a certificate may be revoked, and who has none may not stay. A set of one,
-    /// which polls it when it was woken and not at each read.
+    /// Resolves when the connection must be closed, for example after a revocation. The set has one future, and polls it only after a
+    /// wake-up instead of at each read.
     end: FuturesUnordered<End>,
     /// `None` without a certificate: the [`Stranger`] then has the place.
     _place: Option<Place>,
@@ -137,7 +137,7 @@ pub struct Connection {
 /// Resolves when a connection must be closed.
 type End = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Who sends this request; refused when their certificate ended meanwhile.
+/// Returns the identity of a request's client. Fails if its certificate is expired or revoked.
 pub fn identity_of<T>(request: &Request<T>) -> Result<Identity, Status> {
     identity_in(request.extensions())
 }
@@ -331,7 +331,7 @@ impl Connected for Connection {
 }
 
 impl Connection {
-    /// Whether that was agreed on in the handshake (RFC 7301).
+    /// Whether the handshake negotiated HTTP/2 (RFC 7301).
     pub(crate) fn is_http2(&self) -> bool {
         self.stream.get_ref().1.alpn_protocol() == Some(b"h2")
     }
@@ -343,7 +343,7 @@ impl Connection {
         Ok(())
     }
 
-    /// A server that can't write reads no more: it has to hear of the end here.
+    /// A server whose write is blocked stops reading, so a pending write must also check whether the connection must be closed.
     fn or_end<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_pending() {
             self.check(cx)?;
@@ -442,7 +442,7 @@ mod tests {
         assert_eq!(of("robot"), 1);
         let _newer = pool.enter([127, 0, 0, 1].into());
         assert!(futures_util::FutureExt::now_or_never(evicted).is_none());
-        // An earlier end takes nothing away.
+        // A token that expires earlier does not shorten the connection's lifetime.
         caller.recognised(bearer("other", 100), 100).unwrap();
         assert_eq!((of("robot"), of("other")), (1, 0));
         stay(end).await;

@@ -1,4 +1,4 @@
-//! Our own certificate, replaced while connections are open: new ones show the new one.
+//! The member's own certificate. It can be replaced at any time; new connections present the new certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::trust::{Callers, Trust};
 /// How often the wall clock is checked. After a suspend or a clock step, clients reject the certificate until the next check.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why the certificate that is shown is still the old one.
+/// Why the certificate was not renewed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RenewError {
     #[error(transparent)]
@@ -26,21 +26,21 @@ pub(super) enum RenewError {
     Tls(#[from] TlsError),
 }
 
-/// After half of its life, and where the clock was set back to before it begins.
+/// Whether a certificate must be renewed: after half of its lifetime, or if the clock was set back to before its start.
 pub(crate) fn is_due(made: u64, now: u64) -> bool {
     now >= made + SHORT_LIFE.as_secs() / 2 || now + BACKDATE.as_secs() < made
 }
 
-/// One look at the clock after the other.
+/// Renews the certificate when it is due.
 pub(super) struct Keeper<I> {
     pub(super) live: LiveCertificate,
     pub(super) issue: I,
-    /// When the certificate that is shown was made.
+    /// The issue time of the current certificate.
     pub(super) made: u64,
 }
 
 impl<I: Fn(u64) -> Result<Issued, CaError>> Keeper<I> {
-    /// Whether a new one was due, and is shown from now on.
+    /// Renews the certificate if it is due, and returns whether it did.
     pub(super) fn look(&mut self, now: u64) -> Result<bool, RenewError> {
         if !is_due(self.made, now) {
             return Ok(false);
@@ -51,30 +51,30 @@ impl<I: Fn(u64) -> Result<Issued, CaError>> Keeper<I> {
     }
 }
 
-/// A certificate with its key that can be exchanged.
+/// A replaceable certificate with its key.
 #[derive(Debug, Clone)]
 pub struct LiveCertificate(pub(super) Arc<ArcSwap<CertifiedKey>>);
 
-/// How a listener speaks TLS.
+/// The TLS configuration of a listener.
 #[derive(Clone)]
 pub struct ServerTls {
     pub(super) config: Arc<ServerConfig>,
-    /// Whose certificates it takes.
+    /// The CAs whose client certificates are accepted.
     pub(super) trust: Trust,
     pub(super) client_auth: ClientAuth,
 }
 
-/// Whether a listener lets callers in who show no certificate.
+/// Whether a listener requires a client certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// Of members: everyone shows one.
+    /// For the peer port.
     Required,
-    /// Of the API: who has none yet may join.
+    /// For the API: a machine that joins has no certificate yet.
     Optional,
 }
 
 impl ServerTls {
-    /// For clients that speak HTTP/1.1 too.
+    /// Also offers HTTP/1.1.
     pub(crate) fn with_http1(mut self) -> Self {
         let config = Arc::make_mut(&mut self.config);
         config.alpn_protocols.push(b"http/1.1".to_vec());
@@ -98,18 +98,18 @@ fn certified(issued: &Issued) -> Result<CertifiedKey, TlsError> {
 }
 
 impl LiveCertificate {
-    /// Begins with this one.
+    /// Starts with the certificate `issued`.
     pub fn new(issued: &Issued) -> Result<Self, TlsError> {
         Ok(Self(Arc::new(ArcSwap::from_pointee(certified(issued)?))))
     }
 
-    /// From now on this one is shown.
+    /// Presents `issued` in all later handshakes.
     pub fn replace(&self, issued: &Issued) -> Result<(), TlsError> {
         self.0.store(Arc::new(certified(issued)?));
         Ok(())
     }
 
-    /// Replaces it in time by what `issue` makes, until the task is dropped. The first one was made just now.
+    /// Renews the certificate with `issue` until the task is dropped. The current certificate must have just been issued.
     pub async fn keep(self, issue: impl Fn(u64) -> Result<Issued, CaError>, clock: impl Fn() -> u64) {
         let made = clock();
         let mut keeper = Keeper {
@@ -127,7 +127,7 @@ impl LiveCertificate {
         }
     }
 
-    /// For a listener that shows this certificate.
+    /// Returns the configuration of a listener that presents this certificate.
     pub fn server_tls(&self, trust: &Trust, client_auth: ClientAuth) -> Result<ServerTls, TlsError> {
         let callers = Callers {
             trust: trust.clone(),
@@ -152,7 +152,7 @@ impl LiveCertificate {
         })
     }
 
-    /// For connections to members that show this certificate.
+    /// Returns the configuration for connections to other members, which presents this certificate.
     pub fn client_config(&self, trust: &Trust) -> ClientConfig {
         let mut config = rpc::tls::client_config_with(Arc::new(trust.clone()));
         config.client_auth_cert_resolver = Arc::new(self.clone());

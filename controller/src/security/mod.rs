@@ -1,8 +1,8 @@
-//! Who is who: the embedded CA, certificates, their rotation and revocation, TLS listeners, join tokens, tokens of service
-//! accounts.
+//! Authentication: the embedded CA, certificates with their rotation and revocation, TLS listeners, join tokens and ServiceAccount
+//! tokens.
 //!
-//! There is no plain-text mode. A role stands in a certificate's organization and only the CA, which the controllers
-//! hold, puts it there; nothing that a request for a certificate asks for is taken over but its key.
+//! There is no plain-text mode. A certificate's organization is its role, and only the controllers' CA sets it. The CA takes only the
+//! public key from a certificate signing request.
 
 pub(crate) mod account_token;
 pub mod authorities;
@@ -29,10 +29,10 @@ pub fn unix_now() -> u64 {
     crate::clock::now().as_secs()
 }
 
-/// For what is no secret. Each write has an id, so the kernel is asked for many at a time.
+/// Random bytes for values that are not secret. Each write needs an id, so the bytes are fetched from the kernel in batches.
 #[cfg(not(test))]
 pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
-    /// What getrandom(2) gives without being interrupted.
+    /// The most that getrandom(2) returns without interruption.
     const STOCK_BYTES: usize = 256;
     thread_local!(static STOCK: std::cell::RefCell<Vec<u8>> = const { std::cell::RefCell::new(Vec::new()) });
     STOCK.with_borrow_mut(|stock| {
@@ -44,7 +44,7 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     })
 }
 
-/// Ids decide orders: in a simulation they come from its seed.
+/// Ids determine ordering, so a simulation derives them from its seed.
 #[cfg(test)]
 pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     crate::simulated::random_bytes()

@@ -1,4 +1,4 @@
-//! Which CAs' certificates are taken: of callers, and of members that are called. It may change while connections are open.
+//! The CAs that are trusted for client certificates and for other members. They can change while connections are open.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use tokio::sync::watch;
 
 use super::renewal;
 
-/// Clones are the same.
+/// The trusted CAs. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Trust(watch::Sender<Arc<Verifiers>>);
 
-/// As it is at one moment.
+/// The verifiers for one set of CAs.
 #[derive(Debug)]
 struct Verifiers {
     callers: Arc<dyn ClientCertVerifier>,
@@ -42,18 +42,18 @@ impl Verifiers {
 }
 
 impl Trust {
-    /// In the CAs of a PEM text.
+    /// Trusts the CAs in a PEM string.
     pub fn new(ca: &str) -> Result<Self, TlsError> {
         Ok(Self(watch::Sender::new(Verifiers::new(ca)?)))
     }
 
-    /// From now on in these. Connections of callers whom they do not vouch for are cut.
+    /// Replaces the trusted CAs. Connections whose client certificates no longer verify are closed.
     pub(super) fn replace(&self, ca: &str) -> Result<(), TlsError> {
         self.0.send_replace(Verifiers::new(ca)?);
         Ok(())
     }
 
-    /// What changes from now on.
+    /// Subscribes to later changes.
     pub(super) fn changes(&self) -> Changes {
         Changes(self.0.subscribe())
     }
@@ -63,11 +63,11 @@ impl Trust {
     }
 }
 
-/// Changes of what is trusted, since a moment.
+/// A subscription to changes of the trusted CAs.
 pub(super) struct Changes(watch::Receiver<Arc<Verifiers>>);
 
 impl Changes {
-    /// Until a caller who showed this chain, when it was taken, is trusted no more.
+    /// Resolves when the client's `chain` no longer verifies.
     pub(super) async fn end_of_trust_in(mut self, chain: Vec<CertificateDer<'static>>) {
         let taken = UnixTime::since_unix_epoch(crate::clock::now()); // each call checks for later expiry
         while self.0.changed().await.is_ok() {
@@ -83,11 +83,11 @@ impl Changes {
     }
 }
 
-/// For a listener.
+/// The client certificate verifier of a listener.
 #[derive(Debug)]
 pub(super) struct Callers {
     pub(super) trust: Trust,
-    /// Nobody gets in without a certificate.
+    /// Whether clients must present a certificate.
     pub(super) required: bool,
 }
 
@@ -96,7 +96,7 @@ impl ClientCertVerifier for Callers {
         self.required
     }
 
-    /// None: a caller has one certificate, and shows that.
+    /// No hints are needed, because a client has only one certificate.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -140,7 +140,7 @@ impl ClientCertVerifier for Callers {
     }
 }
 
-/// For connections to members.
+/// Verifies other members.
 impl ServerCertVerifier for Trust {
     fn verify_server_cert(
         &self,

@@ -1,4 +1,4 @@
-//! What agents call: their one session, the calls that it asks for, the renewal of their certificates, tokens for their pods.
+//! The service for agents: sessions, the calls that a session requests, certificate renewal, and tokens for pods.
 //!
 //! | file          | what                                                                |
 //! |---------------|---------------------------------------------------------------------|
@@ -76,14 +76,14 @@ pub(crate) use renew::CERTIFICATE_EXPIRED;
 
 /// Largest message of an agent: a batch of reports, a chunk of output.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// The least schema level of agents that know items and say how far they are.
+/// The lowest schema level of agents that receive items and report their progress.
 const ITEMS: u32 = 8;
-/// Sessions that open at a time: each asks the leader and gathers everything of its node. More wait.
+/// Sessions that open concurrently; further sessions wait. Each queries the leader and collects the node's whole desired state.
 const OPENINGS_MAX: usize = 64;
-/// The leader answers in this time, or the agent goes to another member.
+/// If the leader does not respond in this time, the agent tries another member.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What sessions need of the rest of this member; clones are the same.
+/// The parts of this member that sessions use. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Desk {
     pub(crate) node: Node,
@@ -93,13 +93,13 @@ pub(crate) struct Desk {
     pub(crate) events: Events,
     peers: watch::Receiver<Arc<Peers>>,
     items: watch::Receiver<Items>,
-    /// What all nodes have reached.
+    /// The revision that all nodes have applied.
     settled: watch::Receiver<u64>,
     openings: Arc<Semaphore>,
 }
 
 impl Desk {
-    /// The desk, and the work that keeps its sessions up to date until it is dropped.
+    /// Returns the desk, and the future that updates its sessions until it is dropped.
     pub(crate) fn new(
         node: Node,
         sessions: Sessions,
@@ -124,7 +124,7 @@ impl Desk {
         (desk, dispatch)
     }
 
-    /// What all nodes are told of the cluster, as it changes.
+    /// Subscribes to the items, which all nodes receive.
     pub(crate) fn items(&self) -> watch::Receiver<Items> {
         self.items.clone()
     }
@@ -143,7 +143,7 @@ struct Service {
     authorities: Authorities,
 }
 
-/// The name in a node's certificate: whatever it says itself, it acts as this one.
+/// The node name in the client's certificate. A name in a request is never trusted.
 fn node_name<T>(request: &Request<T>) -> Result<String, Status> {
     match identity_of(request)? {
         Identity::Node(name) => Ok(name),
@@ -159,7 +159,7 @@ pub(crate) fn node_key(name: &str) -> Key {
     }
 }
 
-/// The state, as new as anything that was acknowledged.
+/// Reads the state, including all acknowledged writes.
 async fn read(node: &Node) -> Result<state::State, Status> {
     let read = tokio::time::timeout(READ_TIMEOUT, node.read()).await;
     let behind =
@@ -180,7 +180,7 @@ impl NodeApi for Service {
         let name = node_name(&request)?;
         let caller = request.extensions().get::<Caller>().cloned();
         let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
-        // One message waits for the stream: an agent that reads slowly gets the newest state when it reads on.
+        // Only one message is buffered, so a slow agent receives the newest state when it continues to read.
         let (outbox, messages) = mpsc::channel(1);
         tokio::spawn(talk::serve(
             self.desk.clone(),
@@ -234,7 +234,7 @@ impl NodeApi for Service {
     }
 }
 
-/// Where agents reach the members.
+/// The API addresses of all members.
 fn endpoints(node: &Node) -> Vec<String> {
     node.members()
         .into_iter()

@@ -13,7 +13,7 @@ use proto::state::v1::{
 use state::{LEASE_MS, SCHEMA_LEVEL};
 use std::path::{Path, PathBuf};
 
-/// Begins a cluster of one: CA, log, settings, administrator. Gives the file with the client configuration.
+/// Creates a cluster with one member: CA, log, settings and administrator. Returns the path of the client configuration.
 pub fn init<'a>(places: &'a Places, new: &'a NewCluster) -> Setup<'a, PathBuf> {
     Box::pin(async move {
         places.begin()?;
@@ -33,7 +33,7 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
         service_cidr: new.service_cidr.clone(),
         cluster_domain: new.cluster_domain.clone(),
         node_prefix: NODE_PREFIX,
-        // Older controllers understand a cluster that has nothing else than they know.
+        // The default is stored as 0, so that older controllers can read the settings.
         lease_ms: if new.lease_ms == LEASE_MS { 0 } else { new.lease_ms },
     };
     state::services::check_range(&settings).map_err(SetupError::Settings)?;
@@ -57,7 +57,7 @@ async fn begin_cluster(places: &Places, new: &NewCluster) -> Result<PathBuf, Set
     let tls = live.client_config(authorities.trust());
     let (config, me) = (NodeConfig::new(identity.id, keys), identity.member());
     let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
-    // Tasks may hold the directories beyond the end of consensus. They go with their thread: the member can be run at once.
+    // Tasks can keep the directories locked after Raft stops. They end with this thread, so the member can run immediately.
     let consensus = Thread::start("consensus").map_err(|cause| failed(&cause))?;
     let written = consensus.spawn(async move {
         let node = Node::start(config, log, snapshots, tls).await?;
@@ -82,7 +82,7 @@ async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings)
         ..Default::default()
     };
     for kind in [
-        // There is no other member to ask what it knows. Before the settings: what they make is what a cluster of this level has.
+        // The level is raised without a query, as there is no other member. It precedes the settings, whose default objects depend on it.
         command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }),
         command::Kind::Settings(settings),
         command::Kind::Transaction(encryption),
@@ -103,7 +103,7 @@ async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings)
     Ok(())
 }
 
-/// Makes an administrator with what this member has on its disk: the way back in when nobody has a certificate any more.
+/// Issues an administrator's certificate from this member's CA files, for a cluster without any valid administrator certificate.
 pub fn issue_admin(places: &Places, name: &str, file: &Path) -> Result<(), SetupError> {
     if file.exists() {
         return Err(SetupError::InTheWay {
@@ -117,7 +117,7 @@ fn write_admin(authorities: &Authorities, address: &str, name: &str, file: &Path
     let subject = Subject::Admin {
         name: name.to_owned(),
     };
-    // Nothing here says how far a change of the CA is: the newest is good before its end and after, and so is trust in both.
+    // The phase of a CA rotation is unknown here. The newest CA, with trust in both, works before and after the rotation finishes.
     let admin = authorities.newest().issue(&subject, unix_now())?;
     let config = client_config(
         address,

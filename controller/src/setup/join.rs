@@ -1,4 +1,4 @@
-//! A further member, let in by a token.
+//! Joins a member to an existing cluster with a token.
 
 use super::{Identity, Places, Setup, SetupError, Standing};
 use crate::security::authorities::Authorities;
@@ -8,7 +8,7 @@ use rpc::v1::join_client::JoinClient;
 use service::attempt::{self, Attempt};
 use state::SCHEMA_LEVEL;
 
-/// Enters the cluster that `server` belongs to.
+/// Joins the cluster that `server` belongs to.
 pub fn join<'a>(
     places: &'a Places,
     server: &'a str,
@@ -80,7 +80,7 @@ async fn enter(
     Ok(identity)
 }
 
-/// What a call failed with, down to the cause when no answer came.
+/// Returns the message of a failed call, or its root cause if there was no response.
 fn status_text(status: &tonic::Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);

@@ -1,4 +1,4 @@
-//! Whether a backup is whole: its bytes, and with the key that they are the state that it says.
+//! Verifies a backup: its checksums and, with the key, that its records are the state that its header describes.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -15,12 +15,12 @@ use crate::error::CtlError;
 /// Bytes read at a time.
 const READ_BYTES: usize = 256 << 10;
 
-/// A backup that is whole, as far as was looked.
+/// A backup that passed verification.
 #[derive(Debug)]
 pub(crate) struct Checked {
-    /// What it is of.
+    /// Its description.
     pub(crate) start: BackupStart,
-    /// What it is sealed with.
+    /// The id of its key.
     pub(crate) key: KeyId,
     /// Its size.
     pub(crate) bytes: u64,
@@ -43,23 +43,23 @@ fn is_newer(start: &BackupStart) -> bool {
     start.schema_level > SCHEMA_LEVEL
 }
 
-/// Why it is not.
+/// Why a backup failed verification.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CheckError {
-    /// The file.
+    /// The file is damaged or unreadable.
     #[error(transparent)]
     Format(#[from] FormatError),
-    /// Every byte is as it was written, and yet.
+    /// The bytes are intact, but they are not a valid state.
     #[error("what is in it is no state of a cluster: {0}")]
     State(#[from] state::DecodeError),
-    /// It holds something else than it says.
+    /// The records contradict the header.
     #[error("it says that it has {what} {said}, and it has {found}")]
     Claim {
-        /// Of what.
+        /// The property that differs.
         what: String,
-        /// In its beginning.
+        /// The value in the header.
         said: String,
-        /// In its records.
+        /// The value in the records.
         found: String,
     },
 }
@@ -71,12 +71,12 @@ pub(crate) fn open(path: &Path, key: Option<&Key>) -> Result<Reader<BufReader<Fi
     reader.map_err(|cause| about(path, &cause.into()))
 }
 
-/// Reads all of it.
+/// Reads and verifies the whole file.
 pub(crate) fn file(path: &Path, key: Option<&Key>) -> Result<Checked, CtlError> {
     whole(open(path, key)?).map_err(|cause| about(path, &cause))
 }
 
-/// An error of this file.
+/// Adds the path to an error.
 pub(crate) fn about(path: &Path, cause: &CheckError) -> CtlError {
     CtlError::refused(format!("{}: {cause}", path.display()))
 }
@@ -121,7 +121,7 @@ fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<(), CheckError> {
     Ok(())
 }
 
-/// Whether the state is what the beginning says.
+/// Checks that the state matches the header.
 fn claims(start: &BackupStart, state: &State) -> Result<(), CheckError> {
     let same = |what: &str, said: String, found: String| match said == found {
         true => Ok(()),

@@ -1,4 +1,4 @@
-//! `ctl cluster backup FILE`, `verify FILE`, `restore FILE`: all that the cluster has replicated, in one sealed file.
+//! `ctl cluster backup FILE`, `verify FILE` and `restore FILE`: the replicated state in one encrypted file.
 
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Parts of a backup that wait for the cluster to take them.
+/// Chunks that are buffered during a restore.
 const PARTS_MAX: usize = 4;
 
 /// Arguments of `ctl cluster backup`.
@@ -63,7 +63,7 @@ pub(crate) struct Restore {
     key_file: Option<PathBuf>,
 }
 
-/// Where the key of a new backup is from.
+/// The source of a new backup's key.
 enum Source<'a> {
     File(Key),
     Fresh(Fresh, &'a Path),
@@ -131,7 +131,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
         .map_err(|cause| cause.into_error())
         .and_then(|file| file.sync_all()) // or the rename could reach the disk ahead of the bytes
         .map_err(CtlError::io(failed()))?;
-    // Before it takes the place of another one: what is on the disk is read as a restore would.
+    // The file is read back, as a restore would read it, before it can replace an older backup.
     let checked = check::file(target.temporary(), Some(&key))?;
     let placed = match args.force {
         true => target.replace(),
@@ -157,7 +157,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
     Ok(())
 }
 
-/// What follows the start, into the file.
+/// Writes the chunks that follow the start message to the file.
 async fn receive<W: Write>(
     parts: &mut Streaming<BackupPart>,
     mut writer: Writer<W>,
@@ -186,7 +186,7 @@ async fn next(parts: &mut Streaming<BackupPart>, cluster: &Cluster) -> Result<Op
     Ok(message.and_then(|message| message.part))
 }
 
-/// Runs `ctl cluster verify`; asks no cluster.
+/// Runs `ctl cluster verify`, which needs no cluster.
 pub(crate) fn verify(args: &Verify, out: &mut Output) -> Result<(), CtlError> {
     let key = match &args.key_file {
         Some(path) => Some(read_key(path, out)?),
@@ -240,7 +240,7 @@ pub(crate) async fn restore(args: Restore, cluster: &Cluster, out: &mut Output) 
         ));
     };
     let key = read_key(path, out)?;
-    // All of it, before anything is sent.
+    // The whole file is verified before any chunk is sent.
     let Checked { start, .. } = check::file(&args.file, Some(&key))?;
     let (parts, stream) = mpsc::channel(PARTS_MAX);
     let stream = ReceiverStream::new(stream);
@@ -272,7 +272,7 @@ fn failed(cluster: &Cluster, status: Status) -> CtlError {
     }
 }
 
-/// Sends the backup as it is read; ends quietly when the cluster takes no more, since it says why.
+/// Streams the backup. Returns `Ok` if the cluster stops reading, because the call's status then has the cause.
 async fn send(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result<(), CtlError> {
     let mut reader = check::open(path, Some(key))?;
     let start: BackupStart = reader.start().clone();

@@ -1,5 +1,5 @@
-//! What each of our services is beside its work: it finds out what its machine is called, can try again to join, says what it
-//! does to the journal and to whoever scrapes it, and is on good terms with the service manager; its verbs work as its user, and its manual is made from its command line.
+//! Infrastructure that the controller and the agent share: the host name, retried joins, logging, metrics, connection limits, systemd
+//! notifications, running subcommands as the service's user, and manual pages.
 
 pub mod attempt;
 mod journal;

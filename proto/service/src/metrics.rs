@@ -1,4 +1,4 @@
-//! Health and metrics, over plain HTTP on a local address: nothing secret, nothing that writes.
+//! Health checks and metrics over plain HTTP on a local address. The endpoints are read-only and expose no secrets.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,22 +20,22 @@ const CONNECTIONS_MAX: Limits = Limits {
 };
 /// The longest request head. Scrapers send a few hundred bytes.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// A request's head has to come within this time.
+/// The time limit for a request head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Whoever does not read its answer in this time is cut off, and keeps no health check out.
+/// The time limit for a whole connection, including the client's reading of the response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a failed accept.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a service tells of itself.
+/// The health and metrics of a service.
 pub trait Source: Clone + Send + Sync + 'static {
-    /// Whether it does its work, and with whom, or what keeps it from that.
+    /// Returns a description of the ready service, or the reason why it is not ready.
     fn ready(&self) -> Result<String, String>;
     /// Its metrics, in the text format of Prometheus.
     fn metrics(&self) -> Result<String, std::fmt::Error>;
 }
 
-/// Answers until the task is aborted.
+/// Serves requests until the task is aborted.
 pub async fn serve(listener: TcpListener, source: impl Source) {
     raise_backlog(&listener);
     let connections = Pool::new(CONNECTIONS_MAX);
@@ -94,7 +94,7 @@ fn answer<B>(request: &Request<B>, source: &impl Source) -> Response<Full<Bytes>
     };
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = status;
-    // Of the exposition format too.
+    // This is also the content type of the Prometheus exposition format.
     let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     response.headers_mut().insert(CONTENT_TYPE, text);
     response

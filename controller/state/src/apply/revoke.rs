@@ -1,4 +1,4 @@
-//! Certificates that are refused before their end.
+//! Revocation of certificates.
 
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use crate::NODE_REVOCATION_SECONDS;
 use crate::level::EXPIRED_CERTIFICATES;
 use crate::record::millis;
 
-/// Revocations kept. Beyond, those are dropped whose certificates have all ended by themselves.
+/// The most revocations that are stored. At the limit, revocations that are no longer needed are dropped.
 const REVOCATIONS_MAX: usize = 10_000;
-/// Bytes of one: a name and two times.
+/// The size limit of one revocation, which has a name and two times.
 const REVOCATION_BYTES_MAX: usize = 512;
 
 impl Trial {
