@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use super::OF_ALL;
 use super::schema::{Schema, Type};
 use crate::read::REFUSALS_MAX;
+use crate::validate::limits::OBJECT_BYTES_MAX;
 
 /// Every integer up to this magnitude has an exact `f64`.
 const EXACT_INTEGER_MAX: f64 = (1_u64 << 53) as f64;
@@ -22,14 +23,14 @@ pub(super) fn prune(schema: &Schema, object: &mut Value) -> Vec<String> {
 /// Applies defaults to a whole object. `apiVersion`, `kind` and `metadata` are not part of the stored body and get no defaults.
 pub(super) fn complete(schema: &Schema, object: &mut Value) {
     if let Value::Object(fields) = object {
-        default_fields(schema, fields, &OF_ALL);
+        default_fields(schema, fields, &OF_ALL, &mut Growth(0));
     }
 }
 
 /// Returns a copy of a value with its defaults applied.
 pub(super) fn defaulted(schema: &Schema, value: &Value) -> Value {
     let mut value = value.clone();
-    apply_defaults(schema, &mut value);
+    apply_defaults(schema, &mut value, &mut Growth(0));
     value
 }
 
@@ -92,20 +93,36 @@ impl Pruner {
     }
 }
 
+/// The bytes of JSON that defaults have added to one object. Each empty list item of two bytes can receive kilobytes of defaults.
+struct Growth(usize);
+
+impl Growth {
+    /// Counts one more default. Returns false once the defaults alone exceed the size limit, for which the object will be rejected.
+    fn allows(&mut self, name: &str, default: &Value) -> bool {
+        if self.0 > OBJECT_BYTES_MAX {
+            return false;
+        }
+        self.0 += name.len() + default.to_string().len();
+        true
+    }
+}
+
 /// A null that is not `nullable` is replaced by the default, also as a list item or a map value.
-fn apply_defaults(schema: &Schema, value: &mut Value) {
+fn apply_defaults(schema: &Schema, value: &mut Value, growth: &mut Growth) {
     if let Some(default) = schema
         .default
         .as_deref()
-        .filter(|_| value.is_null() && !schema.nullable)
+        .filter(|default| value.is_null() && !schema.nullable && growth.allows("", default))
     {
         value.clone_from(default);
     }
     match value {
-        Value::Object(fields) => default_fields(schema, fields, &[]),
+        Value::Object(fields) => default_fields(schema, fields, &[], growth),
         Value::Array(items) => {
             if let Some(schema) = &schema.items {
-                items.iter_mut().for_each(|item| apply_defaults(schema, item));
+                items
+                    .iter_mut()
+                    .for_each(|item| apply_defaults(schema, item, growth));
             }
         }
         // Kubernetes stores `1.0` as `1`. Typed clients cannot decode `1.0` into an integer.
@@ -121,11 +138,12 @@ fn apply_defaults(schema: &Schema, value: &mut Value) {
     }
 }
 
-fn default_fields(schema: &Schema, fields: &mut Map<String, Value>, skipped: &[&str]) {
+fn default_fields(schema: &Schema, fields: &mut Map<String, Value>, skipped: &[&str], growth: &mut Growth) {
     for (name, property) in &schema.properties {
         if let Some(default) = property.default.as_deref()
             && !fields.contains_key(name)
             && !skipped.contains(&name.as_str())
+            && growth.allows(name, default)
         {
             fields.insert(name.clone(), default.clone());
         }
@@ -134,7 +152,29 @@ fn default_fields(schema: &Schema, fields: &mut Map<String, Value>, skipped: &[&
         let Some(schema) = schema.field(name) else {
             return true;
         };
-        apply_defaults(schema, value);
+        apply_defaults(schema, value, growth);
         !value.is_null() || schema.nullable
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn defaulting_stops_once_the_object_exceeds_its_size_limit() {
+        let note = json!({ "type": "string", "default": "x".repeat(10_000) });
+        let item = json!({ "type": "object", "properties": { "note": note } });
+        let root = json!({ "type": "object", "properties": { "list": { "type": "array", "items": item } } });
+        let (schema, _) = Schema::read(&root, "");
+        let mut object = json!({ "list": vec![json!({}); 1_000] });
+        complete(&schema, &mut object);
+        let bytes = object.to_string().len();
+        assert!(
+            (OBJECT_BYTES_MAX..2 * OBJECT_BYTES_MAX).contains(&bytes),
+            "{bytes}"
+        );
+    }
 }
