@@ -142,6 +142,23 @@ fn volumes_services_dns_and_ingress_survive_an_upgrade() {
         "{applied}"
     );
 
+    // A scheduled backup keeps working before its `ctl` is upgraded.
+    wait_for("the newest schema level", MINUTE, || {
+        let newest = cluster
+            .manifest("newest.yaml", super::NEWEST)
+            .display()
+            .to_string();
+        (cluster.ctl(&["apply", "-f", &newest]).code == 0).then_some(())
+    });
+    old.ok(&[
+        "cluster",
+        "backup",
+        "upgraded.backup",
+        "--new-key-file",
+        "backup.key",
+    ]);
+    cluster.ok(&["cluster", "verify", "upgraded.backup", "--key-file", "backup.key"]);
+
     // A new pod finds the volume and the image that the release stored.
     cluster.ok(&["delete", "pod/store-0"]);
     cluster.all_ready("kept=yes", 2, MINUTE);
