@@ -31,7 +31,7 @@ use crate::node::{ClusterFacts, Node};
 use crate::node_status::{NodeStatuses, system_info};
 use crate::objects::Objects;
 use crate::pod::{Allotments, recover, spare};
-use crate::pods::{Found, Pods};
+use crate::pods::{Inventory, Pods};
 use crate::session::{Reach, Session};
 use crate::settings::Settings;
 use crate::volumes::Volumes;
@@ -170,7 +170,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
 
     let (facts, cluster) = watch::channel(ledger.facts()?);
     let (peers, peers_told) = watch::channel(ledger.peers()?);
-    let found = Found::look(&ledger, &settings, &layout)?;
+    let found = Inventory::take(&ledger, &settings, &layout)?;
     let objects = Arc::new(Objects::of(&ledger)?);
     let guarding = Guarding {
         node: identity.name.clone(),

@@ -21,7 +21,7 @@ use crate::apart::Apart;
 use crate::identity::Identity;
 use crate::node_test::Light;
 use crate::objects::Objects;
-use crate::pods::Found;
+use crate::pods::Inventory;
 
 /// On a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -180,7 +180,7 @@ impl Ground {
             served.await.unwrap();
         });
         let node = light.node.clone();
-        let found = Found::look(&node.ledger, &node.settings, &node.layout).unwrap();
+        let found = Inventory::take(&node.ledger, &node.settings, &node.layout).unwrap();
         let pods = Pods::adopt(node.clone(), found).unwrap();
         let reach = Reach {
             node: node.clone(),
