@@ -14,7 +14,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 
 use self::found::Remains;
-pub(crate) use self::found::{Found, names};
+pub(crate) use self::found::{Inventory, names};
 use crate::configs::Configs;
 use crate::desired::{self, Held};
 use crate::ledger::{Change, LedgerError};
@@ -79,8 +79,8 @@ pub(crate) struct Counts {
 
 impl Pods {
     /// Starts an actor on this runtime for every unfinished pod of the ledger, and for the remains of pods that are no longer desired.
-    pub(crate) fn adopt(node: Arc<Node>, found: Found) -> Result<Arc<Self>, LedgerError> {
-        let Found {
+    pub(crate) fn adopt(node: Arc<Node>, found: Inventory) -> Result<Arc<Self>, LedgerError> {
+        let Inventory {
             held,
             left,
             unconfirmed,
@@ -519,7 +519,7 @@ mod tests {
     async fn config_maps_are_unknown_after_a_ledger_rebuild_until_a_revision_is_complete() {
         let light = crate::node_test::Light::new();
         let node = &light.node;
-        let found = Found::look(&node.ledger, &node.settings, &node.layout).unwrap();
+        let found = Inventory::take(&node.ledger, &node.settings, &node.layout).unwrap();
         let pods = Pods::adopt(node.clone(), found).unwrap();
         for (revision, expected) in [(0, false), (7, true)] {
             pods.apply(Change {

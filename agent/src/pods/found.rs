@@ -12,8 +12,8 @@ use crate::desired;
 use crate::ledger::{Ledger, LedgerError};
 use crate::settings::Settings;
 
-/// The result of the search.
-pub(crate) struct Found {
+/// The pods and pod remains that exist when the agent starts.
+pub(crate) struct Inventory {
     /// Pods of the ledger.
     pub(super) held: Vec<Pod>,
     /// Pods that left something on the machine and are no longer desired.
@@ -32,14 +32,14 @@ pub(super) enum Remains {
     Files,
 }
 
-impl Found {
+impl Inventory {
     /// Pods of the ledger.
     pub(crate) fn pods(&self) -> &[Pod] {
         &self.held
     }
 
     /// Reads the ledger and searches the machine.
-    pub(crate) fn look(ledger: &Ledger, settings: &Settings, layout: &Layout) -> Result<Self, LedgerError> {
+    pub(crate) fn take(ledger: &Ledger, settings: &Settings, layout: &Layout) -> Result<Self, LedgerError> {
         let held = ledger.pods()?;
         let mut left: BTreeSet<String> = ledger.uids()?.into_iter().collect();
         let mut unconfirmed = BTreeMap::new();
