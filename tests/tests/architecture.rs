@@ -13,18 +13,21 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("service", &[]),
     ("state", &["model", "proto"]),
     ("seal", &[]),
+    ("backup", &["proto", "rpc", "seal"]),
     ("sys", &[]),
     ("runtime", &["sys"]),
     ("oci", &["runtime", "sys"]),
     ("agent", &["model", "proto", "rpc", "runtime", "service", "sys"]),
     (
         "controller",
-        &["kube", "model", "proto", "rpc", "seal", "service", "state", "sys"],
+        &[
+            "backup", "kube", "model", "proto", "rpc", "seal", "service", "state", "sys",
+        ],
     ),
     ("kube", &["model", "proto", "rpc"]),
     ("base2histogram", &[]),
     ("matchers", &[]),
-    ("ctl", &["model", "proto", "rpc", "seal", "state"]),
+    ("ctl", &["backup", "model", "proto", "rpc", "seal", "state"]),
     (
         "tests",
         &[
