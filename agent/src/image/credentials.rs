@@ -164,15 +164,15 @@ fn is_for(place: &str, image: &Reference) -> bool {
 }
 
 /// Whether a part of a name is as a pattern has it.
-fn fits(pattern: &str, text: &str) -> bool {
+fn fits<'a>(pattern: &str, text: &'a str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else {
         return pattern.eq_ignore_ascii_case(text);
     };
-    let Some(text) = text.strip_prefix(first) else {
-        return false;
-    };
-    // No name has more than 63 characters, and a pattern that is no longer few stars.
-    (0..=text.len()).any(|at| text.get(at..).is_some_and(|text| fits(rest, text)))
+    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let between = text.strip_prefix(first).and_then(|text| text.strip_suffix(last));
+    // The earliest match of each literal is always the best one. Backtracking would take exponential time, and tenants write the pattern.
+    let skip = |text: &'a str, literal: &str| text.split_once(literal).map(|(_, after)| after);
+    between.is_some_and(|text| middle.split('*').try_fold(text, skip).is_some())
 }
 
 #[cfg(test)]
@@ -239,6 +239,9 @@ mod tests {
             ("*b*", "abc", true),
             ("*-eu", "x-eu-eu", true),
             ("a", "ab", false),
+            ("a*a", "a", false),
+            ("*a*b*", "ba", false),
+            (&format!("{}x", "*".repeat(40)), &"a".repeat(63), false),
         ] {
             assert_eq!(fits(pattern, text), expected, "{pattern} {text}");
         }
