@@ -156,13 +156,13 @@ fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
     new.bring_up();
     assert_eq!(rows(&new, "db-0", 2), ["db-0 one", "db-0 one"]);
 
-    // The backup knows nothing of the second volume: it is nobody's, and stays.
-    new.ok(&["scale", "sts/db", "--replicas", "2"]);
-    assert_eq!(rows(&new, "db-1", 1), ["db-1 one"]);
+    // The second volume is newer than the backup. It stays on the node, and its recreated claim is reattached to it.
     let uid = later.parent().expect("its uid").display().to_string();
     wait_for("the node to name it", LIMIT, || {
         new.ok(&["why", "node/node-1"]).contains(&uid).then_some(())
     });
+    new.ok(&["scale", "sts/db", "--replicas", "2"]);
+    assert_eq!(rows(&new, "db-1", 2), ["db-1 one", "db-1 one"]);
     assert!(Path::new(&volumes(&new)).join(later).join("rows").exists());
 }
 
