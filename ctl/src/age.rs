@@ -1,24 +1,24 @@
-//! Times as people read and write them, by this machine's clock.
+//! Formats and parses durations, using this machine's clock.
 
 use model::age;
 use proto::Timestamp;
 
 pub(crate) use model::age::stamp;
 
-/// A year in seconds: longer than anybody waits.
+/// One year in seconds, which stands for no timeout.
 const FOR_EVER: u64 = 365 * 86400;
 
-/// Seconds since 1970 now.
+/// Returns the current Unix time in seconds.
 pub(crate) fn now() -> i64 {
     jiff::Timestamp::now().as_second()
 }
 
-/// How long ago `then` was, in Kubernetes' short form; `-` without a time.
+/// Formats the age of `then` in Kubernetes' short form; `-` if there is no time.
 pub(crate) fn since(then: Option<&Timestamp>) -> String {
     age::since(then, now())
 }
 
-/// How far away `then` is; empty when it is past.
+/// Formats the time until `then`; empty if it has passed.
 pub(crate) fn until(then: Option<&Timestamp>) -> String {
     age::until(then, now())
 }
@@ -58,7 +58,7 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses how long to wait; 0 is for ever, as to kubectl.
+/// Parses a timeout. As in kubectl, 0 means no timeout.
 pub(crate) fn patience(text: &str) -> Result<u64, String> {
     parse(text).map(|seconds| if seconds == 0 { FOR_EVER } else { seconds })
 }

@@ -1,7 +1,7 @@
-//! Files on their way from and to containers, as tar has them.
+//! Tar archives for copying files to and from containers.
 //!
-//! Whoever fills the container may have filled the archive too. So what is unpacked stays below the directory that was asked for: names with
-//! `..` are refused, no link is followed, and links that would lead out are left out.
+//! The container controls the content of an archive, so unpacking never leaves the target directory. Names with `..` are rejected,
+//! no symlink is followed, and symlinks that point outside are skipped.
 
 mod pack;
 mod unpack;
@@ -55,7 +55,7 @@ mod tests {
         assert!(fs::read(copy.join("sparse")).unwrap().starts_with(b"begin\0"));
     }
 
-    /// An archive as no honest tar writes it.
+    /// Builds an archive with entries that a regular tar would refuse to write.
     fn hostile(entries: &[(&str, tar::EntryType, &str)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (name, kind, link) in entries {
@@ -110,7 +110,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(link.is_link_to.as_deref(), Some(Path::new("/etc/passwd")));
-        // One that is there already is replaced, and not followed.
+        // An existing symlink is replaced, not followed.
         fs::remove_dir_all(target.join("copy")).unwrap();
         fs::create_dir(target.join("copy")).unwrap();
         symlink(&outside, target.join("copy/d")).unwrap();

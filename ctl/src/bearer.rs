@@ -8,19 +8,19 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Longest token that is shown: what a controller looks at.
+/// The length limit of a token, which is the same as the controller's.
 const TOKEN_BYTES_MAX: u64 = 4 << 10;
 
-/// Where a token is.
+/// The source of a token.
 #[derive(Clone)]
 pub(crate) enum Token {
-    /// Here.
+    /// The token itself.
     Text(String),
-    /// In this file. It is read for each call: whoever renews it replaces it.
+    /// A file. It is read for each call, because a renewal replaces it.
     File(PathBuf),
 }
 
-/// Puts a token, if there is one, on each call.
+/// Adds the token, if there is one, to each call.
 #[derive(Clone)]
 pub(crate) struct Bearer(pub(crate) Option<Token>);
 
@@ -36,7 +36,7 @@ impl Token {
                     ))
                 };
                 let mut text = String::new();
-                // One byte more than it may have shows that it has more.
+                // Reading one more byte detects a token that is too long.
                 let mut file = File::open(path).map_err(failed)?.take(TOKEN_BYTES_MAX + 1);
                 file.read_to_string(&mut text).map_err(failed)?;
                 text

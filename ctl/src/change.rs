@@ -1,4 +1,4 @@
-//! Changing one object as it is now: read, change, replace if nobody came between, else again. So nobody's change is lost.
+//! Updates one object with optimistic concurrency: it reads, modifies and replaces, and retries after a conflict.
 
 use model::{object, read};
 use proto::state::v1::Key;
@@ -11,15 +11,15 @@ use crate::output::Output;
 use crate::target::shown;
 use crate::verb::apply;
 
-/// How often it is begun anew: statuses change an object too, several times while a rollout goes on.
+/// Attempts of one update. Status updates cause conflicts too, several times during a rollout.
 const ATTEMPTS_MAX: u32 = 16;
-/// The mode of an apply that puts one whole object in the place of another.
+/// The apply mode that replaces a whole object.
 const REPLACE: &str = "REPLACE";
 
-/// The mode of an apply, and what the history calls it.
+/// An apply mode, and the verb that the history records.
 type How<'a> = (&'a str, &'a str);
 
-/// Makes `change` of the object and writes it; whether anything differs by it.
+/// Applies `change` to the object and writes it. Returns whether the object changed.
 pub(crate) async fn one(
     cluster: &Cluster,
     key: &Key,
@@ -30,7 +30,7 @@ pub(crate) async fn one(
     in_mode(cluster, key, (REPLACE, verb), dry_run, change).await
 }
 
-/// The same of a pod whose containers get other amounts of cpu and memory.
+/// As [`one`], for resizing the CPU and memory of a pod's containers.
 pub(crate) async fn size(
     cluster: &Cluster,
     key: &Key,
@@ -64,7 +64,7 @@ async fn in_mode(
     )))
 }
 
-/// Replaces an object that was read; false when it has changed since.
+/// Replaces an object that was read before. Returns false if it has changed since.
 pub(crate) async fn replace(
     cluster: &Cluster,
     object: Object,
@@ -80,7 +80,7 @@ async fn write(
     (mode, verb): How<'_>,
     dry_run: bool,
 ) -> Result<bool, CtlError> {
-    // It is the cluster's, and the resourceVersion says that nothing of it has changed.
+    // The cluster owns the status, and the resourceVersion guarantees that it is unchanged.
     object::clear_status(&mut object);
     match apply::send(cluster, vec![object], mode, verb, dry_run).await {
         Ok(response) => {
@@ -92,7 +92,7 @@ async fn write(
     }
 }
 
-/// One object as somebody wrote it, in `file`; it must be the one that is changed, `before`.
+/// Parses one object from `file`. It must be the same object as `before`.
 pub(crate) fn manifest(file: &str, bytes: &[u8], before: &Object) -> Result<Object, CtlError> {
     let refused = |refusals: read::Refusals| {
         let lines = refusals.to_string();

@@ -1,4 +1,4 @@
-//! Claims, as verbs tell of them: which pods have one, and which data go with what is deleted.
+//! Describes PersistentVolumeClaims for other subcommands: the pods that use a claim, and the data that a deletion destroys.
 
 use model::kinds::persistent_volume::home;
 use model::kinds::persistent_volume_claim::{BOUND, STORAGE};
@@ -9,10 +9,10 @@ use proto::v1::{Object, PersistentVolume, PersistentVolumeClaim, Pod};
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 
-/// Claims that are told by name.
+/// Claims that a message lists by name.
 const TOLD_MAX: usize = 10;
 
-/// Names of the pods that have a claim: it stays as long as they do.
+/// Returns the names of the pods that use a claim. The claim is not deleted while they exist.
 pub(crate) async fn users(cluster: &Cluster, namespace: &str, claim: &str) -> Result<Vec<String>, CtlError> {
     let query = Query {
         kind: Kind::Pod.as_str().to_owned(),
@@ -35,7 +35,7 @@ fn has(pod: &Pod, claim: &str) -> bool {
         && sources.any(|source| matches!(source, Source::PersistentVolumeClaim(it) if it.claim_name == claim))
 }
 
-/// A line for each of these pods that has data on its node: what follows it can go to no other.
+/// Returns a line for each pod with a node-local volume, because its replacement cannot run on another node.
 pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<Vec<String>, CtlError> {
     let query = Query {
         kind: Kind::PersistentVolume.as_str().to_owned(),
@@ -43,7 +43,7 @@ pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<V
     };
     let volumes = match cluster.list(&query).await {
         Ok(list) => list.items,
-        // Who may empty a node need not see volumes, and an older cluster has none.
+        // A user who may drain a node may lack permission to list volumes, and an older cluster has none.
         Err(CtlError::Refused(_)) => Vec::new(),
         Err(failed) => return Err(failed),
     };
@@ -62,7 +62,7 @@ pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<V
     Ok(lines.collect())
 }
 
-/// What people lose with an object, in a line: the data of a claim, or of those of a namespace.
+/// Describes the data that deleting an object destroys: that of a claim, or of all claims of a namespace.
 pub(crate) async fn lost_with(cluster: &Cluster, object: &Object) -> Result<Option<String>, CtlError> {
     let claims: Vec<PersistentVolumeClaim> = match object::try_kind(object) {
         Some(Kind::PersistentVolumeClaim) => object::into(object.clone()).into_iter().collect(),
@@ -74,7 +74,7 @@ pub(crate) async fn lost_with(cluster: &Cluster, object: &Object) -> Result<Opti
             };
             match cluster.list(&query).await {
                 Ok(list) => list.items.into_iter().filter_map(object::into).collect(),
-                // Who may delete a namespace need not see what is in it, and an older cluster has no claims.
+                // A user who may delete a namespace may lack permission to list its claims, and an older cluster has none.
                 Err(CtlError::Refused(_)) => Vec::new(),
                 Err(failed) => return Err(failed),
             }

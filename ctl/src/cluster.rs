@@ -1,4 +1,4 @@
-//! The connection to a cluster, with what every verb needs of it.
+//! The connection to a cluster, and the API calls that all subcommands share.
 
 mod ask;
 
@@ -25,44 +25,44 @@ use crate::bearer::Bearer;
 use crate::config::{Config, Context, Credentials};
 use crate::error::{self, CtlError};
 
-/// Largest message that is taken from the cluster: a list answer of the server's own limit, with room.
+/// The size limit of a response: the server's own limit for a list, plus a margin.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Objects asked for in one answer; longer lists are fetched in pages at one revision.
+/// Objects per page. All pages of a list have the same revision.
 const PAGE: u32 = 500;
 
-/// How often a list is begun anew whose revision is no longer kept.
+/// How often a list restarts because its revision has expired.
 const LISTS_MAX: u32 = 4;
 
-/// Before the second time; it doubles.
+/// The delay before the first retry. It doubles with each retry.
 const CALL_PAUSE: Duration = Duration::from_millis(100);
 
-/// How rustls says that our certificate is out of its time, by their clock.
+/// The rustls error for a client certificate that has expired by the server's clock.
 const THEIR_TIME: [&str; 1] = ["CertificateExpired"];
-/// And theirs by ours.
+/// The rustls errors for a server certificate that is not valid by the client's clock.
 const OUR_TIME: [&str; 2] = ["certificate expired", "certificate not valid yet"];
 
-/// The calls, each with a token if that is how the context says who calls.
+/// The API client. It adds the context's bearer token, if any, to each call.
 pub(crate) type Api = ApiClient<InterceptedService<Channel, Bearer>>;
 
-/// One cluster, and the namespace that names without one are in.
+/// A cluster and the default namespace for this command.
 pub(crate) struct Cluster {
     controllers: Controllers,
     bearer: Bearer,
-    /// Whom is asked first.
+    /// The controller that receives calls first.
     member: RefCell<Member>,
-    /// How many connections there were.
+    /// The number of connections that were opened.
     connected: Cell<u32>,
     has_others: bool,
     /// From `-n`, else `default`.
     pub(crate) namespace: String,
     endpoints: String,
-    /// Its name in the configuration.
+    /// The name of the context.
     pub(crate) context: String,
-    /// A certificate or a token.
+    /// The type of credential, for messages: `certificate` or `token`.
     shows: &'static str,
 }
 
-/// Which objects of a kind are asked for.
+/// Selects objects of one kind.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query {
     pub(crate) kind: String,
@@ -73,7 +73,7 @@ pub(crate) struct Query {
 }
 
 impl Cluster {
-    /// The cluster of a context. No call is made yet.
+    /// Loads a context from the configuration. No connection is opened yet.
     pub(crate) fn open(
         config: &Path,
         context: Option<&str>,
@@ -83,7 +83,7 @@ impl Cluster {
         Self::connect(known.context(context, config)?, namespace)
     }
 
-    /// The cluster that `context` describes.
+    /// Creates a client for `context`.
     pub(crate) fn connect(context: &Context, namespace: Option<&str>) -> Result<Self, CtlError> {
         let (identity, token) = match context.credentials()? {
             Credentials::Certificate { cert, key } => (Some((cert, key)), None),
@@ -106,7 +106,7 @@ impl Cluster {
         })
     }
 
-    /// What a failed call means.
+    /// Converts the status of a failed call into an error for the user.
     pub(crate) fn error(&self, status: Status) -> CtlError {
         if of_another_ca(&status) {
             return CtlError::refused(format!(
@@ -154,7 +154,7 @@ impl Cluster {
         }
     }
 
-    /// One object; none when it is not there.
+    /// Returns an object, or `None` if it does not exist.
     pub(crate) async fn find(&self, key: Key) -> Result<Option<Object>, CtlError> {
         match self.fetch(key).await {
             Ok(object) => Ok(Some(object)),
@@ -163,7 +163,7 @@ impl Cluster {
         }
     }
 
-    /// One object, which must be there.
+    /// Returns an object. A missing object is an error.
     pub(crate) async fn get(&self, key: Key) -> Result<Object, CtlError> {
         self.fetch(key).await.map_err(|status| self.error(status))
     }
@@ -177,7 +177,7 @@ impl Cluster {
             .await
     }
 
-    /// Every object that matches, at one revision.
+    /// Returns all matching objects at one revision.
     pub(crate) async fn list(&self, query: &Query) -> Result<ListResponse, CtlError> {
         let mut all = ListResponse::default();
         let mut begun = 0;
@@ -197,7 +197,7 @@ impl Cluster {
                 .await;
             let page = match page {
                 Ok(page) => page,
-                // Another member answers now, or this one keeps the list no longer.
+                // The continue token has expired, or another member is responding now.
                 Err(status) if status.code() == Code::OutOfRange && later_page && begun < LISTS_MAX => {
                     begun += 1;
                     all = ListResponse::default();
@@ -214,7 +214,7 @@ impl Cluster {
         }
     }
 
-    /// The changes after a revision; 0 shows first what there is.
+    /// Watches the changes after a revision. With revision 0 the watch begins with the existing objects.
     pub(crate) async fn watch(&self, query: &Query, revision: u64) -> Result<Changes<'_>, CtlError> {
         let request = WatchRequest {
             kind: query.kind.clone(),
@@ -230,8 +230,8 @@ impl Cluster {
         Ok(Changes::new(self, stream))
     }
 
-    /// Shows what changes after `revision`, and whether it is gone, until something fails. `listed` was shown already. What goes
-    /// while no member can tell of it is not shown.
+    /// Calls `show` for each change after `revision`, with a flag for deletions, until an error occurs. `listed` has been shown already.
+    /// A deletion is missed if it happens while no member can report it.
     pub(crate) async fn follow(
         &self,
         query: &Query,
@@ -246,10 +246,10 @@ impl Cluster {
             loop {
                 let change = match changes.message().await {
                     Ok(Some(change)) => change,
-                    // A controller stops or dies: another one goes on where this one was.
+                    // The controller has stopped or crashed. Another one resumes at the same revision.
                     Ok(None) => break,
                     Err(status) if error::is_lost(&status) => break,
-                    // Too old, or of events another member's: the next watch begins with what there is.
+                    // The revision is too old, or for events it belongs to another member. The next watch lists all objects again.
                     Err(status) if status.code() == Code::OutOfRange => {
                         revision = 0;
                         break;
@@ -267,22 +267,22 @@ impl Cluster {
                 } else {
                     shown.insert(uid, now)
                 };
-                // Only what there was at the beginning has no revision.
+                // Only the objects of the initial list have no revision.
                 if change.revision > 0 || before < Some(now) {
                     show(object, gone)?;
                 }
             }
-            // One that is stopping may still answer, and end each watch at once.
+            // A terminating controller may still accept each watch and close it immediately.
             tokio::time::sleep(CALL_PAUSE).await;
         }
     }
 }
 
-/// An object's uid, and what grows with its changes at every member alike.
+/// Returns an object's uid, and a version that increases with each change and is equal on all members.
 fn version(object: &Object) -> (String, (i64, i32)) {
     let meta = object::meta(object);
     let version = match &object.object {
-        // Their revisions are each member's own.
+        // The revisions of events are local to each member.
         Some(Any::Event(event)) => event
             .last_timestamp
             .map_or((0, 0), |time| (time.seconds, time.nanos)),
@@ -291,7 +291,7 @@ fn version(object: &Object) -> (String, (i64, i32)) {
     (meta.uid.clone(), version)
 }
 
-/// An error with all its causes in one line.
+/// Formats an error and all its causes as one line.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
@@ -306,19 +306,19 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Whether they or we were shown a certificate of a CA that the other does not know. Of several connections that end so some only
-/// say that they have ended.
+/// Returns whether either side rejected the other's certificate because of an unknown CA. Some connections that fail for this
+/// reason report only that they were closed.
 fn of_another_ca(status: &Status) -> bool {
-    // As rustls says it of them, and they of us.
+    // The rustls error for the server's certificate, and the TLS alert for the client's.
     says(status, &["UnknownIssuer", "UnknownCA"])
 }
 
-/// Whether TLS was refused, by them or by us: nothing that another try would change.
+/// Returns whether either side rejected the TLS handshake. A retry cannot fix that.
 fn is_refused(status: &Status) -> bool {
     of_another_ca(status) || says(status, &THEIR_TIME) || says(status, &OUR_TIME)
 }
 
-/// Whether one of the words is in a status or its causes: the chain of errors is all that tonic keeps.
+/// Returns whether a status or its causes contain one of the strings. tonic preserves only the chain of errors.
 fn says(status: &Status, words: &[&str]) -> bool {
     let cause = chain(status);
     words.iter().any(|word| cause.contains(word))

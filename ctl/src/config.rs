@@ -1,7 +1,7 @@
-//! The client's configuration: contexts, each with the members' addresses, the CA, and a client certificate or a token.
+//! The client's configuration. Each context has the members' addresses, the CA, and a client certificate or a token.
 //!
-//! `$BULKHEAD_CONFIG`, else `~/.config/bulkhead/config.yaml`. `bulkhead-controller init` writes one for the administrator, which
-//! root uses on that machine while there is no other.
+//! The file is `$BULKHEAD_CONFIG`, or else `~/.config/bulkhead/config.yaml`. `bulkhead-controller init` writes a configuration for the
+//! administrator, which root uses on that machine until it has its own.
 
 use std::path::{Path, PathBuf};
 
@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 use crate::bearer::Token;
 use crate::error::CtlError;
 
-/// Largest configuration that is read; keys and certificates of dozens of clusters fit many times.
+/// The size limit of the file. It is many times the size of the keys and certificates of dozens of clusters.
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
-/// What `bulkhead-controller init` writes where it is installed as a service; root alone may look there.
+/// The file that `bulkhead-controller init` writes in a service installation. Only root can read it.
 const ADMINISTRATOR: &str = "/etc/bulkhead/controller/admin.yaml";
 
-/// What shows who calls.
+/// The credentials of a context.
 pub(crate) enum Credentials<'a> {
-    /// A certificate and its key, PEM.
+    /// A client certificate and its key, as PEM.
     Certificate {
         /// The certificate.
         cert: &'a str,
@@ -29,19 +29,19 @@ pub(crate) enum Credentials<'a> {
     Token(Token),
 }
 
-/// All known clusters and the one that is used without `--context`.
+/// All contexts, and the default for commands without `--context`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Config {
-    /// Name of the context in use.
+    /// The name of the default context.
     #[serde(rename = "current-context", default)]
     pub(crate) current: String,
-    /// Each cluster.
+    /// One for each cluster and user.
     #[serde(default)]
     pub(crate) contexts: Vec<Context>,
 }
 
-/// How to reach one cluster, and as whom: with `cert` and `key`, with `token`, or with `tokenFile`.
+/// The address of one cluster, and the credentials for it: `cert` and `key`, or `token`, or `tokenFile`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Context {
@@ -57,16 +57,16 @@ pub(crate) struct Context {
     /// Its key, PEM.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) key: String,
-    /// A bearer token, that of a service account.
+    /// The bearer token of a ServiceAccount.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) token: String,
-    /// A file with a token that somebody renews.
+    /// The path of a token file, which another process may renew.
     #[serde(rename = "tokenFile", skip_serializing_if = "String::is_empty")]
     pub(crate) token_file: String,
 }
 
 impl Context {
-    /// As whom calls are made; whoever has two names has none.
+    /// Returns the credentials. A context must have exactly one type.
     pub(crate) fn credentials(&self) -> Result<Credentials<'_>, CtlError> {
         let refused = |why: &str| {
             Err(CtlError::refused(format!(
@@ -78,7 +78,7 @@ impl Context {
         match (cert, key, self.token.as_str(), self.token_file.as_str()) {
             ("", "", "", "") => refused("it says nobody"),
             ("", "", token, "") => Ok(Credentials::Token(Token::Text(token.to_owned()))),
-            // Relative to what? To another directory each time.
+            // A relative path would depend on the working directory.
             ("", "", "", file) if !Path::new(file).is_absolute() => Err(CtlError::refused(format!(
                 "context {}: tokenFile `{file}` is not an absolute path",
                 self.name
@@ -92,7 +92,7 @@ impl Context {
     }
 }
 
-/// Where the configuration is: the flag, the environment, the home directory.
+/// Returns the path of the configuration: from the flag or its environment variable, or else in the home directory.
 pub(crate) fn path(flag: Option<&Path>) -> Result<PathBuf, CtlError> {
     if let Some(path) = flag {
         return Ok(path.to_owned());
@@ -105,7 +105,7 @@ pub(crate) fn path(flag: Option<&Path>) -> Result<PathBuf, CtlError> {
     }
 }
 
-/// What calls are made with: `own`, or the first administrator's where that knows no cluster and nobody named it.
+/// Returns the configuration for API calls: `own`, or the administrator's if `own` was not named explicitly and selects no cluster.
 pub(crate) fn for_calls<'a>(own: &'a Path, named: bool, context: Option<&str>) -> &'a Path {
     if named {
         own
@@ -114,8 +114,8 @@ pub(crate) fn for_calls<'a>(own: &'a Path, named: bool, context: Option<&str>) -
     }
 }
 
-/// `administrator` only where `own` has no contexts, as after the last was deleted, or none that is current, as after `ctl auth
-/// issue --add-context`, and none was named. One that can't be read says so itself.
+/// Returns `administrator` only if `own` has no contexts, or if it has no current context and none was named. The latter happens after
+/// `ctl auth issue --add-context`. An unreadable `own` is returned, so that its error is reported.
 fn first_that_knows<'a>(own: &'a Path, administrator: &'a Path, context: Option<&str>) -> &'a Path {
     let knows_none = Config::read(own)
         .is_ok_and(|config| config.contexts.is_empty() || (context.is_none() && config.current.is_empty()));
@@ -127,7 +127,7 @@ fn first_that_knows<'a>(own: &'a Path, administrator: &'a Path, context: Option<
 }
 
 impl Config {
-    /// Reads `path`; a file that is not there is an empty configuration.
+    /// Reads `path`. A missing file is an empty configuration.
     pub(crate) fn read(path: &Path) -> Result<Self, CtlError> {
         let shown = path.display();
         match std::fs::metadata(path) {
@@ -144,7 +144,7 @@ impl Config {
         serde_saphyr::from_str(&text).map_err(|error| CtlError::refused(format!("{shown}: {error}")))
     }
 
-    /// Replaces the file at once (it holds a private key: mode 0600).
+    /// Replaces the file atomically. Its mode is 0600, because it contains a private key.
     pub(crate) fn write(&self, path: &Path) -> Result<(), CtlError> {
         use std::io::Write;
         use std::os::unix::fs::OpenOptionsExt;
@@ -166,7 +166,7 @@ impl Config {
         let mut options = std::fs::OpenOptions::new();
         let mut file = options
             .write(true)
-            // Never through a link: root renews admin.yaml in a directory that the controller's user may write to.
+            // Never follow a symlink: root renews admin.yaml in a directory that the controller's user can write to.
             .create_new(true)
             .mode(0o600)
             .open(&temporary)
@@ -177,7 +177,7 @@ impl Config {
         std::fs::rename(&temporary, path).map_err(failed)
     }
 
-    /// The context named, or the current one; the only one need not be called that.
+    /// Returns the named context, or else the current one. A single context need not be marked as current.
     pub(crate) fn context(&self, name: Option<&str>, path: &Path) -> Result<&Context, CtlError> {
         let shown = path.display();
         if let (None, "", [only]) = (name, self.current.as_str(), self.contexts.as_slice()) {
@@ -205,14 +205,14 @@ impl Config {
             })
     }
 
-    /// Adds a context, or replaces the one of that name, and makes it the current one.
+    /// Adds or replaces a context, and makes it the current one.
     pub(crate) fn adopt(&mut self, context: Context) {
         self.current.clone_from(&context.name);
         self.contexts.retain(|known| known.name != context.name);
         self.contexts.push(context);
     }
 
-    /// Forgets a context; the first that is left becomes current when it was.
+    /// Removes a context. If it was the current one, the first remaining context becomes current.
     pub(crate) fn forget(&mut self, name: &str) {
         self.contexts.retain(|known| known.name != name);
         if self.current == name {

@@ -1,4 +1,4 @@
-//! Kinds that programs have brought along. The cluster is asked for them only where a command speaks of one.
+//! Custom resources. The CRDs are fetched only if a command refers to a kind that is not built in.
 
 use std::sync::OnceLock;
 
@@ -11,15 +11,15 @@ use crate::age;
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 
-/// What the cluster has said: one command is about one cluster.
+/// The fetched CRDs. One cache is enough, because a command uses one cluster.
 static KNOWN: OnceLock<Definitions> = OnceLock::new();
 
-/// Those that were asked for.
+/// Returns the CRDs that have been fetched.
 pub(crate) fn known() -> Definitions {
     KNOWN.get().cloned().unwrap_or_default()
 }
 
-/// Asks for them if a word names no kind that every cluster has.
+/// Fetches the CRDs if an argument names a kind that is not built in.
 pub(crate) async fn learn(words: &[String], cluster: &Cluster) -> Result<(), CtlError> {
     let named = words.iter().take_while(|word| word.contains('/')).count().max(1);
     let kinds = words.iter().take(named).flat_map(|word| {
@@ -33,7 +33,7 @@ pub(crate) async fn learn(words: &[String], cluster: &Cluster) -> Result<(), Ctl
     }
 }
 
-/// Asks for all of them. Who may not see them knows none.
+/// Fetches all CRDs. Without permission to list them, the result is empty.
 pub(crate) async fn ask(cluster: &Cluster) -> Result<(), CtlError> {
     if KNOWN.get().is_some() {
         return Ok(());
@@ -56,7 +56,7 @@ pub(crate) async fn ask(cluster: &Cluster) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// An object as people know it.
+/// Converts an object to its user-facing JSON.
 pub(crate) fn json(object: &Object) -> Value {
     let known = known();
     let definition = known.get(custom::split(&object::meta(object).name).0);
@@ -65,12 +65,12 @@ pub(crate) fn json(object: &Object) -> Value {
     version.map_or_else(|| write::json(object), |version| version.shown(object))
 }
 
-/// The same as a document.
+/// Converts an object to its user-facing YAML.
 pub(crate) fn yaml(object: &Object) -> String {
     write::value_yaml(&json(object))
 }
 
-/// Heading and cells of an object's row; none of kinds that every cluster has.
+/// Returns the column headings and cells of a custom resource; `None` for a built-in kind.
 pub(crate) fn row(object: &Object, wide: bool) -> Option<Vec<(String, String)>> {
     if !object::kind(object).is_custom() {
         return None;

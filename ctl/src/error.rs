@@ -1,4 +1,4 @@
-//! What can go wrong in a verb, and the exit code that each becomes.
+//! The errors of subcommands, and their exit codes.
 
 use std::fmt::Write as _;
 
@@ -6,67 +6,67 @@ use proto::Message;
 use rpc::v1::Refusals;
 use tonic::{Code, Status};
 
-/// Why a verb did not do what was asked. `main` prints it and ends with `exit_code`.
+/// The failure of a subcommand. `main` prints it and exits with `exit_code`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CtlError {
-    /// The cluster, or the reading of a manifest, said no. Each line stands for itself.
+    /// The cluster or the manifest parser rejected the request. Each line is a separate error.
     #[error("{}", .0.join("\n"))]
     Refused(Vec<String>),
-    /// The words of the command do not fit.
+    /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
-    /// Nobody said which cluster.
+    /// No cluster is configured.
     #[error(
         "no cluster is configured in {config}; bring one up with `ctl dev up`, or copy admin.yaml from a controller's config directory there"
     )]
     NoCluster {
-        /// The configuration.
+        /// The path of the configuration file.
         config: String,
     },
-    /// No member answered.
+    /// No member responded.
     #[error("cannot reach {endpoints} (context {context}): {cause}; is the controller running there?")]
     Unreachable {
-        /// Where it was tried.
+        /// The addresses that were tried.
         endpoints: String,
-        /// The context that names them.
+        /// The context that lists them.
         context: String,
-        /// What the network said.
+        /// The network error.
         cause: String,
     },
-    /// Time ran out before what was waited for came true.
+    /// A wait timed out.
     #[error("timed out after {seconds} s waiting for {what}")]
     TimedOut {
-        /// What was waited for.
+        /// The awaited condition.
         what: String,
-        /// How long.
+        /// The timeout.
         seconds: u64,
     },
-    /// A file or the system failed.
+    /// A file or system operation failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was being done, with the path.
+        /// The operation, including its path.
         what: String,
-        /// The system's answer.
+        /// The cause.
         source: std::io::Error,
     },
-    /// A program that was run ended with this code; nothing more is to be said.
+    /// A program exited with this code. No message is printed.
     #[error("")]
     Exited(i32),
 }
 
 impl CtlError {
-    /// One refusal.
+    /// Creates a rejection with one line.
     pub(crate) fn refused(text: impl Into<String>) -> Self {
         Self::Refused(vec![text.into()])
     }
 
-    /// An error of a file or the system while doing `what`.
+    /// Returns a function that wraps an I/O error of the operation `what`.
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let what = what.into();
         move |source| Self::Io { what, source }
     }
 
-    /// 0 done, 1 refused or failed, 2 usage, 3 cannot reach the cluster, 4 timed out.
+    /// Returns 1 for a rejection or failure, 2 for a usage error, 3 for an unreachable cluster and 4 for a timeout. Success is 0.
     pub(crate) fn exit_code(&self) -> i32 {
         match self {
             Self::Refused(_) | Self::Io { .. } => 1,
@@ -78,7 +78,7 @@ impl CtlError {
     }
 }
 
-/// What a refused call says, a line for each reason.
+/// Returns one line for each reason of a rejected call.
 pub(crate) fn lines(status: &Status) -> Vec<String> {
     match Refusals::decode(status.details()) {
         Ok(refusals) if !refusals.refusals.is_empty() => refusals
@@ -100,18 +100,18 @@ pub(crate) fn lines(status: &Status) -> Vec<String> {
     }
 }
 
-/// Whether a stream ended because its member stops, or with the connection to it: another member can go on.
+/// Returns whether a stream closed because its member terminated or the connection failed. Another member can resume it.
 pub(crate) fn is_lost(status: &Status) -> bool {
-    // A member's own word has no source; what the connection says of itself has one.
+    // A status that a member sent has no source; a transport error has one.
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }
 
-/// Whether a status says that no member could be reached, as opposed to one that answered.
+/// Returns whether a status means that no member was reachable, as opposed to an error that a member sent.
 pub(crate) fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable) && std::error::Error::source(status).is_some()
 }
 
-/// Whether a controller refused a field that it is too old for. Nothing was done then.
+/// Returns whether an older controller rejected an unknown field. The call had no effect then.
 pub(crate) fn is_older(status: &Status) -> bool {
     let words = "this version of the controller does not know";
     status.code() == Code::InvalidArgument && status.message().contains(words)

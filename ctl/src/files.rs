@@ -1,4 +1,4 @@
-//! Manifests on the command line: files, directories, standard input; all read before anything is asked of the cluster.
+//! Reads manifests from files, directories and standard input. All are read before the cluster is contacted.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ impl Files {
             Err(CtlError::Refused(lines)) if lines.iter().any(|line| line.contains(STRANGE)) => lines,
             read => return read,
         };
-        // What is wrong with a manifest is told also where no cluster answers.
+        // Manifest errors are reported even if the cluster is unreachable.
         match ask().await {
             Ok(()) => parse(&files, read::manifests_with),
             Err(_) => Err(CtlError::Refused(refused)),
@@ -112,13 +112,13 @@ impl Files {
         }
         let meta = std::fs::metadata(path).map_err(CtlError::io(failed()))?;
         if !meta.is_dir() {
-            // A pipe or device is read when it was named, as `<(...)` is; one that lies about would only block.
+            // A pipe or device is read only if it was named explicitly, as with `<(...)`. One found in a directory could block forever.
             if named || meta.is_file() {
                 paths.push(path.to_owned());
             }
             return Ok(());
         }
-        // A link to a directory leads elsewhere, or around in a circle.
+        // A symlink to a directory could leave the tree or form a cycle.
         if !named && (!self.recursive || path.is_symlink()) {
             return Ok(());
         }
@@ -149,7 +149,7 @@ fn parse(
     let mut definitions = custom::known();
     let word = Kind::CustomResourceDefinition.as_str().as_bytes();
     for (name, bytes) in files {
-        // Reading a file twice takes its time.
+        // The search avoids parsing a file twice.
         if bytes.windows(word.len()).any(|part| part == word) {
             read::definitions(name, bytes, &mut definitions);
         }

@@ -1,4 +1,4 @@
-//! An object that a verb makes of its words: created, or only shown.
+//! Creates or prints an object that a subcommand builds from its arguments.
 
 use model::{object, write};
 use proto::state::v1::Key;
@@ -54,7 +54,7 @@ impl Made {
             }
         };
         if self.is_for_client() {
-            // Without one unless it was said: a manifest fits any namespace.
+            // The namespace is omitted unless it was given, so the manifest can be applied to any namespace.
             namespace.into_iter().for_each(place);
             self.show(&objects, out)?;
             return Ok(None);
@@ -103,7 +103,7 @@ impl Made {
 
 /// The last part of an image's reference, as a name.
 pub(crate) fn image_name(image: &str) -> String {
-    // Below the last slash: a registry's port has a colon too.
+    // Only the last path segment counts, because a registry's port also has a colon.
     let last = image.rsplit('/').next().unwrap_or_default();
     let base = last.split(['@', ':']).next().unwrap_or_default();
     let letter = |letter: char| match letter.is_ascii_alphanumeric() {

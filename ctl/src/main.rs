@@ -1,7 +1,7 @@
-//! `ctl`: what a person says to a cluster.
+//! `ctl`, the command-line client.
 //!
-//! One file a verb; each parses, asks, prints. Only `main` turns errors into exit codes: 0 done, 1 refused or failed,
-//! 2 usage, 3 cannot reach the cluster, 4 timed out.
+//! Each subcommand has one file, which parses arguments, calls the API and prints the result. Only `main` maps errors to exit codes:
+//! 0 success, 1 rejected or failed, 2 usage error, 3 cluster unreachable, 4 timeout.
 
 mod age;
 mod archive;
@@ -170,7 +170,7 @@ fn main() -> ExitCode {
     let arguments = match words::read(&words) {
         Ok(arguments) => arguments,
         Err(error) => {
-            // `--help` and `--version` are answers; clap prints each to its own stream.
+            // clap also returns `--help` and `--version` as errors, and prints each to the right stream.
             let code = if error.use_stderr() { 2 } else { 0 };
             return match error.print() {
                 Ok(()) => ExitCode::from(code),
@@ -187,7 +187,7 @@ fn main() -> ExitCode {
     };
     let mut output = Output::new();
     let result = runtime.block_on(run(arguments, &mut output));
-    // A blocked read of standard input must not hold the process.
+    // A blocked read of standard input must not delay the exit.
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -203,7 +203,7 @@ fn main() -> ExitCode {
 async fn run(arguments: Arguments, out: &mut Output) -> Result<(), CtlError> {
     let Arguments { global, verb } = arguments;
     let path = match verb {
-        // They need no configuration, and packages are made where there may be no HOME.
+        // These subcommands need no configuration, and package builds run them without HOME.
         Verb::ApiResources(_) | Verb::Completion(_) | Verb::Manual(_) => PathBuf::new(),
         Verb::Explain(ref args) if args.is_known() => PathBuf::new(),
         _ => config::path(global.config.as_deref())?,

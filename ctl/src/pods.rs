@@ -1,4 +1,4 @@
-//! The pod that is meant by what a person names: a pod, a workload whose pods are alike, or a Service that leads to them.
+//! Resolves a command-line argument to a pod. The argument names a pod, a workload or a Service.
 
 use model::{Kind, object, wellknown};
 use proto::v1::object::Object as Any;
@@ -9,7 +9,7 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::target;
 
-/// `web-1` and `pod/web-1` are that pod; of `deploy/web` it is one that is ready, and is named to the person.
+/// Returns the pod for `web-1` or `pod/web-1`. For `deploy/web` it selects a ready pod and prints its name.
 pub(crate) async fn find(cluster: &Cluster, word: &str, out: &mut Output) -> Result<String, CtlError> {
     let (kind, name) = target::pod_or_workload(word)?;
     if kind == Kind::Pod {
@@ -22,7 +22,7 @@ pub(crate) async fn find(cluster: &Cluster, word: &str, out: &mut Output) -> Res
     let chosen = pods
         .iter()
         .find(|pod| is_ready(pod))
-        // Of those of a Job that has ended, the last try.
+        // For a finished Job, the last attempt.
         .or_else(|| pods.iter().rev().max_by_key(|pod| made(pod)))
         .and_then(|pod| pod.metadata.as_ref())
         .ok_or_else(|| CtlError::refused(format!("{word} has no pods")))?;
@@ -32,7 +32,7 @@ pub(crate) async fn find(cluster: &Cluster, word: &str, out: &mut Output) -> Res
     Ok(chosen.name.clone())
 }
 
-/// The container that was named, or none where the cluster chooses; which it is, is told to the person in kubectl's words.
+/// Returns the named container, or an empty name if the cluster selects the default. The default is printed in kubectl's wording.
 pub(crate) async fn container(
     cluster: &Cluster,
     pod: &str,
@@ -43,7 +43,7 @@ pub(crate) async fn container(
         return Ok(named);
     }
     let key = target::key(Kind::Pod, &cluster.namespace, pod.to_owned());
-    // Who may read logs need not be allowed to read pods; the call itself tells of everything else.
+    // A user who may read logs may lack permission to read pods. The actual call reports all other errors.
     if let Ok(Some(pod)) = cluster.get(key).await.map(object::into::<Pod>)
         && let Some(chosen) = defaulted(&pod)
     {
@@ -52,7 +52,7 @@ pub(crate) async fn container(
     Ok(String::new())
 }
 
-/// What is said where nobody has named one of several containers.
+/// Returns the notice about the default container of a pod that has several.
 fn defaulted(pod: &Pod) -> Option<String> {
     let (name, annotated) = wellknown::default_container(pod)?;
     let spec = pod.spec.as_ref()?;
@@ -93,7 +93,7 @@ async fn of_service(cluster: &Cluster, service: &Service) -> Result<Vec<Pod>, Ct
     let selector = service.spec.iter().flat_map(|spec| &spec.selector);
     let labels: Vec<String> = selector.map(|(key, value)| format!("{key}={value}")).collect();
     if labels.is_empty() {
-        return Ok(Vec::new()); // it leads to what others wrote down, not to pods
+        return Ok(Vec::new()); // without a selector, its endpoints are not pods
     }
     let query = Query {
         kind: Kind::Pod.as_str().to_owned(),

@@ -1,4 +1,4 @@
-//! What an apply removes: objects of a set that its manifests no longer name. As arguments of `apply` and `diff`.
+//! The pruning flags of `apply` and `diff`: they delete the objects of a set that the manifests no longer contain.
 
 use model::object;
 use model::read::Manifest;

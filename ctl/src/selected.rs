@@ -1,4 +1,4 @@
-//! Which objects a verb is about: those that are named, those of a kind with some labels, or all of a kind.
+//! Selects the objects for a subcommand: by name, by label selector, or all of a kind.
 
 use model::{Kind, object};
 use proto::state::v1::Key;

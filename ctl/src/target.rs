@@ -1,24 +1,24 @@
-//! What a person names on the command line: `pod/web-1`, `pods web-1 web-2`, `deploy,po`, a bare pod name.
+//! Parses object references on the command line: `pod/web-1`, `pods web-1 web-2`, `deploy,po`, or a bare pod name.
 
 use model::{Kind, custom};
 use proto::state::v1::Key;
 
 use crate::error::CtlError;
 
-/// What `get`, `delete` and the like were asked for.
+/// The arguments of `get`, `delete` and similar subcommands.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Targets {
     /// Objects by name.
     Named(Vec<(Kind, String)>),
-    /// Whole kinds.
+    /// All objects of these kinds.
     Kinds(Vec<Of>),
 }
 
-/// A kind, or one that a program has brought along.
+/// A built-in kind or the kind of a custom resource.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Of {
     kind: Kind,
-    /// The name of its definition; empty for kinds that every cluster has.
+    /// The name of the CRD; empty for a built-in kind.
     definition: String,
 }
 
@@ -38,7 +38,7 @@ impl std::ops::Deref for Of {
 }
 
 impl Of {
-    /// What people call all of them.
+    /// Returns the plural name.
     pub(crate) fn plural(&self) -> &str {
         match self.definition.as_str() {
             "" => self.kind.plural(),
@@ -46,7 +46,7 @@ impl Of {
         }
     }
 
-    /// An object by its name, as the cluster keeps it.
+    /// Returns the kind and the name under which the cluster stores an object.
     fn named(&self, name: &str) -> (Kind, String) {
         let name = match self.definition.as_str() {
             "" => name.to_owned(),
@@ -55,7 +55,7 @@ impl Of {
         (self.kind, name)
     }
 
-    /// A selector of fields that means none of other kinds.
+    /// Extends a field selector so that it excludes the custom resources of other CRDs.
     pub(crate) fn fields(&self, asked: &str) -> String {
         if self.definition.is_empty() {
             return asked.to_owned();
@@ -68,7 +68,7 @@ impl Of {
     }
 }
 
-/// A kind by any of its names, those included that programs have brought along.
+/// Finds a kind by any of its names, including custom resources.
 fn of(text: &str) -> Result<Of, CtlError> {
     let found = kind(text).map(Of::from);
     found.or_else(|error| {
@@ -81,12 +81,12 @@ fn of(text: &str) -> Result<Of, CtlError> {
     })
 }
 
-/// A kind by any of its names.
+/// Finds a built-in kind by any of its names.
 pub(crate) fn kind(text: &str) -> Result<Kind, CtlError> {
     Kind::parse(text).map_err(|error| CtlError::Usage(error.to_string()))
 }
 
-/// `KIND`, `KIND,KIND`, `KIND NAME...` or `KIND/NAME...`.
+/// Parses `KIND`, `KIND,KIND`, `KIND NAME...` or `KIND/NAME...`.
 pub(crate) fn parse(words: &[String]) -> Result<Targets, CtlError> {
     let Some(first) = words.first() else {
         return Err(CtlError::Usage("name a kind, or KIND/NAME".to_owned()));
@@ -121,7 +121,7 @@ fn split(word: &str) -> Result<(Kind, String), CtlError> {
     }
 }
 
-/// Exactly one object: `KIND/NAME` or `KIND NAME`.
+/// Parses exactly one object: `KIND/NAME` or `KIND NAME`.
 pub(crate) fn one(words: &[String], namespace: &str) -> Result<Key, CtlError> {
     match parse(words)? {
         Targets::Named(named) => match <[_; 1]>::try_from(named) {
@@ -135,7 +135,7 @@ pub(crate) fn one(words: &[String], namespace: &str) -> Result<Key, CtlError> {
     }
 }
 
-/// A pod, with or without its kind in front, or something that has pods: what makes them, or a Service.
+/// Parses a pod, with or without its kind, or an object that has pods: a workload or a Service.
 pub(crate) fn pod_or_workload(word: &str) -> Result<(Kind, String), CtlError> {
     let (kind, name) = match word.contains('/') {
         false => (Kind::Pod, word.to_owned()),
@@ -149,16 +149,16 @@ pub(crate) fn pod_or_workload(word: &str) -> Result<(Kind, String), CtlError> {
     }
 }
 
-/// A resource as rules name it.
+/// A resource as RBAC rules name it.
 pub(crate) struct Resource {
-    /// Empty: the group of v1.
+    /// Empty for the core group.
     pub(crate) group: String,
-    /// Lower case, many.
+    /// The lower-case plural.
     pub(crate) resource: String,
     pub(crate) namespaced: bool,
 }
 
-/// A kind by any of its names; else a resource as it stands in rules, with its group behind a dot.
+/// Parses any name of a kind, or else `RESOURCE.GROUP` as RBAC rules spell it.
 pub(crate) fn resource(text: &str) -> Resource {
     if let Ok(kind) = Kind::parse(text) {
         return Resource {
@@ -168,7 +168,7 @@ pub(crate) fn resource(text: &str) -> Resource {
         };
     }
     let (resource, group) = match text {
-        // Of all groups.
+        // All resources of all groups.
         "*" => ("*", "*"),
         _ => text.split_once('.').unwrap_or((text, "")),
     };
@@ -179,7 +179,7 @@ pub(crate) fn resource(text: &str) -> Resource {
     }
 }
 
-/// The key of an object; kinds without namespaces get none.
+/// Returns the key of an object. A cluster-scoped kind gets no namespace.
 pub(crate) fn key(kind: Kind, namespace: &str, name: String) -> Key {
     let namespace = if kind.namespaced() {
         namespace.to_owned()
@@ -193,7 +193,7 @@ pub(crate) fn key(kind: Kind, namespace: &str, name: String) -> Key {
     }
 }
 
-/// A key as people write it.
+/// Formats a key as `kind/name`.
 pub(crate) fn shown(key: &Key) -> String {
     if Kind::named(&key.kind).is_some_and(Kind::is_custom) {
         let (definition, name) = custom::split(&key.name);

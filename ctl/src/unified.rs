@@ -1,12 +1,12 @@
-//! Two texts as a unified diff, as `diff -u` prints it.
+//! Formats the difference of two strings as a unified diff, like `diff -u`.
 
-/// Lines around a change.
+/// Context lines around a change.
 const CONTEXT: usize = 3;
-/// Changed lines up to which the shortest way from one text to the other is looked for: it costs their square. Texts that
-/// differ in more are shown one after the other.
+/// The largest edit distance for which a minimal diff is computed, because the cost is quadratic. Above it, the diff removes all
+/// old lines and adds all new lines.
 const DISTANCE_MAX: usize = 2_000;
 
-/// What happens to a line; the line is the old text's, of an added one the new text's.
+/// One line of a diff. An added line comes from the new string, all others from the old one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Edit<'a> {
     Keep(&'a str),
@@ -14,7 +14,7 @@ enum Edit<'a> {
     Add(&'a str),
 }
 
-/// The diff with these names above it; empty when the texts are equal.
+/// Returns the diff with these names in its header; empty if the strings are equal.
 pub(crate) fn diff(old_name: &str, new_name: &str, old: &str, new: &str) -> String {
     let edits = edits(&old.lines().collect::<Vec<_>>(), &new.lines().collect::<Vec<_>>());
     let hunks = hunks(&edits);
@@ -28,7 +28,7 @@ pub(crate) fn diff(old_name: &str, new_name: &str, old: &str, new: &str) -> Stri
     text
 }
 
-/// Ranges of edits that are shown together: changes with the lines around them.
+/// Returns the ranges of edits that form hunks: the changes with their context.
 fn hunks(edits: &[Edit<'_>]) -> Vec<(usize, usize)> {
     let mut hunks: Vec<(usize, usize)> = Vec::new();
     let changed = edits
@@ -57,7 +57,7 @@ fn hunk(edits: &[Edit<'_>], start: usize, end: usize) -> String {
             .filter(|edit| !matches!(edit, Edit::Remove(_)))
             .count()
     };
-    // A side without lines is named by the line before it.
+    // An empty range is identified by the preceding line.
     let range = |before: usize, count: usize| match count {
         0 => format!("{before},0"),
         1 => format!("{}", before + 1),
@@ -98,7 +98,7 @@ fn edits<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Edit<'a>> {
     edits
 }
 
-/// Myers, "An O(ND) Difference Algorithm and Its Variations" (1986): of each distance the furthest place on each diagonal.
+/// Myers, "An O(ND) Difference Algorithm and Its Variations" (1986): for each distance, the furthest point on each diagonal.
 fn shortest<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Edit<'a>> {
     let (n, m) = (old.len(), new.len());
     let bound = (n + m).min(DISTANCE_MAX);
@@ -211,7 +211,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// The edits lead from one text to the other, and no shorter ones do.
+        /// The edits transform one string into the other, and they are minimal.
         #[test]
         fn the_edits_are_right_and_few(old in prop::collection::vec("[abc]", 0..12), new in prop::collection::vec("[abc]", 0..12)) {
             let old: Vec<&str> = old.iter().map(String::as_str).collect();

@@ -1,4 +1,4 @@
-//! Waiting for objects: until ready, until gone. By watches, so that nothing is polled.
+//! Waits until objects are ready or deleted. It uses watches, not polling.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::{age, target};
 
 const READY: &str = "to be ready";
 
-/// Watches one object until `judge` is content with it; it is asked with none while the object is not there.
+/// Watches one object until `judge` accepts it. `judge` receives `None` while the object does not exist.
 pub(crate) async fn until(
     cluster: &Cluster,
     key: &Key,
@@ -28,7 +28,7 @@ pub(crate) async fn until(
     until_from(None, cluster, key, what, seconds, out, judge).await
 }
 
-/// The same, where it may be `known` what a list of it would say.
+/// As [`until`]. If `known` is set, it replaces the initial list.
 async fn until_from(
     mut known: Option<ListResponse>,
     cluster: &Cluster,
@@ -71,7 +71,7 @@ async fn until_from(
             let event = match timeout_at(end, events.message()).await {
                 Err(_) => return Err(timed_out()),
                 Ok(Ok(Some(event))) => event,
-                // The stream ended, as when a member stops: list and watch again, elsewhere.
+                // The stream has closed, for example because the member terminated. List and watch again.
                 Ok(Ok(None)) => break,
                 Ok(Err(status)) if is_lost(&status) || status.code() == tonic::Code::OutOfRange => break,
                 Ok(Err(status)) => return Err(cluster.error(status)),
@@ -94,7 +94,7 @@ async fn until_from(
     }
 }
 
-/// Waits until an object does what it is for, as its kind says: a pod is ready or has succeeded, a rollout is complete.
+/// Waits until an object is ready by the rules of its kind: a pod is ready or has succeeded, a rollout is complete.
 pub(crate) async fn until_ready(
     cluster: &Cluster,
     key: &Key,
@@ -104,7 +104,7 @@ pub(crate) async fn until_ready(
     until(cluster, key, READY, seconds, out, readiness).await
 }
 
-/// The same of all that an apply has answered with, which led to `revision`.
+/// As [`until_ready`], for all objects that an apply returned. `revision` is the revision of that apply.
 pub(crate) async fn until_all_ready(
     cluster: &Cluster,
     applied: Vec<Object>,
@@ -114,7 +114,7 @@ pub(crate) async fn until_all_ready(
 ) -> Result<(), CtlError> {
     for (place, object) in applied.into_iter().enumerate() {
         let key = object::key(&object);
-        // Just written, and nothing was waited for since.
+        // The first object is still current, because no wait has happened since the write.
         let is_current = place == 0 && object::meta(&object).resource_version.parse() == Ok(revision);
         let known = is_current.then(|| ListResponse {
             items: vec![object],
@@ -133,7 +133,7 @@ fn readiness(object: Option<&Object>) -> Progress {
     }
 }
 
-/// Waits until an object is gone; another one of its name counts as gone.
+/// Waits until an object is deleted. A new object with the same name counts as a deletion.
 pub(crate) async fn until_gone(
     cluster: &Cluster,
     key: &Key,
@@ -148,7 +148,7 @@ pub(crate) async fn until_gone(
     .await
 }
 
-/// The kind of a key that the cluster gave back.
+/// Returns the kind of a key that the cluster sent.
 pub(crate) fn kind_of(key: &Key) -> Result<Kind, CtlError> {
     target::kind(&key.kind)
 }

@@ -1,5 +1,5 @@
-//! How the command line is read where people know kubectl's: flags take `=true` and `=false`, and a word that we do not have
-//! is answered with what does the same here.
+//! kubectl compatibility of the command line: boolean flags accept `=true` and `=false`, and an unsupported kubectl word produces a
+//! hint with its equivalent.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -56,10 +56,10 @@ const INSTEAD: &[(&str, &str, &str)] = &[
 /// What the words of a command line mean, the program's name being the first.
 pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
     let by = |command| Arguments::from_arg_matches(&with_values(command).try_get_matches_from(words)?);
-    // Help, and what is wrong, are told by who knows all verbs.
+    // Help and errors need the command definition with all subcommands.
     let read = by(of_named_verbs(words)).or_else(|_| by(crate::command()));
     read.or_else(|error| match error.kind() {
-        // The help is that of plain flags: nobody needs to know of `=true`.
+        // Help shows plain flags, without the `=true` form.
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             Arguments::try_parse_from(words)
         }

@@ -1,4 +1,4 @@
-//! Files of this machine as an archive that every tar reads.
+//! Packs local files into an archive that every tar can read.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use tar::{Builder, EntryType, Header, HeaderMode};
 
-/// Writes a file or a directory with all that is in it, under another name. Links go as links. Who unpacks it owns it: numbers of users mean
-/// others there. What is neither a file, a directory nor a link is left out, and named in the answer.
+/// Archives a file or a directory tree under another name. Symlinks are stored as symlinks. Owners are not preserved, because uids differ
+/// in the container. Entries of other file types are skipped, and their names are returned.
 pub(crate) fn pack(path: &Path, name: &str, to: impl Write) -> io::Result<Vec<String>> {
     let mut builder = Builder::new(to);
     let mut left_out = Vec::new();
     let mut rest = vec![(path.to_owned(), PathBuf::from(name))];
-    // The top is what the person names, also by a link.
+    // The top-level path is followed even if it is a symlink, because the user named it.
     let mut top = Some(fs::metadata(path).map_err(about(path))?);
     while let Some((path, name)) = rest.pop() {
         let meta = match top.take() {
@@ -62,7 +62,7 @@ fn header(meta: &Metadata, kind: EntryType) -> Header {
     header
 }
 
-/// As many bytes as the archive says: a file that grows meanwhile is cut, one that shrinks is an error.
+/// Reads exactly the size that the tar header declares. A file that grows is truncated, and a file that shrinks is an error.
 struct Exactly {
     file: File,
     left: u64,

@@ -1,4 +1,4 @@
-//! An archive as files of this machine, all of them below one directory.
+//! Unpacks an archive into one local directory.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -14,32 +14,32 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{Archive, EntryType};
 
-/// So many zeros become a hole: what a page of a file system holds.
+/// A block of this many zeros becomes a hole. It is the usual block size of a file system.
 const HOLE: usize = 4096;
-/// Bytes that are read at a time.
+/// The size of the read buffer.
 const PIECE: usize = 16 * HOLE;
-/// Deepest directory: archives that nest without end are none of a person's.
+/// The maximum directory depth. Only a malicious archive nests deeper.
 const DEPTH_MAX: usize = 256;
 
-/// Where an archive goes.
+/// The destination of an archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// It is there.
+    /// An existing directory.
     pub(crate) directory: PathBuf,
-    /// What the archive's top is called there; none: what is in it goes into the directory itself.
+    /// The new name of the archive's top-level entry. With `None`, its content goes directly into the directory.
     pub(crate) name: Option<OsString>,
 }
 
-/// What came of an archive.
+/// The result of unpacking.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unpacked {
-    /// What was left out, with the reason.
+    /// The skipped entries, each with the reason.
     pub(crate) left_out: Vec<String>,
-    /// Its top is nothing but a link, to this path.
+    /// The target of the top-level entry, if that entry is a symlink.
     pub(crate) is_link_to: Option<PathBuf>,
 }
 
-/// Unpacks an archive whose entries are all below `top`, or below nothing.
+/// Unpacks an archive. If `top` is set, all entries must be below it.
 pub(crate) fn unpack(archive: impl Read, top: Option<&str>, target: &Target) -> io::Result<Unpacked> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::PATH;
     let root = openat(CWD, &target.directory, flags, Mode::empty());
@@ -109,7 +109,7 @@ pub(crate) fn unpack(archive: impl Read, top: Option<&str>, target: &Target) -> 
     Ok(unpacked)
 }
 
-/// Names from the target's directory on.
+/// Returns the components of an entry's path, relative to the target directory.
 fn place(said: &Path, top: Option<&str>, target: &Target) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for component in said.components() {
@@ -133,7 +133,7 @@ fn place(said: &Path, top: Option<&str>, target: &Target) -> io::Result<Vec<OsSt
     Ok(target.name.iter().cloned().chain(names).collect())
 }
 
-/// Whether a link from a directory so deep in what is copied stays in it. Behind a name `..` could follow another link.
+/// Returns whether a symlink at this depth stays inside the copied tree. A `..` after a name is rejected: the name could be a symlink.
 fn stays(leads_to: &Path, depth: usize) -> bool {
     let above = leads_to
         .components()
@@ -143,7 +143,7 @@ fn stays(leads_to: &Path, depth: usize) -> bool {
     above <= depth && rest.all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
-/// The directory that these names lead to, made where it is not there. No link is followed.
+/// Opens the directory at these components, and creates missing ones. No symlink is followed.
 fn descend(root: BorrowedFd, names: &[OsString]) -> io::Result<OwnedFd> {
     let mut at = root.try_clone_to_owned()?;
     for name in names {
@@ -161,7 +161,7 @@ fn step(at: BorrowedFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(openat(at, name, flags, Mode::empty())?)
 }
 
-/// Takes away what has the name, as tar does; a directory stays and is an error where something else is to be.
+/// Removes an existing entry of this name, as tar does. An existing directory is kept and causes an error.
 fn make_way(at: BorrowedFd, name: &OsStr) -> io::Result<()> {
     match unlinkat(at, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => Ok(()),
@@ -169,7 +169,7 @@ fn make_way(at: BorrowedFd, name: &OsStr) -> io::Result<()> {
     }
 }
 
-/// Writes all of it, with holes for what is zero.
+/// Copies all data, and leaves holes for blocks of zeros.
 fn write(from: &mut impl Read, file: &mut File) -> io::Result<()> {
     let mut piece = vec![0; PIECE];
     let mut length = 0_u64;

@@ -1,7 +1,7 @@
-//! Which controller is asked: one after the other, until one answers that reaches most of the others.
+//! Selects the controller for a call: it tries each until one responds that can reach a quorum.
 //!
-//! One that is cut off from the others still takes calls, and says only after ten seconds that nobody leads. So another one is
-//! asked beside it when it says nothing for a while, and whoever answered is asked first from then on.
+//! A partitioned controller still accepts calls, and reports only after ten seconds that there is no leader. So a call that gets no
+//! response for a while is also sent to another controller, and the controller that responds receives later calls first.
 
 use std::time::{Duration, Instant};
 
@@ -17,26 +17,26 @@ use super::{Api, CALL_PAUSE, Cluster, MESSAGE_BYTES_MAX, is_refused};
 use crate::bearer::Bearer;
 use crate::error;
 
-/// For how long a call is made again whose answer was lost: longer than a member that stops lets calls go on (5 s), shorter
-/// than one looks for a leader (10 s), so that its word that there is none is the last one.
+/// How long a call is retried after its response was lost. This is longer than a terminating member drains calls (5 s). It is shorter
+/// than a member waits for a leader (10 s), so the error that there is no leader is final.
 const CALL_PATIENCE: Duration = Duration::from_secs(8);
-/// Without an answer for so long another one is asked too: many times what a read takes in a busy cluster.
+/// The delay before a call is also sent to another controller. It is many times the duration of a read in a busy cluster.
 const ANSWER_WAIT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2_000 });
-/// Most that are asked at a time: of five controllers two may be cut off, or three of them slow.
+/// Concurrent attempts of one call. Of five controllers, two may be partitioned or three may be slow.
 const ASKED_MAX: usize = 5;
-/// A watch that shows nothing for so long may be at a member that hears of nothing.
+/// After this long without an event, a watch checks whether its member is partitioned.
 const QUIET_MAX: Duration = Duration::from_secs(10);
 
 /// A connection to one of the controllers.
 #[derive(Clone)]
 pub(super) struct Member {
-    /// None has it twice.
+    /// Unique within the process.
     number: u32,
     api: Api,
 }
 
 impl Member {
-    /// Before anybody has answered.
+    /// Creates the initial connection.
     pub(super) fn first(controllers: &Controllers, bearer: &Bearer) -> Self {
         Self::new(0, controllers, bearer)
     }
@@ -51,26 +51,26 @@ impl Member {
 }
 
 impl Cluster {
-    /// The calls, of the controller that answered last.
+    /// Returns the API client for the controller that responded last.
     pub(crate) fn api(&self) -> Api {
         self.member.borrow().api.clone()
     }
 
-    /// The calls, over a connection of its own: what nobody reads there holds up nothing else.
+    /// Returns an API client with its own connection, so that an unread stream on it blocks no other call.
     pub(crate) fn api_apart(&self) -> Api {
         self.next().api
     }
 
-    /// Another one, as far as there are others that answer.
+    /// Opens a new connection, to another controller if one is reachable.
     fn next(&self) -> Member {
         let number = self.connected.get() + 1;
         self.connected.set(number);
         Member::new(number, &self.controllers, &self.bearer)
     }
 
-    /// Makes a call that may be made again: one that reads, or one that carries the id under which a member answers a
-    /// repeated request with the first answer. When the connection to a member is lost before its answer, when it stops, finds
-    /// no leader or says nothing for a while, another one is asked.
+    /// Sends an idempotent call: a read, or a write with a request id, for which a member repeats its first response.
+    /// The call goes to another member if the connection is lost before the response, or if the member terminates, finds no
+    /// leader or does not respond for a while.
     pub(crate) async fn call<M: Clone, T>(
         &self,
         request: M,
@@ -79,7 +79,7 @@ impl Cluster {
         let began = Instant::now();
         let mut pause = CALL_PAUSE;
         let ask = async |member: Member, after: Duration| {
-            // A timer of no time takes until the next whole millisecond.
+            // Even a zero timer waits until the next whole millisecond.
             if !after.is_zero() {
                 tokio::time::sleep(after).await;
             }
@@ -100,7 +100,7 @@ impl Cluster {
                             return answer.map(Response::into_inner);
                         }
                     };
-                    // Where none can be reached, each was tried already.
+                    // An unreachable error means that every controller has been tried already.
                     let again = !error::is_unreachable(&status) && !is_refused(&status);
                     if again && began.elapsed() + pause < CALL_PATIENCE {
                         let member = if self.has_others { self.next() } else { member };
@@ -125,7 +125,7 @@ impl Cluster {
         }
     }
 
-    /// Makes a call that must not be made twice, at a controller that reaches most of the others.
+    /// Sends a call that must not be repeated, to a controller that can reach a quorum.
     pub(crate) async fn once<M, T>(
         &self,
         request: M,
@@ -135,13 +135,13 @@ impl Cluster {
         call(self.api(), request).await.map(Response::into_inner)
     }
 
-    /// Has another one asked first.
+    /// Switches to another controller for later calls.
     pub(crate) fn leave(&self) {
         let next = self.next();
         *self.member.borrow_mut() = next;
     }
 
-    /// Leaves a controller that is cut off from the others, if there is a better one; fails where none can be reached.
+    /// Switches away from a partitioned controller if a better one exists. Fails if no controller is reachable.
     pub(crate) async fn settle(&self) -> Result<(), Status> {
         if !self.has_others {
             return Ok(());
@@ -155,13 +155,13 @@ impl Cluster {
             .await;
         match answer {
             Err(status) if error::is_unreachable(&status) || is_refused(&status) => Err(status),
-            // Also who may not see it was answered by one that reaches the others. Where nobody does, the call itself says so.
+            // A permission error also proves that the controller reaches a quorum. If there is no quorum, the actual call reports that.
             _ => Ok(()),
         }
     }
 }
 
-/// The changes that a watch shows, as long as its controller hears of any.
+/// The events of a watch, for as long as its controller receives changes.
 pub(crate) struct Changes<'c> {
     cluster: &'c Cluster,
     member: u32,
@@ -177,7 +177,7 @@ impl<'c> Changes<'c> {
         }
     }
 
-    /// The next one; UNAVAILABLE when another controller has to be watched. May be dropped while it waits: nothing is lost.
+    /// Returns the next event, or UNAVAILABLE if the watch must move to another controller. Cancel-safe.
     pub(crate) async fn message(&mut self) -> Result<Option<WatchEvent>, Status> {
         loop {
             if let Ok(answer) = tokio::time::timeout(QUIET_MAX, self.stream.message()).await {
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
     use crate::config::Context;
 
-    /// Nobody listens at any of them, and nobody is called.
+    /// Returns a cluster whose endpoints have no listener. The tests never connect to them.
     fn cluster(controllers: usize) -> Cluster {
         let key = rcgen::KeyPair::generate().unwrap();
         let ca = rcgen::CertificateParams::default().self_signed(&key).unwrap();
@@ -214,7 +214,7 @@ mod tests {
         Cluster::connect(&context, None).unwrap()
     }
 
-    /// What the controllers say to one call after the other; none: nothing, ever.
+    /// Sends one call. `words` are the responses to its attempts, in order; `None` never responds.
     async fn ask(cluster: &Cluster, words: &[Option<Result<u32, Status>>]) -> (Result<u32, Status>, usize) {
         let calls = Cell::new(0);
         let answer = cluster
@@ -238,7 +238,7 @@ mod tests {
             assert_eq!((answer.unwrap(), calls), (7, 2));
             let good = cluster.member.borrow().number;
             assert_ne!(good, 0);
-            // From then on it is the first that is asked.
+            // Later calls go to that controller first.
             assert_eq!(ask(&cluster, &[Some(Ok(8))]).await.0.unwrap(), 8);
             assert_eq!(cluster.member.borrow().number, good);
         }

@@ -1,4 +1,4 @@
-//! Which addresses a cluster has on this machine, whose routes it shares with other clusters and networks.
+//! Selects the address ranges of a development cluster, which shares the machine's routes with other clusters and networks.
 
 use std::net::Ipv4Addr;
 
@@ -7,33 +7,33 @@ use serde::{Deserialize, Serialize};
 use super::layout::Layout;
 use crate::error::CtlError;
 
-/// What `--subnet` is when nobody gives one.
+/// The default of `--subnet`.
 pub(super) const SUBNET: &str = "10.89.0.0";
-/// Prefix length of what controllers and nodes share.
+/// The prefix length of the subnet of controllers and nodes.
 pub(super) const SUBNET_PREFIX: u8 = 24;
-/// Prefix length of all pods' addresses together.
+/// The prefix length of the cluster's pod CIDR.
 pub(super) const PODS_PREFIX: u8 = 16;
 
-/// A cluster's networks. Its data names these addresses, so they stay as long as it does.
+/// The networks of a cluster. Its stored data contains these addresses, so they never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Addresses {
-    /// Of controllers and nodes.
+    /// The subnet of controllers and nodes.
     pub(super) subnet: Ipv4Addr,
-    /// Of pods.
+    /// The pod CIDR.
     pub(super) pods: Ipv4Addr,
 }
 
-/// A destination that this machine has a route to.
+/// The destination of an existing route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Taken {
     pub(super) to: Ipv4Addr,
     pub(super) prefix: u8,
-    /// By which interface; none for what is refused.
+    /// The interface of the route; `None` for a route that rejects packets.
     pub(super) link: Option<String>,
 }
 
 impl Addresses {
-    /// Those of a cluster that is there. One of an earlier version has no file: it was given `subnet`, and its pods have what all had.
+    /// Returns the addresses of an existing cluster. A cluster of an earlier version has no file: it uses `subnet` and the default pod CIDR.
     pub(super) fn kept(layout: &Layout, subnet: Ipv4Addr) -> Result<Self, CtlError> {
         let path = layout.addresses_file();
         let failed = |source| CtlError::Io {
@@ -63,15 +63,15 @@ impl Addresses {
     }
 }
 
-/// Where pods' addresses begin when no other network of the machine has them; the controller's own default.
+/// The preferred pod CIDR, which is also the controller's default.
 const PODS: Ipv4Addr = Ipv4Addr::new(10, 244, 0, 0);
 
-/// The controllers' address: the first of the subnet.
+/// Returns the controllers' address: the first address of the subnet.
 pub(super) fn host(subnet: Ipv4Addr) -> Ipv4Addr {
     Ipv4Addr::from_bits(subnet.to_bits() | 1)
 }
 
-/// Refuses a subnet that the machine has another use for.
+/// Rejects a subnet that conflicts with an existing route.
 pub(super) fn check(subnet: Ipv4Addr, taken: &[Taken]) -> Result<(), CtlError> {
     let Some(other) = holder(subnet, SUBNET_PREFIX, taken) else {
         return Ok(());
@@ -85,7 +85,7 @@ pub(super) fn check(subnet: Ipv4Addr, taken: &[Taken]) -> Result<(), CtlError> {
     )))
 }
 
-/// The ranges that pods of a new cluster can have, the usual one first.
+/// Returns the free pod CIDRs for a new cluster, the default first.
 pub(super) fn ranges(subnet: Ipv4Addr, taken: &[Taken]) -> impl Iterator<Item = Ipv4Addr> {
     let [first, usual, ..] = PODS.octets();
     let own = [Taken {
@@ -103,7 +103,7 @@ pub(super) fn ranges(subnet: Ipv4Addr, taken: &[Taken]) -> impl Iterator<Item = 
         })
 }
 
-/// Who would lose packets to a network, or take them. Routes to more than that give way to it by themselves.
+/// Returns a route that conflicts with a network. A route with a shorter prefix does not conflict, because the longer prefix wins.
 pub(super) fn holder(network: Ipv4Addr, prefix: u8, taken: &[Taken]) -> Option<&Taken> {
     let mask = u32::MAX << (32 - prefix);
     taken
@@ -139,7 +139,7 @@ mod tests {
         check(other, &of_first).unwrap();
         let next = Some(Ipv4Addr::new(10, 245, 0, 0));
         assert_eq!(ranges(other, &of_first).next(), next);
-        // Nor its own nodes'.
+        // The pod CIDR also avoids the cluster's own subnet.
         assert_eq!(ranges(Ipv4Addr::new(10, 244, 9, 0), &[]).next(), next);
     }
 

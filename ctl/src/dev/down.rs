@@ -1,4 +1,4 @@
-//! `ctl dev down`: ends every process of a cluster and removes every mount, cgroup, interface and file of it.
+//! `ctl dev down`: terminates all processes of a cluster and removes its mounts, cgroups, interfaces and files.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,12 +12,12 @@ use crate::config::Config;
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// How long agents and controllers may take to end on SIGTERM.
+/// How long agents and controllers may take to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(5);
-/// How long all that was killed may take to be gone.
+/// How long killed processes may take to exit.
 const KILL_WAIT: Duration = Duration::from_secs(30);
 
-/// Removes the cluster. Goes on past what fails and returns all of it.
+/// Removes the cluster. Continues after failures and returns all of them.
 pub(super) async fn down(layout: &Layout, config: &Path, out: &mut Output) -> Result<(), CtlError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(CtlError::refused(
@@ -39,13 +39,13 @@ pub(super) async fn down(layout: &Layout, config: &Path, out: &mut Output) -> Re
     Err(CtlError::Refused(problems))
 }
 
-/// Ends what runs of the cluster and removes all that a reboot would take along: its data and logs stay. Returns what failed.
+/// Terminates the cluster's processes and removes the state that a reboot would remove. Data and logs are kept. Returns the failures.
 pub(super) async fn halt(layout: &Layout) -> Vec<String> {
     let mut problems: Vec<String> = Vec::new();
     let mut done =
         |result: Result<(), CtlError>| problems.extend(result.err().map(|error| error.to_string()));
     match Cluster::read(layout) {
-        // Agents first, or they would report their pods' ends.
+        // Agents stop first; otherwise they would report their pods as terminated.
         Ok(Some(cluster)) => {
             for process in cluster.processes.iter().rev() {
                 done(process::stop(process, GRACE));
@@ -67,13 +67,13 @@ pub(super) async fn halt(layout: &Layout) -> Vec<String> {
     problems
 }
 
-/// Kills what works for the cluster and is in no record: monitors, and processes of a start that was cut off.
+/// Kills the cluster's unrecorded processes: monitors, and processes of an interrupted start.
 fn kill_strays(layout: &Layout) -> Result<(), CtlError> {
     let stray = || -> Vec<i32> { processes().filter(|pid| belongs(*pid, layout)).collect() };
     for pid in stray() {
         process::signal(pid, Signal::SIGKILL)?;
     }
-    // Containers end with their monitor; whatever has left its process tree is still in its cgroup.
+    // Containers exit with their monitor. A process that has left the process tree is still in its cgroup.
     let members = || -> Vec<i32> {
         let groups = cgroup_directories(layout).into_iter();
         groups
@@ -103,7 +103,7 @@ fn processes() -> impl Iterator<Item = i32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// One of our binaries that was told one of the cluster's directories.
+/// Returns whether a process is a Bulkhead binary with one of the cluster's directories in its arguments.
 fn belongs(pid: i32, layout: &Layout) -> bool {
     let Ok(line) = std::fs::read(format!("/proc/{pid}/cmdline")) else {
         return false;
@@ -135,7 +135,7 @@ fn belongs(pid: i32, layout: &Layout) -> bool {
     })
 }
 
-/// The cluster's group in every hierarchy where it exists.
+/// Returns the cluster's cgroup in each hierarchy that has one.
 fn cgroup_directories(layout: &Layout) -> Vec<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let hierarchies = mounts.lines().filter_map(|line| {
@@ -180,7 +180,7 @@ fn remove_group(group: &Path) -> Result<(), CtlError> {
             remove_group(&child.path())?;
         }
     }
-    // EBUSY for a moment after the last process was killed.
+    // The removal fails with EBUSY for a moment after the last process was killed.
     let removed = process::wait_gone(
         || std::fs::remove_dir(group).is_ok() || !group.exists(),
         KILL_WAIT,
@@ -192,7 +192,7 @@ fn remove_group(group: &Path) -> Result<(), CtlError> {
     }
 }
 
-/// Unmounts what agents mounted below the cluster's directories, the innermost first.
+/// Unmounts everything below the cluster's directories, the innermost mount first.
 fn remove_mounts(layout: &Layout) -> Result<(), CtlError> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")
         .map_err(CtlError::io("failed to read /proc/self/mountinfo"))?;
@@ -215,7 +215,7 @@ fn remove_mounts(layout: &Layout) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// Gives back the parts of the machine's user ids that the cluster's agents have claimed: links to their ledgers.
+/// Releases the user id ranges that the cluster's agents have claimed. A claim is a symlink to an agent's ledger.
 fn release_claims(layout: &Layout) -> Result<(), CtlError> {
     let directory = layout.data.with_file_name(".claims");
     let entries = match std::fs::read_dir(&directory) {
@@ -235,7 +235,7 @@ fn release_claims(layout: &Layout) -> Result<(), CtlError> {
         }
     }
     match std::fs::remove_dir(&directory) {
-        // Another cluster's, or an agent's that is making one.
+        // The directory may hold another cluster's claim, or an agent may be creating one.
         Err(error)
             if !matches!(
                 error.kind(),
@@ -250,7 +250,7 @@ fn release_claims(layout: &Layout) -> Result<(), CtlError> {
     }
 }
 
-/// Removes a directory, and its parent too when nothing else is in it.
+/// Removes a directory tree, and its parent if that is then empty.
 fn remove_tree(directory: &Path) -> Result<(), CtlError> {
     match std::fs::remove_dir_all(directory) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

@@ -1,4 +1,4 @@
-//! Where a development cluster keeps what: directories, names, addresses. All follow from the cluster's name.
+//! The directories and names of a development cluster. All are derived from the cluster's name.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -7,17 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::CtlError;
 
-/// Longest name: it is part of interface names (15 characters) and of unix socket paths (107).
+/// The name is part of interface names (15 characters at most) and of Unix socket paths (107).
 const NAME_LENGTH_MAX: usize = 8;
 
 /// Names and paths of one cluster.
 pub(super) struct Layout {
     pub(super) name: String,
-    /// Data of every process: the log, images, volumes.
+    /// The persistent data of all processes: Raft logs, images and volumes.
     pub(super) data: PathBuf,
-    /// Sockets, pods' directories, network namespaces.
+    /// Sockets, pod directories and network namespaces.
     pub(super) run: PathBuf,
-    /// Pod logs and the processes' own.
+    /// The logs of pods, controllers and agents.
     pub(super) log: PathBuf,
     /// The bridge between controllers and nodes.
     pub(super) bridge: String,
@@ -44,44 +44,44 @@ impl Layout {
         })
     }
 
-    /// The file that says what was started.
+    /// Returns the path of the record of started processes.
     pub(super) fn cluster_file(&self) -> PathBuf {
         self.run.join("cluster.json")
     }
 
-    /// The file that says which addresses the cluster has.
+    /// Returns the path of the file that stores the cluster's address ranges.
     pub(super) fn addresses_file(&self) -> PathBuf {
         self.data.join("addresses.json")
     }
 
-    /// Where a node's network namespace is bound.
+    /// Returns the bind mount of a node's network namespace.
     pub(super) fn netns(&self, node: &str) -> PathBuf {
         self.run.join("netns").join(node)
     }
 
-    /// Parent of all the cluster's cgroups, in each hierarchy.
+    /// Returns the parent of all the cluster's cgroups, in each hierarchy.
     pub(super) fn cgroup(&self) -> String {
         format!("/bulkhead-{}", self.name)
     }
 
-    /// Parent of one node's cgroups.
+    /// Returns the parent of one node's cgroups.
     pub(super) fn node_cgroup(&self, node: &str) -> String {
         format!("{}/{node}", self.cgroup())
     }
 }
 
-/// What was started.
+/// The record of a started cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Cluster {
     /// The cluster's name.
     pub(super) name: String,
     /// The /24 that controllers and nodes share.
     pub(super) subnet: Ipv4Addr,
-    /// How many controllers were asked for.
+    /// The requested number of controllers.
     pub(super) controllers: u32,
-    /// How many nodes were asked for.
+    /// The requested number of nodes.
     pub(super) nodes: u32,
-    /// Controllers and agents, in order of starting.
+    /// Controllers and agents, in start order.
     pub(super) processes: Vec<Process>,
 }
 
@@ -89,23 +89,23 @@ pub(super) struct Cluster {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Process {
     pub(super) name: String,
-    /// controller or agent.
+    /// `controller` or `agent`.
     pub(super) role: String,
     pub(super) pid: i32,
-    /// Start time in clock ticks since boot (proc(5), stat field 22): tells the process from a later one of its pid.
+    /// The start time in clock ticks since boot (proc(5), stat field 22). It detects a reused pid.
     pub(super) started: u64,
     pub(super) address: String,
     pub(super) log: PathBuf,
-    /// The program and its arguments, so that it can be started again as it was.
+    /// The program and its arguments, for a restart.
     pub(super) command: Vec<String>,
-    /// The network namespace that it runs in; none for this one.
+    /// Its network namespace; `None` for that of `ctl`.
     pub(super) netns: Option<PathBuf>,
-    /// Parent of its pods' cgroups.
+    /// The parent of its pods' cgroups.
     pub(super) cgroup: Option<String>,
 }
 
 impl Cluster {
-    /// What `up` recorded; none when there is no cluster of that name.
+    /// Reads the record of `up`. Returns `None` if no cluster has this name.
     pub(super) fn read(layout: &Layout) -> Result<Option<Self>, CtlError> {
         let path = layout.cluster_file();
         let failed = format!("failed to read {}", path.display());
@@ -118,7 +118,7 @@ impl Cluster {
         }
     }
 
-    /// Records what was started so far.
+    /// Writes the record of the processes started so far.
     pub(super) fn write(&self, layout: &Layout) -> Result<(), CtlError> {
         let path = layout.cluster_file();
         let failed = |source| CtlError::Io {

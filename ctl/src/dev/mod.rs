@@ -1,9 +1,9 @@
-//! `ctl dev up|down|status`: a whole cluster on this machine.
+//! `ctl dev up|down|status`: runs a whole cluster on this machine.
 //!
-//! Each agent is a real node in a network namespace of its own, joined by a bridge to the controllers, which run beside
-//! `ctl`. The binaries are those that an operator installs, started as they start them; nothing is linked in from them.
-//! `down` works from what the kernel and the file system show, not from what `up` remembers, so that it also clears up
-//! after a cluster that was killed half-way.
+//! Each agent is a real node in its own network namespace. A bridge connects the nodes to the controllers, which run in the namespace
+//! of `ctl`. The binaries and their flags are those of a real installation; `ctl` links none of their code.
+//! `down` inspects the kernel and the file system instead of relying on the record of `up`, so it also cleans up after an
+//! interrupted start.
 
 mod addresses;
 mod down;

@@ -1,4 +1,4 @@
-//! The network of a development cluster: a bridge here, a network namespace and a veth pair for each node.
+//! The network of a development cluster: one bridge, and a network namespace and a veth pair for each node.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -14,7 +14,7 @@ use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, Ro
 use super::addresses::{PODS_PREFIX, SUBNET_PREFIX, Taken};
 use crate::error::CtlError;
 
-/// Metric of the route to all pods of a cluster: the same for each, so that no two have the same range.
+/// The metric of the route to a cluster's pod CIDR. All clusters use the same metric, so the kernel rejects a duplicate range.
 const PODS_METRIC: u32 = 1024;
 
 fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> CtlError {
@@ -22,7 +22,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> CtlError 
     move |error| CtlError::refused(format!("{what}: {error}"))
 }
 
-/// A netlink connection in the namespace of the calling thread.
+/// Opens a netlink connection in the namespace of the calling thread.
 fn connect() -> Result<Handle, CtlError> {
     let (connection, handle, _) =
         rtnetlink::new_connection().map_err(CtlError::io("failed to open a netlink socket"))?;
@@ -41,7 +41,7 @@ async fn index(handle: &Handle, name: &str) -> Result<u32, CtlError> {
         .ok_or_else(|| CtlError::refused(format!("interface {name} is not there")))
 }
 
-/// What this machine has routes to, but for those by way of this bridge.
+/// Returns the destinations of this machine's routes, except the routes through this bridge.
 pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
     let handle = connect()?;
     let what = "failed to list this machine's routes";
@@ -67,7 +67,7 @@ pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
         .await
         .map_err(failed(what))?;
     let mut taken = Vec::new();
-    // The other tables have the machine's own addresses, and what only some packets go by.
+    // The other tables hold local addresses and policy routes.
     for route in routes
         .iter()
         .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN)
@@ -88,8 +88,8 @@ pub(super) async fn taken(bridge: &str) -> Result<Vec<Taken>, CtlError> {
     Ok(taken)
 }
 
-/// Leads packets to a cluster's pods to its bridge, where those that no node has end, and keeps the range from other clusters
-/// for as long as the bridge is there. False when another one has it.
+/// Routes a cluster's pod CIDR to its bridge, where packets for unassigned ranges are dropped. The route reserves the CIDR for as
+/// long as the bridge exists. Returns false if another cluster has reserved it.
 pub(super) async fn claim_pods(bridge: &str, range: Ipv4Addr) -> Result<bool, CtlError> {
     let handle = connect()?;
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
@@ -105,7 +105,7 @@ pub(super) async fn claim_pods(bridge: &str, range: Ipv4Addr) -> Result<bool, Ct
     }
 }
 
-/// Refuses ports that somebody has on all of the machine's addresses.
+/// Fails if another process listens on one of the ports on all addresses.
 pub(super) fn check_ports(address: Ipv4Addr, ports: &[u16]) -> Result<(), CtlError> {
     for port in ports {
         match std::net::TcpListener::bind((address, *port)) {
@@ -115,14 +115,14 @@ pub(super) fn check_ports(address: Ipv4Addr, ports: &[u16]) -> Result<(), CtlErr
                      brought up: `ctl dev down --name NAME` ends it"
                 )));
             }
-            // Any other trouble is the controller's to tell.
+            // The controller reports all other errors.
             other => drop(other),
         }
     }
     Ok(())
 }
 
-/// The bridge with the controllers' address.
+/// Creates the bridge and assigns the controllers' address to it.
 pub(super) async fn add_bridge(name: &str, address: Ipv4Addr) -> Result<(), CtlError> {
     let handle = connect()?;
     let what = format!("failed to make bridge {name}");
@@ -147,8 +147,8 @@ pub(super) async fn add_bridge(name: &str, address: Ipv4Addr) -> Result<(), CtlE
         .map_err(failed(what))
 }
 
-/// Takes the bridge and its ports away; fine when they are not there. The kernel would remove a port with its node's
-/// namespace, but only some time after.
+/// Removes the bridge and its ports, if they exist. The kernel would remove a port together with its node's namespace, but only
+/// after a delay.
 pub(super) async fn remove_bridge(name: &str) -> Result<(), CtlError> {
     let handle = connect()?;
     let links: Vec<_> = handle
@@ -174,7 +174,7 @@ pub(super) async fn remove_bridge(name: &str) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// Makes a node's namespace, bound at `path`, with `eth0` on the bridge.
+/// Creates a node's namespace, bind-mounted at `path`, and connects its `eth0` to the bridge.
 pub(super) async fn add_node(
     bridge: &str,
     path: &Path,
@@ -185,11 +185,11 @@ pub(super) async fn add_node(
     std::fs::File::create(path).map_err(CtlError::io(format!("failed to create {shown}")))?;
     let netns = new_netns(path)?;
     let handle = connect()?;
-    // Unique on the bridge's machine, at most 15 characters: the hundredth node is 0.
+    // The name must be unique on the machine and at most 15 characters long, so node 100 gets the suffix 0.
     let port = format!("{bridge}-{}", number % 100);
     let what = format!("failed to link {shown} to {bridge}");
     let bridge = index(&handle, bridge).await?;
-    // Made in the node's namespace from the first: here its name could be another cluster's.
+    // The peer is created directly in the node's namespace, because its name could be taken in this one.
     let peer = LinkMessageBuilder::<LinkUnspec>::new()
         .name("eth0")
         .setns_by_fd(netns.as_raw_fd())
@@ -207,7 +207,7 @@ pub(super) async fn add_node(
     in_netns(&netns, move || configure_node(address))?
 }
 
-/// Inside the node: loopback, `eth0`, its address.
+/// Configures loopback, `eth0` and its address. Call it inside the node's namespace.
 fn configure_node(address: Ipv4Addr) -> Result<(), CtlError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -233,7 +233,7 @@ fn configure_node(address: Ipv4Addr) -> Result<(), CtlError> {
     })
 }
 
-/// Routes the pods of one node to it, so that a person on this machine reaches pods by their addresses.
+/// Routes a node's pod CIDR to the node, so that pod addresses are reachable from this machine.
 pub(super) async fn add_pod_route(range: Ipv4Addr, prefix: u8, node: Ipv4Addr) -> Result<(), CtlError> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(range, prefix)
@@ -247,11 +247,11 @@ pub(super) async fn add_pod_route(range: Ipv4Addr, prefix: u8, node: Ipv4Addr) -
     }
 }
 
-/// A new network namespace, kept by a mount at `path`.
+/// Creates a network namespace that a bind mount at `path` keeps alive.
 fn new_netns(path: &Path) -> Result<OwnedFd, CtlError> {
     let path = path.to_owned();
     let what = format!("failed to make the network namespace {}", path.display());
-    // A thread of its own: unshare(2) moves the calling thread only, and this one must stay where it is.
+    // unshare(2) moves the calling thread, so it runs on a new one.
     let made = std::thread::spawn(move || -> std::io::Result<OwnedFd> {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
         let own = "/proc/thread-self/ns/net";
@@ -264,7 +264,7 @@ fn new_netns(path: &Path) -> Result<OwnedFd, CtlError> {
     }
 }
 
-/// Runs `work` on a thread inside `netns`; what it starts is there too.
+/// Runs `work` on a thread inside `netns`. Child processes inherit the namespace.
 pub(super) fn in_netns<T: Send + 'static>(
     netns: &OwnedFd,
     work: impl FnOnce() -> T + Send + 'static,
@@ -283,10 +283,10 @@ pub(super) fn in_netns<T: Send + 'static>(
     }
 }
 
-/// Unmounts what keeps a namespace and removes the file; fine when it is not there.
+/// Unmounts a namespace and removes its file, if it exists.
 pub(super) fn remove_netns(path: &Path) -> Result<(), CtlError> {
     match nix::mount::umount2(path, MntFlags::MNT_DETACH) {
-        // EINVAL: not a mount point, as `up` was stopped before it became one.
+        // EINVAL: `up` was interrupted before the file became a mount point.
         Ok(()) | Err(nix::errno::Errno::ENOENT | nix::errno::Errno::EINVAL) => {}
         Err(error) => {
             return Err(CtlError::io(format!("failed to unmount {}", path.display()))(

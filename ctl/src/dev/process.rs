@@ -1,4 +1,4 @@
-//! The processes of a development cluster: started in the background, recognised later, ended.
+//! Starts, identifies and terminates the background processes of a development cluster.
 
 use std::fs::{File, OpenOptions};
 use std::net::Ipv4Addr;
@@ -16,17 +16,17 @@ use super::layout::Process;
 use super::network;
 use crate::error::CtlError;
 
-/// How long a process may take to end after SIGKILL: a busy disk can hold it in the kernel.
+/// How long a process may take to exit after SIGKILL. A busy disk can block it in the kernel.
 const KILL_WAIT: Duration = Duration::from_secs(20);
-/// How often to look whether a process has ended.
+/// The polling interval while waiting for a process to exit.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// The controller's setting of where it listens.
+/// The environment variable for the controller's listen address.
 const LISTEN: &str = "BULKHEAD_LISTEN";
-/// When agents evict pods, unless somebody says it: not for a disk that is mostly full of other things, as that of a laptop is.
+/// The default eviction thresholds. They omit the disk, because a laptop's disk is often nearly full of unrelated files.
 const EVICTION: (&str, &str) = ("BULKHEAD_EVICTION_HARD", "memory.available<100Mi");
 
-/// Runs a program to its end; its error output is the error.
+/// Runs a program to completion. On failure, its standard error becomes the error message.
 pub(super) fn run_to_end(command: &[String]) -> Result<(), CtlError> {
     let shown = command.join(" ");
     let (program, args) = split(command)?;
@@ -46,8 +46,8 @@ pub(super) fn run_to_end(command: &[String]) -> Result<(), CtlError> {
     )))
 }
 
-/// Starts a program in the background, its output appended to `log`, inside `netns` when one is given. A controller listens on
-/// `host` alone, unless the environment or its arguments say otherwise.
+/// Starts a program in the background, inside `netns` if one is given, and appends its output to `log`. A controller listens only on
+/// `host`, unless the environment or its arguments override that.
 pub(super) fn start(
     command: &[String],
     log: &Path,
@@ -95,11 +95,11 @@ fn split(command: &[String]) -> Result<(&String, &[String]), CtlError> {
         .ok_or_else(|| CtlError::refused("an empty command"))
 }
 
-/// Start time of a process in clock ticks since boot; none when it is gone or a zombie (proc(5), stat fields 3, 20 and 22).
-/// One whose first thread has ended before others is no zombie yet: it holds its files and ports.
+/// Returns the start time in clock ticks since boot, or `None` for an exited process or a zombie (proc(5), stat fields 3, 20 and 22).
+/// A process whose main thread exited before its other threads still counts as running, because it holds its files and ports.
 pub(super) fn start_time(pid: i32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name may hold anything, also spaces and parentheses: fields are counted from its last one.
+    // The name may contain spaces and parentheses, so fields are counted from the last parenthesis.
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     let state = fields.next()?;
     let threads: u32 = fields.nth(16)?.parse().ok()?;
@@ -109,12 +109,12 @@ pub(super) fn start_time(pid: i32) -> Option<u64> {
     fields.nth(1)?.parse().ok()
 }
 
-/// Whether the process that was started still runs.
+/// Returns whether the recorded process still runs.
 pub(super) fn is_running(process: &Process) -> bool {
     start_time(process.pid) == Some(process.started)
 }
 
-/// SIGTERM, and SIGKILL when that does not help within `grace`.
+/// Sends SIGTERM, and SIGKILL if the process has not exited within `grace`.
 pub(super) fn stop(process: &Process, grace: Duration) -> Result<(), CtlError> {
     if !is_running(process) {
         return Ok(());
@@ -132,7 +132,7 @@ pub(super) fn stop(process: &Process, grace: Duration) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// Sends a signal; fine when the process has gone.
+/// Sends a signal. A process that has exited is not an error.
 pub(super) fn signal(pid: i32, signal: Signal) -> Result<(), CtlError> {
     match kill(Pid::from_raw(pid), signal) {
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
@@ -142,7 +142,7 @@ pub(super) fn signal(pid: i32, signal: Signal) -> Result<(), CtlError> {
     }
 }
 
-/// Looks until `gone` or the time is over.
+/// Polls until `gone` returns true or the time expires.
 pub(super) fn wait_gone(gone: impl Fn() -> bool, within: Duration) -> bool {
     let end = Instant::now() + within;
     loop {
@@ -157,7 +157,7 @@ pub(super) fn wait_gone(gone: impl Fn() -> bool, within: Duration) -> bool {
     }
 }
 
-/// Takes the exit status of children of this very `ctl` that have ended, so that none stays a zombie while it waits.
+/// Reaps the exited children of this process, so that they do not remain zombies during a wait.
 fn reap() {
     use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
     while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {

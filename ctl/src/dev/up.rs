@@ -1,5 +1,5 @@
-//! `ctl dev up`: the first controller, the others, then the nodes; each waited for before the next. After a reboot
-//! all of them go on with the data that they had.
+//! `ctl dev up`: starts the first controller, then the other controllers, then the nodes, and waits for each step. After a reboot,
+//! all processes resume with their existing data.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -17,21 +17,21 @@ use crate::config::{Config, Context};
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// API port of the first controller; the others follow at steps of ten, with their peer and metrics ports beside them.
+/// The API port of the first controller. Each further controller adds `PORT_STEP` to all its ports.
 const API_PORT: u16 = 7443;
 const PEER_PORT: u16 = 7444;
-/// Kubernetes' API is always so far below ours.
+/// The Kubernetes API always listens 1000 ports below the native API.
 const KUBE_PORT: u16 = 6443;
 const METRICS_PORT: u16 = 7480;
 const PORT_STEP: u16 = 10;
-/// Last byte of the first node's address.
+/// The last byte of the first node's address.
 const FIRST_NODE: u8 = 11;
-/// How often to look whether something has become ready; readiness comes from outside, and not all of it can be watched.
+/// The polling interval for readiness, because not every condition can be watched.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// A token that only this run uses.
+/// The lifetime of the join token, which only this run uses.
 const TOKEN_SECONDS: u32 = 600;
 
-/// What one bringing-up has at hand.
+/// The state of one `up`.
 struct Run<'a> {
     layout: &'a Layout,
     args: &'a Up,
@@ -50,7 +50,7 @@ pub(super) async fn up(layout: &Layout, args: &Up, config: &Path, out: &mut Outp
         if record.processes.len() == (record.controllers + record.nodes) as usize {
             return revive(layout, &record, args, config, out).await;
         }
-        // It was cut off on its way up: anew, with the data that is there.
+        // An earlier start was interrupted. Start again with the existing data.
         let problems = halt(layout).await;
         if !problems.is_empty() {
             return Err(CtlError::Refused(problems));
@@ -81,8 +81,8 @@ pub(super) async fn up(layout: &Layout, args: &Up, config: &Path, out: &mut Outp
     }
 }
 
-/// A second `up`: starts again what has ended, as it was, and waits for a controller that leads. Nodes are not waited for:
-/// whoever cut one off does not want to wait for it.
+/// Handles `up` for an existing cluster: restarts the processes that have exited, and waits for a leader. It does not wait for nodes,
+/// because a test may have partitioned one on purpose.
 async fn revive(
     layout: &Layout,
     record: &Record,
@@ -116,7 +116,7 @@ async fn revive(
     let cluster = Cluster::connect(known.context(Some(&layout.name), config)?, None)?;
     time.wait_until(&record, "a controller to lead", async || leads(&cluster).await)
         .await?;
-    // A first `up` that was cut off while it waited for the nodes has left none.
+    // A first `up` that was interrupted while it waited for the nodes has added no routes.
     add_pod_routes(layout, &cluster, record.subnet, out).await?;
     out.note(format_args!(
         "cluster {} is up ({started} processes started again)",
@@ -127,7 +127,7 @@ async fn revive(
 
 impl Run<'_> {
     async fn start(&mut self, config: &Path, out: &mut Output) -> Result<(), CtlError> {
-        // A reboot takes the record along with all that is in memory. Who was in the cluster has its data, and goes on from there.
+        // A reboot removes the record, which is in a tmpfs. Existing members still have their data and resume from it.
         let wanted = self.args.controllers;
         let kept = (1..=wanted).take_while(|number| self.is_set_up(*number)).last();
         let mut members = kept.unwrap_or(0);
@@ -153,13 +153,13 @@ impl Run<'_> {
             self.begin(pods)?;
             members = 1;
         }
-        // All of them before the first is waited for: it leads only with most of them.
+        // Start all members before waiting, because a leader needs a quorum.
         for number in 1..=members {
             self.run_controller(number)?;
         }
         let known = Config::read(config)?;
         let context = match known.context(Some(&self.layout.name), config) {
-            // It may have been renewed since the cluster began.
+            // The context's certificate may have been renewed since `init`.
             Ok(context) if kept.is_some() => context.clone(),
             _ => self.administrator()?,
         };
@@ -185,7 +185,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Settles on the subnet: the one that the cluster had before, with its other addresses, or the one that was asked for.
+    /// Selects the subnet. An existing cluster keeps all its addresses; a new one uses the requested subnet.
     fn settle_subnet(&mut self, kept: bool, taken: &[Taken]) -> Result<Option<Addresses>, CtlError> {
         let given = self.args.subnet;
         let before = match kept {
@@ -197,7 +197,7 @@ impl Run<'_> {
         Ok(before)
     }
 
-    /// Makes the bridge, and claims a range for pods that nothing else on this machine has, or the one of before.
+    /// Creates the bridge, and reserves the cluster's previous pod CIDR or a free one.
     async fn add_bridge(&self, before: Option<Addresses>, taken: &[Taken]) -> Result<Ipv4Addr, CtlError> {
         let (bridge, subnet) = (&self.layout.bridge, self.record.subnet);
         network::add_bridge(bridge, self.host()).await?;
@@ -206,7 +206,7 @@ impl Run<'_> {
             network::check_ports(self.host(), &ports)?;
         }
         if let Some(Addresses { pods, .. }) = before {
-            // Another cluster may have it by now: what is missing then is said with the routes.
+            // Another cluster may have taken the CIDR meanwhile. `add_pod_routes` reports that.
             network::claim_pods(bridge, pods).await?;
             return Ok(pods);
         }
@@ -221,7 +221,7 @@ impl Run<'_> {
         ))
     }
 
-    /// The controllers' address.
+    /// Returns the controllers' address.
     fn host(&self) -> Ipv4Addr {
         addresses::host(self.record.subnet)
     }
@@ -234,7 +234,7 @@ impl Run<'_> {
         self.bin.join(name).display().to_string()
     }
 
-    /// `--data-dir` and `--config-dir` of a process.
+    /// Returns `--data-dir` and `--config-dir` for a process.
     fn directories(&self, name: &str) -> Vec<String> {
         let data = self.layout.data.join(name);
         let pair = |flag: &str, path: PathBuf| [flag.to_owned(), path.display().to_string()];
@@ -259,13 +259,13 @@ impl Run<'_> {
         ]
     }
 
-    /// Whether `init` or `join` was done for a controller: what they write last is there.
+    /// Returns whether `init` or `join` has completed for a controller. They write this file last.
     fn is_set_up(&self, number: u32) -> bool {
         let member = format!("controller-{number}/data/member.json");
         self.layout.data.join(member).exists()
     }
 
-    /// Begins the cluster with the first controller.
+    /// Initializes the cluster with the first controller.
     fn begin(&self, pods: Ipv4Addr) -> Result<(), CtlError> {
         let mut init = vec![self.program("bulkhead-controller"), "init".to_owned()];
         init.extend(self.controller_flags(1));
@@ -276,7 +276,7 @@ impl Run<'_> {
         process::run_to_end(&init)
     }
 
-    /// The context that `init` has left.
+    /// Returns the administrator's context that `init` has written.
     fn administrator(&self) -> Result<Context, CtlError> {
         let path = self.layout.data.join("controller-1/config/admin.yaml");
         let written = Config::read(&path)?;
@@ -296,7 +296,7 @@ impl Run<'_> {
             "--run-dir".to_owned(),
             self.layout.run.join(&name).display().to_string(),
         ]);
-        // Where the first cluster of a machine always had them, others have theirs beside the API.
+        // The cluster on the default subnet serves metrics on localhost. Other clusters serve them on their API address.
         let metrics = match self.record.subnet.to_string() == SUBNET {
             true => Ipv4Addr::LOCALHOST,
             false => self.host(),
@@ -393,7 +393,7 @@ impl Run<'_> {
         Ok(answer.into_inner().token)
     }
 
-    /// Waits for every node and lets this machine reach their pods.
+    /// Waits until all nodes are ready, and adds the routes to their pods.
     async fn nodes_ready(&self, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
         let query = Query {
             kind: "Node".to_owned(),
@@ -418,7 +418,7 @@ impl Run<'_> {
         }
     }
 
-    /// Starts a process and records it before anything else happens.
+    /// Starts a process and records it immediately.
     fn launch(&mut self, mut entry: Process) -> Result<(), CtlError> {
         entry.pid = process::start(&entry.command, &entry.log, entry.netns.as_deref(), self.host())?;
         entry.started = started_at(entry.pid, &entry.name)?;
@@ -439,7 +439,7 @@ fn node_address(subnet: Ipv4Addr, number: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(subnet.to_bits() + u32::from(FIRST_NODE) + number - 1)
 }
 
-/// Lets this machine reach the pods of all nodes that have a range, unless it has another use for these addresses.
+/// Adds a route to the pod CIDR of each node that has one, unless it conflicts with an existing route.
 async fn add_pod_routes(
     layout: &Layout,
     cluster: &Cluster,
@@ -481,7 +481,7 @@ async fn add_pod_routes(
     Ok(())
 }
 
-/// How long all of it may take.
+/// The deadline for the whole `up`.
 struct Time {
     deadline: Instant,
     seconds: u64,
@@ -495,7 +495,7 @@ impl Time {
         }
     }
 
-    /// Asks again until `true`; an error is only final when time is up or a process of ours has ended.
+    /// Polls until `ask` returns true. An error is final only after the deadline, or if a process of the cluster has exited.
     async fn wait_until(
         &self,
         record: &Record,
@@ -554,8 +554,8 @@ fn started_at(pid: i32, name: &str) -> Result<u64, CtlError> {
     process::start_time(pid).ok_or_else(|| CtlError::refused(format!("{name} ended at once; see its log")))
 }
 
-/// Whether a node is ready, and its agent has been heard since the machine's start `boot`: after a reboot nodes count as ready
-/// until they are missed.
+/// Returns whether a node is ready and its agent has reported the boot id `boot`. After a reboot, nodes appear ready until their
+/// leases expire.
 fn ready(object: &proto::v1::Object, boot: &str) -> bool {
     let Some(Kind::Node(node)) = &object.object else {
         return false;

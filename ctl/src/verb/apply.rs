@@ -1,4 +1,4 @@
-//! `ctl apply FILE...`: create or update what manifests describe. All documents are one transaction.
+//! `ctl apply FILE...`: creates or updates the objects in manifests. All documents form one transaction.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `ctl attach POD`: what a container's own program writes from now on, and its input.
+//! `ctl attach POD`: connects to the output and input of a container's main process.
 
 use clap::Args;
 use model::{Kind, object, wellknown};
@@ -32,7 +32,7 @@ pub(crate) struct Attach {
 pub(crate) async fn run(args: Attach, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let name = pods::find(cluster, &args.pod, out).await?;
     let key = target::key(Kind::Pod, &cluster.namespace, name.clone());
-    // Who may attach need not be allowed to read pods; the call itself tells of everything else.
+    // A user who may attach may lack permission to read pods. The actual call reports all other errors.
     let pod = cluster.get(key).await.ok().and_then(object::into::<Pod>);
     let container = pod.as_ref().and_then(|pod| find(pod, args.container.as_deref()));
     let (has_input, has_terminal) =

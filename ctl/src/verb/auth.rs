@@ -1,4 +1,4 @@
-//! `ctl auth issue|renew|revoke|revocations|rotate-ca|can-i|whoami`: certificates for people, and what they may.
+//! `ctl auth issue|renew|revoke|revocations|rotate-ca|can-i|whoami`: user certificates and permissions.
 
 mod rotate;
 mod rules;
@@ -127,7 +127,7 @@ async fn issue(
     out: &mut Output,
 ) -> Result<(), CtlError> {
     let file = args.file.unwrap_or_else(|| PathBuf::from(file_name(&args.name)));
-    // Before anything is issued that nobody would get.
+    // Checked first, so that no certificate is issued that cannot be saved.
     if args.add_context.is_none() && file.exists() {
         return Err(CtlError::refused(format!(
             "{} exists; name another with -f",
@@ -301,7 +301,7 @@ async fn can_i(args: CanI, cluster: &Cluster, out: &mut Output) -> Result<(), Ct
         .call(request, async |mut api, request| api.review_access(request).await)
         .await
         .map_err(|status| cluster.error(status))?;
-    // As kubectl: the answer is `yes` or `no`, and the exit code says it too.
+    // As in kubectl, the output is `yes` or `no`, and the exit code matches it.
     if answer.allowed {
         return match args.quiet {
             true => Ok(()),

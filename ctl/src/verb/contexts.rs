@@ -1,4 +1,4 @@
-//! `ctl config`: the clusters that this client knows.
+//! `ctl config`: manages the contexts in the client's configuration.
 
 mod kubeconfig;
 

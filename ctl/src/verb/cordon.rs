@@ -1,4 +1,4 @@
-//! `ctl cordon NODE...` and `ctl uncordon NODE...`: whether nodes take new pods; what runs there stays.
+//! `ctl cordon NODE...` and `ctl uncordon NODE...`: marks nodes as unschedulable or schedulable. Running pods are not affected.
 
 use rpc::v1::SetSchedulableRequest;
 

@@ -1,5 +1,5 @@
-//! `ctl cp FROM TO`: files and directories from and to containers. They are packed and unpacked in the container, by a program that
-//! its node brings along; where the node cannot, as one of an earlier version, by the `tar` of the image.
+//! `ctl cp FROM TO`: copies files and directories to and from containers. The node supplies a program that packs and unpacks them in
+//! the container. If the node cannot, for example with an older agent, the image's `tar` is used.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -63,7 +63,7 @@ impl Place<'_> {
             return Place::Here(Path::new(text));
         };
         match pod.split_once('/') {
-            // As `pod/web-1` and `deploy/web` are meant elsewhere.
+            // A prefix that is a kind keeps its usual meaning, as in `pod/web-1` and `deploy/web`.
             Some((before, name)) if model::Kind::parse(before).is_err() => Place::There {
                 namespace: Some(before),
                 pod: name,
@@ -223,7 +223,7 @@ impl There<'_> {
             let unpacked = unpacking
                 .await
                 .map_err(|error| CtlError::refused(error.to_string()))?;
-            // What the packer says explains why its archive breaks off.
+            // The packer's error comes first, because it explains a truncated archive.
             self.check(&ended, &path)?;
             let Unpacked { left_out, is_link_to } =
                 unpacked.map_err(|error| CtlError::refused(error.to_string()))?;
@@ -275,7 +275,7 @@ impl There<'_> {
                     out.note(format_args!("left out: {one}"));
                 }
             }
-            // Who has ended before its input did says why.
+            // The program exited before the end of its input, so its error explains the broken pipe.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe && !ended.is_well() => {
                 self.check(&ended, path)?;
             }
@@ -305,10 +305,10 @@ impl There<'_> {
                 let frame = |input| ExecInput { input: Some(input) };
                 while let Some(piece) = pieces.recv().await {
                     if to.send(frame(Input::Stdin(piece))).await.is_err() {
-                        return; // the program has ended, and says why
+                        return; // the program has exited and reports the cause
                     }
                 }
-                // The same.
+                // A failed send means the same here.
                 drop(to.send(frame(Input::CloseStdin(true))).await);
             });
         }
@@ -320,7 +320,7 @@ impl There<'_> {
                     if let Some(output) = &output
                         && output.send(bytes).await.is_err()
                     {
-                        break; // nobody unpacks it any more, and says why
+                        break; // the unpacker has stopped and reports the cause
                     }
                 }
                 Some(Frame::Stderr(bytes)) => {
@@ -333,7 +333,7 @@ impl There<'_> {
         }
         drop(to);
         Ok(Ended {
-            // Where it was left before its end, whoever left it has the reason.
+            // If the stream was abandoned early, the side that abandoned it reports the cause.
             end: ended.unwrap_or_default(),
             said: String::from_utf8_lossy(&said).trim().to_owned(),
         })
@@ -376,7 +376,7 @@ impl Ended {
 fn local(to: &Path, name: Option<&str>) -> io::Result<Target> {
     let is_directory = to.is_dir();
     let Some(name) = name else {
-        // The content of a directory.
+        // Copies the content of a directory.
         if !is_directory {
             fs::create_dir(to)?;
         }

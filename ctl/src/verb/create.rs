@@ -1,5 +1,5 @@
-//! `ctl create`: objects that are not there yet, of manifests or of words; and tokens, which a service account shows in place
-//! of a certificate.
+//! `ctl create`: creates new objects from manifests or from arguments. It also creates tokens, with which a ServiceAccount
+//! authenticates instead of a certificate.
 
 mod budget;
 mod cron_job;
@@ -217,7 +217,7 @@ async fn manifests(
 }
 
 async fn token(args: Token, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    // To the server 0 would mean that nothing was asked for.
+    // The server would read 0 as an unset duration.
     if args.duration == 0 {
         return Err(CtlError::Usage("--duration 0 is no time at all".to_owned()));
     }
@@ -229,7 +229,7 @@ async fn token(args: Token, cluster: &Cluster, out: &mut Output) -> Result<(), C
         bound_pod_uid: args.bound_object_uid.unwrap_or_default(),
         audiences: Vec::new(),
     };
-    // Nothing is kept of a token: one whose answer was lost may be made again.
+    // The server stores no tokens, so the call can be retried after a lost response.
     let answer = cluster
         .call(request, async |mut api, request| {
             api.create_service_account_token(request).await

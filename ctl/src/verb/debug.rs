@@ -1,4 +1,4 @@
-//! `ctl debug POD --image IMAGE`: one more container in a pod that runs, with the programs that its own image lacks.
+//! `ctl debug POD --image IMAGE`: adds an ephemeral debug container to a running pod.
 
 use model::rules::Progress;
 use model::{Kind, object};
@@ -109,7 +109,7 @@ fn container_of(args: &Debug, name: &str) -> Result<Container, CtlError> {
         }),
         _ => Err(CtlError::Usage(format!("--env {word}: expected NAME=VALUE"))),
     });
-    // To look into the processes of others takes this right; it reaches no further than the pod.
+    // Inspecting another container's processes needs this capability. Its effect is limited to the pod.
     let context = args.target.as_ref().map(|_| SecurityContext {
         capabilities: Some(Capabilities {
             add: vec!["SYS_PTRACE".to_owned()],

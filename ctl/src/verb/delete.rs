@@ -1,4 +1,4 @@
-//! `ctl delete`: by file, by name, by label. Waits until all of it is gone.
+//! `ctl delete`: deletes objects by file, name or label, and waits until the deletion is complete.
 
 use std::collections::BTreeSet;
 
@@ -148,7 +148,7 @@ async fn tell_users(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<()
     }
     let pods = match claims::users(cluster, &key.namespace, &key.name).await {
         Ok(pods) => pods,
-        Err(CtlError::Refused(_)) => return Ok(()), // who may delete a claim need not see pods
+        Err(CtlError::Refused(_)) => return Ok(()), // the user may lack permission to list pods
         Err(failed) => return Err(failed),
     };
     if !pods.is_empty() {
@@ -174,7 +174,7 @@ async fn keys(
     out: &mut Output,
 ) -> Result<Vec<Key>, CtlError> {
     if !args.files.filename.is_empty() {
-        // A selector that is not heeded would delete more than was meant.
+        // Ignoring a selector would delete more than the user intended.
         if !args.targets.is_empty() || args.selected.is_given() {
             let message = "either -f FILE, or names, -l SELECTOR or --all, not both";
             return Err(CtlError::Usage(message.to_owned()));
@@ -191,7 +191,7 @@ async fn keys(
             .map(|manifest| object::key(&manifest.object));
         let (staying, going): (Vec<Key>, Vec<Key>) = keys.partition(stays);
         for key in staying {
-            // Kubernetes too keeps it and deletes the rest of the file.
+            // Kubernetes also keeps this object and deletes the rest of the file.
             out.note(format_args!(
                 "{} stays: every cluster has it",
                 target::shown(&key)

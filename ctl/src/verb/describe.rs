@@ -1,4 +1,4 @@
-//! `ctl describe KIND/NAME`: the object, how its containers ended with their last words, and its events.
+//! `ctl describe KIND/NAME`: prints an object, the exit status and termination message of its containers, and its events.
 
 mod claim;
 mod ingress;
@@ -137,7 +137,7 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
         Some(Any::Secret(it)) => {
             field(out, "Type", &it.r#type)?;
             out.line("Data:")?;
-            // Whoever looks over a shoulder sees the names alone.
+            // Only keys and sizes are printed, so that values do not appear on the screen.
             for (key, value) in &it.data {
                 out.line(format!("  {key}: {} bytes", value.len()))?;
             }
@@ -161,7 +161,7 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
     };
     let list = match cluster.list(&query).await {
         Ok(list) => list.items,
-        // Who may see an object need not see the events of all namespaces.
+        // The user may lack permission to list the events of all namespaces.
         Err(CtlError::Refused(lines)) => {
             return field(out, "Events", &format!("not to be had: {}", lines.join("; ")));
         }
@@ -208,7 +208,7 @@ fn rules(out: &mut Output, rules: &[PolicyRule]) -> Result<(), CtlError> {
     for rule in rules {
         let mut resources = Vec::new();
         for group in &rule.api_groups {
-            // A part of it stands behind the group, as kubectl has it: deployments.apps/scale.
+            // As in kubectl, a subresource follows the group: deployments.apps/scale.
             resources.extend(rule.resources.iter().map(|resource| {
                 match (group.as_str(), resource.split_once('/')) {
                     ("", _) => resource.clone(),
@@ -290,7 +290,7 @@ async fn pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(), CtlEr
     }
     field(out, "Pod IP", &status.pod_ip)?;
     field(out, "QoS", &status.qos_class)?;
-    // The pod's node may be away; the rest is told all the same.
+    // The pod's node may be unreachable. The rest of the description is printed regardless.
     let request = PodRef {
         namespace: meta.namespace.clone(),
         name: meta.name.clone(),

@@ -1,5 +1,5 @@
-//! `ctl diff -f FILE`: what an apply would change, as a unified diff; the cluster decides it as it would decide the apply.
-//! Exit code 0: nothing; 1: something; above: an error.
+//! `ctl diff -f FILE`: prints the changes of an apply as a unified diff. The cluster computes them as it would for the real apply.
+//! The exit code is 0 without differences, 1 with differences, and above 1 after an error.
 
 use std::path::PathBuf;
 

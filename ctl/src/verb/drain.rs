@@ -1,5 +1,5 @@
-//! `ctl drain NODE...`: closes nodes for new pods, then ends their pods as budgets let them go; what owns them makes others
-//! elsewhere.
+//! `ctl drain NODE...`: cordons nodes, then evicts their pods as far as PodDisruptionBudgets allow. The pods' controllers create
+//! replacements on other nodes.
 
 mod evict;
 
@@ -121,7 +121,7 @@ fn has_ended(pod: &Object) -> bool {
 
 /// Why a pod is not ended without a word from its owner; none when it may be.
 fn obstacle(pod: &Object, args: &Drain) -> Option<String> {
-    // One that has ended has nothing to lose, as to kubectl.
+    // As in kubectl, a finished pod can always be deleted.
     if has_ended(pod) {
         return None;
     }

@@ -1,4 +1,4 @@
-//! `ctl edit KIND/NAME`: change an object in an editor. What others change meanwhile is not overwritten.
+//! `ctl edit KIND/NAME`: edits an object in a text editor. Concurrent changes are not overwritten.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Resu
     let mut draft = original.clone();
     let mut reasons: Vec<String> = Vec::new();
     let editor = editor();
-    // From here on CTRL-C does only what we do about it.
+    // From here on, CTRL-C no longer terminates the process.
     let mut interrupts =
         signal(SignalKind::interrupt()).map_err(CtlError::io("failed to wait for signals"))?;
     loop {
@@ -57,7 +57,7 @@ pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Resu
             return Ok(());
         }
         if edited == draft {
-            // Nothing more was changed after a refusal.
+            // The file is unchanged since the last rejection.
             let kept = format!(
                 "the edit was cancelled; your changes are in {}",
                 file.path.display()
@@ -110,7 +110,7 @@ async fn save(draft: &str, key: &Key, there: &Object, cluster: &Cluster) -> Resu
                 target::shown(key),
                 object::meta(&now).resource_version
             );
-            // Whoever put the newest version there has seen it.
+            // A user who has entered the latest resourceVersion has seen that version.
             if object::meta(&edited).resource_version != object::meta(&now).resource_version {
                 return Err(CtlError::refused(message));
             }
@@ -163,7 +163,7 @@ async fn edit(editor: &str, path: &Path, interrupts: &mut Signal) -> Result<(), 
     let status = loop {
         tokio::select! {
             biased;
-            // For the editor alone: if it ended us, vi would go on without its terminal.
+            // The signal is meant for the editor. If `ctl` exited, vi would keep running without its terminal.
             Some(()) = interrupts.recv() => {}
             ended = running.wait() => break ended.map_err(CtlError::io(failed()))?,
         }
@@ -225,7 +225,7 @@ mod tests {
     #[tokio::test]
     async fn an_interrupt_is_the_editors_while_it_runs_and_ours_afterwards() {
         let mut interrupts = signal(SignalKind::interrupt()).unwrap();
-        // As CTRL-C does, which reaches everybody before the terminal.
+        // Simulates CTRL-C, which signals the whole foreground process group.
         let interrupt = "kill -INT $PPID; true";
         edit(interrupt, Path::new("draft"), &mut interrupts)
             .await

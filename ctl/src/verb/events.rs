@@ -1,4 +1,4 @@
-//! `ctl events`: what happened, the oldest first.
+//! `ctl events`: lists events, the oldest first.
 
 use model::Kind;
 use proto::v1::object::Object as Any;

@@ -1,4 +1,4 @@
-//! `ctl exec POD -- COMMAND`: a program in a running container, with this terminal or these pipes.
+//! `ctl exec POD -- COMMAND`: runs a program in a running container, connected to this terminal or these pipes.
 
 use std::io::Read;
 
@@ -73,7 +73,7 @@ pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Outp
         opened => opened,
     };
     let (input, mut frames) = opened.map_err(|status| cluster.error(status))?;
-    // Without our input the terminal stays as it is: CTRL-C ends us, and the program with us.
+    // Without stdin the terminal stays in cooked mode, so CTRL-C terminates `ctl` and with it the program.
     let raw = if tty && stdin { RawTerminal::enter()? } else { None };
     if tty {
         tokio::spawn(follow_size(input.clone(), size));
@@ -82,7 +82,7 @@ pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Outp
         let input = input.clone();
         std::thread::spawn(move || read_input(&input));
     }
-    // Without standard input the stream stays open all the same: it is the call.
+    // The input stream stays open even without stdin, because the call depends on it.
     let mut ended = None;
     while let Some(frame) = frames.message().await.map_err(|status| cluster.error(status))? {
         match frame.output {
@@ -121,9 +121,9 @@ pub(super) async fn open(
     size: Option<TerminalSize>,
 ) -> Result<(mpsc::Sender<ExecInput>, Streaming<ExecOutput>), Status> {
     let (input, frames) = mpsc::channel(INPUT_FRAMES_MAX);
-    // The channel is new and has room.
+    // The channel is new, so the send cannot block.
     send(&input, Input::Start(start.clone())).await;
-    // An agent that is older than the size in `start` hears of it here.
+    // An older agent ignores the size in `start` and receives it here.
     if let Some(size) = size {
         send(&input, Input::Resize(size)).await;
     }
@@ -159,7 +159,7 @@ async fn follow_size(input: mpsc::Sender<ExecInput>, told: Option<TerminalSize>)
     };
     let mut told = told;
     loop {
-        // Looked at once the signal is waited for, so that no change is missed.
+        // The size is read after the signal handler is installed, so that no change is missed.
         let now = terminal_size();
         if let Some(size) = now.filter(|_| now != told)
             && !send(&input, Input::Resize(size)).await

@@ -1,4 +1,4 @@
-//! `ctl explain KIND[.FIELD...]`: what a kind or a field is for, from the schema that manifests are read by. Of a kind that every cluster has no cluster is asked.
+//! `ctl explain KIND[.FIELD...]`: documents a kind or field from the schema that validates manifests. Built-in kinds need no cluster.
 
 mod custom;
 mod page;
@@ -43,13 +43,13 @@ pub(crate) async fn run(
     if args.is_known() {
         return out.line(text(args)?.trim_end());
     }
-    // What was misspelled is told as such also where no cluster answers.
+    // A misspelled kind is reported as such even if the cluster is unreachable.
     let asked = match open() {
         Ok(cluster) => crate::custom::ask(&cluster).await,
         Err(error) => Err(error),
     };
     let known = crate::custom::known();
-    // `widgets.example.com` is a kind too: the longest name that is one is meant.
+    // `widgets.example.com` is a kind too, so the longest prefix that names a kind wins.
     let whole = args.whole();
     let ends = whole.match_indices('.').map(|(end, _)| end);
     let ends: Vec<usize> = std::iter::once(whole.len()).chain(ends).collect();

@@ -1,4 +1,4 @@
-//! `ctl expose deployment web --port 80`: a Service for the pods that something has, by its own labels.
+//! `ctl expose deployment web --port 80`: creates a Service that selects an object's pods by their labels.
 
 use std::collections::BTreeMap;
 

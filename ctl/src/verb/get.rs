@@ -1,4 +1,4 @@
-//! `ctl get KIND [NAME...]`: a table, or the objects themselves.
+//! `ctl get KIND [NAME...]`: prints objects as a table or in full.
 
 mod columns;
 
@@ -136,7 +136,7 @@ async fn named(args: &Get, cluster: &Cluster, keys: &[Key], out: &mut Output) ->
             None => missing.push(not_found(waiting::kind_of(key)?, &key.name, &key.namespace)),
         }
     }
-    // Scripts that ask for several get a list, of none too.
+    // A request for several objects always prints a List, even an empty one, which scripts rely on.
     let is_list =
         keys.len() > 1 && matches!(args.output, Some(Format::Yaml | Format::Json | Format::Path(_)));
     if !objects.is_empty() || (is_list && !args.ignore_not_found) {
@@ -230,13 +230,13 @@ fn revision_of(objects: &[Object]) -> u64 {
 /// `one`: a single object was asked for, and not a list that may have one.
 fn print(args: &Get, objects: &[Object], one: bool, out: &mut Output) -> Result<(), CtlError> {
     match &args.output {
-        // A document each, as the changes that follow.
+        // One document for each object, like the changes that follow.
         Some(Format::Yaml) if args.watch => objects
             .iter()
             .try_for_each(|object| out.data(&format!("---\n{}", custom::yaml(object)))),
         Some(Format::Columns(columns)) => out.table(&columns.table(objects, !args.no_headers)),
         None | Some(Format::Wide) => {
-            // A table for each kind, in the order of asking.
+            // One table for each kind, in the requested order.
             let mut rest = objects;
             while let Some(first) = rest.first() {
                 let kind = object::kind(first);
@@ -369,7 +369,7 @@ mod tests {
                 assert_eq!(listed, items, "{text}");
                 let kind = if items.is_some() { "List" } else { "ConfigMap" };
                 assert_eq!(value["kind"], kind, "{text}");
-                // `ctl apply -f -` takes it.
+                // `ctl apply -f -` accepts the output.
                 let read = model::read::manifests("-", text.as_bytes()).unwrap();
                 let read: Vec<Object> = read.into_iter().map(|manifest| manifest.object).collect();
                 assert_eq!(read, objects, "{text}");

@@ -1,4 +1,4 @@
-//! `ctl history KIND/NAME`: who changed an object, when, and what. `ctl undo`: bring an earlier form of it back.
+//! `ctl history KIND/NAME`: lists the author, time and content of each change. `ctl undo`: restores an earlier revision.
 
 use proto::state::v1::Key;
 use rpc::v1::{HistoryEntry, HistoryRequest, UndoRequest};

@@ -1,4 +1,4 @@
-//! `ctl image import FILE|DIR` and `ctl image ls`: images without a registry.
+//! `ctl image import FILE|DIR` and `ctl image ls`: manages images without a registry.
 
 use std::path::{Path, PathBuf};
 
@@ -72,7 +72,7 @@ async fn import(args: Import, cluster: &Cluster, out: &mut Output) -> Result<(),
         let mut message = Input::Start(start);
         loop {
             if input.send(ImportInput { input: Some(message) }).await.is_err() {
-                return Ok(()); // the answer says why
+                return Ok(()); // the response contains the cause
             }
             let mut buffer = vec![0; CHUNK_BYTES];
             let count = source.read(&mut buffer).await?;

@@ -1,4 +1,4 @@
-//! `ctl inspect pod/NAME`: each layer of isolation, what was asked for and what the kernel's own files show.
+//! `ctl inspect pod/NAME`: compares each requested isolation layer with the state that the kernel reports.
 
 use rpc::v1::PodRef;
 

@@ -1,4 +1,4 @@
-//! `ctl api-resources`: the kinds, with their names. Asks no cluster.
+//! `ctl api-resources`: lists the kinds and their names. It does not contact a cluster.
 
 use model::Kind;
 

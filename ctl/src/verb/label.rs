@@ -1,4 +1,4 @@
-//! `ctl label KIND/NAME KEY=VALUE KEY-` and `ctl annotate` likewise: set and remove, of others' nothing.
+//! `ctl label KIND/NAME KEY=VALUE KEY-` and `ctl annotate`: sets and removes the given keys, and leaves all others unchanged.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! `ctl logs POD`: a container's output, from its node's files.
+//! `ctl logs POD`: prints a container's output from the log files on its node.
 
 use std::time::{Duration, Instant};
 
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: Logs, cluster: &Cluster, out: &mut Output) -> Resu
         .once(request.clone(), logs)
         .await
         .map_err(|status| cluster.error(status))?;
-    // An older agent does not say where to go on; where nothing came yet, that is the beginning.
+    // An older agent sends no resume position. Before the first chunk, resuming from the beginning is always possible.
     let mut resumable = true;
     loop {
         match chunks.message().await {
@@ -103,7 +103,7 @@ pub(crate) async fn run(args: Logs, cluster: &Cluster, out: &mut Output) -> Resu
                 }
             }
             Ok(None) => return Ok(()),
-            // Its controller or its agent stops or dies.
+            // The controller or the agent has stopped or crashed.
             Err(status) if error::is_lost(&status) && resumable => {
                 chunks = go_on(cluster, &request).await?;
             }
@@ -124,7 +124,7 @@ async fn go_on(cluster: &Cluster, request: &LogsRequest) -> Result<Streaming<Log
             Ok(chunks) => return Ok(chunks),
             Err(status) => status,
         };
-        // An agent that has just started finds its pods one after the other.
+        // An agent that has just started adopts its pods one by one.
         let passes = error::is_lost(&status) || error::is_older(&status) || status.code() == Code::NotFound;
         if !passes || began.elapsed() >= PATIENCE {
             return Err(cluster.error(status));

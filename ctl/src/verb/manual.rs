@@ -1,4 +1,4 @@
-//! `ctl manual DIRECTORY`: a manual page for `ctl` and for each verb, from the definitions that read the command line.
+//! `ctl manual DIRECTORY`: generates manual pages for `ctl` and each subcommand from the command-line definitions.
 
 use std::path::PathBuf;
 

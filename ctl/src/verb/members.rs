@@ -1,5 +1,5 @@
-//! `ctl cluster members`: the controllers, their roles and how far each has come. `ctl cluster remove`: takes one out. What is
-//! done with backups stands in `backup.rs`.
+//! `ctl cluster members`: lists the controllers with their roles and progress. `ctl cluster remove`: removes one. The backup
+//! subcommands are in `backup.rs`.
 
 use clap::Subcommand;
 use rpc::v1::{MembersRequest, RemoveMemberRequest};
@@ -59,7 +59,7 @@ async fn remove(args: Remove, cluster: &Cluster, out: &mut Output) -> Result<(),
         name: args.name.clone(),
         force: args.force,
     };
-    // Where few are left, any of them has to do.
+    // A forced removal must work through any controller, because a quorum may be missing.
     if !args.force {
         cluster.settle().await.map_err(|status| cluster.error(status))?;
     }

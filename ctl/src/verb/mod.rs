@@ -1,4 +1,4 @@
-//! One file a verb: usage, arguments, `run` (ask, then print).
+//! One file for each subcommand, with its usage, its arguments and `run`, which calls the API and prints the result.
 
 pub(crate) mod apply;
 pub(crate) mod attach;

@@ -1,4 +1,4 @@
-//! `ctl patch KIND/NAME -p PATCH`: changes what a patch says of an object, and nothing that others change meanwhile.
+//! `ctl patch KIND/NAME -p PATCH`: applies a patch to an object without overwriting concurrent changes.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -76,7 +76,7 @@ fn carry_out(object: &mut Object, patch: &Value, how: How) -> Result<(), CtlErro
             "the patch: status: is the cluster's, and nobody else writes it",
         ));
     }
-    // One field a line: a refusal names its place.
+    // YAML has one field per line, so an error can name its position.
     let text = model::write::value_yaml(&value);
     let after = change::manifest("patched", text.as_bytes(), &before)?;
     if after != before {

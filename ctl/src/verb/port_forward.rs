@@ -1,4 +1,4 @@
-//! `ctl port-forward deploy/web 8080:80`: ports of this machine that lead to a pod, for as long as the command runs.
+//! `ctl port-forward deploy/web 8080:80`: forwards local ports to a pod while the command runs.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -83,7 +83,7 @@ pub(crate) async fn run(args: PortForward, cluster: &Cluster, out: &mut Output) 
     let forwards: Vec<Forward> = forwards.collect::<Result<_, _>>()?;
 
     let (sender, mut accepted) = mpsc::channel(1);
-    let mut listening = JoinSet::new(); // it ends with this call
+    let mut listening = JoinSet::new(); // dropping it stops the listeners
     for (listener, forward) in listen(&addresses, &forwards, out).await? {
         listening.spawn(accept(listener, forward, sender.clone()));
     }
@@ -185,7 +185,7 @@ fn of_pod(pod: &PodSpec, word: &str) -> Result<u16, String> {
     match (number, ports().filter(meant).find(|port| is_tcp(port))) {
         (Some(0), _) => Err("the pod's port is a number from 1 to 65535".to_owned()),
         (_, None) if ports().any(|port| meant(&port)) => Err("only TCP can be forwarded".to_owned()),
-        // Containers need not name their ports.
+        // Containers need not declare their ports.
         (Some(number), _) => Ok(number),
         (None, Some(port)) => u16::try_from(port.container_port).map_err(|error| error.to_string()),
         (None, None) => Err("no container of the pod has such a port".to_owned()),
@@ -207,7 +207,7 @@ fn of_service(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16)
     let port = meant.find(|port| port.protocol == "TCP");
     let port = port.ok_or_else(|| format!("only TCP can be forwarded, not {}", first.protocol))?;
     let known = u16::try_from(port.port).map_err(|error| error.to_string())?;
-    // Clients of a headless one speak to its pods at the port that they know, as kubectl has it too.
+    // As in kubectl, a headless Service has no port mapping: clients connect to its pods on the Service's port.
     if spec.cluster_ip == HEADLESS {
         return Ok((known, known));
     }
@@ -232,7 +232,7 @@ async fn listen(
             for address in either {
                 match bind(*address, forward.local).await {
                     Ok((listener, at)) => {
-                        // Both addresses of localhost have the same port, also one that was free.
+                        // Both localhost addresses use the same port, also if the kernel chose it.
                         forward.local = at.port();
                         out.line(format_args!("Forwarding from {at} -> {}", forward.remote))?;
                         listeners.push((listener, forward));
@@ -282,16 +282,16 @@ async fn carry(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> R
         pod: Some(pod),
         port: port.into(),
     };
-    // The channel is new and has room.
+    // The channel is new, so the send cannot block.
     if input.send(frame(Input::Start(start))).await.is_err() {
         return Ok(());
     }
     let mut answers = api.port_forward(ReceiverStream::new(frames)).await?.into_inner();
     if stream.set_nodelay(true).is_err() {
-        return Ok(()); // the client has left
+        return Ok(()); // the client has disconnected
     }
     let (mut from, mut to) = stream.split();
-    // Returns when the client has left; what it sends may end before.
+    // Returns when the client has disconnected. The client may half-close earlier.
     let sending = async move {
         let mut buffer = vec![0; INPUT_BYTES];
         loop {
@@ -314,7 +314,7 @@ async fn carry(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> R
                 None => Ok(()),
             };
             if passed.is_err() {
-                break; // the client has left
+                break; // the client has disconnected
             }
         }
         Ok(())

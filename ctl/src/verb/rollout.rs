@@ -1,4 +1,4 @@
-//! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`; all but the last two of all that rolls out.
+//! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`. Only `pause` and `resume` are limited to Deployments.
 
 use clap::Subcommand;
 use model::rules::Progress;

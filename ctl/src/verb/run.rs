@@ -1,6 +1,6 @@
-//! `ctl run --name web IMAGE`: a single container, a Pod of its own.
+//! `ctl run --name web IMAGE`: runs a single container in its own Pod.
 //!
-//! Its host name is a random id of twelve hexadecimal digits, whatever its name.
+//! The hostname is a random id of twelve hexadecimal digits, regardless of the pod's name.
 
 mod session;
 
@@ -151,7 +151,7 @@ pub(crate) async fn run(
         spec: Some(PodSpec {
             containers: vec![container],
             restart_policy: restart,
-            // A manifest is for more pods than one.
+            // A printed manifest may be used for several pods, so it gets no hostname.
             hostname: match args.made.is_for_client() {
                 true => String::new(),
                 false => hostname,
@@ -161,7 +161,7 @@ pub(crate) async fn run(
         status: None,
     };
     let mut made = args.made;
-    // What the program writes stands alone.
+    // Only the program's own output is printed.
     made.is_silent = args.session.is_held() && !made.is_for_client() && !made.is_for_server();
     let service = args.port.filter(|_| args.expose).map(|port| service(&pod, port));
     let objects = std::iter::once(object::from(pod)).chain(service).collect();

@@ -1,5 +1,5 @@
-//! `ctl set image KIND/NAME CONTAINER=IMAGE...`: the images of a Deployment's or a Pod's containers. `ctl set resources`: what they ask
-//! for.
+//! `ctl set image KIND/NAME CONTAINER=IMAGE...`: sets the container images of a Deployment or Pod. `ctl set resources`: sets their
+//! requests and limits.
 
 mod resources;
 

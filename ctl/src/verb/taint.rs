@@ -1,4 +1,4 @@
-//! `ctl taint nodes NODE... KEY=VALUE:EFFECT KEY-`: what keeps pods off nodes that do not tolerate it.
+//! `ctl taint nodes NODE... KEY=VALUE:EFFECT KEY-`: adds and removes node taints.
 
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: Taints, cluster: &Cluster, out: &mut Output) -> Re
     }
     let dry_run = args.dry_run == "server";
     let suffix = if dry_run { " (server dry run)" } else { "" };
-    // kubectl's words.
+    // The output uses kubectl's wording.
     let is_set = |step: &Step| matches!(step, Step::Set(_));
     let word = match (steps.iter().any(is_set), steps.iter().all(is_set)) {
         (true, true) => "tainted",
@@ -122,7 +122,7 @@ fn step(word: &str) -> Result<Step, CtlError> {
         None => (word, false),
     };
     let (name, effect) = said.split_once(':').unwrap_or((said, ""));
-    // What is no effect is the cluster's to refuse, with those that there are.
+    // The cluster validates the effect, and lists the valid ones in its error.
     let (key, value) = name.split_once('=').unwrap_or((name, ""));
     match (key, removes) {
         ("", _) => Err(wrong()),

@@ -1,4 +1,4 @@
-//! `ctl token create|list|revoke`: what lets a node or a controller join.
+//! `ctl token create|list|revoke`: manages the join tokens of nodes and controllers.
 
 use clap::Subcommand;
 use rpc::v1::{CreateTokenRequest, ListTokensRequest, RevokeTokenRequest};
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: Token, cluster: &Cluster, out: &mut Output) -> Res
             out.table(&table)
         }
         Verb::Revoke { id } => {
-            // People paste the whole token too.
+            // The whole token is accepted in place of its id.
             let id = id
                 .strip_prefix("bh1.")
                 .and_then(|rest| rest.split('.').next())

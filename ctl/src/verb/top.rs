@@ -1,4 +1,4 @@
-//! `ctl top pods` and `ctl top nodes`: what they use of cpu and memory.
+//! `ctl top pods` and `ctl top nodes`: shows CPU and memory usage.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

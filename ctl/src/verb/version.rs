@@ -1,4 +1,4 @@
-//! `ctl version`: of this client and, when one is configured, of the cluster.
+//! `ctl version`: prints the version of the client and, if one is configured, of the cluster.
 
 use rpc::v1::VersionRequest;
 

@@ -59,7 +59,7 @@ fn goal(text: &str) -> Result<Goal, CtlError> {
                 status: status.to_owned(),
             })
         }
-        // As kubectl has it: --for=jsonpath='{.status.phase}'=Running
+        // The syntax is kubectl's: --for=jsonpath='{.status.phase}'=Running
         Some(("jsonpath", rest)) => {
             let end = rest.rfind('}').ok_or_else(refused)?;
             let (path, value) = rest.split_at(end + 1);
@@ -129,7 +129,7 @@ pub(crate) async fn run(args: Wait, cluster: &Cluster, out: &mut Output) -> Resu
             Goal::Value { path, value } => {
                 waiting::until(cluster, &key, &args.what, left, out, |object| {
                     judge(object, |object| {
-                        // An item that is not there yet may come.
+                        // A missing value may appear later.
                         let found = path.fill(&model::write::json(object)).unwrap_or_default();
                         !found.is_empty() && (value.is_empty() || found == *value)
                     })

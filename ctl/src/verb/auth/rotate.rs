@@ -1,4 +1,4 @@
-//! `ctl auth rotate-ca`: changes the cluster's CA for a new one, while everything goes on.
+//! `ctl auth rotate-ca`: replaces the cluster's CA without downtime.
 
 use std::time::{Duration, Instant};
 
@@ -68,7 +68,7 @@ pub(super) async fn run(args: RotateCa, cluster: &Cluster, out: &mut Output) -> 
 async fn step(cluster: &Cluster, step: &str, force: bool) -> Result<RotateCaResponse, CtlError> {
     let step = step.to_owned();
     let request = RotateCaRequest { step, force };
-    // A step that was done is not done again, but for a new CA in the place of another.
+    // Steps are idempotent, except a forced BEGIN, which replaces the new CA again.
     let answer = match request.step == "BEGIN" && force {
         true => {
             cluster

@@ -1,4 +1,4 @@
-//! `ctl auth can-i --list`: all that somebody may do in a namespace.
+//! `ctl auth can-i --list`: lists a user's permissions in a namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Resource or path, and the only names that are meant.
+/// A resource or non-resource path, and the resource names that the rule is limited to.
 type What = (String, String);
 
 pub(super) async fn list(
@@ -35,7 +35,7 @@ pub(super) async fn list(
     out.table(&table)
 }
 
-/// Every resource once, with all that may be done with it.
+/// Groups the permitted verbs by resource.
 fn rows(rules: &[PolicyRule]) -> BTreeMap<What, BTreeSet<String>> {
     let mut rows: BTreeMap<What, BTreeSet<String>> = BTreeMap::new();
     for rule in rules {

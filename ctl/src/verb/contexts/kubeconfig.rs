@@ -1,4 +1,4 @@
-//! A context as kubectl and other clients of Kubernetes read it.
+//! Converts a context to a kubeconfig for kubectl and other Kubernetes clients.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,10 +9,10 @@ use crate::bearer::Token;
 use crate::config::{Context, Credentials};
 use crate::error::CtlError;
 
-/// Kubernetes' API has the port of ours less this (`controller/src/rest.rs`).
+/// The Kubernetes API listens this many ports below the native API (`controller/src/rest.rs`).
 const BELOW_API: u16 = 1000;
 
-/// A kubeconfig. It knows one server of a cluster: the others of ours are contexts of their own, NAME-2 and so on.
+/// Builds a kubeconfig. A kubeconfig cluster has one server, so further controllers get their own contexts: NAME-2 and so on.
 pub(super) fn of(context: &Context) -> Result<Value, CtlError> {
     let user = match context.credentials()? {
         Credentials::Certificate { cert, key } => json!({
@@ -30,7 +30,7 @@ pub(super) fn of(context: &Context) -> Result<Value, CtlError> {
         clusters.push(json!({ "name": name, "cluster": {
             "server": server(endpoint)?,
             "certificate-authority-data": STANDARD.encode(&context.ca),
-            // Controllers are known by it, whatever address leads to them.
+            // Every controller's certificate has this name, regardless of its address.
             "tls-server-name": CONTROLLER_NAME,
         } }));
         contexts.push(json!({ "name": name, "context": { "cluster": name, "user": context.name } }));

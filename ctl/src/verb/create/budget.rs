@@ -1,4 +1,4 @@
-//! `ctl create poddisruptionbudget`: how many pods may be missing while nodes are emptied.
+//! `ctl create poddisruptionbudget`: limits how many pods may be unavailable during a drain.
 
 use model::object;
 use model::selector::Labels;

@@ -1,4 +1,4 @@
-//! `ctl create cronjob`, and `ctl create job --from`: a run of one now.
+//! `ctl create cronjob`, and `ctl create job --from`, which runs a CronJob immediately.
 
 use model::{Kind, object};
 use proto::v1::{CronJob, CronJobSpec, Job, JobTemplateSpec, Object, ObjectMeta, OwnerReference};

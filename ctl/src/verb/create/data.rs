@@ -1,4 +1,4 @@
-//! `ctl create configmap` and `ctl create secret generic|tls|docker-registry`: data of words and files.
+//! `ctl create configmap` and `ctl create secret generic|tls|docker-registry`: builds the data from literals and files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! `ctl create deployment`: replicas of one pod, all of one image or several.
+//! `ctl create deployment`: a Deployment with one container for each image.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,7 @@ impl DeploymentArgs {
                 ..Container::default()
             });
         }
-        // As kubectl: the port is that of the first.
+        // As in kubectl, the port belongs to the first container.
         if let (Some(port), Some(first)) = (self.port, containers.first_mut()) {
             first.ports.push(ContainerPort {
                 container_port: port,

@@ -1,4 +1,4 @@
-//! `ctl create ingress NAME --rule HOST/PATH=SERVICE:PORT`: where visitors of a host go.
+//! `ctl create ingress NAME --rule HOST/PATH=SERVICE:PORT`.
 
 use std::collections::BTreeMap;
 

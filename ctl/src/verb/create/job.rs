@@ -1,4 +1,4 @@
-//! `ctl create job`: one run of one image, or of a CronJob now.
+//! `ctl create job`: a Job from an image or from a CronJob's template.
 
 use model::object;
 use proto::v1::{Container, Job, JobSpec, Object, PodSpec, PodTemplate, PodTemplateSpec};

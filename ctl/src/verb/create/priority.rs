@@ -1,4 +1,4 @@
-//! `ctl create priorityclass`: how important pods are.
+//! `ctl create priorityclass`.
 
 use model::object;
 use proto::v1::{Object, PriorityClass};

@@ -1,4 +1,4 @@
-//! `ctl create quota`: how much the objects of a namespace may take together.
+//! `ctl create quota`: a ResourceQuota for a namespace.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! A claim: where its data are, how large they are, and who has them.
+//! Describes a PersistentVolumeClaim: the location and size of its data, and the pods that use it.
 
 use model::object;
 use proto::v1::PersistentVolumeClaim;
@@ -20,7 +20,7 @@ pub(super) async fn claim(
     field(out, "Volume", &spec.volume_name)?;
     field(out, "Access modes", &spec.access_modes.join(", "))?;
     field(out, "Class", &spec.storage_class_name.unwrap_or_default())?;
-    // The cluster knows volumes and nodes, which whoever may see a claim need not see.
+    // The server supplies the details, because the user may lack permission to read volumes and nodes.
     let request = GetRequest {
         key: Some(object::key(&object::from(claim.clone()))),
         stale: false,

@@ -1,4 +1,4 @@
-//! An Ingress: where it is reached, and where its requests go.
+//! Describes an Ingress: its addresses, rules and backends.
 
 use model::kinds::ingress::{addresses, certificates, class};
 use proto::v1::{Ingress, IngressBackend};
@@ -49,7 +49,7 @@ pub(super) fn ingress(ingress: &Ingress, out: &mut Output) -> Result<(), CtlErro
     conditions(out, said)
 }
 
-/// `web:80`.
+/// Formats a backend as `web:80`.
 fn place(backend: &IngressBackend) -> String {
     let service = backend.service.clone().unwrap_or_default();
     let port = service.port.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A NetworkPolicy: for which pods it holds, and what it lets through.
+//! Describes a NetworkPolicy: the pods that it selects and the traffic that it allows.
 
 use model::kinds::network_policy::{EGRESS, INGRESS, is_about, selector_text, selects};
 use model::object;
@@ -25,7 +25,7 @@ pub(super) async fn policy(
     direction(out, EGRESS, "TO", is_about(spec, EGRESS), egress.collect())
 }
 
-/// Names of those that it holds for.
+/// Returns the names of the selected pods.
 async fn pods(policy: &NetworkPolicy, cluster: &Cluster) -> Result<String, CtlError> {
     let namespace = policy.metadata.as_ref().map(|meta| meta.namespace.clone());
     let query = Query {
@@ -35,7 +35,7 @@ async fn pods(policy: &NetworkPolicy, cluster: &Cluster) -> Result<String, CtlEr
     };
     let pods = match cluster.list(&query).await {
         Ok(list) => list.items,
-        // Who may see a policy need not see pods.
+        // The user may lack permission to list pods.
         Err(CtlError::Refused(lines)) => return Ok(format!("not to be had: {}", lines.join("; "))),
         Err(failed) => return Err(failed),
     };

@@ -1,4 +1,4 @@
-//! ResourceQuota and LimitRange, as `kubectl describe` has them: a line for each thing that is counted or bounded.
+//! Describes a ResourceQuota or LimitRange as `kubectl describe` does, with one line for each resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 

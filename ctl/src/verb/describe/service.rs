@@ -1,4 +1,4 @@
-//! A Service: where it is reached, and which pods stand behind it.
+//! Describes a Service: its addresses and endpoints.
 
 use model::kinds::endpoint_slice::SERVICE;
 use model::kinds::service::{EXTERNAL_NAME, outside, pod_port, selector_text};
@@ -36,7 +36,7 @@ pub(super) async fn service(service: &Service, cluster: &Cluster, out: &mut Outp
     };
     let pods = match cluster.list(&query).await {
         Ok(list) => list.items,
-        // Who may see a Service need not see pods.
+        // The user may lack permission to list pods.
         Err(CtlError::Refused(lines)) => {
             return field(out, "Endpoints", &format!("not to be had: {}", lines.join("; ")));
         }
@@ -54,7 +54,7 @@ pub(super) async fn service(service: &Service, cluster: &Cluster, out: &mut Outp
     out.table(&table)
 }
 
-/// Those of a Service that selects no pods.
+/// Prints the endpoints of a Service without a selector.
 async fn written(meta: &ObjectMeta, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let query = Query {
         kind: "EndpointSlice".to_owned(),

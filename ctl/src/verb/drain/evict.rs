@@ -1,4 +1,4 @@
-//! Ends pods as far as PodDisruptionBudgets let them go, and asks again for the others.
+//! Evicts pods as far as PodDisruptionBudgets allow, and retries the others.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// What is kept is asked for again after this time: others have to become ready meanwhile.
+/// The delay before a blocked eviction is retried. Replacement pods must become ready meanwhile.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Calls at a time, of the hundred that a full node takes.
+/// Concurrent eviction calls. A full node needs about a hundred in total.
 const CALLS_MAX: usize = 16;
 
-/// Pods that stay for now, each with the reason.
+/// The pods whose eviction was blocked, each with the reason.
 type Kept<'a> = Vec<(&'a Object, EvictResponse)>;
 
-/// Evicts all of them, or fails with those that are kept: at once where waiting would not help, and then none was ended. Pods that are
-/// left over were not asked for: the controllers know no budgets, so there are none.
+/// Evicts all pods, or fails with the blocked ones. If waiting cannot help, it fails before it evicts any pod. Returns the pods that it
+/// could not submit because the controllers lack the eviction API, and therefore have no budgets.
 pub(super) async fn run<'a>(
     pods: Vec<&'a Object>,
     grace_period: Option<i32>,
@@ -79,7 +79,7 @@ fn line((pod, why): &(&Object, EvictResponse)) -> String {
     )
 }
 
-/// Asks for each; none where a controller does not know the call.
+/// Requests the eviction of each pod. Returns `None` if the controller lacks the eviction API.
 async fn ask<'a>(
     pods: &[&'a Object],
     grace_period: Option<i32>,
@@ -96,7 +96,7 @@ async fn ask<'a>(
         match answer {
             Ok(why) if why.kept.is_empty() => {}
             Ok(why) => kept.push((pod, why)),
-            Err(status) if status.code() == Code::NotFound => {} // it went by itself
+            Err(status) if status.code() == Code::NotFound => {} // already deleted
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),
             Err(status) => return Err(cluster.error(status)),
         }
@@ -104,7 +104,7 @@ async fn ask<'a>(
     Ok(Some(kept))
 }
 
-/// A pod that goes already is let go again: the call may be repeated.
+/// Evicts one pod. The call is idempotent, because evicting a terminating pod succeeds.
 async fn evict(
     pod: &Object,
     grace_period: Option<i32>,

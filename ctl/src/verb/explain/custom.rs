@@ -1,4 +1,4 @@
-//! Kinds that programs have brought along, explained by their schemas.
+//! Explains custom resources from the schemas in their CRDs.
 
 use std::fmt::Display;
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::{DEPTH_MAX, line, paragraphs};
 use crate::error::CtlError;
 
-/// A kind, or the field at `path`.
+/// Explains a kind, or its field at `path`.
 pub(super) fn text(definition: &Definition, path: &str, recursive: bool) -> Result<String, CtlError> {
     let names = definition.names();
     let version = definition.versions().into_iter().next();
@@ -69,7 +69,7 @@ fn tree(text: &mut String, title: &dyn Display, field: &Value, depth: usize) {
     }
 }
 
-/// Those of a mapping, or of the items of a list.
+/// Returns the fields of an object schema, or of the elements of a list or map.
 fn fields(schema: &Value) -> Option<&Map<String, Value>> {
     let own = schema.get("properties").and_then(Value::as_object);
     own.or_else(|| {

@@ -1,4 +1,4 @@
-//! `ctl explain --all`: every field of every kind as one page in Markdown. Made of the schema, it says what this version does.
+//! `ctl explain --all`: generates one Markdown page with every field of every kind from this version's schema.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -6,7 +6,7 @@ use std::fmt::Write;
 use model::Kind;
 use model::explain::{self, Explained};
 
-/// Kinds by name, each with its fields; then the types that stand in them, each once.
+/// Returns the page: the kinds in alphabetical order with their fields, then each nested type once.
 pub(super) fn page() -> Result<String, String> {
     let mut text = String::from(
         "# Every field of every kind\n\nMade of the schema by `ctl explain --all`; `ctl explain pod.spec` shows a part of it.\n",
@@ -44,7 +44,7 @@ pub(super) fn page() -> Result<String, String> {
     Ok(text)
 }
 
-/// What it is for, and a row for each of its fields. `types`: of those that have fields of their own.
+/// Writes a type's description and a row for each field. Adds the field types that have fields of their own to `types`.
 fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Explained>) {
     for paragraph in found.about() {
         line(text, format_args!("{paragraph}\n"));
@@ -68,7 +68,7 @@ fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Ex
         if !values.is_empty() {
             about.push_str(&format!(" One of {}.", values.join(", ")));
         }
-        // A line of a table is one line, and a bar would end its cell.
+        // An unescaped bar would end the table cell.
         let about = about.replace('|', "\\|");
         line(text, format_args!("| `{}` | {shown} | {about} |", field.name()));
     }
@@ -90,7 +90,7 @@ fn line(text: &mut String, line: impl std::fmt::Display) {
 mod tests {
     use super::*;
 
-    /// Every field that is written somewhere in a kind, with its type.
+    /// Collects the fields, at any depth, that `text` does not list.
     fn walk(found: &Explained, seen: &mut BTreeSet<String>, missing: &mut Vec<String>, text: &str) {
         for field in found.fields() {
             let kind = field.kind();

@@ -1,4 +1,4 @@
-//! `-o custom-columns=NAME:.metadata.name,NODE:.spec.nodeName`: columns of one's own, as kubectl has them.
+//! `-o custom-columns=NAME:.metadata.name,NODE:.spec.nodeName`, as in kubectl.
 
 use std::str::FromStr;
 
@@ -8,7 +8,7 @@ use proto::v1::Object;
 use crate::custom;
 use crate::output::Table;
 
-/// Headings, and the path of what stands below each.
+/// The heading and the JSONPath of each column.
 #[derive(Clone, Debug)]
 pub(super) struct Columns(Vec<(String, Template)>);
 
@@ -18,7 +18,7 @@ impl FromStr for Columns {
     fn from_str(text: &str) -> Result<Self, String> {
         let column = |column: &str| match column.split_once(':') {
             Some((heading, path)) if !heading.is_empty() && !path.is_empty() => {
-                // Braces and the first dot may be left out here.
+                // The braces and the leading dot are optional here.
                 let path = path.trim_start_matches('{').trim_end_matches('}');
                 let template = format!("{{.{}}}", path.trim_start_matches('.')).parse()?;
                 Ok((heading.to_owned(), template))
@@ -30,7 +30,7 @@ impl FromStr for Columns {
 }
 
 impl Columns {
-    /// A row for each object.
+    /// Returns a table with one row for each object.
     pub(super) fn table(&self, objects: &[Object], has_heading: bool) -> Table {
         let heading = self.0.iter().map(|(heading, _)| match has_heading {
             true => heading.as_str(),
@@ -43,7 +43,7 @@ impl Columns {
         table
     }
 
-    /// What is not there is `<none>`.
+    /// Returns the cells for an object. A missing value is `<none>`.
     pub(super) fn row(&self, object: &Object) -> Vec<String> {
         let value = custom::json(object);
         let cell = |template: &Template| match template.fill_with(&value, ",") {

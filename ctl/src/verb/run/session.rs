@@ -1,4 +1,4 @@
-//! `ctl run -it --rm`: a pod for as long as somebody is connected with its program.
+//! `ctl run -it --rm`: runs a pod for the duration of an attached session.
 
 use model::object;
 use model::rules::Progress;
@@ -51,7 +51,7 @@ impl Session {
         waiting::until(cluster, key, "to start", START_SECONDS, out, begun).await?;
         let has_ended = end(cluster, key).await?.is_some();
         let is_talk = (self.stdin || self.tty) && !has_ended;
-        // What it has written before somebody is connected, a prompt for example, is in its log.
+        // Output from before the attach, such as a prompt, is in the log.
         logs::print(cluster, &key.name, !is_talk, out).await?;
         if is_talk {
             return attach::to(cluster, &key.name, self.stdin, self.tty, out).await;

@@ -1,4 +1,4 @@
-//! `ctl set resources KIND/NAME --requests cpu=500m --limits memory=1Gi`: what containers ask for, and may use.
+//! `ctl set resources KIND/NAME --requests cpu=500m --limits memory=1Gi`: sets the requests and limits of containers.
 
 use model::{Kind, quantity};
 use proto::v1::{Object, Quantity};
