@@ -1,23 +1,23 @@
-//! `ctl apply --wait` of one pod against `podman run -d` of the same image, in turns; and what the idle processes hold.
+//! Compares `ctl apply --wait` of one pod with `podman run -d` of the same image, alternately, and measures the memory of idle processes.
 //!
-//! Prints both figures of the same run, their ratio, the spread, and the budget. Figures of a machine that does other work
-//! are only good as ratios.
+//! Prints both results of the same run, their ratio, the spread and the budget. On a machine with other load, only the ratios are
+//! meaningful.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tests::{Cluster, can_run, kernel, wait_for};
 
-/// Starts of each kind; enough for a median on a machine that does other work too.
+/// Starts of each kind. This many give a stable median on a machine with other load.
 const ROUNDS: usize = 41;
-/// At most this part of podman's time.
+/// The largest allowed fraction of podman's time.
 const BUDGET: f64 = 0.3;
 const BUDGET_MS: u32 = 25;
-/// How long nothing is done before processor time and memory are read: an agent gives back what work has left every half minute.
+/// The idle period before CPU time and memory are read. An agent returns freed memory to the kernel every 30 seconds.
 const QUIET: Duration = Duration::from_secs(35);
-/// A monitor does so after a second.
+/// A monitor returns its freed memory after one second.
 const MONITOR_QUIET: Duration = Duration::from_secs(3);
-/// Monitors that share their program's pages.
+/// The number of monitors that share their program's pages.
 const MONITORS: usize = 4;
 
 fn main() {
@@ -32,7 +32,7 @@ fn main() {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for round in 0..=ROUNDS {
         let (own, other) = (apply(&cluster, round), podman.run(round));
-        // The first of each warms caches.
+        // The first round warms the caches.
         if round > 0 {
             ours.push(own);
             theirs.push(other);
@@ -45,7 +45,7 @@ fn main() {
     println!("ratio of the medians   {ratio:.2} (budget {BUDGET})");
 }
 
-/// Milliseconds of many starts.
+/// The durations of many starts, in milliseconds.
 struct Figures {
     median: f64,
     least: f64,
@@ -86,12 +86,12 @@ fn apply(cluster: &Cluster, round: usize) -> Duration {
              resources:\n        limits: {{cpu: 500m, memory: 64Mi}}\n"
         ),
     );
-    // By itself, as podman is: the harness would start `timeout` first.
+    // Run it directly, like podman. The harness would start `timeout` first.
     let mut ctl = Command::new(tests::machine::binaries().join("ctl"));
     ctl.args(["apply", "--wait", "-f"])
         .arg(path)
         .env("BULKHEAD_CONFIG", cluster.directory().join("config.yaml"))
-        // Cargo's: the loader would look for each library in all of those directories first.
+        // Cargo sets this variable, and the loader would search all its directories for each library.
         .env_remove("LD_LIBRARY_PATH");
     let started = Instant::now();
     let output = ctl.output().expect("ctl");
@@ -101,7 +101,7 @@ fn apply(cluster: &Cluster, round: usize) -> Duration {
     time
 }
 
-/// A podman with storage of its own, gone with this value.
+/// A podman with its own storage, which is removed on drop.
 struct Podman {
     directory: tempfile::TempDir,
     runtime: &'static str,
@@ -109,7 +109,7 @@ struct Podman {
 
 impl Podman {
     fn new(cluster: &Cluster) -> Option<Self> {
-        // On a disk: overlayfs cannot have its upper layer on every temporary file system.
+        // Use a disk, because overlayfs does not support every temporary file system as its upper layer.
         let directory = tempfile::tempdir_in("/var/tmp").expect("a directory");
         let image = cluster.directory().join("hello-image");
         let archive = directory.path().join("hello.tar");
@@ -140,7 +140,7 @@ impl Podman {
             ]);
             match first {
                 Ok(_) => return Some(podman),
-                // crun refuses the hybrid layout of cgroups.
+                // crun refuses the hybrid cgroup layout.
                 Err(error) => println!("podman with {runtime} does not run here: {error}"),
             }
         }
@@ -192,8 +192,8 @@ impl Podman {
         time
     }
 
-    /// A container's conmon starts `podman container cleanup` at its end, and `podman rm` waits for neither: they would take a
-    /// processor from the next start.
+    /// When a container exits, its conmon starts `podman container cleanup`. `podman rm` waits for neither process, and they would take
+    /// CPU time from the next start.
     fn settle(&self) {
         let ours = self.directory.path().display().to_string();
         let is_ours = |pid| kernel::command_line(pid).iter().any(|word| word.contains(&ours));
@@ -208,21 +208,21 @@ impl Drop for Podman {
         if let Err(error) = self.command(&["rm", "-f", "-t", "0", "-a"]) {
             eprintln!("podman rm: {error}");
         }
-        // It keeps its storage mounted on itself; an error means that it did not.
+        // podman bind-mounts its storage onto itself. EINVAL means that it did not.
         let storage = self.directory.path().join("root/overlay");
         if let Err(error) = nix::mount::umount2(&storage, nix::mount::MntFlags::MNT_DETACH)
             && error != nix::errno::Errno::EINVAL
         {
             eprintln!("{}: {error}", storage.display());
         }
-        // Without netavark it uses CNI's plugins, which leave their bridge. One that stays is found by the cluster's look for leaks.
+        // Without netavark, podman uses CNI plugins, which leave their bridge behind. The cluster's leak check would report it.
         if let Err(error) = Command::new("ip")
             .args(["link", "delete", "cni-podman0"])
             .output()
         {
             eprintln!("ip link delete: {error}");
         }
-        // Its firewall, in the network of this run alone.
+        // Remove podman's firewall tables. They exist only in this run's network namespace.
         for table in ["filter", "nat"] {
             let deleted = Command::new("nft")
                 .args(["delete", "table", "ip", table])
@@ -232,7 +232,7 @@ impl Drop for Podman {
                 other => eprintln!("nft delete table ip {table}: {other:?}"),
             }
         }
-        // The group that podman makes for all its containers and leaves.
+        // podman leaves the parent cgroup of its containers behind.
         for (_, root) in kernel::hierarchies() {
             let top = root.join("libpod_parent");
             if top.is_dir()
@@ -250,7 +250,7 @@ impl Drop for Podman {
     }
 }
 
-/// KiB that a process holds: as shared out among those who map the same pages, and its own alone.
+/// The memory of a process in KiB: its proportional set size, and its private pages.
 struct Held {
     shared_out: u64,
     private: u64,
@@ -273,7 +273,7 @@ impl Held {
     }
 }
 
-/// The monitor of a pod.
+/// Starts a pod and returns the pid of its monitor.
 fn monitor(cluster: &Cluster, pod: &str) -> i32 {
     cluster.ok(&[
         "run",
@@ -297,7 +297,7 @@ fn monitor(cluster: &Cluster, pod: &str) -> i32 {
     })
 }
 
-/// What each process holds when nothing happens, with one pod on the node; then a monitor beside others.
+/// Measures the memory of each idle process with one pod on the node, then that of one monitor among several.
 fn idle(cluster: &Cluster) {
     let first = monitor(cluster, "idle-0");
     let processes = [

@@ -1,7 +1,7 @@
-//! The start of a pod with a claim against one without, in turns: from the start of `ctl apply` until the pod's program calls back.
+//! Compares the start of a pod with and without a PersistentVolumeClaim, from `ctl apply` until the pod's program connects back.
 //!
-//! The budget is for a claim that has its volume, as at each start but the first. The first has to wait until the volume is on the node's
-//! disk and in the cluster's log; what that costs is told beside it.
+//! The budget applies to a claim that is already bound, as at every start except the first. The first start must wait until the volume
+//! is on the node's disk and in the Raft log; that cost is printed separately.
 
 use std::net::TcpListener;
 use std::process::Stdio;
@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use tests::{Cluster, can_run, wait_for};
 
-/// Starts of each kind: a single one varies by several times the budget.
+/// Starts of each kind. A single start varies by several times the budget.
 const ROUNDS: usize = 200;
-/// A claim may cost so much more, in milliseconds.
+/// The extra time that a claim may cost, in milliseconds.
 const BUDGET_MS: f64 = 1.0;
 const LIMIT: Duration = Duration::from_secs(30);
-/// Where pods call: the machine's address in the cluster's network.
+/// The address that pods connect to: this machine, in the cluster's network.
 const HOST: &str = "10.89.0.1";
 
 fn main() {
@@ -25,12 +25,12 @@ fn main() {
     let cluster = Cluster::up(1, 1);
     let pods = Pods::new(&cluster);
     cluster.apply(&claim("kept"));
-    // These warm caches, and make the volume.
+    // These starts warm the caches and create the volume.
     pods.start(None);
     pods.start(Some("kept"));
     let (mut without, mut with, mut first) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
-        // Neither is always the one that follows the other.
+        // Alternate the order, so that neither variant always runs second.
         for has_claim in [round % 2 == 0, round % 2 == 1] {
             match has_claim {
                 true => with.push(pods.start(Some("kept"))),
@@ -66,7 +66,7 @@ fn main() {
             times[3 * quarter]
         );
     }
-    // How many of n values lie below the true median is binomial: within the root of n of their half, 19 times in 20.
+    // The number of n samples below the true median is binomial: with 95 % probability it is within sqrt(n) of n/2.
     let reach = ROUNDS.isqrt();
     println!(
         "a claim costs           {:.2} ms more (budget {BUDGET_MS}; {:.2} to {:.2} with 95 %), ratio {:.2}; a new one {:.1} ms more",
@@ -94,7 +94,7 @@ fn claim(name: &str) -> String {
     )
 }
 
-/// Pods that call when they run.
+/// Starts pods that connect back when they run.
 struct Pods<'a> {
     cluster: &'a Cluster,
     port: u16,
@@ -116,7 +116,7 @@ impl<'a> Pods<'a> {
         Self { cluster, port, calls }
     }
 
-    /// Milliseconds until one runs; it is gone afterwards.
+    /// Returns the milliseconds until a pod runs, and deletes the pod.
     fn start(&self, claim: Option<&str>) -> f64 {
         let (mounts, volumes) = claim.map_or_else(Default::default, |claim| {
             let volume = format!("{{name: data, persistentVolumeClaim: {{claimName: {claim}}}}}");

@@ -1,7 +1,7 @@
-//! How long nobody can write when the leader of three is killed under load, and what a planned stop of it costs.
+//! Measures the write outage when the leader of three controllers is killed under load, and the effect of a graceful stop.
 //!
-//! Writers apply one ConfigMap each, again and again, with `ctl`: its start (some 15 ms, more on a busy machine) is in the
-//! figures. A gap is from the kill until a write that began after it is acknowledged.
+//! Each writer applies one ConfigMap repeatedly with `ctl`, so the results include its startup (about 15 ms, more on a busy machine).
+//! An outage lasts from the kill until the acknowledgement of a write that began after the kill.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,26 +13,26 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tests::{Cluster, can_run, kernel, wait_for};
 
-/// Leaders that are killed.
+/// The number of leaders that are killed.
 const KILLS: usize = 50;
-/// Leaders that are stopped as an upgrade does it.
+/// The number of leaders that are stopped gracefully, as in an upgrade.
 const STOPS: usize = 5;
-/// Who writes at the same time.
+/// Concurrent writers.
 const WRITERS: usize = 4;
-/// Of the gap after a kill, in seconds.
+/// The budgets for the outage after a kill, in seconds.
 const MEDIAN_BUDGET: f64 = 1.0;
 const WORST_BUDGET: f64 = 2.0;
-/// Longer is a failure, not a figure.
+/// A longer outage fails the benchmark.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What the writers have seen.
+/// The results of the writers.
 #[derive(Default)]
 struct Seen {
-    /// The latest beginning of an acknowledged write.
+    /// The start time of the latest acknowledged write.
     acknowledged: Mutex<Option<Instant>>,
     writes: AtomicUsize,
     failures: AtomicUsize,
-    /// What they said.
+    /// The number of failures, by error message.
     reasons: Mutex<BTreeMap<String, usize>>,
     stop: AtomicBool,
 }
@@ -48,7 +48,7 @@ fn main() {
             let (cluster, seen) = (&cluster, &seen);
             scope.spawn(move || write(cluster, seen, writer));
         }
-        // Writers end also when a step below panics.
+        // The writers also stop if a step below panics.
         let _stop = StopAtEnd(&seen.stop);
         let (kills, refused) = kills(&cluster, &seen);
         println!(
@@ -107,7 +107,7 @@ fn write(cluster: &Cluster, seen: &Seen, writer: usize) {
     }
 }
 
-/// Waits for a write that began after this moment; how long it took from then.
+/// Waits for a write that began after `after`, and returns the time since then.
 fn next_write(seen: &Seen, after: Instant) -> Duration {
     wait_for("a write", PATIENCE, || {
         let latest = *seen.acknowledged.lock().expect("no writer panics with it");
@@ -115,7 +115,7 @@ fn next_write(seen: &Seen, after: Instant) -> Duration {
     })
 }
 
-/// Seconds of each gap, sorted; and how many writes failed.
+/// Returns the sorted outages in seconds, and the number of failed writes.
 fn kills(cluster: &Cluster, seen: &Seen) -> (Vec<f64>, usize) {
     let mut gaps = Vec::with_capacity(KILLS);
     for _ in 0..KILLS {
@@ -130,7 +130,7 @@ fn kills(cluster: &Cluster, seen: &Seen) -> (Vec<f64>, usize) {
     (gaps, seen.failures.load(Ordering::Relaxed))
 }
 
-/// How many writes there were, and how many failed.
+/// Returns the number of writes and of failed writes.
 fn stops(cluster: &Cluster, seen: &Seen) -> (usize, usize) {
     whole(cluster);
     let before = [&seen.writes, &seen.failures].map(|count| count.load(Ordering::Relaxed));
@@ -148,18 +148,18 @@ fn stops(cluster: &Cluster, seen: &Seen) -> (usize, usize) {
     (after[0] - before[0], after[1] - before[1])
 }
 
-/// Waits until all three have what the leader has; who leads.
+/// Waits until all three members have caught up, and returns the leader.
 fn whole(cluster: &Cluster) -> String {
     wait_for("three members without lag", PATIENCE, || {
         let members = cluster.ctl(&["cluster", "members"]).stdout;
-        // LAG stands before HEALTH.
+        // The column LAG precedes HEALTH.
         let lags: Vec<&str> = members
             .lines()
             .map(str::trim_end)
             .skip(1)
             .filter_map(|line| line.strip_suffix("ok")?.split_whitespace().last())
             .collect();
-        // Writes go on meanwhile: some are on their way.
+        // Writes continue meanwhile, so a small lag remains.
         let close = |lag: &&str| lag.parse::<u32>().is_ok_and(|lag| lag < 100);
         (lags.len() == 3 && lags.iter().all(close)).then_some(())
     });

@@ -1,5 +1,5 @@
-//! What Kubernetes' API costs: memory of a controller that has nothing to do, a long list against `ctl`'s, and what informers take from
-//! agents and from those who write. Arguments choose among `memory`, `list` and `watches`.
+//! Measures the cost of the Kubernetes API: the memory of an idle controller, a long list compared with `ctl`, and the effect of informers
+//! on agents and writers. Arguments select among `memory`, `list` and `watches`.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Each figure is the median of so many, taken in turn with what it is compared to.
+/// Each result is the median of this many rounds, which alternate with the rounds of its comparison.
 const ROUNDS: usize = 5;
 /// A controller counts as idle after this time.
 const QUIET: Duration = Duration::from_secs(3);
@@ -25,7 +25,7 @@ const MEMORY_BUDGET_MIB: f64 = 3.0;
 const PODS: usize = 10_000;
 const LIST_BUDGET: f64 = 1.3;
 const WATCHES: usize = 1_000;
-/// Informers of one program, on one connection.
+/// The informers of one client, on one connection.
 const KINDS: [&str; 10] = [
     "api/v1/configmaps",
     "api/v1/pods",
@@ -38,10 +38,10 @@ const KINDS: [&str; 10] = [
     "apis/batch/v1/jobs",
     "apis/discovery.k8s.io/v1/endpointslices",
 ];
-/// Writes of a round, and the time from the beginning of one to that of the next.
+/// The writes of one round, and the interval between their starts.
 const WRITES: usize = 60;
 const PACE: Duration = Duration::from_millis(50);
-/// What the table of `kubectl get` is asked for with.
+/// The Accept header with which `kubectl get` requests a table.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
 fn main() -> anyhow::Result<()> {
@@ -96,7 +96,7 @@ impl std::fmt::Display for Figures {
     }
 }
 
-/// Its threads are in the network of the cluster that is there.
+/// Returns a runtime whose threads are in the current cluster's network namespace.
 fn runtime() -> std::io::Result<Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build()
@@ -122,7 +122,7 @@ fn memory() -> anyhow::Result<()> {
             let answers = tools.run("get --raw /livez").code == 0;
             ensure!(answers.to_string() == setting, "the setting has no effect");
         }
-        // It asks for discovery and schemas.
+        // With a new cache directory, kubectl requests discovery and schemas.
         let map =
             format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata: {{round: '{round}'}}\n");
         tools.told(&format!("apply -f - --cache-dir=cache-{round}"), &map);
@@ -135,7 +135,7 @@ fn memory() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Pods that wait for a node: no machine here runs so many.
+/// The pods stay pending, because this machine cannot run so many.
 fn list() -> anyhow::Result<()> {
     let cluster = Cluster::up_with(1, 1, &[]);
     let tools = Tools::of(&cluster, Release::New);
@@ -178,7 +178,7 @@ fn list() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Processor time of the programs that were waited for: proc_pid_stat(5), fields 16 and 17, in hundredths of a second.
+/// Returns the CPU time of reaped child processes: proc_pid_stat(5), fields 16 and 17, which count hundredths of a second.
 fn childrens_ms() -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let (_, from_third) = stat.rsplit_once(") ").context("a name in brackets")?;
@@ -186,7 +186,7 @@ fn childrens_ms() -> anyhow::Result<f64> {
     Ok(ticks.map(str::parse::<f64>).sum::<Result<f64, _>>()? * 10.0)
 }
 
-/// What kubectl asks, without what it does with the answers.
+/// Sends kubectl's requests without its processing of the responses.
 async fn pages(rest: &Rest) -> anyhow::Result<()> {
     let mut go_on = String::new();
     loop {
@@ -202,18 +202,18 @@ async fn pages(rest: &Rest) -> anyhow::Result<()> {
     }
 }
 
-/// What one kind of load lets others have.
+/// The latencies that other clients see under one kind of load.
 #[derive(Default)]
 struct Felt {
     writes: Figures,
-    /// From the apply of a pod until `ctl` sees it ready: through consensus, an agent, and back.
+    /// From the apply of a pod until `ctl` sees it ready, which involves Raft and an agent.
     starts: Figures,
 }
 
 fn watches() -> anyhow::Result<()> {
     let cluster = Cluster::up(3, 2);
     let access = Access::of(&cluster);
-    // The writer is another program than the readers: on their thread its answer would wait behind their events.
+    // The writer has its own runtime. On the readers' thread, its responses would queue behind their events.
     let (runtime, writer) = (runtime()?, runtime()?);
     let mut api = writer.block_on(async { access.channel(0).map(ApiClient::new) })?;
     let leader = cluster.leader();
@@ -262,7 +262,7 @@ fn watches() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Programs that have listed these kinds and watch them from there; they count the changes of ConfigMaps.
+/// Starts clients that list these kinds and then watch them. They count the changes of ConfigMaps.
 async fn open(
     access: &Access,
     kinds: &[&str],

@@ -1,8 +1,8 @@
-//! Two million pods on 6,100 nodes, from the call that applies their Deployments until each has its node: admission, the log on the disk,
-//! snapshots, loops and placing of one controller of the built binaries. `BULKHEAD_PODS` asks for another number.
+//! Schedules two million pods on 6,100 nodes, from the apply of their Deployments until every pod is bound. It covers admission, the Raft
+//! log, snapshots, reconcilers and the scheduler of one real controller. `BULKHEAD_PODS` sets another number.
 //!
-//! The nodes are played: each joins and says once what it has, which holds for a lease of three minutes. So nobody is sent the pods, and
-//! nobody reports them.
+//! The nodes are simulated: each joins and reports its capacity once, under a lease of three minutes. So no agent receives the pods
+//! or reports their status.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,19 +31,19 @@ use tonic::transport::Channel;
 
 const NODES: u32 = 6_100;
 const PODS: u64 = 2_000_000;
-/// Pods of one Deployment.
+/// Pods per Deployment.
 const EACH: u64 = 2_000;
-/// Deployments of one call.
+/// Deployments per call.
 const APPLIED: usize = 100;
-/// Nodes of one token.
+/// Nodes per join token.
 const USES: u32 = 1_000;
-/// Nodes that join at a time.
+/// Concurrent joins.
 const JOINING: usize = 64;
-/// The longest that there is.
+/// The longest lease that the controller allows.
 const LEASE: Duration = Duration::from_secs(180);
-/// How often the controller is asked how far it is.
+/// The polling interval for the controller's progress.
 const POLL: Duration = Duration::from_millis(100);
-/// When nothing has changed for so long, nothing more will.
+/// After this long without a change, the work is considered finished.
 const QUIET: Duration = Duration::from_secs(5);
 const BUDGET: Duration = Duration::from_secs(60);
 
@@ -105,7 +105,7 @@ async fn measure(directory: &Path, controller: &Controller, pods: u64) -> anyhow
         };
         api.apply(request).await?;
     }
-    // A pod is one step of the revision where it is made with its node, else two: only the quiet tells the end, and `check` that all is done.
+    // A pod costs one revision if it is created with its node, otherwise two. So only silence shows the end, and `check` verifies the result.
     let (mut seen, mut took, mut longest) = (first, Duration::ZERO, Duration::ZERO);
     while seen < first + pods || began.elapsed() < took + QUIET {
         ensure!(
@@ -136,7 +136,7 @@ async fn measure(directory: &Path, controller: &Controller, pods: u64) -> anyhow
     Ok(took)
 }
 
-/// There are so many pods, and none is without a node.
+/// Verifies that this many pods exist and that all are bound.
 async fn check(api: &mut Api, pods: u64) -> anyhow::Result<()> {
     let sets = list(api, "ReplicaSet", "").await?.into_iter();
     let sets = sets.filter_map(model::object::into::<proto::v1::ReplicaSet>);
@@ -187,7 +187,7 @@ fn deployment(number: u64) -> anyhow::Result<ApplyItem> {
     })
 }
 
-/// All join, and then all speak. When the first lease ends.
+/// Joins all nodes, then reports their status. Returns the time at which the first lease expires.
 async fn bring_nodes(access: &Access, api: &mut Api) -> anyhow::Result<Instant> {
     let key = rcgen::KeyPair::generate()?;
     let csr = rcgen::CertificateParams::default().serialize_request(&key)?;
@@ -236,7 +236,7 @@ async fn bring_nodes(access: &Access, api: &mut Api) -> anyhow::Result<Instant> 
     }
 }
 
-/// A session that lasts until the cluster knows what the node has.
+/// Keeps a session open until the cluster has stored the node's capacity.
 async fn speak(channel: Channel, number: u32, mut api: Api) -> anyhow::Result<()> {
     let has = [("cpu", "64"), ("memory", "256Gi"), ("pods", "500")];
     let has: BTreeMap<_, _> = has
@@ -289,7 +289,7 @@ async fn speak(channel: Channel, number: u32, mut api: Api) -> anyhow::Result<()
     bail!("nothing is known of node-{number}")
 }
 
-/// A few at a time; what comes of them is in no order.
+/// Runs calls with limited concurrency. The results are unordered.
 async fn each<T: Send + 'static>(
     calls: impl Iterator<Item = impl Future<Output = anyhow::Result<T>> + Send + 'static>,
 ) -> anyhow::Result<Vec<T>> {
@@ -308,7 +308,7 @@ async fn each<T: Send + 'static>(
     Ok(done)
 }
 
-/// It ends with this.
+/// A controller process that is terminated on drop.
 struct Controller(Child);
 
 impl Controller {

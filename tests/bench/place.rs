@@ -1,5 +1,5 @@
-//! What the leader's decisions cost among 150,000 running pods on 5,000 nodes, in processor time of one thread: decided and
-//! applied until nothing follows, but not written to a log. Objects are read from manifests, and have their defaults.
+//! Measures the leader's decisions among 150,000 running pods on 5,000 nodes, in CPU time of one thread. Commands are computed and
+//! applied until none follows, but not written to a log. Objects are parsed from manifests and have their defaults.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,20 +20,20 @@ use proto::v1::{
 };
 use state::{Board, Lease, Outcome, State, World};
 
-/// The controller's.
+/// The same allocator as in the controller.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const NODES: usize = 5_000;
 const ZONES: usize = 3;
-/// Deployments of as many pods each.
+/// The number of Deployments, and the pods of each.
 const FULL: (usize, usize) = (15, 10_000);
-/// Reports and single pods that are timed, of which the mean is told.
+/// The number of timed reports and single pods. The mean is printed.
 const SINGLE: usize = 1_000;
-/// Pods of one message of an agent's member.
+/// Pods per status batch.
 const REPORTED: usize = 50;
 
-/// What is placed, one after the other: so many of a kind with so many pods each.
+/// The scheduled workloads, in order: kind, number of objects, pods per object, and scheduling rules.
 const PLACED: [(Workload, usize, usize, &[Rule]); 9] = [
     (DEPLOYMENT, 1, 20_000, &[]),
     (DEPLOYMENT, 2_000, 10, &[]),
@@ -46,11 +46,11 @@ const PLACED: [(Workload, usize, usize, &[Rule]); 9] = [
     (DEPLOYMENT, 20, 1_000, &[SPREAD, APART, IMPORTANT]),
 ];
 
-/// A report that changes nothing that counts, in microseconds.
+/// The budget for a report without a relevant change, in microseconds.
 const REPORT_BUDGET: f64 = 100.0;
-/// One pod more, in microseconds.
+/// The budget for one more pod, in microseconds.
 const POD_BUDGET: f64 = 1_000.0;
-/// Pods that are made and placed in a second.
+/// The minimum number of pods created and scheduled per second.
 const PLACED_BUDGET: f64 = 20_000.0;
 
 fn main() -> ExitCode {
@@ -111,11 +111,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// A kind that makes pods.
+/// A workload kind.
 struct Workload {
     api: &'static str,
     kind: &'static str,
-    /// Beside the template; `NAME` and `PODS` stand for what it is called and how many it has.
+    /// The fields beside the template. `NAME` and `PODS` are placeholders for the name and the number of pods.
     spec: &'static str,
     restart: &'static str,
 }
@@ -143,7 +143,7 @@ const JOB: Workload = Workload {
     restart: "Never",
 };
 
-/// What pods ask of where they go.
+/// A scheduling constraint of pods.
 #[derive(PartialEq)]
 struct Rule {
     about: &'static str,
@@ -183,7 +183,7 @@ impl Workload {
     }
 }
 
-/// As admission hands it on.
+/// Parses a manifest into the object that admission would produce.
 fn read(text: &str) -> Object {
     let mut manifests = model::read::manifests("place.yaml", text.as_bytes()).expect("a manifest");
     let mut object = manifests.remove(0).object;
@@ -193,7 +193,7 @@ fn read(text: &str) -> Object {
     object
 }
 
-/// What this thread has taken of a processor. The kernel counts at its ticks: to time what is short, do it often.
+/// Returns the CPU time of this thread. The kernel updates it at its ticks, so short operations must be repeated.
 fn processor_ms() -> f64 {
     let told = fs::read_to_string("/proc/thread-self/schedstat").expect("procfs");
     let ns: f64 = told
@@ -301,7 +301,7 @@ impl Leader {
         self.run(Op::Put(Box::new(Put { object: Some(object) })));
     }
 
-    /// Makes the class of important pods, and gives every tenth node a taint that they bear and the next one that they do not.
+    /// Creates a PriorityClass. Gives every tenth node a taint that the pods tolerate, and the next node one that they do not.
     fn rank_and_taint(&mut self) {
         self.put(read("{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: important}, value: 1000}"));
         let nodes: Vec<Node> = self.state.nodes().cloned().collect();
@@ -320,11 +320,11 @@ impl Leader {
         self.rest();
     }
 
-    /// Until nothing is due but what waits for its time.
+    /// Runs the reconcilers until only timed work remains.
     fn rest(&mut self) {
         while self.board.due().is_some_and(|due| due <= self.now) {
             for batch in self.board.next(&self.state, self.now) {
-                // As the leader does with what its loops decide.
+                // The leader applies the commands of its reconcilers in the same way.
                 let outcome = self.state.apply_unanswered(&batch.command);
                 self.follow(&outcome);
                 batch.into_events().for_each(|event| drop(black_box(event)));
@@ -333,9 +333,9 @@ impl Leader {
         }
     }
 
-    /// Agents report all pods that do not run yet.
+    /// Reports all pending pods as running, as agents would.
     fn run_pods(&mut self) {
-        // One at a time: the allocator would give all of them back to the kernel while the next thing is timed.
+        // One at a time: otherwise the allocator would return all their memory to the kernel during the next measurement.
         let pods = self
             .state
             .list(Kind::Pod, None, None)
@@ -352,7 +352,7 @@ impl Leader {
         self.rest();
     }
 
-    /// What following a report costs, and finding that nothing is due; without applying it.
+    /// Returns the cost of following a report and finding no work, without the cost of applying it.
     fn report(&mut self) -> f64 {
         let pods = self.state.list(Kind::Pod, None, None).take(50 * SINGLE);
         let pods: Vec<Pod> = pods.filter_map(model::object::into).collect();
@@ -407,7 +407,7 @@ fn time(ms: i64) -> Timestamp {
     }
 }
 
-/// As scattered as those that a controller gives.
+/// Returns a uid that is as evenly distributed as a controller's.
 fn uid(name: &str) -> String {
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(name);
     model::name::uid((u128::from(hash) << 64 | u128::from(hash)).to_be_bytes())
@@ -423,7 +423,7 @@ fn quantities(amounts: &[(&str, &str)]) -> BTreeMap<String, Quantity> {
     amounts.collect()
 }
 
-/// That a pod runs and is ready.
+/// Returns a report that a pod is running and ready.
 fn report(pod: &Pod, message: &str) -> PodStatusUpdate {
     let condition = |name: &str| Condition {
         r#type: name.to_owned(),

@@ -1,8 +1,8 @@
-//! Our runtime, crun and runc, in turns: the life of one `/bin/true` (`run`, from the call to its end), `exec` into a running
-//! container, and lives a second, one and four at once.
+//! Compares Bulkhead's runtime with crun and runc, alternately: one `run` of `/bin/true` until it exits, `exec` into a running
+//! container, and runs per second with one and with four at a time.
 //!
-//! Prints medians and ratios of the same run, for each configuration, with the budgets. Peers that refuse a configuration on
-//! this machine are left out, and said so.
+//! Prints the medians, ratios and budgets for each configuration. A peer that refuses a configuration on this machine is skipped
+//! with a message.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,19 +13,19 @@ use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 use tests::machine;
 
-/// Lives of each kind; enough for a median on a machine that does other work too.
+/// Runs of each kind. This many give a stable median on a machine with other load.
 const ROUNDS: usize = 30;
-/// Of crun's median, at most.
+/// The largest allowed fraction of crun's median.
 const BUDGET: f64 = 0.5;
-/// Where a seccomp profile is loaded: crun compiles it again each time.
+/// The budget with a seccomp profile, which crun recompiles for every run.
 const BUDGET_SECCOMP: f64 = 0.35;
-/// Starts a second, of crun's, at least.
+/// The minimum starts per second, as a multiple of crun's.
 const BUDGET_RATE: f64 = 2.0;
-/// Lives for a rate.
+/// Runs per rate measurement.
 const BATCH: usize = 32;
-/// Where podman's package has the profile that it gives to every container.
+/// The default seccomp profile from podman's package.
 const PROFILE: &str = "/usr/share/containers/seccomp.json";
-/// What the container may do: podman's default without what needs more of the network.
+/// podman's default capabilities, except those that need more network setup.
 const CAPABILITIES: &[&str] = &[
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -101,7 +101,7 @@ fn main() {
     }
 }
 
-/// podman's profile as it reaches a runtime on this architecture, for a container with CAPABILITIES.
+/// Returns podman's profile as a runtime receives it on this architecture, for a container with `CAPABILITIES`.
 fn profile() -> Value {
     let text = std::fs::read(PROFILE).expect("the package that podman brings has the profile");
     let whole: Value = serde_json::from_slice(&text).expect("JSON");
@@ -136,7 +136,7 @@ fn profile() -> Value {
     })
 }
 
-/// crun refuses a hybrid layout whose v2 tree holds a controller: here nobody sees that tree.
+/// crun refuses a hybrid layout whose v2 hierarchy has a controller, so this hides that hierarchy.
 fn without_hybrid() {
     let unified = Path::new("/sys/fs/cgroup/unified");
     if !unified.exists() {
@@ -159,7 +159,7 @@ fn prepare(configuration: &Configuration, directory: &Path, profile: &Value) {
     let config = config(configuration, profile, &["/bin/true"]);
     std::fs::write(directory.join("config.json"), config.to_string()).expect("a configuration");
     if configuration.users {
-        // The mapped root looks into it; what is in it belongs to others.
+        // The mapped root user must be able to read files that other users own.
         let opened = Command::new("chmod").args(["-R", "a+rX"]).arg(directory).status();
         assert!(opened.expect("chmod").success());
     }
@@ -180,7 +180,7 @@ fn measure(configuration: &Configuration, directory: &Path, runtimes: &[PathBuf]
     });
 }
 
-/// Into a container of each runtime's own, with everything.
+/// Measures `exec` into one container of each runtime, with the fullest configuration.
 fn exec(directory: &Path, runtimes: &[PathBuf]) {
     let everything = CONFIGURATIONS.last().expect("there are some");
     let config = config(everything, &profile(), &["/bin/sleep", "1000"]);
@@ -197,12 +197,12 @@ fn exec(directory: &Path, runtimes: &[PathBuf]) {
         call(runtime, directory, &["exec", &id(runtime), "/bin/true"])
     });
     for runtime in runtimes {
-        // One that was left out has nothing to delete, which is no error when forced.
+        // A skipped runtime has no container, which a forced deletion accepts.
         call(runtime, directory, &["delete", "--force", &id(runtime)]).expect("its container is deleted");
     }
 }
 
-/// Lives a second, so many at once, each with everything.
+/// Measures runs per second at this concurrency, with the fullest configuration.
 fn rate(at_once: usize, directory: &Path, runtimes: &[PathBuf]) {
     prepare(
         CONFIGURATIONS.last().expect("there are some"),
@@ -248,7 +248,7 @@ fn in_turns(name: &str, budget: f64, runtimes: &[PathBuf], once: impl Fn(&Path) 
                 continue;
             }
             match once(runtime) {
-                // The first of each warms caches.
+                // The first round warms the caches.
                 Ok(time) if round > 0 => times[index].push(time.as_secs_f64() * 1000.0),
                 Ok(_) => {}
                 Err(why) => {
@@ -269,7 +269,7 @@ fn in_turns(name: &str, budget: f64, runtimes: &[PathBuf], once: impl Fn(&Path) 
     );
 }
 
-/// The median; not a number when there is none.
+/// Returns the median; NaN without values.
 fn middle(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
@@ -283,7 +283,7 @@ fn call(runtime: &Path, directory: &Path, arguments: &[&str]) -> Result<Duration
     let mut command = Command::new(runtime);
     command.arg("--root").arg(directory.join("state"));
     let started = Instant::now();
-    // Into files: a container that goes on would keep a pipe open.
+    // Write to a file, because a running container would keep a pipe open.
     let log = std::fs::File::create(directory.join("log")).map_err(|error| error.to_string())?;
     let status = command
         .args(arguments)

@@ -1,8 +1,8 @@
-//! What 150,000 pods on 5,000 nodes cost a member: memory, a snapshot written and read, the commands that made them.
+//! Measures the cost of 150,000 pods on 5,000 nodes for one member: memory, writing and reading a snapshot, and applying the commands.
 //!
-//! The state is the controller's own crate in this process: machines for so many agents are not at hand. Each pod is of a
-//! ReplicaSet of 10,000, bound where there is room, and reported running with a ready container and an address. Applying is
-//! told in processor time, which a busy machine does not change.
+//! It uses the controller's state crate in this process, because so many agents cannot run here. Each pod belongs to a ReplicaSet of
+//! 10,000, is bound to a node with capacity, and is reported as running with a ready container and an address. Applying is measured
+//! in CPU time, which does not depend on other load.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -20,21 +20,21 @@ use proto::v1::{
 };
 use state::State;
 
-/// The controller's.
+/// The same allocator as in the controller.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const PODS: usize = 150_000;
 const NODES: usize = 5_000;
-/// Pods of one ReplicaSet.
+/// Pods per ReplicaSet.
 const EACH: usize = 10_000;
-/// Pods of one command, as the leader proposes them.
+/// Pods per command, as the leader proposes them.
 const BATCH: usize = 500;
-/// Pods of one batch of reports.
+/// Pods per status batch.
 const REPORTS: usize = 50;
-/// Of a pod with all that belongs to it, in bytes.
+/// The memory budget of one pod including its indexes, in bytes.
 const MEMORY_BUDGET: f64 = 2048.0;
-/// From the snapshot's bytes to the state.
+/// The budget for decoding a snapshot into the state.
 const READ_BUDGET: Duration = Duration::from_secs(3);
 
 fn main() {
@@ -50,14 +50,14 @@ fn main() {
             lease_ms: 0,
         }),
     );
-    // Below it nobody looks whether a pod has room.
+    // At lower schema levels, binding does not check the node's capacity.
     carry_out(
         &mut state,
         Body::RaiseLevel(RaiseLevel {
             level: state::SCHEMA_LEVEL,
         }),
     );
-    // The account that every pod needs is made by the leader; here nobody leads.
+    // The leader normally creates the ServiceAccount that every pod needs, and there is no leader here.
     put(&mut state, account());
     let begin = processor_time();
     for number in 0..NODES {
@@ -95,7 +95,7 @@ fn main() {
     );
 }
 
-/// Processor time of applying.
+/// The CPU time of applying each kind of command.
 #[derive(Default)]
 struct Costs {
     create: Duration,
@@ -103,19 +103,19 @@ struct Costs {
     report: Duration,
 }
 
-/// Microseconds.
+/// Returns the microseconds per item.
 fn a_piece(time: Duration, pieces: usize) -> f64 {
     time.as_secs_f64() * 1e6 / pieces as f64
 }
 
-/// What this thread has had of the processors.
+/// Returns the CPU time of this thread.
 fn processor_time() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").expect("procfs");
     let spent = text.split(' ').next().and_then(|nanos| nanos.parse().ok());
     Duration::from_nanos(spent.expect("nanoseconds come first"))
 }
 
-/// Memory of this process, in bytes.
+/// Returns the resident memory of this process, in bytes.
 fn resident() -> f64 {
     let status = fs::read_to_string("/proc/self/status").expect("procfs");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -174,7 +174,7 @@ fn account() -> object::Object {
     }))
 }
 
-/// A node comes and is ready, with room for what it gets.
+/// Adds a ready node with enough capacity for its pods.
 fn join(state: &mut State, number: usize) {
     let node = |status: Option<NodeStatus>| Node {
         metadata: Some(ObjectMeta {
@@ -236,7 +236,7 @@ fn node_name(number: usize) -> String {
     format!("node-{number}")
 }
 
-/// A ReplicaSet with its pods, which run.
+/// Adds a ReplicaSet and its running pods.
 fn pods(state: &mut State, set: usize, costs: &mut Costs) {
     let labels = [("app".to_owned(), format!("app-{set}"))];
     let name = format!("app-{set}-5d4f8c7b9");

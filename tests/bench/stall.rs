@@ -1,8 +1,8 @@
-//! What a snapshot of a large state costs a client that writes meanwhile: its slowest write, against the slowest while none
-//! is made.
+//! Measures how much a snapshot of a large state delays a writer: its slowest write during a snapshot, compared with its slowest
+//! write otherwise.
 //!
-//! One controller, so that what is seen is the member's own: on this machine the snapshots of three would be made at once
-//! by two processors. The state is of ConfigMaps, as large as one of 150,000 pods.
+//! It uses one controller, because three would write their snapshots at the same time on this machine's two CPUs. The state consists
+//! of ConfigMaps and is as large as that of 150,000 pods.
 
 use std::fs;
 use std::path::Path;
@@ -18,17 +18,17 @@ use tests::access::config_map;
 use tests::{Access, Cluster, can_run, kernel};
 use tonic::transport::Channel;
 
-/// The state: so many ConfigMaps of so many bytes, 48 MiB.
+/// The number and size of the ConfigMaps, 48 MiB in total.
 const OBJECTS: usize = 2_400;
 const BYTES: usize = 20 << 10;
-/// Of one call.
+/// ConfigMaps per call.
 const BATCH: usize = 20;
-/// Snapshots that are waited for. One comes each 20,000 entries, and each write is an entry.
+/// The number of snapshots to wait for. A snapshot is taken every 20,000 log entries, and each write is one entry.
 const SNAPSHOTS: usize = 1;
-/// How often it is looked whether one is being made; a shorter one is not seen.
+/// The polling interval for a snapshot in progress. A shorter snapshot can be missed.
 const LOOK: Duration = Duration::from_millis(2);
 const PATIENCE: Duration = Duration::from_secs(600);
-/// Of a write while a snapshot is made.
+/// The budget for a write during a snapshot.
 const BUDGET_MS: f64 = 50.0;
 
 #[derive(Clone, Copy)]
@@ -114,7 +114,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a snapshot is being made: it has another name until it is whole.
+/// Returns whether a snapshot is in progress. Its file has a temporary name until it is complete.
 fn making(directory: &Path) -> anyhow::Result<bool> {
     for file in fs::read_dir(directory)? {
         if file?.file_name().to_string_lossy().ends_with(".snapshot.tmp") {

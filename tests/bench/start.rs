@@ -1,9 +1,9 @@
-//! The agent's own start of a container, against a bare clone3: from the decision until the program runs (its exec).
+//! Compares the agent's start of a container with a bare clone3, from the decision until the program's exec.
 //!
-//! Bare: one clone3 with the same seven namespaces, ids mapped, a root of bind, proc, sysfs and tmpfs, pivot_root, exec.
-//! Ours: the node's spare monitor given its pod, the groups that wait for it taken, and in them a container with limits, the default seccomp profile,
-//! masks, an overlay. Beside that the same without a spare, as all but the first of many pods at once have it, and a container in a
-//! pod that stands already, as an init container's successor or a restart finds it.
+//! The baseline is one clone3 with the same seven namespaces, mapped ids, a root with bind, proc, sysfs and tmpfs, pivot_root and exec.
+//! Bulkhead gives the pod to the node's spare monitor, uses its prepared cgroups, and starts a container with limits, the default seccomp
+//! profile, masked paths and an overlay. Two more cases are measured: a start without a spare, as for all but the first of many pods,
+//! and a container in an existing pod, as after an init container or at a restart.
 
 use std::ffi::{CString, OsStr};
 use std::fs;
@@ -27,17 +27,17 @@ use sys::path::{self, Resolve};
 use sys::process::{self, CStrings, CloneArgs};
 use sys::{cred, fd, socket};
 
-/// Starts of each kind. With 40 the ratio differs by a tenth from run to run.
+/// Starts of each kind. With 40, the ratio varies by 10 % between runs.
 const ROUNDS: usize = 160;
-/// Of the bare clone3's median, at most.
+/// The largest allowed multiple of the baseline's median.
 const BUDGET: f64 = 3.0;
 const IDS: IdRange = IdRange {
     start: 900_000_000,
     count: 65_536,
 };
-/// Before each start, the bare one too: the kernel takes the last one's namespaces apart in the background, and a spare gets warm.
+/// The pause before every start. The kernel destroys the previous namespaces in the background, and the spare needs time to prepare.
 const QUIET: Duration = Duration::from_millis(60);
-/// Ends a pod's processes that something holds up.
+/// The time limit after which the processes of a stuck pod are terminated.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 fn main() {
@@ -47,7 +47,7 @@ fn main() {
     }
     let directory = tempfile::tempdir().expect("a directory");
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o711)).expect("its mode");
-    // As the agent has it: monitors are in memory (/run), images, writable layers and logs on the disk.
+    // As in the agent, monitor directories are in memory (/run), and images, writable layers and logs are on disk.
     let run = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
     let image = directory.path().join("image");
     for path in ["bin", "proc", "dev", "sys", "tmp"] {
@@ -55,7 +55,7 @@ fn main() {
     }
     fs::copy("/usr/bin/busybox", image.join("bin/sleep")).expect("busybox-static is installed");
     let bare_plan = Bare::new(&image);
-    // As a node has one above all its pods.
+    // A node also has one cgroup above all its pods.
     let top = Top::new();
     let mut times = <[Vec<Duration>; 4]>::default();
     for round in 0..=ROUNDS {
@@ -63,7 +63,7 @@ fn main() {
         let ((warm, further), (cold, _)) = (pod(Kind::Warm), pod(Kind::Cold));
         std::thread::sleep(QUIET);
         let bare = bare_plan.once().expect("a bare clone3");
-        // The first of each warms caches.
+        // The first round warms the caches.
         for (all, one) in times.iter_mut().zip([bare, warm, cold, further]) {
             all.extend((round > 0).then_some(one));
         }
@@ -78,14 +78,14 @@ fn main() {
     );
 }
 
-/// Whether a spare waits for the pod.
+/// Whether a spare monitor is ready for the pod.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
     Warm,
     Cold,
 }
 
-/// The group above those of the pods, gone with this value.
+/// The parent cgroup of the pods, which is removed on drop.
 struct Top(Cgroup);
 
 impl Top {
@@ -111,7 +111,7 @@ fn middle(mut times: Vec<Duration>) -> f64 {
     times[times.len() / 2].as_secs_f64() * 1000.0
 }
 
-/// What a bare start needs, made before.
+/// The inputs of a baseline start, prepared in advance.
 struct Bare {
     image: CString,
     arguments: CStrings,
@@ -151,7 +151,7 @@ impl Bare {
         fs::write(format!("/proc/{pid}/uid_map"), &ids)?;
         fs::write(format!("/proc/{pid}/gid_map"), &ids)?;
         socket::send(ours.as_fd(), b"0")?;
-        // Its end closes by exec.
+        // The child's end of the channel closes at exec.
         let told = fd::read(ours.as_fd(), &mut [0])?;
         let took = started.elapsed();
         process::kill(pid, libc::SIGKILL)?;
@@ -181,7 +181,7 @@ impl Bare {
     }
 }
 
-/// Starts a pod with a container, then a further container in it; how long each took.
+/// Starts a pod with one container, then a second container in it. Returns both durations.
 fn pod(
     run: &Path,
     directory: &Path,
@@ -250,11 +250,11 @@ fn sandbox(top: &Path) -> SandboxSpec {
     }
 }
 
-/// A monitor, ended with all that it has when something else fails.
+/// A monitor process. It is terminated with its containers if the benchmark fails.
 struct Monitor(Child);
 
 impl Monitor {
-    /// Starts one as the agent does.
+    /// Starts a monitor as the agent does.
     fn start(run: &Path, words: [&OsStr; 3]) -> Monitor {
         let program = std::env::var_os("BULKHEAD_BIN").map_or_else(
             || PathBuf::from(env!("CARGO_BIN_EXE_bulkhead-runtime")),
@@ -287,7 +287,7 @@ impl Drop for Monitor {
     }
 }
 
-/// With limits and the default profile.
+/// Returns a container with limits and the default seccomp profile.
 fn container(home: &Path, image: &Path, top: &Path, id: &str) -> ContainerSpec {
     let base = home.join(id);
     for path in ["upper", "work", "log"] {

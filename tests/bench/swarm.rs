@@ -1,7 +1,7 @@
-//! `ctl apply --wait` of a Deployment of 100 against `docker service create` of 100, of the same image on one node, in turns.
+//! Compares `ctl apply --wait` of a Deployment of 100 replicas with `docker service create` of 100, with one image on one node.
 //!
-//! Debian's dockerd is a swarm of its own, in namespaces of its own, with its default network and runtime. Its time ends when all tasks are
-//! said to run: without the five seconds for which its client would watch them then.
+//! Debian's dockerd runs as a one-node swarm in its own namespaces, with its default network and runtime. Its time ends when all tasks
+//! are reported as running, and excludes the five seconds for which its client would then monitor them.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -15,14 +15,14 @@ use serde_json::json;
 use tests::{Cluster, can_run, kernel, wait_for};
 
 const REPLICAS: usize = 100;
-/// The figure is the median of so many.
+/// The result is the median of this many rounds.
 const ROUNDS: usize = 3;
-/// At most this part of Docker's time.
+/// The largest allowed fraction of Docker's time.
 const BUDGET: f64 = 0.3;
 const PATIENCE: Duration = Duration::from_secs(300);
-/// How often Docker is asked: each time is a process, which takes a processor from it.
+/// The polling interval for Docker. Each poll starts a process, which competes with Docker for CPU.
 const POLL: Duration = Duration::from_millis(250);
-/// Debian's client; another may stand before it in the path.
+/// Debian's client. Another one may come first on PATH.
 const CLIENT: &str = "/usr/bin/docker";
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -79,26 +79,26 @@ fn apply(cluster: &Cluster) -> Duration {
     );
     let groups: Vec<_> = pods.iter().map(|pod| cluster.pod_group(pod, "pids")).collect();
     cluster.ok(&["delete", "deployment/bench"]);
-    // Without grace they are gone from the cluster before they are from the node.
+    // Without a grace period, pods are deleted from the API before the node has removed them.
     wait_for("the end of the pods", PATIENCE, || {
         groups.iter().all(|group| !group.exists()).then_some(())
     });
     took
 }
 
-/// A dockerd that is the one manager and worker of a swarm; gone with this value, with all that it has started.
+/// A dockerd that is the only manager and worker of a swarm. It is terminated on drop, with all its processes.
 struct Swarm {
     directory: tempfile::TempDir,
     unshare: Child,
-    /// The group of its containers.
+    /// The parent cgroup of its containers.
     parent: String,
-    /// By its id: nobody tries to pull it.
+    /// The image id, so that Docker does not try to pull it.
     image: String,
 }
 
 impl Swarm {
     fn new(root: &Path) -> anyhow::Result<Self> {
-        // On a disk: overlayfs cannot have its upper layer on every temporary file system.
+        // Use a disk, because overlayfs does not support every temporary file system as its upper layer.
         let directory = tempfile::tempdir_in("/var/tmp")?;
         let at = |name: &str| directory.path().join(name);
         let parent = format!("bulkhead-bench-swarm-{}", std::process::id());
@@ -115,7 +115,7 @@ impl Swarm {
         });
         fs::write(at("daemon.json"), config.to_string())?;
         let log = File::create(at("log"))?;
-        // The shell is the first process of the namespace, and reaps what shims leave.
+        // The shell is pid 1 of the namespace, and reaps the orphans of the shims.
         let script =
             "mount -t tmpfs tmpfs /run && ip link set lo up && dockerd --config-file daemon.json & wait $!";
         let unshare = Command::new("setpriv")
@@ -222,7 +222,7 @@ impl Swarm {
         for pid in children.split_whitespace() {
             kill(Pid::from_raw(pid.parse()?), Signal::SIGKILL)?;
         }
-        // Its first process is reaped when all others of the namespace are.
+        // Pid 1 of the namespace is reaped only after all its other processes.
         self.unshare.wait()?;
         for (_, root) in kernel::hierarchies() {
             let groups = kernel::groups_below(&root.join(&self.parent));

@@ -1,4 +1,4 @@
-//! The API of a cluster as a program calls it, beside `ctl`.
+//! Direct access to a cluster's gRPC API, without `ctl`.
 
 use std::fs;
 use std::path::Path;
@@ -11,12 +11,12 @@ use tonic::transport::Channel;
 
 use crate::Cluster;
 
-/// What `ctl` keeps to reach a cluster as its administrator.
+/// The addresses and credentials of a context in `ctl`'s configuration.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Access {
     /// HOST:PORT of each member's API.
     pub endpoints: Vec<String>,
-    /// PEM, as the two below.
+    /// The CA certificate. It is PEM, like `cert` and `key`.
     pub ca: String,
     /// The client's certificate.
     pub cert: String,
@@ -30,19 +30,19 @@ struct Config {
 }
 
 impl Access {
-    /// The administrator's.
+    /// Returns the administrator's context.
     pub fn of(cluster: &Cluster) -> Self {
         Self::in_file(&cluster.directory().join("config.yaml"))
     }
 
-    /// The first context of a configuration.
+    /// Returns the first context of a configuration file.
     pub fn in_file(path: &Path) -> Self {
         let text = fs::read_to_string(path).expect("the configuration");
         let config: Config = serde_saphyr::from_str(&text).expect("the configuration");
         config.contexts.into_iter().next().expect("a context")
     }
 
-    /// A connection of its own to one member, made when it is used. Called inside a runtime of tokio.
+    /// Returns a new, lazily connected channel to one member. Call it inside a tokio runtime.
     pub fn channel(&self, member: usize) -> Result<Channel, TlsError> {
         let endpoint = &self.endpoints[member % self.endpoints.len()];
         let identity = (self.cert.as_str(), self.key.as_str());
@@ -50,7 +50,7 @@ impl Access {
     }
 }
 
-/// A ConfigMap of the namespace `default` with one value, to be applied.
+/// Returns an apply item for a ConfigMap with one value in the namespace `default`.
 pub fn config_map(name: &str, value: String) -> ApplyItem {
     let config_map = ConfigMap {
         metadata: Some(ObjectMeta {

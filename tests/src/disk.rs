@@ -1,14 +1,14 @@
-//! A small disk, to be filled.
+//! A small file system for tests that fill a disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A small disk in place of a directory, for as long as it lives.
+/// A small tmpfs that covers a directory until it is dropped.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// With what the directory holds; `size` as mount(8) takes it of a tmpfs.
+    /// Mounts the tmpfs and copies the directory's content into it. `size` has the syntax of tmpfs(5).
     pub fn over(directory: &Path, size: &str) -> Self {
         let kept = tempfile::tempdir().expect("a directory");
         let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-a").arg(from.join(".")).arg(to));
@@ -21,19 +21,19 @@ impl SmallDisk {
         disk
     }
 
-    /// Bytes that are left.
+    /// Returns the free bytes.
     pub fn free(&self) -> u64 {
         let disk = nix::sys::statvfs::statvfs(&self.0).expect("a disk");
         disk.blocks_available() * disk.fragment_size()
     }
 
-    /// Fills it with a file until so many bytes are left.
+    /// Writes a filler file, so that `left` bytes remain free.
     pub fn fill(&self, left: u64) {
         let more = self.free().saturating_sub(left);
         fs::write(self.filler(), vec![0; more as usize]).expect("room for the file that fills the disk");
     }
 
-    /// Takes that file away.
+    /// Removes the filler file.
     pub fn clear(&self) {
         fs::remove_file(self.filler()).expect("the file that fills the disk");
     }
@@ -45,7 +45,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a process that a failed test left still has files there.
+        // A lazy unmount, because a process of a failed test may still have open files there.
         let gone = nix::mount::umount2(&self.0, nix::mount::MntFlags::MNT_DETACH);
         if let Err(error) = gone {
             eprintln!("{}: {error}", self.0.display());

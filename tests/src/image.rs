@@ -1,4 +1,4 @@
-//! Images of the machine's own programs.
+//! Builds images from the machine's own programs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,11 +6,11 @@ use std::process::Command;
 use crate::cluster::run;
 use crate::{Cluster, machine};
 
-/// The root file system of an image; it has what `hello:1` has, and what is put into it.
+/// The root file system of an image. It starts with the content of `hello:1`.
 pub struct ImageRoot(PathBuf);
 
 impl ImageRoot {
-    /// As a directory of this name among the files of the test.
+    /// Creates it as the directory `name` in the test's directory.
     #[track_caller]
     pub fn new(cluster: &Cluster, name: &str) -> Self {
         let root = cluster.directory().join(name);
@@ -19,12 +19,12 @@ impl ImageRoot {
         Self(root)
     }
 
-    /// Its place on the machine.
+    /// Returns its path.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Puts a program or library of the machine at `place`, and the libraries that it is linked with where they are here.
+    /// Copies a program or library to `place`, and its shared libraries to the paths that they have on this machine.
     #[track_caller]
     pub fn add_program(&self, program: &Path, place: &Path) {
         self.add(program, place);
@@ -35,7 +35,7 @@ impl ImageRoot {
         }
     }
 
-    /// Puts a file or directory of the machine at `place`; what links lead to takes their places.
+    /// Copies a file or directory to `place`. Symlinks are replaced with their targets.
     #[track_caller]
     pub fn add(&self, from: &Path, place: &Path) {
         let to = self.0.join(place.strip_prefix("/").unwrap_or(place));
@@ -45,7 +45,7 @@ impl ImageRoot {
         assert_eq!(copied.code, 0, "{}", copied.stderr);
     }
 
-    /// Puts the image on every node.
+    /// Imports the image on every node.
     #[track_caller]
     pub fn import(&self, cluster: &Cluster, reference: &str) {
         cluster.ok(&["image", "import", &self.0.display().to_string(), reference]);

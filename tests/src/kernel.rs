@@ -1,10 +1,10 @@
-//! What the kernel says about processes and cgroups: the only witness that scenarios trust.
+//! Reads processes and cgroups from the kernel. Scenarios trust only this source, not the product's own reports.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Every process of the machine.
+/// Returns the pids of all processes.
 pub fn processes() -> Vec<i32> {
     let entries = std::fs::read_dir("/proc").expect("/proc");
     entries
@@ -13,7 +13,7 @@ pub fn processes() -> Vec<i32> {
         .collect()
 }
 
-/// The words of a process's command line; empty when it is gone.
+/// Returns the arguments of a process; empty if it has exited.
 pub fn command_line(pid: i32) -> Vec<String> {
     let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     bytes
@@ -23,7 +23,7 @@ pub fn command_line(pid: i32) -> Vec<String> {
         .collect()
 }
 
-/// Fields of /proc/PID/status; empty when it is gone.
+/// Returns the fields of /proc/PID/status; empty if the process has exited.
 pub fn status(pid: i32) -> BTreeMap<String, String> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     text.lines()
@@ -32,13 +32,13 @@ pub fn status(pid: i32) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The most that it has had in memory, in MiB.
+/// Returns the peak resident memory of a process in MiB.
 pub fn peak_mib(pid: i32) -> u64 {
     let kib = status(pid)["VmHWM"].trim_end_matches(" kB").parse::<u64>();
     kib.expect("a number of KiB") / 1024
 }
 
-/// Whether it runs: not gone and no zombie. One whose first thread has ended before others still holds its files.
+/// Returns whether a process exists and is no zombie. A process whose main thread has exited still runs while it has other threads.
 pub fn runs(pid: i32) -> bool {
     let status = status(pid);
     let ended = |state: &String| state.starts_with(['Z', 'X']);
@@ -51,34 +51,34 @@ pub fn runs(pid: i32) -> bool {
         .is_some_and(|state| !ended(state) || threads > 1)
 }
 
-/// What a process has taken of processors so far, all of its threads together; nothing when it is gone. In steps of 10 ms: the kernel
-/// tells it in USER_HZ (proc_pid_stat(5), utime and stime), which is 100 on x86-64.
+/// Returns the CPU time of all threads of a process; zero if it has exited. The resolution is 10 ms, because the kernel reports
+/// it in USER_HZ (proc_pid_stat(5), utime and stime), which is 100 on x86-64.
 pub fn processor_time(pid: i32) -> Duration {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The name stands in parentheses and may have any characters; the state follows as field 3.
+    // The name is in parentheses and may contain any character. The state follows as field 3.
     let fields = text.rsplit_once(')').map_or("", |(_, fields)| fields);
     let ticks = fields.split_whitespace().skip(11).take(2);
     Duration::from_millis(10 * ticks.filter_map(|field| field.parse::<u64>().ok()).sum::<u64>())
 }
 
-/// Percent of one processor that each of these processes takes while nothing is done for so long.
+/// Returns the CPU usage of each process, in percent of one core, during an idle period of this length.
 pub fn idle_percent(pids: &[i32], quiet: Duration) -> Vec<f64> {
     let before: Vec<Duration> = pids.iter().map(|pid| processor_time(*pid)).collect();
-    std::thread::sleep(quiet); // what is measured is a time without work
+    std::thread::sleep(quiet); // the idle period is the measurement
     let taken = pids.iter().zip(before);
     taken
         .map(|(pid, before)| 100.0 * (processor_time(*pid) - before).as_secs_f64() / quiet.as_secs_f64())
         .collect()
 }
 
-/// The inode of one of a process's namespaces, as `net:[4026531840]`.
+/// Returns the inode of one of a process's namespaces, such as `net:[4026531840]`.
 pub fn namespace(pid: i32, kind: &str) -> String {
     let link =
         std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).expect("a namespace of a running process");
     link.display().to_string()
 }
 
-/// Where each cgroup hierarchy is mounted: its v1 controllers, or `unified`.
+/// Returns the mount point of each cgroup hierarchy, with its v1 controllers or `unified`.
 pub fn hierarchies() -> Vec<(String, PathBuf)> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("/proc/self/mountinfo");
     let mut found: Vec<(String, PathBuf)> = Vec::new();
@@ -100,7 +100,7 @@ pub fn hierarchies() -> Vec<(String, PathBuf)> {
     found
 }
 
-/// The directory of a group in the hierarchy of `controller`, on v1 and v2.
+/// Returns the directory of a cgroup in the hierarchy of `controller`, on v1 and v2.
 pub fn group(controller: &str, path: &str) -> Option<PathBuf> {
     let hierarchies = hierarchies();
     let of_v1 = hierarchies
@@ -111,14 +111,14 @@ pub fn group(controller: &str, path: &str) -> Option<PathBuf> {
     directory.is_dir().then_some(directory)
 }
 
-/// Whether `controller` is one of v1's here.
+/// Returns whether `controller` is attached to a v1 hierarchy.
 pub fn is_v1(controller: &str) -> bool {
     hierarchies()
         .iter()
         .any(|(options, _)| options.split(',').any(|option| option == controller))
 }
 
-/// Every group below `directory`, itself included.
+/// Returns `directory` and all cgroups below it.
 pub fn groups_below(directory: &Path) -> Vec<PathBuf> {
     let mut all = vec![directory.to_owned()];
     for child in std::fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -129,7 +129,7 @@ pub fn groups_below(directory: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// Processes in a group itself.
+/// Returns the processes that are direct members of a cgroup.
 pub fn members(directory: &Path) -> Vec<i32> {
     let text = std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     text.lines().filter_map(|line| line.parse().ok()).collect()

@@ -1,4 +1,4 @@
-//! What a cluster has on the machine, by its name; after `ctl dev down` it has nothing.
+//! Finds the resources of a cluster on this machine by its name. None may remain after `ctl dev down`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,12 +6,12 @@ use std::process::Command;
 
 use crate::kernel;
 
-/// Each trace as a line of text, so that a difference reads by itself.
+/// One line for each resource, so that a difference is readable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Traces(pub BTreeSet<String>);
 
 impl Traces {
-    /// Looks for the cluster `name`; interfaces and nftables tables are those of the calling thread's network.
+    /// Finds the resources of the cluster `name`. Interfaces and nftables tables come from the calling thread's network namespace.
     pub fn of(name: &str) -> Self {
         let mut found = BTreeSet::new();
         let group = format!("/bulkhead-{name}");
@@ -63,16 +63,16 @@ impl Traces {
     }
 }
 
-/// Directories that hold everything of a cluster.
+/// Returns the run, data and log directories of a cluster.
 pub fn directories(name: &str) -> [String; 3] {
     ["/run", "/var/lib", "/var/log"].map(|top| format!("{top}/bulkhead/{name}"))
 }
 
-/// Interfaces of the calling thread's network, without loopback.
+/// Returns the interfaces of the calling thread's network namespace, except loopback.
 pub fn interfaces() -> Vec<String> {
     let text = std::fs::read_to_string("/proc/thread-self/net/dev").expect("/proc/thread-self/net/dev");
     text.lines()
-        .skip(2) // two lines of heading
+        .skip(2) // two header lines
         .filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned()))
         .filter(|name| name != "lo")
         .collect()

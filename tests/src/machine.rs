@@ -1,20 +1,20 @@
-//! What the machine has, and waiting.
+//! Checks the prerequisites of tests, and waits for conditions.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// How often a condition is looked at; most come true by other processes, which tell nobody.
+/// The polling interval. Most conditions depend on other processes, which send no notification.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The clone that the tests were built from.
+/// Returns the root of the repository that the tests were built from.
 pub fn root() -> PathBuf {
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));
     own.parent().expect("the workspace").to_owned()
 }
 
-/// Where the built binaries stand side by side: `BULKHEAD_BIN`, else where `deploy/build` puts them.
+/// Returns the directory of the built binaries: `BULKHEAD_BIN`, or else the output directory of `deploy/build`.
 pub fn binaries() -> PathBuf {
     let directory = std::env::var_os("BULKHEAD_BIN").map_or_else(|| root().join("target/bin"), PathBuf::from);
     assert!(
@@ -25,7 +25,7 @@ pub fn binaries() -> PathBuf {
     directory
 }
 
-/// Whether `test` can run here: as root, with these programs. Where it cannot, says why and counts as skipped.
+/// Returns whether `test` runs as root and finds these programs. If not, it records the test as skipped, with the reason.
 pub fn can_run(test: &str, programs: &[&str]) -> bool {
     if !nix::unistd::geteuid().is_root() {
         return skip(test, "needs root");
@@ -36,7 +36,7 @@ pub fn can_run(test: &str, programs: &[&str]) -> bool {
     }
 }
 
-/// Says that `test` does not run, and why; false, for `return`.
+/// Records `test` as skipped, with the reason. Returns false, so that callers can return the result.
 pub fn skip(test: &str, reason: &str) -> bool {
     let line = format!("skipped: {test}: {reason}");
     println!("{line}");
@@ -52,13 +52,13 @@ pub fn skip(test: &str, reason: &str) -> bool {
     false
 }
 
-/// How many rounds the chaos lane asks for; none in every day's run, where long scenarios have a small form.
+/// Returns the number of rounds that the chaos lane requests. In a regular run it is `None`, and long scenarios use a short form.
 pub fn chaos_rounds() -> Option<usize> {
     let rounds = std::env::var("BULKHEAD_CHAOS_ROUNDS").ok()?;
     Some(rounds.parse().expect("BULKHEAD_CHAOS_ROUNDS is a number"))
 }
 
-/// The path of a program, as a shell finds it.
+/// Finds a program on PATH.
 pub fn which(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)
@@ -66,7 +66,7 @@ pub fn which(program: &str) -> Option<PathBuf> {
         .find(|candidate| candidate.is_file())
 }
 
-/// Looks until `condition` gives a value, which is returned; panics when that takes longer than `limit`.
+/// Polls until `condition` returns a value, and returns it. Panics after `limit`.
 #[track_caller]
 pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + limit;
@@ -83,7 +83,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> O
     }
 }
 
-/// Sets it, also when the test fails: threads that look at it end.
+/// Sets a flag when it is dropped, so that threads which poll the flag also stop after a panic.
 pub struct SetAtEnd<'a>(pub &'a AtomicBool);
 
 impl Drop for SetAtEnd<'_> {

@@ -1,8 +1,8 @@
-//! Power cuts of a cluster's machines: what was not synced is lost, and nobody is told.
+//! Simulates power cuts of a cluster's machines: unsynced writes are lost, and no process is notified.
 //!
-//! A machine, controller or node, keeps its data on an ext4 of its own in a loop device. A cut shuts that down without writing its
-//! journal (`EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`) and takes away all that a machine has in memory: processes, mounts,
-//! cgroups, its network. Unlike a real one it keeps the kernel's boot id, the logs, and writes that a disk would have had in its cache.
+//! Each controller or node keeps its data on its own ext4 in a loop device. A cut shuts that file system down without writing its
+//! journal (`EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`) and removes the machine's volatile state: processes, mounts, cgroups
+//! and network. Unlike a real power cut, it preserves the kernel's boot id, the logs, and the writes in a disk's cache.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,14 +18,14 @@ use nix::unistd::Pid;
 use crate::cluster::run;
 use crate::{Cluster, can_run, kernel, leaks, machine, wait_for};
 
-/// Of a disk; its file takes what is written to it.
+/// The size of a disk. Its backing file is sparse.
 const DISK_BYTES: u64 = 4 << 30;
-/// For the kernel to end what was killed and to let go of what that had.
+/// How long the kernel may take to terminate killed processes and release their resources.
 const LIMIT: Duration = Duration::from_secs(30);
-/// A file that is written at each cut and never synced, and what it says.
+/// The name and content of a file that is written at each cut and never synced.
 const WITNESS: &str = "unsynced";
 
-/// As [`can_run`], for a test that cuts the power and has these programs besides.
+/// As [`can_run`], for a test that cuts the power and also needs these programs.
 pub fn can_cut(test: &str, programs: &[&str]) -> bool {
     let own = [
         "ip",
@@ -40,14 +40,14 @@ pub fn can_cut(test: &str, programs: &[&str]) -> bool {
         && (Path::new("/dev/loop-control").exists() || machine::skip(test, "needs loop devices"))
 }
 
-/// Moves the data of these machines to disks of their own, before they have pods. `ctl dev down` takes the disks away.
+/// Moves the data of these machines to their own disks. Call it before they run pods. `ctl dev down` removes the disks.
 pub fn give_disks(cluster: &Cluster, names: &[&str]) {
     for name in names {
         cluster.stop(name);
         let machine = Machine { cluster, name };
         let made = File::create(machine.disk()).and_then(|file| file.set_len(DISK_BYTES));
         made.expect("the file of a disk");
-        // A new file has nothing but zeros: none need be written.
+        // A new file reads as zeros, so mkfs need not initialize it.
         ok(Command::new("mkfs.ext4")
             .args([
                 "-q",
@@ -62,28 +62,28 @@ pub fn give_disks(cluster: &Cluster, names: &[&str]) {
     cluster.bring_up();
 }
 
-/// Machines that are off. Their disks can be looked at, as they will find them.
+/// Machines that are powered off. Their disks can be inspected in the state that the next boot finds.
 #[must_use = "they stay off"]
 pub struct PowerCut<'a> {
     cluster: &'a Cluster,
     machines: Vec<Machine<'a>>,
-    /// Whether each disk has lost a file that was not synced. Only a sync of everything at that very moment saves it.
+    /// Whether every disk lost an unsynced file. Only a global sync at the same moment would have saved it.
     pub has_lost_writes: bool,
 }
 
 impl<'a> PowerCut<'a> {
-    /// Of machines that were given disks, all at once.
+    /// Cuts the power of these machines at the same time. They must have their own disks.
     pub fn now(cluster: &'a Cluster, names: &[&'a str]) -> Self {
         Self::after(cluster, names, || ())
     }
 
-    /// As [`PowerCut::now`], within microseconds of when `moment` returns.
+    /// As [`PowerCut::now`], within microseconds after `moment` returns.
     pub fn after(cluster: &'a Cluster, names: &[&'a str], moment: impl FnOnce()) -> Self {
         let machines: Vec<Machine> = names.iter().map(|name| Machine { cluster, name }).collect();
         let processes = || -> BTreeSet<i32> { machines.iter().flat_map(Machine::processes).collect() };
         let mut stopped = processes();
         moment();
-        // Stopped first: nobody may tell of a disk that fails, and a container that ends has its disk synced with its overlay.
+        // Stop the processes first. None may report the failing disk, and an exiting container would sync the disk through its overlay.
         signal(&stopped, Signal::SIGSTOP);
         wait_for("all processes to stand still", LIMIT, || {
             let new = &processes() - &stopped;
@@ -115,7 +115,7 @@ impl<'a> PowerCut<'a> {
         }
     }
 
-    /// The machines start again.
+    /// Powers the machines on again.
     pub fn end(self) {
         self.machines.iter().for_each(Machine::plug_in);
         self.cluster.bring_up();
@@ -145,14 +145,14 @@ impl Machine<'_> {
         format!("bulkhead-{}/{}", self.cluster.name, self.name)
     }
 
-    /// Where a node's network namespace is bound, and its address. Controllers are in the test's network.
+    /// Returns the bind mount of a node's network namespace, and its address. Controllers use the test's namespace.
     fn network(&self) -> Option<(PathBuf, String)> {
         let number: u8 = self.name.strip_prefix("node-")?.parse().expect("a node's number");
         let namespace = self.run().with_file_name("netns").join(self.name);
         Some((namespace, format!("10.89.0.{}/24", 10 + number)))
     }
 
-    /// Those that were told one of its directories, and its containers.
+    /// Returns its containers, and the processes that have one of its directories in their arguments.
     fn processes(&self) -> Vec<i32> {
         let directories = [self.run(), self.data()];
         let is_own = |word: &String| directories.iter().any(|own| Path::new(word).starts_with(own));
@@ -189,10 +189,10 @@ impl Machine<'_> {
         found != WITNESS.as_bytes()
     }
 
-    /// Until the kernel has nothing of the file system any more: a mount would find that one again.
+    /// Waits until the kernel has released the file system. Otherwise a new mount would reuse the old superblock.
     fn unmount(&self) {
         detach_below(&self.data());
-        // mount_namespaces(7): this unmounts it in the namespaces that other tests have copied meanwhile.
+        // mount_namespaces(7): this also unmounts it in the namespaces that other tests have copied meanwhile.
         fs::remove_dir(self.data()).expect("the disk's place");
         wait_for("the loop device to go", LIMIT, || {
             let devices = ok(Command::new("losetup").arg("--associated").arg(self.disk()));
@@ -200,7 +200,7 @@ impl Machine<'_> {
         });
     }
 
-    /// Removes what it had in memory, but for its network.
+    /// Removes the machine's volatile state, except its network.
     fn forget(&self) {
         detach_below(&self.run());
         if self.run().exists() {
@@ -208,7 +208,7 @@ impl Machine<'_> {
         }
         for (_, root) in kernel::hierarchies() {
             for group in kernel::groups_below(&root.join(self.group())).iter().rev() {
-                // Busy for a moment after its last process.
+                // A cgroup stays busy for a moment after its last process has exited.
                 wait_for("a cgroup to go", LIMIT, || {
                     (fs::remove_dir(group).is_ok() || !group.exists()).then_some(())
                 });
@@ -216,7 +216,7 @@ impl Machine<'_> {
         }
     }
 
-    /// Gives a node a new network namespace with nothing but its interface, which is down.
+    /// Gives a node a new network namespace that contains only its interface, which is down.
     fn unplug(&self) {
         let Some((namespace, _)) = self.network() else {
             return;
@@ -256,7 +256,7 @@ fn signal(pids: &BTreeSet<i32>, signal: Signal) {
     }
 }
 
-/// Unmounts a directory and all in it, the last first.
+/// Unmounts a directory and all mounts below it, the newest first.
 fn detach_below(directory: &Path) {
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("/proc/self/mountinfo");
     let targets = mounts.lines().rev().filter_map(|line| line.split(' ').nth(4));

@@ -1,4 +1,4 @@
-//! Kubernetes' own programs, unchanged: kubectl and helm.
+//! Runs the real kubectl and helm.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -12,22 +12,22 @@ use serde_json::Value;
 use crate::cluster::run;
 use crate::{Cluster, Output, machine};
 
-/// A call that waits for something that never comes is a failure with its logs.
+/// The time limit of one call. It turns a hang into a failure with logs.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A kubectl and the helm of its time; `tests/clients/kubectl` knows where each is from.
+/// A kubectl version and the helm version of the same period. `tests/clients/kubectl` has their download locations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
-    /// 1.24 with helm 3.9: SPDY, discovery in its first form, OpenAPI 2.
+    /// 1.24 with helm 3.9: SPDY, legacy discovery, OpenAPI 2.
     Old = 24,
-    /// 1.30 with helm 3.17: commands by WebSocket and ports by SPDY; helm sends protobuf.
+    /// 1.30 with helm 3.17: exec over WebSocket and port forwarding over SPDY; helm sends protobuf.
     Middle = 30,
-    /// 1.37 with helm 4: WebSocket, protobuf, watches that begin with what there is; helm applies at the server.
+    /// 1.37 with helm 4: WebSocket, protobuf, watches with initial events; helm uses server-side apply.
     New = 37,
 }
 
 impl Release {
-    /// Whether its programs are there, or could be fetched. Where not, `test` says why and counts as skipped.
+    /// Downloads the programs if necessary, and returns whether they are available. If not, `test` is recorded as skipped.
     pub fn is_fetched(self, test: &str) -> bool {
         let minor = (self as u8).to_string();
         let mut script = Command::new(machine::root().join("tests/clients/kubectl"));
@@ -35,34 +35,34 @@ impl Release {
         fetches(test, &what, script.arg(self.programs()).arg(minor))
     }
 
-    /// The directory of `kubectl` and `helm`.
+    /// Returns the directory of `kubectl` and `helm`.
     pub fn programs(self) -> PathBuf {
         machine::root().join(format!("target/kubectl/{}", self as u8))
     }
 }
 
-/// Whether a script has got what `test` needs. Where not, says why and counts as skipped.
+/// Runs a download script, and returns whether it succeeded. If not, `test` is recorded as skipped.
 pub fn fetches(test: &str, what: &str, script: &mut Command) -> bool {
     let fetched = run(script);
     let last = fetched.stderr.lines().last().unwrap_or_default();
     fetched.code == 0 || machine::skip(test, &format!("{what} can't be fetched: {last}"))
 }
 
-/// Writes the administrator's kubeconfig among the files of the test, and returns its path.
+/// Writes the administrator's kubeconfig to the test's directory, and returns its path.
 pub fn kubeconfig(cluster: &Cluster) -> PathBuf {
     cluster.manifest("kubeconfig", &cluster.ok(&["config", "kubeconfig"]))
 }
 
-/// kubectl and helm, with a configuration for a cluster. Their words are parted by spaces, but between single quotes.
+/// kubectl and helm with a cluster's kubeconfig. Arguments are split at spaces, except inside single quotes.
 pub struct Tools {
-    /// Which they are.
+    /// Their version.
     pub release: Release,
     directory: PathBuf,
     config: PathBuf,
 }
 
 impl Tools {
-    /// Of a release that is fetched.
+    /// The release must have been downloaded.
     pub fn of(cluster: &Cluster, release: Release) -> Self {
         Self {
             release,
@@ -71,17 +71,17 @@ impl Tools {
         }
     }
 
-    /// Where they run.
+    /// Returns their working directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Puts a file there.
+    /// Writes a file to the working directory.
     pub fn write(&self, name: &str, text: &str) {
         std::fs::write(self.directory.join(name), text).expect("a file");
     }
 
-    /// `kubectl` or `helm`, ended when it takes too long.
+    /// Returns a command for `kubectl` or `helm`, with a time limit.
     pub fn command(&self, program: &str, words: &str) -> Command {
         let mut command = Command::new("timeout");
         command.arg(PATIENCE.as_secs().to_string());
@@ -99,24 +99,24 @@ impl Tools {
         command
     }
 
-    /// Runs kubectl to its end.
+    /// Runs kubectl to completion.
     pub fn run(&self, words: &str) -> Output {
         run(&mut self.command("kubectl", words))
     }
 
-    /// The answer of kubectl, which must succeed.
+    /// Runs kubectl, which must succeed, and returns its output.
     #[track_caller]
     pub fn kubectl(&self, words: &str) -> String {
         succeeded(&mut self.command("kubectl", words))
     }
 
-    /// Likewise of helm.
+    /// Runs helm, which must succeed, and returns its output.
     #[track_caller]
     pub fn helm(&self, words: &str) -> String {
         succeeded(&mut self.command("helm", words))
     }
 
-    /// Likewise of kubectl that is told this.
+    /// As [`Tools::kubectl`], with `input` on standard input.
     #[track_caller]
     pub fn told(&self, words: &str, input: &str) -> String {
         self.write("input", input);
@@ -124,14 +124,14 @@ impl Tools {
         succeeded(self.command("kubectl", words).stdin(input))
     }
 
-    /// The answer of kubectl has this in it.
+    /// Asserts that kubectl's output contains `wanted`.
     #[track_caller]
     pub fn says(&self, words: &str, wanted: &str) {
         let said = self.kubectl(words);
         assert!(said.contains(wanted), "kubectl {words}: no `{wanted}` in\n{said}");
     }
 
-    /// kubectl fails, and has this among its reasons.
+    /// Asserts that kubectl fails and that its error output contains `wanted`.
     #[track_caller]
     pub fn refuses(&self, words: &str, wanted: &str) {
         let output = self.run(words);
@@ -141,15 +141,15 @@ impl Tools {
         );
     }
 
-    /// `kubectl get`, as JSON.
+    /// Returns the output of `kubectl get` as JSON.
     #[track_caller]
     pub fn get(&self, what: &str) -> Value {
         serde_json::from_str(&self.kubectl(&format!("get {what} -o json"))).expect("JSON")
     }
 
-    /// kubectl, left running; its errors are among its lines.
+    /// Starts kubectl in the background. Its standard error is merged into its output.
     pub fn follow(&self, words: &str) -> Following {
-        // Without anything around it, which would be ended in its place.
+        // No `timeout` wrapper: a kill would terminate the wrapper instead of kubectl.
         let mut command = self.configured(Command::new(self.release.programs().join("kubectl")), words);
         let (said, says) = std::io::pipe().expect("a pipe");
         command
@@ -157,20 +157,20 @@ impl Tools {
             .stderr(says);
         let (child, said) = (command.spawn().expect("kubectl"), BufReader::new(said));
         let (sender, lines) = channel();
-        // It ends with the program's output, or when nobody listens any more.
+        // The thread exits at the end of the output, or when the receiver is dropped.
         std::thread::spawn(move || said.lines().try_for_each(|line| sender.send(line)).is_ok());
         Following { child, lines }
     }
 }
 
-/// A program that goes on until this is dropped.
+/// A program that runs until this value is dropped.
 pub struct Following {
     child: Child,
     lines: Receiver<std::io::Result<String>>,
 }
 
 impl Following {
-    /// Its next line that has this in it.
+    /// Returns the next line that contains `wanted`.
     #[track_caller]
     pub fn until(&self, wanted: &str) -> String {
         let (end, mut others) = (Instant::now() + PATIENCE, Vec::new());
@@ -195,7 +195,7 @@ impl Drop for Following {
     }
 }
 
-/// The answer of a program that must succeed.
+/// Runs a program, which must succeed, and returns its output.
 #[track_caller]
 pub fn succeeded(command: &mut Command) -> String {
     let output = run(command);

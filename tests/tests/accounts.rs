@@ -1,4 +1,4 @@
-//! Service accounts: what their tokens open, how pods get theirs, and what takes them away.
+//! ServiceAccounts: the permissions of their tokens, the delivery of tokens to pods, and their revocation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tests::{Cluster, can_run, wait_for};
 
-/// Longer than anything here takes on a busy machine.
+/// Longer than any step takes on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
 const RIGHTS: &str = "\
@@ -49,7 +49,7 @@ fn pod(name: &str, automount: &str) -> String {
     )
 }
 
-/// A configuration that shows a token in place of a certificate.
+/// Writes a configuration that authenticates with a token instead of a certificate.
 fn config(cluster: &Cluster, name: &str, credential: &str, value: &str) -> PathBuf {
     let own = fs::read_to_string(cluster.directory().join("config.yaml")).expect("the configuration");
     let own: Value = serde_saphyr::from_str(&own).expect("YAML");
@@ -64,7 +64,7 @@ fn config(cluster: &Cluster, name: &str, credential: &str, value: &str) -> PathB
     path
 }
 
-/// What a role lets the account do is done, and nothing else.
+/// Asserts that the account has exactly the permissions of its role.
 fn opens_config_maps_alone(cluster: &Cluster, config: &Path) {
     let robot = |words: &[&str]| cluster.ctl_as(config, words);
     let who = robot(&["auth", "whoami"]);
@@ -145,7 +145,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
             "{name}"
         );
     }
-    // Whoever is shown it can't act as the pod.
+    // A token for another audience cannot be used to act as the pod.
     let for_vault = config(
         &cluster,
         "vault.yaml",
@@ -171,7 +171,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     fs::write(&file, &own).expect("a file");
     opens_config_maps_alone(&cluster, &by_file);
 
-    // The node's agent begins anew, with no token in its memory.
+    // The restarted agent has no token in memory.
     cluster.kill("node-1");
     cluster.bring_up();
     let renewed = wait_for("a new token in the volume", LIMIT, || {
@@ -180,7 +180,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     fs::write(&file, &renewed).expect("a file");
     opens_config_maps_alone(&cluster, &by_file);
 
-    // It ends with its pod; one that was made for nobody's pod goes on.
+    // A pod's token is revoked with the pod. A token that is bound to no pod stays valid.
     cluster.ok(&["delete", "pod/asking", "--force"]);
     let refused = wait_for("the pod's token is refused", LIMIT, || {
         let refused = cluster.ctl_as(&by_file, &["get", "configmap/app"]);

@@ -1,4 +1,4 @@
-//! The examples that are applications of several Deployments, with policies on: what visitors do reaches the last of them.
+//! Runs the example applications of several Deployments with their NetworkPolicies. A client's request must reach the last tier.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tests::{Cluster, can_run, wait_for};
 const MINUTE: Duration = Duration::from_secs(60);
 const NODES: [&str; 2] = ["10.89.0.11", "10.89.0.12"];
 
-/// What a pod sees at a place; none where it gets no answer.
+/// Fetches a URL from inside a pod. Returns `None` without a response.
 fn fetch(cluster: &Cluster, pod: &str, place: &str) -> Option<String> {
     let script = format!("timeout 5 wget -q -O - 'http://{place}'");
     let page = cluster.ctl(&["exec", pod, "--", "sh", "-c", &script]);
@@ -39,7 +39,7 @@ fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
     ] {
         cluster.all_ready(&format!("app={app}"), count, MINUTE);
     }
-    // A pod that is no part of what it asks, and comes to the nodes' ports like anybody.
+    // The client is a pod of another application, and uses the node ports like an external client.
     let name = |app: &str| text(&cluster.list("pods", &format!("app={app}"))[0], "/metadata/name");
     let (visitor, guest) = (name("guestbook"), name("vote"));
 
@@ -73,7 +73,7 @@ fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
     }
 }
 
-/// What the front of the store says when every part has reached those that it needs.
+/// The response of the store's front end when every component has reached its dependencies.
 const STORE: &str = "\
 storefront
   catalog

@@ -1,11 +1,11 @@
-//! Who may import whom, and that ARCHITECTURE.md and the pages of docs/design say it as it is.
+//! Checks the dependency rules between crates, and that ARCHITECTURE.md and docs/design match the code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
-/// Every crate of the workspace with the crates of the workspace that it may import.
+/// Each crate of the workspace, with the workspace crates that it may import.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("model", &["proto"]),
@@ -44,21 +44,21 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// What a crate must not reach, not even through another one; each would break what the crate is for.
+/// The crates that a crate must not depend on, not even indirectly, because they would defeat its purpose.
 const MUST_NOT_REACH: &[(&str, &[&str])] = &[
-    // Pure: the same commands give the same state on every member.
+    // Pure: the same commands must produce the same state on every member.
     (
         "state",
         &["tokio", "openraft", "rand", "getrandom", "tonic", "nix"],
     ),
-    // One thread: a process with threads must not fork into Rust code.
+    // Single-threaded: a process with threads must not run Rust code after a fork.
     (
         "runtime",
         &["tokio", "tonic", "prost", "proto", "model", "rpc", "openraft"],
     ),
     ("oci", &["tokio", "tonic", "prost", "proto", "model", "openraft"]),
     ("model", &["tokio", "tonic", "openraft"]),
-    // It translates: what it knows of the cluster it asks for, as everybody else does.
+    // It only translates, and reads the cluster through the API like every other client.
     ("kube", &["state", "openraft"]),
 ];
 
@@ -70,7 +70,7 @@ fn root() -> PathBuf {
 fn metadata() -> Metadata {
     let mut command = MetadataCommand::new();
     command.manifest_path(root().join("Cargo.toml"));
-    // Platforms of no interest would only bring crates that are never compiled.
+    // Other platforms would add crates that are never compiled.
     command.other_options(vec![
         "--locked".to_owned(),
         "--filter-platform".to_owned(),
@@ -79,7 +79,7 @@ fn metadata() -> Metadata {
     command.exec().expect("cargo metadata")
 }
 
-/// Each member with the members that it imports, for building and for testing.
+/// Returns each workspace crate with the workspace crates that it imports, including development dependencies.
 fn imports(metadata: &Metadata) -> BTreeMap<String, BTreeSet<String>> {
     let members: BTreeSet<&str> = metadata
         .workspace_packages()
@@ -98,7 +98,7 @@ fn imports(metadata: &Metadata) -> BTreeMap<String, BTreeSet<String>> {
     imports
 }
 
-/// Everything that is compiled into `name`, without what only its tests use.
+/// Returns the transitive dependencies of `name`, without development dependencies.
 fn reach(metadata: &Metadata, name: &str) -> BTreeSet<String> {
     let resolve = metadata.resolve.as_ref().expect("a resolved graph");
     let mut open: Vec<_> = metadata
@@ -155,7 +155,7 @@ fn pure_and_small_crates_reach_nothing_that_breaks_their_promise() {
             assert!(!reached.contains(*crate_name), "{name} reaches {crate_name}");
         }
     }
-    // The kernel is asked in one place: nothing but the bindings below the unsafe code.
+    // The crate with the unsafe code depends only on the bindings to the kernel.
     let third_party = reach(&metadata, "sys");
     let allowed = ["libc", "nix", "bitflags", "cfg-if", "memoffset"];
     for name in &third_party {
@@ -163,7 +163,7 @@ fn pure_and_small_crates_reach_nothing_that_breaks_their_promise() {
     }
 }
 
-/// `.cargo/config.toml` tells the compiler less, and the linker the rest.
+/// `.cargo/config.toml` passes part of the flags for this to the compiler and the rest to the linker.
 #[test]
 fn tables_of_addresses_in_the_programs_are_read_only_from_their_start() {
     for program in ["bulkhead-controller", "bulkhead-agent", "ctl"] {
@@ -184,12 +184,12 @@ fn page(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).expect(path)
 }
 
-/// The words between single backticks.
+/// Returns the strings between single backticks.
 fn code_spans(text: &str) -> Vec<&str> {
     text.split('`').skip(1).step_by(2).collect()
 }
 
-/// The rows of the table below `heading`, each as its two cells.
+/// Returns the rows of the table below `heading`, each as its two cells.
 fn table<'a>(page: &'a str, heading: &str) -> Vec<(&'a str, &'a str)> {
     let section = page
         .trim_start_matches("# ")
@@ -199,7 +199,7 @@ fn table<'a>(page: &'a str, heading: &str) -> Vec<(&'a str, &'a str)> {
     let rows = section.lines().filter(|line| line.starts_with("| "));
     rows.filter_map(|line| line.trim_matches('|').split_once('|'))
         .map(|(left, right)| (left.trim(), right.trim()))
-        .skip(1) // the heading; the rule below it begins with `|-`
+        .skip(1) // the header row; the separator row begins with `|-`
         .collect()
 }
 
@@ -270,7 +270,7 @@ fn every_guard_that_the_page_names_is_a_test() {
     }
 }
 
-/// The text of every source file of ours.
+/// Appends the content of every source file of the project.
 fn collect_sources(directory: &Path, all: &mut String) {
     for entry in std::fs::read_dir(directory).expect("a directory").flatten() {
         let path = entry.path();

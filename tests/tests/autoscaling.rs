@@ -1,13 +1,13 @@
-//! What pods use goes from their groups to `ctl top`, and to an autoscaler that acts on it.
+//! Pod usage flows from cgroups to `ctl top` and to a HorizontalPodAutoscaler.
 
 use std::time::Duration;
 
 use tests::{Cluster, can_run, wait_for};
 
-/// A pod's cpu counts after 30 s; nodes measure, and the leader looks, every 15 s.
+/// A pod's CPU usage counts after 30 s. Nodes measure and the leader reconciles every 15 s.
 const SCALED_MAX: Duration = Duration::from_secs(150);
 
-/// Takes all that it may, twice what it requests.
+/// A pod that uses its whole CPU limit, which is twice its request.
 const BUSY: &str = "
 apiVersion: apps/v1
 kind: Deployment
@@ -43,7 +43,7 @@ fn a_busy_deployment_grows_to_its_most_and_top_shows_why() {
     });
     let words: Vec<&str> = row.split_whitespace().collect();
     let millis = words[1].strip_suffix('m').and_then(|number| number.parse().ok());
-    // Less than its limit where others want the processors too.
+    // The usage can be below the limit on a busy machine.
     assert!(
         words[0].starts_with("busy-") && matches!(millis, Some(1..=75_u32)),
         "{row}"

@@ -1,4 +1,4 @@
-//! A cluster is backed up while it is written to, and comes back in another one.
+//! Backs a cluster up during writes, and restores it into another cluster.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,7 +15,7 @@ use tests::{Access, Cluster, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A value that a search finds nowhere else, and what of its base64 does not hang on what is around it, for each of three
+/// A unique value, and the part of its base64 encoding that does not depend on the neighbouring bytes, for each of the three
 /// alignments.
 const WORDS: [&str; 4] = [
     "zq9-hidden-zq9",
@@ -67,7 +67,7 @@ spec:
     spec: {terminationGracePeriodSeconds: 1, containers: [{name: main, image: 'hello:1', command: [sleep, '3600']}]}
 ";
 
-/// Kinds of which every byte comes back; a Deployment's status changes.
+/// The kinds that are restored byte for byte. A Deployment is not among them, because its status changes.
 const KINDS: [&str; 6] = [
     "namespaces",
     "secrets",
@@ -82,7 +82,7 @@ fn kept(cluster: &Cluster) -> Vec<String> {
     KINDS.iter().map(yaml).collect()
 }
 
-/// What a Deployment is, without how it goes.
+/// Returns a Deployment's uid and spec.
 fn deployment(cluster: &Cluster) -> (Value, Value) {
     let mut web = cluster.get("deployment/web");
     (web["metadata"]["uid"].take(), web["spec"].take())
@@ -94,7 +94,7 @@ fn map(name: &str) -> String {
     )
 }
 
-/// Names of the ConfigMaps that were written one after the other.
+/// Returns the sorted numbers of the ConfigMaps that the writer created.
 fn written(cluster: &Cluster) -> Vec<usize> {
     let maps = cluster.list("configmaps", "part=written");
     let number = |map: &Value| map["metadata"]["name"].as_str()?.strip_prefix("w-")?.parse().ok();
@@ -121,7 +121,7 @@ fn is_noted(cluster: &Cluster, call: &str) -> bool {
     })
 }
 
-/// A backup that is damaged in each of many ways is refused, with the place.
+/// Asserts that each kind of damage to a backup is rejected, with its position.
 fn damage_is_found(cluster: &Cluster, file: &Path, key: &Path) {
     let bytes = fs::read(file).expect("the backup");
     let damaged = cluster.directory().join("damaged");
@@ -172,7 +172,7 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
     );
     assert!(!file.exists());
 
-    // Somebody writes one object after the other meanwhile; all that was acknowledged before is in the backup.
+    // A writer creates objects meanwhile. Every object that was acknowledged before the backup must be in it.
     let (count, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     let acknowledged = thread::scope(|scope| {
         scope.spawn(|| {
@@ -257,14 +257,14 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
         "one is in it, and an earlier one is not"
     );
     every_member_has_it(&new);
-    // Its pods run again, on the node that has joined here.
+    // The restored pods run on the new cluster's node.
     for pod in new.all_ready("app=web", 2, MINUTE) {
         assert_eq!(pod["spec"]["nodeName"], "node-1");
     }
     let twice = new.ctl(&["cluster", "restore", &file_path, "--key-file", &key_path]);
     assert_eq!(twice.code, 1);
     assert!(is_noted(&new, "Restore"));
-    // It goes on as any cluster.
+    // The restored cluster works normally.
     new.apply(&map("later"));
     new.ok(&["scale", "deployment/web", "--replicas", "1"]);
     new.all_ready("app=web", 1, MINUTE);
@@ -286,7 +286,7 @@ fn every_member_has_it(cluster: &Cluster) {
                         namespace: "shop".to_owned(),
                         name: "login".to_owned(),
                     }),
-                    stale: true, // what this one has itself
+                    stale: true, // reads this member's own state
                 };
                 api.get(request).await.ok().map(|_| ())
             })

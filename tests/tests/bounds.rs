@@ -1,4 +1,4 @@
-//! What a namespace may take, as people meet it.
+//! ResourceQuota and LimitRange, from the user's point of view.
 
 use std::time::Duration;
 

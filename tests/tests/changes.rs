@@ -1,4 +1,4 @@
-//! Several hands on one object: what an apply leaves alone, what it shows before, who is told to have changed what.
+//! Several writers of one object: the fields that an apply preserves, its diff, and the recorded author of each change.
 
 use std::process::Command;
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn map(name: &str, value: &str) -> String {
     format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\ndata: {{key: {value}}}\n---\n")
 }
 
-/// A field of an object as the cluster shows it; null where it is not there.
+/// Returns a field of an object; null if it is absent.
 fn shown(cluster: &Cluster, object: &str, path: &str) -> Value {
     let json = cluster.ok(&["get", object, "-o", "json"]);
     let json: Value = serde_json::from_str(&json).expect("JSON");
@@ -58,7 +58,7 @@ fn an_apply_leaves_what_other_verbs_set_and_the_history_names_each() {
         ("/metadata/labels/team", Value::from("red")),
         ("/metadata/annotations/note", Value::from("kept")),
         (restarted, at),
-        // Mentioned: taken over.
+        // The manifest sets this field, so the apply takes it over.
         ("/spec/template/spec/containers/0/image", Value::from("hello:1")),
     ] {
         assert_eq!(shown(&cluster, "deployment/web", path), expected, "{path}");
@@ -193,14 +193,14 @@ fn an_edit_keeps_what_came_between_and_opens_again_when_it_is_refused() {
     let (code, text) = edit("sed -i 's/key: one/key: two/'");
     assert!(code == Some(0) && text.contains("configmap/a edited"), "{text}");
     assert_eq!(shown(&cluster, "configmap/a", "/data/key"), "two");
-    // Refused; the second time nothing more is changed.
+    // The edit is rejected, and the second attempt changes nothing.
     let (code, text) = edit("sed -i 's/^data:/dta:/'");
     assert!(
         code == Some(1) && text.contains("did you mean") && text.contains("your changes are in"),
         "{text}"
     );
     assert_eq!(shown(&cluster, "configmap/a", "/data/key"), "two");
-    // Somebody else writes while the editor is open.
+    // Another writer changes the object while the editor is open.
     let other = cluster.directory().join("other");
     let label = format!(
         "#!/bin/sh\nset -e\n[ -e done ] || '{}' label configmap/a by=other >/dev/null\ntouch done\nsed -i 's/key: two/key: three/' \"$1\"\n",
@@ -231,7 +231,7 @@ fn an_object_waits_for_its_finalizers() {
     assert!(described.contains("example.com/backup"), "{described}");
     let before = shown(&cluster, "configmap/a", "/metadata/deletionTimestamp");
     assert!(before.is_string(), "{before}");
-    // Who had put it in takes it out.
+    // The writer that added the finalizer removes it.
     cluster.apply(&map("a", "one"));
     let gone = |object: &str| {
         let gone = cluster.ctl(&["get", object]);
@@ -244,7 +244,7 @@ fn an_object_waits_for_its_finalizers() {
     };
     gone("configmap/a");
 
-    // A pod's containers end all the same, and its node is not troubled with it again.
+    // A finalizer does not keep a pod's containers running, and its node does not receive the pod again.
     cluster.import_hello();
     cluster.apply(
         "apiVersion: v1\nkind: Pod\nmetadata: {name: kept, finalizers: [example.com/backup]}\nspec:\n  \
@@ -346,7 +346,7 @@ fn what_people_know_from_kubectl_does_the_same() {
     cluster.ok(&["create", "namespace", "shop"]);
     let literal = "--from-literal=key=one";
     cluster.ok(&["create", "configmap", "a", literal, "-n", "shop"]);
-    // What was read of an object finds it, in its own namespace, and makes it again.
+    // An exported object can be used to get, delete and recreate it in its own namespace.
     let whole = cluster.ok(&["get", "configmap/a", "-n", "shop", "-o", "yaml"]);
     let file = cluster.manifest("whole.yaml", &whole).display().to_string();
     assert_eq!(cluster.ok(&["get", "-f", &file, "-o", "name"]), "configmap/a\n");

@@ -1,4 +1,4 @@
-//! Whatever of the cluster is killed, whenever: what was asked for is there in the end, and nothing else.
+//! Kills random processes of a cluster at random times. In the end, exactly the desired state must exist.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use serde_json::Value;
 use tests::cluster::text as text_of;
 use tests::{Cluster, can_run, kernel, wait_for};
 
-/// Kills of one run.
+/// Kills per round.
 const KILLS: usize = 24;
 
-/// A small generator: the same seed, the same kills.
+/// A small random number generator. The same seed gives the same kills.
 struct Seeded(u64);
 
 impl Seeded {
     fn below(&mut self, limit: usize) -> usize {
-        // xorshift64: good enough to choose whom to kill
+        // xorshift64 is good enough to select victims
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -31,7 +31,7 @@ fn deployment(name: &str, replicas: u32) -> String {
     )
 }
 
-/// Every process of the cluster that may be killed: controllers, agents, monitors, containers.
+/// Returns the processes that may be killed: controllers, agents, monitors and containers.
 fn victims(cluster: &Cluster) -> Vec<(String, i32)> {
     let mut all: Vec<(String, i32)> = cluster
         .processes()
@@ -60,7 +60,7 @@ fn victims(cluster: &Cluster) -> Vec<(String, i32)> {
     all
 }
 
-/// Containers that run: one for each pod, no more.
+/// Returns the number of running containers of each pod.
 fn containers(cluster: &Cluster, pods: &[Value]) -> Vec<usize> {
     pods.iter()
         .map(|pod| cluster.first_processes(pod).len())
@@ -75,7 +75,7 @@ fn whatever_is_killed_what_was_asked_for_is_there_in_the_end() {
     ) {
         return;
     }
-    // The chaos lane asks for more rounds; each kills others.
+    // The chaos lane requests more rounds, each with another seed.
     let rounds = std::env::var("BULKHEAD_CHAOS_ROUNDS").map_or(1, |rounds| rounds.parse().expect("a number"));
     for round in 0..rounds {
         println!("round {round}");
@@ -88,7 +88,7 @@ fn one_round(mut seeded: Seeded) {
     cluster.apply(&deployment("calm", 3));
     cluster.all_ready("app=calm", 3, Duration::from_secs(60));
     for kill in 0..KILLS {
-        // Work goes on meanwhile: pods are made, replaced and removed. A write may be refused while nobody leads.
+        // Pods are created, replaced and deleted meanwhile. A write may fail while there is no leader.
         let replicas = u32::try_from(2 + kill % 5).expect("a few");
         let path = cluster.manifest("churn.yaml", &deployment("churn", replicas));
         let written = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
@@ -102,7 +102,7 @@ fn one_round(mut seeded: Seeded) {
         ) {
             assert_eq!(error, nix::errno::Errno::ESRCH, "it may have ended by itself");
         }
-        // As a service manager would: again until its port is free.
+        // Restart it as a service manager would, and retry until its port is free.
         wait_for("everything runs again", Duration::from_secs(30), || {
             let pid = (!kernel::runs(*pid)).then_some(*pid)?;
             let up = cluster.try_bring_up();
@@ -133,7 +133,7 @@ fn one_round(mut seeded: Seeded) {
     every_member_has_the_same(&cluster);
 }
 
-/// Each controller, asked alone, answers from its own state, once it has applied all that was committed.
+/// Queries each controller separately. Each responds from its own state after it has applied all committed entries.
 fn every_member_has_the_same(cluster: &Cluster) {
     let config =
         std::fs::read_to_string(cluster.directory().join("config.yaml")).expect("the client's config");
@@ -170,7 +170,7 @@ fn every_member_has_the_same(cluster: &Cluster) {
         });
         versions.collect::<std::collections::BTreeMap<_, _>>()
     };
-    // Nothing is written while all three are asked: the cluster is at rest, or soon will be.
+    // The comparison is valid only if no write happened while the three were queried.
     wait_for("all members to be at rest", Duration::from_secs(30), || {
         let before = of_one(&endpoints[0]);
         let all: Vec<_> = endpoints.iter().map(of_one).collect();

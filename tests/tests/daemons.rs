@@ -1,4 +1,4 @@
-//! A pod on every node, as those who ship logs have it.
+//! DaemonSets, with a log shipper as the example.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
@@ -13,7 +13,7 @@ use tests::{Cluster, ImageRoot, can_run, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Writes where it is into its log, and sees the logs of all nodes in `logs`.
+/// Returns a DaemonSet that logs its node's name and mounts the logs of all nodes from `logs`.
 fn manifest(revision: u32, logs: &str) -> String {
     format!(
         "apiVersion: apps/v1
@@ -52,7 +52,7 @@ spec:
     )
 }
 
-/// Lets a node that was deleted join again; its agent begins with the next `bring_up`.
+/// Joins a deleted node again. Its agent starts with the next `bring_up`.
 fn join(cluster: &Cluster, node: &str) {
     let token = cluster.ok(&["token", "create", "--name", node]);
     let command = cluster.process(node).command;
@@ -101,7 +101,7 @@ fn every_node_has_a_pod_that_knows_its_place_and_one_that_joins_later_too() {
             assert!(seen.contains(&expected), "{expected} in {seen}");
         }
     }
-    // Files follow the pod while it runs.
+    // Downward API files are updated while the pod runs.
     let pod = &names(&first)[0];
     cluster.ok(&["label", "pod", pod, "stage=live"]);
     wait_for("the new label in the pod", MINUTE, || {
@@ -137,7 +137,7 @@ fn every_node_has_a_pod_that_knows_its_place_and_one_that_joins_later_too() {
     assert_eq!(cluster.all_ready("app=shipper", 3, MINUTE).len(), 3);
 }
 
-/// rsyslog follows the logs of its node's talkers and sends each line on, with the node's name. How far it has read is kept on the node.
+/// rsyslog tails the logs of its node's talker pods and forwards each line with the node's name. It stores its read position on the node.
 const RSYSLOG: &str = r#"
 apiVersion: v1
 kind: ConfigMap
@@ -189,15 +189,15 @@ spec:
         env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
 "#;
 
-/// Where shippers send their lines.
+/// The server that receives the shippers' lines.
 struct Collector {
     listener: TcpListener,
-    /// Each with all that it has brought.
+    /// Each connection with all the bytes that it has delivered.
     connections: Vec<(TcpStream, Vec<u8>)>,
 }
 
 impl Collector {
-    /// Numbers of the lines that have come from a node.
+    /// Returns the numbers of the lines that have arrived from a node.
     fn lines(&mut self, node: &str) -> BTreeSet<usize> {
         let is_for_now = |error: std::io::Error| assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}");
         while let Ok((stream, _)) = self.listener.accept().map_err(is_for_now) {
@@ -250,7 +250,7 @@ fn rsyslog_on_every_node_ships_every_line_though_it_is_replaced() {
         listener,
         connections: Vec::new(),
     };
-    // All that was said until now arrives, and something more.
+    // Waits until all lines logged so far have arrived, and at least one more.
     let mut all_arrives = || {
         for pod in cluster.all_ready("app=talker", 3, MINUTE) {
             let node = text(&pod, "/spec/nodeName");

@@ -1,4 +1,4 @@
-//! Processes are killed without warning; what was promised goes on.
+//! Kills processes without warning, and checks that the documented guarantees hold.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use tests::cluster::{is_ready, text};
 use tests::{Cluster, SetAtEnd, SmallDisk, can_run, kernel, wait_for};
 
-/// Names, uids and revisions of everything that a restart must keep.
+/// Returns the names, uids and resourceVersions of the objects that a restart must preserve.
 fn objects(cluster: &Cluster) -> Vec<(String, String, String)> {
     let mut all = Vec::new();
     for kind in ["deployments", "replicasets", "configmaps", "namespaces"] {
@@ -71,7 +71,7 @@ fn a_write_succeeds_within_two_seconds_of_the_leaders_death() {
     assert_eq!(containers(&cluster, "app=hello"), before, "containers restarted");
 }
 
-/// A pod that counts, and who reads its log.
+/// A pod that logs consecutive numbers, and a `ctl logs -f` that reads them.
 struct Counted {
     reader: Child,
     lines: BufReader<ChildStdout>,
@@ -79,7 +79,7 @@ struct Counted {
 }
 
 impl Counted {
-    /// Returns when the first line has come: who finds no agent or controller at the start says so, and does not wait for one.
+    /// Returns after the first line has arrived, because `ctl logs` fails instead of waiting if the agent or controller is down at its start.
     fn begin(cluster: &Cluster) -> Self {
         let script = "i=0; while :; do i=$((i+1)); echo $i; [ $((i % 20)) -ne 0 ] || sleep 1; done";
         cluster.apply(&format!(
@@ -96,7 +96,7 @@ impl Counted {
         Self { reader, lines, read }
     }
 
-    /// Each line was read once, and the reader ends with the container.
+    /// Asserts that each line was read exactly once, and that the reader exits with the container.
     #[track_caller]
     fn end(mut self, cluster: &Cluster) {
         let last: usize = cluster
@@ -133,7 +133,7 @@ fn a_killed_agent_finds_its_containers_again() {
     );
     cluster.bring_up();
     assert_ne!(cluster.process("node-1").pid, agent);
-    // Adopted is more than alive: the new agent answers for them, and ends them.
+    // The new agent must also have adopted the containers: it serves exec for them and can terminate them.
     let name = text(&pods[0], "/metadata/name");
     wait_for("exec through the new agent", Duration::from_secs(30), || {
         (cluster.ctl(&["exec", &name, "--", "true"]).code == 0).then_some(())
@@ -144,7 +144,7 @@ fn a_killed_agent_finds_its_containers_again() {
         let restarts = pod.pointer("/status/containerStatuses/0/restartCount");
         assert!(restarts.is_none_or(|count| count == 0), "restarts: {restarts:?}");
     }
-    // An agent says at once which images it has, by digest and by tag.
+    // An agent reports its images immediately, by digest and by tag.
     let image = model::image::in_full(&text(&pods[0], "/spec/containers/0/image")).expect("a reference");
     wait_for("the node to list its image", Duration::from_secs(30), || {
         let node = cluster.get("node/node-1");
@@ -170,7 +170,7 @@ fn pods_of_a_dead_node_run_elsewhere() {
     cluster.all_ready("app=web", 6, Duration::from_secs(60));
     let started = Instant::now();
     cluster.kill_node("node-2");
-    // 10 s is the promise on a machine of its own; this one also runs other tests.
+    // The documented limit is 10 s on a dedicated machine, but this machine also runs other tests.
     wait_for(
         "six ready pods on the other nodes",
         Duration::from_secs(20),
@@ -366,7 +366,7 @@ fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
         members.lines().count() == 3 && !members.contains("controller-3"),
         "{members}"
     );
-    // What it had is of no use to anybody now; in its place comes a new one, empty.
+    // The old data is useless now. A new, empty member replaces this one.
     let [_, data, _] = tests::leaks::directories(&cluster.name);
     let home = format!("{data}/controller-3");
     std::fs::remove_dir_all(&home).expect("its directory");
@@ -446,7 +446,7 @@ fn full_disks_cost_the_lead_then_writes_and_nothing_else() {
     };
     assert_eq!(write("1").code, 0);
 
-    // Only the leader's: another one leads, and everything goes on.
+    // Only the leader's disk is full: another member takes over, and the cluster keeps working.
     let first = cluster.leader();
     let place = names
         .iter()
@@ -462,13 +462,13 @@ fn full_disks_cost_the_lead_then_writes_and_nothing_else() {
         health(&first).contains("disk nearly full").then_some(())
     });
 
-    // All of them: reads go on, and a write says what is wrong.
+    // All disks are full: reads keep working, and a write reports the cause.
     for (place, disk) in disks.iter().enumerate() {
         if names[place] != first {
             disk.fill(LEFT);
         }
     }
-    // Another value each time: what is there already needs no write.
+    // Use a new value each time, because an unchanged object needs no write.
     let mut values = 3..;
     let refused = wait_for("a refusal", Duration::from_secs(30), || {
         let value = values.next().unwrap_or_default();
@@ -481,7 +481,7 @@ fn full_disks_cost_the_lead_then_writes_and_nothing_else() {
     assert_ne!(value(), "");
     let pids = names.map(|name| cluster.process(name).pid);
 
-    // With room again they go on by themselves, and all come to the same.
+    // With free space, the members recover by themselves and converge.
     disks.iter().for_each(SmallDisk::clear);
     wait_for("a write", Duration::from_secs(30), || {
         (write("again").code == 0).then_some(())

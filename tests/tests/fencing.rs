@@ -1,4 +1,4 @@
-//! A pod that asks not to run twice never does, whatever becomes of its node.
+//! A pod that is marked at-most-once never runs twice, whatever happens to its node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,11 +13,11 @@ use serde_json::Value;
 use tests::cluster::{is_ready, text};
 use tests::{Cluster, can_run, kernel, wait_for};
 
-/// How long an end, a replacement or a return may take on a busy machine.
+/// The time limit for a termination, a replacement or a recovery on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A file in a directory that all nodes of the machine share: whoever runs adds a line with the name of its run to it, again
-/// and again.
+/// A file in a directory that all nodes on this machine share. Each running container repeatedly appends a line with the id of
+/// its run.
 struct Shared(PathBuf);
 
 impl Shared {
@@ -25,12 +25,12 @@ impl Shared {
         let path = cluster.directory().join("shared");
         fs::create_dir(&path).expect("a directory");
         fs::write(path.join("beats"), "").expect("a file");
-        // Each pod has users of its own.
+        // Each pod has its own user ids.
         fs::set_permissions(path.join("beats"), fs::Permissions::from_mode(0o666)).expect("its mode");
         Self(path)
     }
 
-    /// The runs, in the order of their lines: each once, if no two ran at the same time.
+    /// Returns the run ids in file order. Each appears once unless two runs overlapped.
     fn runs(&self) -> Vec<String> {
         let text = fs::read_to_string(self.0.join("beats")).expect("the file");
         let mut runs: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -56,7 +56,7 @@ fn two_that_run_at_the_same_time_are_seen() {
     assert!(!are_apart(&runs(&["a", "b", "a"])));
 }
 
-/// A template whose program says that it runs. It does not listen to SIGTERM.
+/// Returns a pod template whose program appends to the shared file and ignores SIGTERM.
 fn template(shared: &Path) -> String {
     format!(
         "labels: {{app: only}}\n      annotations: {{bulkhead.io/at-most-once: \"true\"}}\n    spec:\n      \
@@ -78,7 +78,7 @@ fn deployment(shared: &Path) -> String {
     )
 }
 
-/// The way between a node and the controllers.
+/// Sets the link between a node and the controllers up or down.
 fn way(cluster: &Cluster, node: &str, state: &str) {
     let number = node.trim_start_matches("node-");
     let port = format!("bhb-{}-{number}", cluster.name);
@@ -90,7 +90,7 @@ fn signal(pid: i32, signal: Signal) {
     kill(Pid::from_raw(pid), signal).expect("it runs");
 }
 
-/// The one pod, ready.
+/// Waits for the single ready pod, and returns it with the pid of its container.
 fn one(cluster: &Cluster) -> (Value, i32) {
     let pod = cluster.all_ready("app=only", 1, PATIENCE).remove(0);
     let processes = cluster.first_processes(&pod);
@@ -102,7 +102,7 @@ fn node_of(pod: &Value) -> String {
     text(pod, "/spec/nodeName")
 }
 
-/// Its node is hurt: its container ends by itself, and only then another one begins elsewhere.
+/// Injects a fault into the pod's node. The container must terminate itself before its replacement starts elsewhere.
 fn another_follows(cluster: &Cluster, shared: &Shared, what: &str, hurt: impl FnOnce(&str)) -> String {
     println!("{what}");
     let (first, process) = one(cluster);
@@ -204,7 +204,7 @@ fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed
     let first = cluster.first_processes(&cluster.ready("alone"));
     let agent = cluster.process("node-1").pid;
     signal(agent, Signal::SIGSTOP);
-    // It ends well, long before its grace is over.
+    // The container exits cleanly, long before its grace period expires.
     wait_for("its end", PATIENCE, || (!kernel::runs(first[0])).then_some(()));
     signal(agent, Signal::SIGCONT);
     let again = wait_for("it again", PATIENCE, || {

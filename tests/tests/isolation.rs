@@ -1,4 +1,4 @@
-//! What a container is kept from, read from the kernel.
+//! Verifies the isolation of containers by reading the kernel's state.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ fn limits_stand_in_the_cgroup_files() {
         );
         let soft = memory.join("memory.soft_limit_in_bytes");
         let (found, wanted) = (read(&soft), (500_u64 << 20).to_string());
-        // Some kernels take the number and keep none.
+        // Some kernels accept the value without storing it.
         std::fs::write(&soft, &wanted).expect("the group");
         assert_eq!(found, read(&soft));
     } else {
@@ -125,7 +125,7 @@ fn privileged_calls_fail_inside() {
     for (what, script) in [
         (
             "set the clock",
-            // busybox says so and ends with 0 all the same.
+            // BusyBox prints the error but exits with 0.
             "if date -s 2001-01-01 2>&1 | grep -q \"can't set\"; then exit 1; fi",
         ),
         ("load a module", "insmod /bin/busybox"),
@@ -144,7 +144,7 @@ fn privileged_calls_fail_inside() {
             output.stdout, output.stderr
         );
     }
-    // The container itself is none the worse.
+    // The container itself is unaffected.
     assert_eq!(
         cluster.ok(&["exec", "limited", "--", "echo", "alive"]).trim(),
         "alive"
@@ -168,7 +168,7 @@ fn inspect_shows_the_kernels_values() {
     assert!(rows.iter().all(|row| row.contains(" yes ")), "{table}");
 }
 
-/// With limits of every kind, so that each can be lifted.
+/// A pod with every kind of limit, so that the test can lift each.
 const HELD: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -187,16 +187,16 @@ spec:
         limits: {cpu: 500m, memory: 1Gi, bulkhead.io/write-bps: 10Mi}
 "#;
 
-/// A layer, and what somebody with the host's rights does to it.
+/// The name of an isolation layer, and a function that weakens it with the host's privileges.
 type Weakening<'a> = (&'static str, Box<dyn Fn() + 'a>);
 
-/// Takes the read-only flag from a mount of the calling thread's.
+/// Remounts a mount of the calling thread as writable.
 fn writable(point: &str) {
     let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
     mount(None::<&str>, point, None::<&str>, flags, None::<&str>).expect("a remount");
 }
 
-/// What a program prints in the network of the process.
+/// Runs a program in the network namespace of a process, and returns its output.
 fn on_node(pid: i32, command: &[&str]) -> String {
     let output = std::process::Command::new("nsenter")
         .args(["--net", "--target", &pid.to_string(), "--"])
@@ -208,7 +208,7 @@ fn on_node(pid: i32, command: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Here nobody tells the agent to look; all that one look puts right is in `agent/tests/network/mending.rs`.
+/// Here the agent must detect the damage by itself. `agent/tests/network/mending.rs` covers all the repairs.
 #[test]
 fn a_running_agent_makes_the_way_to_a_pod_again() {
     if !can_run(
@@ -225,18 +225,18 @@ fn a_running_agent_makes_the_way_to_a_pod_again() {
     let before = route();
     let mut words = before.split_whitespace().skip_while(|word| *word != "dev");
     let bridge = words.nth(1).expect("a route to the pod");
-    // As a restart of the machine's network does: the kernel drops the bridge's routes.
+    // A restart of the machine's network does the same, and the kernel drops the bridge's routes.
     for state in ["down", "up"] {
         on_node(agent, &["ip", "link", "set", bridge, state]);
     }
-    // 10 s is the promise on a machine of its own; this one also runs other tests.
+    // The documented limit is 10 s on a dedicated machine, but this machine also runs other tests.
     wait_for("the route to the pod", Duration::from_secs(20), || {
         (route() == before).then_some(())
     });
 }
 
-/// Layers that a process has for life (namespaces, ids, seccomp, capabilities) cannot be weakened from outside; that they
-/// are named too is tested where weaker containers can be built, in `agent/runtime/oci/tests/weakened.rs`.
+/// The layers that are fixed for a process's lifetime (namespaces, ids, seccomp, capabilities) cannot be weakened from outside.
+/// `agent/runtime/oci/tests/weakened.rs` tests their reporting, because it can build weaker containers.
 #[test]
 fn each_layer_weakened_from_outside_is_named() {
     if !can_run(
@@ -253,7 +253,7 @@ fn each_layer_weakened_from_outside_is_named() {
     let write = |path: std::path::PathBuf, text: &str| {
         std::fs::write(&path, text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     };
-    // A limit cannot be above that of the group above it on v1.
+    // On cgroup v1, a limit cannot exceed the parent's limit.
     let lift = |controller: &str, file: &str, text: &str| {
         let own = group(controller);
         let above = own.parent().expect("the pod's group").to_owned();
@@ -263,7 +263,7 @@ fn each_layer_weakened_from_outside_is_named() {
     let inside = |work: fn()| {
         let namespace = std::fs::File::open(format!("/proc/{pid}/ns/mnt")).expect("its mounts");
         let entered = std::thread::spawn(move || {
-            // A thread that shares its root and working directory with others may not enter.
+            // A thread that shares its root and working directory with other threads cannot enter a mount namespace.
             unshare(CloneFlags::CLONE_FS).expect("a root of its own");
             setns(&namespace, CloneFlags::CLONE_NEWNS).expect("its mounts");
             work();
@@ -336,7 +336,7 @@ fn each_layer_weakened_from_outside_is_named() {
             "masked paths",
             Box::new(|| {
                 inside(|| {
-                    // Which of them there are depends on the kernel.
+                    // The set of existing paths depends on the kernel.
                     let paths = ["/proc/kcore", "/proc/keys", "/proc/timer_list", "/sys/firmware"];
                     let lifted = paths
                         .iter()
@@ -362,14 +362,14 @@ fn each_layer_weakened_from_outside_is_named() {
     for (layer, weaken) in &weakenings {
         weaken();
         let mut output = cluster.ctl(&["inspect", "pod/held"]);
-        // The agent looks after these every few seconds, and may have been quicker.
+        // The agent repairs the network every few seconds, and may have done so first.
         if output.code == 0 && layer.starts_with("network") {
             weaken();
             output = cluster.ctl(&["inspect", "pod/held"]);
         }
         assert_eq!(output.code, 1, "{layer}: {}{}", output.stdout, output.stderr);
         assert!(output.stderr.contains(layer), "{layer}: {}", output.stderr);
-        // Two spaces end a column: `cgroup` is not `cgroup namespace`.
+        // Two spaces end a column, which distinguishes `cgroup` from `cgroup namespace`.
         let cell = format!("{layer}  ");
         let row = output.stdout.lines().find(|row| row.starts_with(&cell));
         assert!(
@@ -420,7 +420,7 @@ fn a_quick_container_has_a_random_id_as_its_hostname() {
     let name = name.trim();
     assert_eq!(name.len(), 12, "{name}");
     assert!(name.bytes().all(|byte| byte.is_ascii_hexdigit()), "{name}");
-    // The order in which people who come from Kubernetes type it.
+    // The argument order that kubectl users type.
     let words = [
         "run",
         "named",

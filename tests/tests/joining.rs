@@ -1,4 +1,4 @@
-//! Who gets into a cluster: one token, one machine; nobody else.
+//! Joining a cluster: a token admits one machine and no other.
 
 use std::process::Command;
 
@@ -40,14 +40,14 @@ fn a_token_lets_one_machine_in_and_no_other() {
     assert_ne!(garbage.code, 0);
     assert!(garbage.stderr.contains("token"), "{}", garbage.stderr);
 
-    // The last part of a token is the hash of the CA that is trusted.
+    // The last part of a token is the hash of the trusted CA.
     let token = create(&[]);
     let (head, hash) = token.rsplit_once('.').expect("a hash");
     let digit = if hash.starts_with('0') { '1' } else { '0' };
     let foreign = cluster.join("spy", &format!("{head}.{digit}{}", &hash[1..]));
     assert_ne!(foreign.code, 0, "a controller with another CA was trusted");
     println!("another CA: {}", foreign.stderr);
-    // A refused machine has used nothing up.
+    // The rejected attempt has not consumed the token.
     assert_eq!(cluster.join("honest", &token).code, 0);
 }
 
@@ -56,7 +56,7 @@ fn an_agent_without_root_says_so() {
     if !can_run("an_agent_without_root_says_so", &["setpriv"]) {
         return;
     }
-    // Where anyone may read it: the clone may be in a home directory.
+    // Copy the binary to a world-readable place, because the repository may be in a home directory.
     let directory = tempfile::tempdir().expect("a directory");
     let agent = directory.path().join("bulkhead-agent");
     std::fs::copy(machine::binaries().join("bulkhead-agent"), &agent).expect("a copy");

@@ -1,10 +1,10 @@
-//! Many pods come and go; the machine is as before.
+//! Creating and deleting many pods leaves no resources on the machine.
 
 use std::time::Duration;
 
 use tests::{Cluster, can_run, kernel, wait_for};
 
-/// Counts of what pods are made of.
+/// The numbers of the kernel objects and files that pods use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Counts {
     processes: usize,
@@ -22,7 +22,7 @@ fn counts(cluster: &Cluster) -> Counts {
     let descriptors = std::fs::read_dir(format!("/proc/{}/fd", agent.pid))
         .expect("the agent")
         .count();
-    // The node's interfaces are in its own network, which its agent is in.
+    // The node's interfaces are in its own network namespace, which is that of its agent.
     let interfaces = std::fs::read_to_string(format!("/proc/{}/net/dev", agent.pid)).expect("the agent");
     let run = format!("/run/bulkhead/{}", cluster.name);
     Counts {
@@ -35,7 +35,7 @@ fn counts(cluster: &Cluster) -> Counts {
     }
 }
 
-/// Whether something of a pod is still on the node.
+/// Returns whether any resource of a pod remains on the node.
 fn has_pods(cluster: &Cluster) -> bool {
     let agent = cluster.process("node-1").pid;
     let interfaces = std::fs::read_to_string(format!("/proc/{agent}/net/dev")).expect("the agent");
@@ -77,7 +77,7 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
     let cluster = Cluster::up(1, 1);
     let mut before = None;
     for round in 0..=10 {
-        // The first round is not one of the ten: it opens connections and unpacks the image, which stay.
+        // The first round is a warm-up: it opens connections and unpacks the image, and both persist.
         let replicas = if round == 0 { 2 } else { 20 };
         cluster.apply(&deployment(replicas));
         cluster.all_ready("app=many", replicas as usize, Duration::from_secs(120));
@@ -92,7 +92,7 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
         wait_for("no pods", Duration::from_secs(120), || {
             cluster.list("pods", "app=many").is_empty().then_some(())
         });
-        // Without a grace period a pod is gone from the API at once; its node removes it meanwhile.
+        // Without a grace period, a pod is deleted from the API before its node has removed it.
         wait_for("nothing of a pod on the node", Duration::from_secs(60), || {
             (!has_pods(&cluster)).then_some(())
         });
@@ -108,7 +108,7 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
         }
     }
     let before = before.expect("a first round");
-    // Descriptors of closed calls go when their peer's last frame is read: a moment after the pods are gone.
+    // The descriptors of closed calls are released when the peer's last frame is read, shortly after the pods are removed.
     let mut last = None;
     let same = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_for("the counts from before", Duration::from_secs(20), || {

@@ -1,4 +1,4 @@
-//! A cluster comes up, stays itself when it is brought up again, and goes without a trace.
+//! A development cluster starts, keeps its identity when it is started again, and is removed completely.
 
 use std::collections::BTreeSet;
 
@@ -74,6 +74,6 @@ fn a_cluster_beside_it_is_one_of_its_own(cluster: &Cluster) {
     let left = Traces::of(&name).0;
     let own = |trace: &String| trace.contains(&name);
     assert!(!left.iter().any(own), "left behind: {left:#?}");
-    // Its context is current again.
+    // The cluster's context is the current one again.
     cluster.ok(&["get", "nodes"]);
 }

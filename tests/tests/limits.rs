@@ -1,11 +1,11 @@
-//! Limits are what comes out, not only what stands in a file.
+//! Measures the effect of resource limits, instead of only reading their configuration.
 
 use std::time::{Duration, Instant};
 
 use tests::cluster::text;
 use tests::{Cluster, can_run, wait_for};
 
-/// What may be missed.
+/// The allowed relative deviation.
 const TOLERANCE: f64 = 0.15;
 
 #[test]
@@ -42,7 +42,7 @@ spec:
         cluster.ok(&["exec", "writer", "--", "sh", "-c", &script]);
         started.elapsed().as_secs_f64()
     };
-    // The difference of two runs: what it takes to begin, and what a bucket lets through at first, is in both.
+    // The difference of two runs cancels out the startup time and the token bucket's initial burst.
     let (short, long) = (write(10), write(60));
     let rate = 50.0 / (long - short);
     println!("{rate:.1} MiB/s of 10");
@@ -76,7 +76,7 @@ fn a_taken_host_port_keeps_the_second_pod_waiting() {
     let why = cluster.ctl(&["why", &format!("pod/{other}")]);
     let said = format!("{}{}", why.stdout, why.stderr);
     assert!(said.contains("8080") || said.contains("port"), "{said}");
-    // The node's port leads to the pod that has it.
+    // The host port routes to its pod.
     let node = cluster.get("node/node-1");
     let addresses = node["status"]["addresses"]
         .as_array()

@@ -1,4 +1,4 @@
-//! Looking into pods that run: files from and to their containers, and containers that are added to them.
+//! Debugging running pods: copying files to and from containers, and ephemeral containers.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tests::{Cluster, ImageRoot, can_run, wait_for};
 
-/// A pod that does nothing until it is looked into.
+/// An idle pod to debug.
 const IDLE: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: box}\nspec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
                     - {name: main, image: 'hello:1', command: [sh, -c, 'trap exit TERM; while :; do sleep 1; done']}\n";
 
@@ -162,6 +162,6 @@ fn a_container_that_is_added_sees_the_processes_of_another() {
         "{}",
         output.stderr
     );
-    // What is applied again leaves it there.
+    // Applying the pod again keeps the ephemeral container.
     cluster.apply(IDLE);
 }

@@ -1,4 +1,4 @@
-//! What cannot be understood is refused with its place, and nothing of it is applied.
+//! An invalid manifest is rejected with the position of the error, and none of its objects is applied.
 
 use tests::{Cluster, can_run};
 
@@ -92,7 +92,7 @@ fn a_refused_apply_changes_nothing_and_names_every_error() {
         0,
         "half of it was applied"
     );
-    // What the server refuses takes its neighbours along too.
+    // An object that the server rejects also fails the other objects of the apply.
     let text =
         format!("{GOOD}apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: lost\n  namespace: nowhere\n");
     let path = cluster.manifest("nowhere.yaml", &text);
@@ -117,7 +117,7 @@ fn a_huge_file_is_refused_without_being_read() {
     }
     let cluster = Cluster::up_with(1, 1, &[]);
     let path = cluster.manifest("huge.yaml", "");
-    // 100 MiB that take no room on the disk.
+    // A sparse file of 100 MiB.
     let file = std::fs::OpenOptions::new()
         .write(true)
         .open(&path)

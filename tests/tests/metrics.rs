@@ -1,4 +1,4 @@
-//! What a monitoring system reads of controllers and agents, in the text format of Prometheus.
+//! The Prometheus metrics of controllers and agents.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,10 +12,10 @@ use tests::{Cluster, Process, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Where a process tells its figures when nothing else is said.
+/// The default metrics address.
 const USUAL: &str = "127.0.0.1:7481";
 
-/// The answer to a request for the figures, from the process's own network namespace.
+/// Requests the metrics from inside the process's network namespace, and returns the raw response.
 fn ask(process: &Process) -> String {
     let said = process
         .command
@@ -40,7 +40,7 @@ fn ask(process: &Process) -> String {
     })
 }
 
-/// Samples by name and labels. Each is of a metric that was announced.
+/// Returns the samples by name and labels. Every sample must belong to a declared metric.
 fn scrape(cluster: &Cluster, process: &str) -> BTreeMap<String, f64> {
     let answer = ask(&cluster.process(process));
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
@@ -66,7 +66,7 @@ fn scrape(cluster: &Cluster, process: &str) -> BTreeMap<String, f64> {
     samples
 }
 
-/// What a process says of each of its metrics, as rows of a page.
+/// Returns the help text of a process's metrics as rows of a Markdown table.
 fn explained(cluster: &Cluster, process: &str) -> String {
     let answer = ask(&cluster.process(process));
     let about = answer.lines().filter_map(|line| line.strip_prefix("# HELP "));

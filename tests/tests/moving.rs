@@ -1,4 +1,4 @@
-//! A controller whose machine has another address is found there.
+//! A controller whose address has changed is found at the new address.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,7 +11,7 @@ fn a_controller_that_has_moved_is_found_there() {
         return;
     }
     let cluster = Cluster::up_with(3, 1, &[]);
-    // When it is back it does not know who leads, and whoever does looks for it where it was.
+    // After the restart it does not know the leader, and the leader still uses its old address.
     let moved = cluster.leader();
     cluster.kill(&moved);
     let added = Command::new("ip")
@@ -19,7 +19,7 @@ fn a_controller_that_has_moved_is_found_there() {
         .status()
         .expect("ip");
     assert!(added.success(), "{added}");
-    // It listens nowhere else: who looks for it where it was finds nobody.
+    // It listens only on the new address, so connections to the old one fail.
     let settings = [
         ("BULKHEAD_ADDRESS", "10.89.0.9"),
         ("BULKHEAD_LISTEN", "10.89.0.9"),
@@ -31,13 +31,13 @@ fn a_controller_that_has_moved_is_found_there() {
         let line = members.lines().find(|line| line.contains(&moved))?;
         line.contains("10.89.0.9:").then_some(())
     });
-    // The node's session goes on with another controller, and it hears of the new address all the same.
+    // The node's session continues with another controller, and the node still learns the new address.
     let identity = format!("/var/lib/bulkhead/{}/node-1/config/node.json", cluster.name);
     wait_for("the node to know it", Duration::from_secs(60), || {
         let identity = std::fs::read_to_string(&identity).ok()?;
         identity.contains("10.89.0.9:").then_some(())
     });
-    // From now on it takes the two of them to decide.
+    // After this kill, a quorum needs the moved controller.
     let mut others = ["controller-1", "controller-2", "controller-3"].into_iter();
     cluster.kill(others.find(|name| *name != moved).expect("another one"));
     cluster.apply("apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: after\n");

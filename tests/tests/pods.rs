@@ -1,4 +1,4 @@
-//! One pod: what comes out of it, what goes wrong with it, what it is told.
+//! A single pod: its output, its failures and its configuration.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 use tests::cluster::text;
 use tests::{Cluster, can_run, kernel, wait_for};
 
-/// A pod of one container, `main`, that runs a script; `more` are further lines of the container.
+/// Returns a pod with one container, `main`, that runs a script. `more` holds further YAML lines of the container.
 fn pod(name: &str, script: &str, restart: &str, more: &str) -> String {
     let script = serde_json::to_string(script).expect("JSON");
     format!(
@@ -41,7 +41,7 @@ fn exec_has_streams_and_an_exit_code() {
     let output = cluster.ctl(&["exec", "box", "--", "sh", "-c", "echo out; echo err >&2; exit 7"]);
     assert_eq!((output.code, &*output.stdout), (7, "out\n"));
     assert!(output.stderr.contains("err"), "{}", output.stderr);
-    // More than what all pipes and queues on the way hold: input must not keep output waiting.
+    // The large input exceeds all pipes and queues on the path, so pending input must not block output.
     for input in ["to and fro\n".to_owned(), "to and fro\n".repeat(800_000)] {
         let mut child = cluster
             .command(&["exec", "-i", "box", "--", "cat"])
@@ -58,7 +58,7 @@ fn exec_has_streams_and_an_exit_code() {
         let same = output.stdout == input.as_bytes();
         assert!(same, "{} bytes of {} came back", output.stdout.len(), input.len());
     }
-    // A terminal has its size before the program looks.
+    // The terminal has its size before the program reads it.
     let ctl = cluster.command(&["exec", "-it", "box", "--", "stty", "size"]);
     let words = std::iter::once(ctl.get_program()).chain(ctl.get_args());
     let line: Vec<String> = words.map(|word| format!("'{}'", word.display())).collect();
@@ -77,7 +77,7 @@ fn exec_has_streams_and_an_exit_code() {
             .output()
             .expect("script");
         let text = String::from_utf8_lossy(&output.stdout);
-        // `script` may echo the end of its input, before or after.
+        // `script` may echo the end of its input before or after the output.
         assert!(
             text.lines().any(|line| line.trim().ends_with("33 91")),
             "{text:?}"
@@ -94,7 +94,7 @@ fn logs_follow_a_container_to_its_end() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    // Longer than a piece of the log, with a line of the other stream in the middle.
+    // One line is longer than a log record, and a line of the other stream is written in the middle of it.
     let script = "for i in 1 2 3 4 5; do echo line $i; done; head -c 40000 /dev/zero | tr '\\0' a; sleep 1; \
                   echo between >&2; sleep 1; head -c 40000 /dev/zero | tr '\\0' a; echo; echo last words >&2";
     cluster.apply(&pod("talk", script, "Never", ""));
@@ -198,7 +198,7 @@ fn memory_over_the_limit_ends_as_oom() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    // tail keeps a line whole: one without an end grows until the limit.
+    // tail buffers a whole line, so an endless line grows until it reaches the memory limit.
     let more = "      resources:\n        limits: {memory: 16Mi}\n";
     cluster.apply(&pod("greedy", "tail -n 1 /dev/zero", "Never", more));
     let ended = wait_for_pod(&cluster, "greedy", "the end", |pod| {
@@ -303,7 +303,7 @@ spec:
     wait_for("the new value in the volume", Duration::from_secs(90), || {
         (inside("cat /settings/colour") == "red").then_some(())
     });
-    // The environment is a process's own: it changes with the next start only.
+    // Environment variables change only when the container restarts.
     assert_eq!(inside("echo $COLOUR"), "green");
 }
 
@@ -343,7 +343,7 @@ fn who_is_attached_talks_with_the_containers_own_program() {
     let asks = "while read word; do echo \"heard $word\"; done; exit 7";
     let more = "      stdin: true\n      stdinOnce: true\n";
     cluster.apply(&pod("asks", asks, "Never", more));
-    // Without input its program would end at once; a terminal alone keeps it.
+    // Without stdin the program would exit immediately. A terminal alone must keep it running.
     cluster.apply(&pod(
         "waits",
         "test -t 0 && echo terminal; exec cat",
@@ -398,7 +398,7 @@ fn a_pod_ends_at_its_deadline_and_with_its_last_lines() {
     });
     let message = text(&container(&words), "/state/terminated/message");
     assert_eq!(message, "first\nlast");
-    // As workflow engines end a pod and keep it.
+    // Workflow engines terminate a pod in this way without deleting it.
     let later = pod("later", "sleep 3600", "Always", "");
     cluster.apply(&later);
     cluster.ready("later");

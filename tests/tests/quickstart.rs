@@ -1,4 +1,4 @@
-//! The first command of README.md, again and again, and what it leaves after `ctl dev down`.
+//! Runs the first command of README.md repeatedly, and checks for leftovers after `ctl dev down`.
 
 use std::fs::File;
 use std::process::{Command, Output};
@@ -7,10 +7,10 @@ use nix::sched::CloneFlags;
 use tests::leaks::Traces;
 use tests::{can_run, machine};
 
-/// The cluster that `ctl dev` makes when nobody names one.
+/// The default cluster name of `ctl dev`.
 const NAME: &str = "dev";
 
-/// As from a person's shell: what cargo says to its tests would make build scripts run, and most of the build, again.
+/// Runs it as from a user's shell. Cargo's test environment variables would rerun build scripts and most of the build.
 fn quickstart(home: &std::path::Path) -> Output {
     let by_cargo = |name: &str| {
         (name.starts_with("CARGO") && !["CARGO_HOME", "CARGO_TARGET_DIR"].contains(&name))
@@ -24,7 +24,7 @@ fn quickstart(home: &std::path::Path) -> Output {
         .expect("deploy/quickstart")
 }
 
-/// The record of a start that ended before its last process: what ran is ended then, and all of it begins anew with its data.
+/// Simulates a start that was interrupted before its last process. The next start must stop everything and restart with the same data.
 fn cut_off() -> std::io::Result<()> {
     let path = format!("/run/bulkhead/{NAME}/cluster.json");
     let mut record: serde_json::Value = serde_json::from_slice(&std::fs::read(&path)?)?;

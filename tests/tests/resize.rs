@@ -1,4 +1,4 @@
-//! Pods get other amounts of cpu and memory while they run, and what nodes have besides is given out once.
+//! In-place resizing of pods' CPU and memory. A node never allocates its free capacity twice.
 
 use std::fs;
 use std::process::Command;
@@ -13,7 +13,7 @@ use tests::{Cluster, can_run, kernel, wait_for};
 const TOOLS: &[&str] = &["ip", "nft"];
 const SOON: Duration = Duration::from_secs(20);
 
-/// A pod whose container `main` has these fields too.
+/// Returns a pod whose container `main` has these additional fields.
 fn pod(name: &str, fields: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 0, \
@@ -22,7 +22,7 @@ fn pod(name: &str, fields: &str) -> String {
     )
 }
 
-/// The limits of cpu and memory that the kernel has for a pod and for its container.
+/// Returns the kernel's CPU and memory limits for a pod and for its container.
 fn limits(cluster: &Cluster, name: &str) -> [[u64; 2]; 2] {
     let pod = cluster.get(&format!("pod/{name}"));
     let files = [
@@ -45,13 +45,13 @@ fn limits(cluster: &Cluster, name: &str) -> [[u64; 2]; 2] {
     })
 }
 
-/// The condition that says what a resize waits for.
+/// Returns the condition that explains a pending resize.
 fn waits(pod: &Value) -> Option<&Value> {
     let mut conditions = pod["status"]["conditions"].as_array()?.iter();
     conditions.find(|condition| text(condition, "/type").starts_with("PodResize"))
 }
 
-/// The pod, once its node has looked at what it is to be now and it waits for this; for nothing where that is empty.
+/// Waits until the node has processed the current spec and the resize waits for `what`, or for nothing if that is empty. Returns the pod.
 #[track_caller]
 fn looked_at(cluster: &Cluster, name: &str, what: &str) -> Value {
     wait_for(&format!("the resize of {name}: {what}"), SOON, || {
@@ -62,7 +62,7 @@ fn looked_at(cluster: &Cluster, name: &str, what: &str) -> Value {
     })
 }
 
-/// A patch of `pods/resize` as Kubernetes' clients send it; the answer.
+/// Patches `pods/resize` as Kubernetes clients do, and returns the response.
 fn patch_by_rest(cluster: &Cluster, name: &str, patch: &Value) -> Value {
     let config: Value = serde_saphyr::from_str(&cluster.ok(&["config", "kubeconfig"])).expect("YAML");
     let mut curl = Command::new("curl");
@@ -149,7 +149,7 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
     assert_eq!(waits(&held).expect("a condition")["type"], "PodResizeInProgress");
     let has = &held["status"]["containerStatuses"][0]["resources"]["limits"];
     assert_eq!(*has, json!({"cpu": "300m", "memory": "128Mi"}));
-    // The next agent goes on where this one was.
+    // A restarted agent continues the resize.
     cluster.kill("node-1");
     cluster.bring_up();
     wait_for("the agent", SOON, || {
@@ -162,7 +162,7 @@ fn a_pod_is_resized_while_it_runs_and_never_below_what_it_uses() {
     let after = looked_at(&cluster, "box", "");
     assert_eq!(limits(&cluster, "box"), [[30_000; 2], [48 << 20; 2]]);
     assert_eq!(cluster.first_processes(&after), first);
-    // Isolation is compared with the new size: what is expected and what is observed stand in one row.
+    // `ctl inspect` compares against the new size. One row shows both the expected and the observed value.
     let rows = cluster.ctl(&["inspect", "pod/box"]).stdout;
     let counts = ["30000/100000", "50331648"].map(|limit| rows.matches(limit).count());
     assert_eq!(counts, [2, 2], "{rows}");
@@ -241,7 +241,7 @@ fn a_resize_waits_for_room_and_restarts_who_asks_for_that() {
             .contains("other pods request 100m")
     );
 
-    // What starts meanwhile has what was allotted, also by another agent.
+    // A container that restarts meanwhile gets the allocated size, also from a restarted agent.
     cluster.kill("node-1");
     kill(Pid::from_raw(first[0]), Signal::SIGKILL).expect("it runs");
     cluster.bring_up();

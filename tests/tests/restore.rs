@@ -1,4 +1,4 @@
-//! A restore that is interrupted brings back all of a backup or nothing, and can be made again.
+//! An interrupted restore applies the whole backup or nothing, and can be repeated.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use tests::access::config_map;
 use tests::{Access, Cluster, can_run, kernel, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Enough for many parts: so many ConfigMaps of so many bytes, 24 MiB.
+/// The number and size of the ConfigMaps: 24 MiB in total, which needs many restore parts.
 const OBJECTS: usize = 1_200;
 const BYTES: usize = 20 << 10;
-/// Of one call.
+/// ConfigMaps per call.
 const BATCH: usize = 20;
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -41,7 +41,7 @@ fn fill(cluster: &Cluster) {
     });
 }
 
-/// How many of the objects a member has itself; none while it does not answer.
+/// Returns the number of objects in a member's own state, or `None` if it does not respond.
 fn count(access: &Access, member: usize) -> Option<usize> {
     runtime().block_on(async {
         let mut api = ApiClient::new(access.channel(member).ok()?);
@@ -66,7 +66,7 @@ fn count(access: &Access, member: usize) -> Option<usize> {
     })
 }
 
-/// All members have as many of them.
+/// Waits until every member has this many objects.
 #[track_caller]
 fn all_have(cluster: &Cluster, wanted: usize) {
     let access = Access::of(cluster);
@@ -77,7 +77,7 @@ fn all_have(cluster: &Cluster, wanted: usize) {
     }
 }
 
-/// What a controller's log holds on disk.
+/// Returns the size of a controller's Raft log on disk.
 fn log_bytes(cluster: &Cluster, controller: &str) -> u64 {
     fn bytes(directory: &Path) -> u64 {
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -97,7 +97,7 @@ fn log_bytes(cluster: &Cluster, controller: &str) -> u64 {
     bytes(&PathBuf::from(&command[at.expect("--data-dir") + 1]).join("log"))
 }
 
-/// Begins a restore and waits until a good part of it is in the leader's log.
+/// Starts a restore, and waits until a large part of it is in the leader's log.
 fn begun(cluster: &Cluster, words: &[&str], leader: &str) -> Child {
     let before = log_bytes(cluster, leader);
     let mut restore = cluster
@@ -137,13 +137,13 @@ fn a_restore_that_is_interrupted_brings_back_all_or_nothing() {
         let mut restore = begun(&new, &words, &leader);
         match fault {
             "ctl" => {
-                // `timeout`, which runs it, passes this on.
+                // `ctl` runs under `timeout`, which forwards the signal.
                 let pid = Pid::from_raw(restore.id().try_into().expect("a process id"));
                 kill(pid, Signal::SIGTERM).expect("it runs");
             }
             "leader" => new.kill(&leader),
             _ => {
-                // Not the first, which `ctl` calls.
+                // Never the first controller, because `ctl` is connected to it.
                 let others = ["controller-2", "controller-3"];
                 let follower = others.into_iter().find(|name| *name != leader);
                 new.kill(follower.expect("a follower"));
@@ -151,7 +151,7 @@ fn a_restore_that_is_interrupted_brings_back_all_or_nothing() {
         }
         let done = restore.wait().expect("ctl").success();
         new.bring_up();
-        // Behind whatever came of it.
+        // This linearizable read is ordered after the outcome of the restore.
         let there = new.list("configmaps", "").len();
         let expected = if done || there > 0 { OBJECTS } else { 0 };
         all_have(&new, expected);

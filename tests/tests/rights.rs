@@ -1,4 +1,4 @@
-//! People with certificates of their own: what roles let them do, and what is noted of it.
+//! Users with their own certificates: RBAC permissions and the audit log.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tests::{Cluster, can_run, wait_for};
 
-/// Longer than a leader takes on a busy machine.
+/// Longer than the leader needs on a busy machine.
 const LIMIT: Duration = Duration::from_secs(30);
 
 const RIGHTS: &str = "\
@@ -30,7 +30,7 @@ metadata: {name: login}
 stringData: {password: zq9-hidden-zq9}
 ";
 
-/// The audit log of a controller.
+/// Returns the path of a controller's audit log.
 fn audit_log(cluster: &Cluster, controller: &str) -> PathBuf {
     let command = cluster.process(controller).command;
     let at = command
@@ -62,7 +62,7 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
         "{}",
         who.stdout
     );
-    // The binding names a default role, which the leader makes within a moment.
+    // The binding refers to a default role, which the leader creates shortly after the start.
     let can = |words: &[&str]| ann(&[&["auth", "can-i"], words].concat());
     wait_for("the role edit holds", LIMIT, || {
         (can(&["create", "secrets", "-n", "shop"]).code == 0).then_some(())

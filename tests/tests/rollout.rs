@@ -1,4 +1,4 @@
-//! A Deployment changes: new revision, back, larger, smaller.
+//! Rolling updates, rollbacks and scaling of a Deployment.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn a_rollout_replaces_pods_and_undo_brings_them_back() {
     cluster.ok(&["rollout", "status", "deployment/hello", "--timeout", "60s"]);
     let second = template_hashes(&cluster.all_ready("app=hello", 2, MINUTE));
     assert!(first.is_disjoint(&second), "{first:?} {second:?}");
-    // A workload stands for one of its pods.
+    // A workload in place of a pod selects one of its pods.
     let name = cluster.ok(&["exec", "deploy/hello", "--", "hostname"]);
     let pods = cluster.list("pods", "app=hello");
     assert!(
@@ -74,7 +74,7 @@ fn a_rollout_that_cannot_start_leaves_the_old_pods_serving() {
         .iter()
         .filter(|pod| is_ready(pod))
         .count();
-    // maxUnavailable of 25 % of two is none.
+    // A maxUnavailable of 25 % of two replicas rounds down to zero.
     assert_eq!(serving, 2);
     let status = cluster.ctl(&["rollout", "status", "deployment/hello", "--timeout", "2s"]);
     assert_eq!(status.code, 4, "{}{}", status.stdout, status.stderr);

@@ -1,4 +1,4 @@
-//! The cluster's CA is changed for a new one while everything goes on; then the old one opens nothing.
+//! Rotates the cluster's CA without downtime. Afterwards, certificates of the old CA are rejected.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tests::cluster::text;
 use tests::{Cluster, can_run, machine, wait_for};
 
-/// Nodes renew within half a minute of being asked; the rest is a busy machine.
+/// Nodes renew within 30 seconds of the request. The rest is a margin for a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 
 const CALM: &str = "\
@@ -33,14 +33,14 @@ fn map(number: usize) -> String {
     format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: written}}\ndata: {{number: '{number}'}}\n")
 }
 
-/// What a controller was started with after this word.
+/// Returns the value of a flag in a controller's command line.
 fn argument(cluster: &Cluster, controller: &str, word: &str) -> PathBuf {
     let command = cluster.process(controller).command;
     let place = command.iter().position(|known| known == word);
     PathBuf::from(&command[place.expect("the argument") + 1])
 }
 
-/// `bulkhead-controller issue-admin` with these directories, into a file of the test's.
+/// Runs `bulkhead-controller issue-admin` with these directories, and writes the result to the test's directory.
 fn issue_admin(cluster: &Cluster, config: &Path, data: &Path, output: &str) {
     let status = Command::new(machine::binaries().join("bulkhead-controller"))
         .arg("issue-admin")
@@ -59,7 +59,7 @@ fn context(file: &Path) -> Value {
     config["contexts"][0].clone()
 }
 
-/// A configuration of one context, with some of its fields set.
+/// Writes a configuration with one context, after overriding some of its fields.
 fn configured(cluster: &Cluster, name: &str, mut context: Value, fields: &[(&str, &Value)]) -> PathBuf {
     for (field, value) in fields {
         context[*field] = (*value).clone();
@@ -70,7 +70,7 @@ fn configured(cluster: &Cluster, name: &str, mut context: Value, fields: &[(&str
     path
 }
 
-/// `ctl get configmaps -w` into a file.
+/// Starts `ctl get configmaps -w` with its output in a file.
 fn watch(cluster: &Cluster, config: &str, file: &str) -> Child {
     let shown = File::create(cluster.directory().join(file)).expect("a file");
     cluster
@@ -81,7 +81,7 @@ fn watch(cluster: &Cluster, config: &str, file: &str) -> Child {
         .expect("ctl")
 }
 
-/// Waits until the watch shows the value that is written now, or a later one: a watch that has just begun lists first.
+/// Waits until the watch shows the current value or a later one. A new watch starts with a list, so it can skip values.
 fn sees(cluster: &Cluster, watching: &mut Child, file: &str) {
     let latest: u64 = text(&cluster.get("configmap/written"), "/data/number")
         .parse()
@@ -118,7 +118,7 @@ fn a_change_of_the_ca_stops_nothing_and_its_end_shuts_the_old_one_out() {
     cluster.ok(&["apply", "-f", &written.display().to_string()]);
     let token = cluster.ok(&["token", "create", "--uses", "2"]);
 
-    // Somebody has a copy of the CA's key, and of an administrator's.
+    // An attacker has copies of the CA's key and of an administrator's key.
     let [config, data] = ["--config-dir", "--data-dir"].map(|word| argument(&cluster, "controller-1", word));
     let stolen = cluster.directory().join("stolen");
     fs::create_dir(&stolen).expect("a directory");
@@ -153,13 +153,13 @@ fn a_change_of_the_ca_stops_nothing_and_its_end_shuts_the_old_one_out() {
     assert_eq!(containers(&cluster), before, "containers restarted");
     for pod in cluster.list("pods", "app=calm") {
         let name = text(&pod, "/metadata/name");
-        cluster.ok(&["exec", &name, "--", "true"]); // its agent is in session
+        cluster.ok(&["exec", &name, "--", "true"]); // proves that its agent has a session
     }
     issue_admin(&cluster, &config, &data, "again.yaml");
     assert_eq!(cluster.ctl_as("again.yaml", &["get", "nodes"]).code, 0);
 }
 
-/// Ends the writer, also when the test fails.
+/// Stops the writer on drop, also after a panic.
 struct Ending<'a>(&'a AtomicBool);
 
 impl Drop for Ending<'_> {
@@ -172,7 +172,7 @@ fn change(cluster: &Cluster, token: &str, stolen: &Path) {
     let mut watching = watch(cluster, "old.yaml", "old.watch");
     sees(cluster, &mut watching, "old.watch");
 
-    // It waits for a controller that is away, and says for which.
+    // The rotation waits for a controller that is down, and names it.
     let leader = cluster.leader();
     let [away, other] = {
         let mut others = ["controller-1", "controller-2", "controller-3"].into_iter();
@@ -187,7 +187,7 @@ fn change(cluster: &Cluster, token: &str, stolen: &Path) {
     cluster.ok(&["auth", "rotate-ca"]);
     sees(cluster, &mut watching, "old.watch");
 
-    // One that has the key may be away for the rest.
+    // A controller that has received the new key may be down for the remaining steps.
     cluster.kill(other);
     let refused = cluster.ctl(&["auth", "rotate-ca", "--finish"]);
     assert!(refused.stderr.contains("ctl auth renew"), "{}", refused.stderr);
@@ -220,7 +220,7 @@ fn change(cluster: &Cluster, token: &str, stolen: &Path) {
         wait_for("each controller", LIMIT, || {
             (cluster.ctl_as(&mine, &["get", "nodes"]).code == 0).then_some(())
         });
-        // With the new CA, which is no secret: it is the controller that refuses.
+        // The client trusts the new CA, which is public, so the rejection comes from the controller.
         let theirs = [("endpoints", &at), ("ca", &own["ca"])];
         let old = context(&cluster.directory().join("old.yaml"));
         for (what, stolen) in [("the old certificate", &old), ("a forged one", &forged)] {

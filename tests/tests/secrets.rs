@@ -1,4 +1,4 @@
-//! Secrets reach the containers that name them, and nothing else: no disk, no table, no log.
+//! Secrets reach only the containers that reference them. They appear on no disk, in no table and in no log.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tests::{Cluster, can_run, machine, wait_for};
 
-/// Values that a search finds nowhere else.
+/// Unique values to search for.
 const VALUES: [&str; 3] = ["xq7-first-xq7", "xq7-other-xq7", "xq7-later-xq7"];
-/// The same in base64, as they are at the beginning of a group of three bytes and after one or two others.
+/// Their base64 encodings, for each of the three byte alignments.
 const ENCODED: [&str; 9] = [
     "eHE3LWZpcnN0LXhx",
     "Ny1maXJzdC14cTc",
@@ -55,13 +55,13 @@ spec:
       secret: {secretName: login, defaultMode: 0400}
 "#;
 
-/// Files below a directory, on its own file system, in which one of the words is.
+/// Collects the files below a directory, on the same file system, that contain one of the strings.
 fn containing(directory: &Path, words: &[&str], found: &mut Vec<String>) {
     let device = |path: &Path| fs::symlink_metadata(path).map(|meta| meta.dev());
     let Ok(own) = device(directory) else { return };
     for entry in fs::read_dir(directory).expect("a directory").flatten() {
         let path = entry.path();
-        // It may be gone by now.
+        // The file may have been deleted meanwhile.
         let Ok(meta) = fs::symlink_metadata(&path) else {
             continue;
         };
@@ -115,18 +115,18 @@ fn a_secret_reaches_its_containers_and_no_disk() {
     );
     assert_eq!(inside("echo x >/login/user || echo refused"), "refused");
 
-    // The node's agent begins anew: running containers keep what they have.
+    // Running containers keep their Secrets across an agent restart.
     cluster.kill("node-1");
     cluster.bring_up();
     cluster.ready("reader");
     cluster.apply(&manifest(later));
     wait_for("the new value in the volume", Duration::from_secs(90), || {
-        // Until the agent has its session again, nobody can be asked.
+        // exec fails until the agent has a session again.
         let shown = cluster.ctl(&["exec", "reader", "--", "cat", "/login/password"]);
         (shown.code == 0 && shown.stdout.trim() == later).then_some(())
     });
 
-    // With a new key to write with, what the old one sealed is read on.
+    // After a rotation of the storage key, data that the old key encrypted stays readable.
     let config = Path::new("/var/lib/bulkhead")
         .join(&cluster.name)
         .join("controller-1/config");

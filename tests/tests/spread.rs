@@ -1,4 +1,4 @@
-//! Three controllers, three nodes: pods on all of them, each reaching every other.
+//! Three controllers and three nodes: pods run on all nodes, and each pod reaches every other.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn every_pod_fetches_a_page_from_every_other() {
     assert_eq!(different.len(), pods.len(), "addresses {addresses:?}");
     for pod in &pods {
         let name = text(pod, "/metadata/name");
-        // One program fetches all of them, so that seven pods need seven calls.
+        // One script fetches all addresses, so that seven pods need only seven calls.
         let script = addresses
             .iter()
             .map(|address| format!("timeout 5 wget -q -O - http://{address}/"))

@@ -1,4 +1,4 @@
-//! Who speaks to a Service does not notice that its pods are exchanged: no request fails, without any hook or pause in the pods.
+//! Replacing the pods of a Service is invisible to its clients: no request fails, although the pods have no preStop hook or delay.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,9 +12,9 @@ use nix::unistd::Pid;
 use tests::{Cluster, ImageRoot, SetAtEnd, can_run, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Requests a second, of all clients together.
+/// Requests per second of all clients together.
 const RATE: u32 = 500;
-/// Where each node leads to the pods.
+/// The node port of the Service on each node.
 const PLACES: [&str; 3] = ["10.89.0.11:30080", "10.89.0.12:30080", "10.89.0.13:30080"];
 
 fn manifest(round: usize) -> String {
@@ -57,8 +57,8 @@ fn connect(place: &str) -> io::Result<Connection> {
     Ok(BufReader::new(stream))
 }
 
-/// Asks and reads the answer. False: the connection had ended before that began, so the request may be sent again (RFC 9112,
-/// section 9.3.1).
+/// Sends a request and reads the response. Returns false if the connection closed before the response began, so the request may be
+/// retried (RFC 9112, 9.3.1).
 fn ask(connection: &mut Connection) -> io::Result<bool> {
     let ended =
         |error: &io::Error| matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset);
@@ -87,16 +87,16 @@ fn ask(connection: &mut Connection) -> io::Result<bool> {
     }
 }
 
-/// What clients have seen.
+/// The results of the clients.
 #[derive(Debug, Default)]
 struct Seen {
     answers: usize,
-    /// Requests that were sent again, as a connection without one was closed.
+    /// Requests that were retried because the server closed an idle connection.
     repeated: usize,
     failed: Vec<String>,
 }
 
-/// A client that goes on with its connection, or takes one for each request. It asks by the clock: slow answers do not lessen the load.
+/// Runs a client with keep-alive or with one connection per request. It sends at a fixed rate, so slow responses do not reduce the load.
 fn client(place: &str, keeps: bool, every: Duration, now: &Mutex<&'static str>, stop: &AtomicBool) -> Seen {
     let mut seen = Seen::default();
     let mut next = Instant::now();
@@ -131,7 +131,7 @@ fn client(place: &str, keeps: bool, every: Duration, now: &Mutex<&'static str>, 
     seen
 }
 
-/// All ways in which pods go and come. Says which one it is at.
+/// Replaces pods in every supported way, and stores the name of the current step in `now`.
 fn exchange(cluster: &Cluster, rounds: usize, now: &Mutex<&'static str>) {
     let begin = |what| *now.lock().expect("no client panics") = what;
     let complete = || {
@@ -174,7 +174,7 @@ fn no_request_fails_while_pods_are_exchanged() {
     assert!(answers > 500 * rounds, "{answers}");
 }
 
-/// Nobody waits for it longer than for its lease. Its own clients are led by what it knew last.
+/// Other nodes wait for a stalled node only until its lease expires. The stalled node routes its own clients by its last known state.
 #[test]
 fn no_request_fails_at_other_nodes_while_one_does_not_follow() {
     if !can_run(
@@ -195,7 +195,7 @@ fn no_request_fails_at_other_nodes_while_one_does_not_follow() {
     assert!(answers > 500, "{answers}");
 }
 
-/// Has clients of both sorts ask at each of these places while something is done: no request fails. How many there were.
+/// Runs both kinds of client against each address during `work`, and asserts that no request fails. Returns the number of requests.
 fn under_load(places: &[&str], work: impl FnOnce(&Cluster, &Mutex<&'static str>)) -> usize {
     let cluster = Cluster::up_with(3, 3, &[]);
     let image = ImageRoot::new(&cluster, "server-image");

@@ -1,4 +1,4 @@
-//! Three controllers of the built binaries.
+//! Runs three real controllers.
 
 use std::path::Path;
 
@@ -28,7 +28,7 @@ impl Members {
         self.cluster.directory()
     }
 
-    /// Connections, spread over the members.
+    /// Returns connections, distributed over the members.
     pub(crate) fn peers(&self, count: usize) -> anyhow::Result<Vec<Peer>> {
         let peer = |number| Ok(Peer::Bulkhead(ApiClient::new(self.access.channel(number)?)));
         (0..count).map(peer).collect()
@@ -64,7 +64,7 @@ pub(crate) async fn read(api: &mut ApiClient<Channel>, key: &str) -> anyhow::Res
     Ok(())
 }
 
-/// Of what is written from now on.
+/// Starts a watch of all later writes.
 pub(crate) async fn watch(
     mut api: ApiClient<Channel>,
 ) -> anyhow::Result<tonic::Streaming<rpc::v1::WatchEvent>> {
@@ -74,7 +74,7 @@ pub(crate) async fn watch(
         ..Default::default()
     };
     let mut events = api.watch(request).await?.into_inner();
-    // First everything there is, then a bookmark.
+    // The existing objects come first, then a bookmark.
     loop {
         let event = events
             .message()

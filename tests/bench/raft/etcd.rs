@@ -1,4 +1,4 @@
-//! Three members of Debian's etcd, and as much of its API as is measured (etcdserverpb/rpc.proto of etcd 3.4).
+//! Runs three members of Debian's etcd, and declares the measured part of its API (etcdserverpb/rpc.proto of etcd 3.4).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -86,7 +86,7 @@ impl Members {
         Ok(members)
     }
 
-    /// Connections, spread over the members; made when they are used.
+    /// Returns lazily connected channels, distributed over the members.
     pub(crate) async fn peers(&self, count: usize) -> anyhow::Result<Vec<Peer>> {
         let certificate = |name| CertificateDer::from_pem_file(self.directory.join(name));
         let key = PrivateKeyDer::from_pem_file(self.directory.join("key.pem"))?;
@@ -97,7 +97,7 @@ impl Members {
             .with_client_auth_cert(vec![certificate("cert.pem")?], key)?;
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let tls = Arc::new(tls);
-        // As those to controllers: what the generator saves by its way to write, it saves with both.
+        // The same channel type as for the controllers, so that both sides benefit equally from the generator's optimizations.
         let connect = |number: usize| {
             let endpoint = address(number % 3, false).replace("https://", "");
             anyhow::Ok(Peer::Etcd(rpc::tls::channel_with(
@@ -109,7 +109,7 @@ impl Members {
         (0..count).map(connect).collect()
     }
 
-    /// Waits until every member takes writes.
+    /// Waits until every member accepts writes.
     pub(crate) async fn ready(&self, peers: &[Peer]) -> anyhow::Result<()> {
         for peer in &peers[..3] {
             let Peer::Etcd(channel) = peer else { continue };
@@ -128,7 +128,7 @@ impl Members {
     }
 }
 
-/// A CA, and one certificate for everything.
+/// Creates a CA, and one certificate for all members and clients.
 fn certificates(directory: &Path) -> anyhow::Result<()> {
     let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=bench-ca \
                     -keyout ca.key -out ca.pem &&
@@ -233,7 +233,7 @@ pub(crate) async fn read(channel: &mut Channel, key: &str) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Of what is written from now on.
+/// Starts a watch of all later writes.
 pub(crate) async fn watch(channel: Channel) -> anyhow::Result<Streaming<WatchResponse>> {
     let create = WatchCreate {
         key: b"client-".to_vec(),

@@ -1,4 +1,4 @@
-//! One generator of load for both.
+//! The load generator for both systems.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,10 +11,10 @@ use tonic::transport::Channel;
 
 use crate::{bulkhead, etcd};
 
-/// Keys of each client: it writes them in turn.
+/// Keys per client. The client writes them round-robin.
 const KEYS: usize = 10;
 
-/// Writes of all runs, whose keys are the same.
+/// Counts the writes of all runs, because the runs share their keys.
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
 
 /// A connection to a member.
@@ -24,22 +24,22 @@ pub(crate) enum Peer {
     Etcd(Channel),
 }
 
-/// What a client does again and again.
+/// The operation that a client repeats.
 #[derive(Clone, Debug)]
 pub(crate) enum Load {
     /// Writes a new value of this length.
     Write { bytes: usize },
-    /// Reads a key, with everything that was acknowledged before.
+    /// A linearizable read of one key.
     Read,
 }
 
-/// What came of it.
+/// The results of one run.
 #[derive(Default)]
 pub(crate) struct Figures {
     calls: u64,
     seconds: f64,
     latencies_us: Vec<u32>,
-    /// Calls with those before and after the measured time, and what all of them took of the members.
+    /// All calls, including those outside the measured period, and the CPU time that the members spent on them.
     all_calls: u64,
     pub(crate) processor: Duration,
 }
@@ -71,12 +71,12 @@ impl Figures {
     }
 }
 
-/// The key that a client writes in a round: the same for both.
+/// Returns the key that a client writes in a round. It is the same for both systems.
 pub(crate) fn key(client: usize, round: usize) -> String {
     format!("client-{client}-{}", round % KEYS)
 }
 
-/// Resident memory of the largest of these processes.
+/// Returns the resident memory of the largest of these processes.
 pub(crate) fn largest_mib(pids: &[i32]) -> anyhow::Result<f64> {
     let mut largest = 0_f64;
     for pid in pids {
@@ -104,7 +104,7 @@ impl Peer {
     }
 }
 
-/// As many clients as asked for, each with one call at a time. Any failed call fails the run.
+/// Runs this many clients, each with one call at a time. Any failed call fails the run.
 pub(crate) async fn run(
     peers: &[Peer],
     load: &Load,
@@ -129,7 +129,7 @@ pub(crate) async fn run(
                     break;
                 }
                 match load {
-                    // Never the same twice: a write that changes nothing costs nothing.
+                    // Every value differs, because a write without a change costs nothing.
                     Load::Write { bytes } => {
                         let value = format!("{:0bytes$}", WRITTEN.fetch_add(1, Ordering::Relaxed));
                         peer.write(&key(client, round), value).await?;
@@ -156,7 +156,7 @@ pub(crate) async fn run(
     Ok(all)
 }
 
-/// How many events a second reach watchers of everything while 64 clients write; and all of them have to.
+/// Returns the events per second that reach watchers of all keys while 64 clients write. No event may be lost.
 pub(crate) async fn fan_out(peers: &[Peer], watchers: usize, measured: Duration) -> anyhow::Result<f64> {
     let seen = Arc::new(AtomicU64::new(0));
     let over = Arc::new(AtomicBool::new(false));

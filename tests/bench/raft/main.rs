@@ -1,10 +1,10 @@
-//! Writes, reads and watches a second of three controllers against three members of etcd, on this machine in one run: TLS with
-//! client certificates on both sides, every acknowledged write on the disks of a majority, each through its public API.
+//! Compares the writes, reads and watch events per second of three controllers with those of three etcd members, in one run. Both use
+//! mutual TLS and their public API, and both sync every acknowledged write to the disks of a quorum.
 //!
-//! etcd is given a key with a value; a controller a ConfigMap with the value in it, which is read, defaulted, validated and
-//! versioned as every object is. Clients are spread over the three members of each. One generator speaks to both.
+//! etcd receives a key and a value. A controller receives a ConfigMap with the value, which it parses, defaults, validates and
+//! versions like every object. Clients are distributed over the three members. One load generator drives both systems.
 //!
-//! Arguments choose lines by words of their names: `cargo bench -p tests --bench raft -- idle '64 clients'`.
+//! Arguments select measurements by words in their names: `cargo bench -p tests --bench raft -- idle '64 clients'`.
 
 mod bulkhead;
 mod etcd;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use load::{Figures, Load, Peer, largest_mib};
 use tests::{can_run, kernel};
 
-/// The generator shares the processors with what it measures, and should take little of them.
+/// The generator shares the CPUs with the measured systems, so it must be cheap.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -23,19 +23,19 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const CONNECTIONS_MAX: usize = 100;
 const CLIENTS: [usize; 3] = [1, 64, 1000];
 const VALUE_BYTES: [usize; 2] = [256, 1024];
-/// Each configuration is measured so often, the two in turn: the machine's speed changes within seconds.
+/// Rounds per configuration. The two systems alternate, because the machine's speed changes within seconds.
 const ROUNDS: usize = 5;
 const WARM_UP: Duration = Duration::from_millis(500);
 const MEASURED: Duration = Duration::from_millis(1500);
-/// Who watches everything while 64 clients write.
+/// Watchers of all keys while 64 clients write.
 const WATCHERS: usize = 100;
-/// How long nothing is done while it is measured what an idle member takes.
+/// The length of the idle measurement.
 const QUIET: Duration = Duration::from_secs(60);
-/// Percent of a core that an idle member takes.
+/// The CPU budget of an idle member, in percent of one core.
 const IDLE_BUDGET: f64 = 0.3;
-/// What it has in memory.
+/// The memory budget of an idle member.
 const MEMORY_BUDGET_MIB: f64 = 25.0;
-/// Of etcd's writes a second.
+/// The minimum write rate, as a multiple of etcd's.
 const WRITES_BUDGET: f64 = 1.3;
 
 fn main() -> anyhow::Result<()> {
@@ -86,7 +86,7 @@ fn main() -> anyhow::Result<()> {
     })
 }
 
-/// Whether a line is to be measured: all are, but where words are given that their names have.
+/// Returns whether the arguments select a measurement. Without arguments, all are selected.
 fn is_asked(what: &str) -> bool {
     let mut words = std::env::args()
         .skip(1)
@@ -95,7 +95,7 @@ fn is_asked(what: &str) -> bool {
     words.peek().is_none() || words.any(|word| what.contains(&word))
 }
 
-/// What the busiest and the largest member of each take while nothing is asked of them.
+/// Measures the highest CPU usage and the largest memory among the idle members of each system.
 fn idle(pids: &[Vec<i32>; 2]) -> anyhow::Result<()> {
     let busy = kernel::idle_percent(&pids.concat(), QUIET);
     let busiest = |members: &[f64]| members.iter().copied().fold(0.0, f64::max);

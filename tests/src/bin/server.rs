@@ -1,5 +1,5 @@
-//! A web server for scenarios, as most are: connections stay open from one request to the next, and at SIGTERM those are closed on
-//! which nobody waits for an answer.
+//! A typical web server for scenarios. It supports keep-alive, and on SIGTERM it closes idle connections and completes the requests
+//! in progress.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
@@ -20,9 +20,9 @@ struct Server {
 #[derive(Default)]
 struct State {
     ends: bool,
-    /// Requests that are being answered.
+    /// The number of requests in progress.
     busy: usize,
-    /// Connections without one, by their numbers.
+    /// The idle connections, by number.
     idle: BTreeMap<usize, TcpStream>,
 }
 
@@ -31,7 +31,7 @@ impl Server {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers one request after the other.
+    /// Serves the requests of one connection.
     fn serve(&self, number: usize, stream: &TcpStream) -> io::Result<()> {
         let mut reader = BufReader::new(stream);
         loop {
@@ -45,7 +45,7 @@ impl Server {
             let begun = reader.fill_buf().map(|bytes| !bytes.is_empty());
             {
                 let mut state = self.lock();
-                // Who has closed it meanwhile has taken it out.
+                // A shutdown removes the connections that it closes.
                 if state.idle.remove(&number).is_none() || !begun? {
                     return Ok(());
                 }
@@ -58,7 +58,7 @@ impl Server {
         }
     }
 
-    /// Returns once everybody has an answer who waits for one.
+    /// Closes idle connections, and returns when all requests are complete.
     fn end(&self) {
         let mut state = self.lock();
         state.ends = true;
@@ -84,7 +84,7 @@ fn answer(reader: &mut BufReader<&TcpStream>) -> io::Result<()> {
 
 fn main() -> io::Result<()> {
     let term = SigSet::from(Signal::SIGTERM);
-    // Before there are threads, which all have it so.
+    // Block the signal before any thread starts, so that all threads inherit the mask.
     term.thread_block()?;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
     let server = Arc::new(Server::default());

@@ -1,4 +1,4 @@
-//! An etcd of three, whose members find each other by the names of their pods.
+//! A three-member etcd cluster whose members find each other by their pods' DNS names.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ use crate::{LIMIT, field, is_missed, roll_out};
 
 const MACHINES: [&str; 4] = ["node-1", "node-2", "node-3", "controller-1"];
 const MEMBERS: [&str; 3] = ["etcd-0", "etcd-1", "etcd-2"];
-/// For a connection, and for an answer: a machine that is off gives neither.
+/// The timeout for connecting and for a response, because a powered-off machine sends neither.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 const SET: &str = "
@@ -110,7 +110,7 @@ fn an_etcd_of_three_keeps_every_key_through_an_update_and_power_cuts() {
     }
 }
 
-/// The others go on without it, and it catches up when its node is back.
+/// Powers one member off. The others keep serving, and the member catches up when its node returns.
 fn one_is_away(cluster: &Cluster, writer: &Writer, member: &str) {
     cluster.all_ready("app=etcd", 3, LIMIT);
     let [uid, node] = ["/metadata/uid", "/spec/nodeName"].map(|pointer| field(cluster, member, pointer));
@@ -122,11 +122,11 @@ fn one_is_away(cluster: &Cluster, writer: &Writer, member: &str) {
     assert_eq!(field(cluster, member, "/metadata/uid"), uid);
 }
 
-/// Writes by the Service's port of a node, and of the next one where that fails.
+/// Writes through a node port, and switches to the next node after a failure.
 fn writer() -> Writer {
     let mut node = 0;
     Writer::start(move |row| {
-        // Keys are said in base64, which any eight digits are.
+        // Keys are base64, and any eight digits are valid base64.
         let put = json!({"key": format!("{row:08}"), "value": "cm93"});
         let is_written = ask((Ipv4Addr::new(10, 89, 0, 11 + node), 30379).into(), "put", &put).is_some();
         if !is_written {
@@ -136,10 +136,10 @@ fn writer() -> Writer {
     })
 }
 
-/// What a member has itself, whatever the others do.
+/// Returns the keys in a member's own store, without consulting the others.
 fn keys(cluster: &Cluster, member: &str) -> Option<BTreeSet<u64>> {
     let address: Ipv4Addr = field(cluster, member, "/status/podIP").parse().ok()?;
-    // From a zero byte to a zero byte: all keys.
+    // The range from a zero byte to a zero byte means all keys.
     let all = json!({"key": "AA==", "range_end": "AA==", "keys_only": true, "serializable": true});
     let answer = ask((address, 2379).into(), "range", &all)?;
     let keys = answer["kvs"].as_array().into_iter().flatten();
@@ -147,7 +147,7 @@ fn keys(cluster: &Cluster, member: &str) -> Option<BTreeSet<u64>> {
     Some(keys.map(|pair| number(pair).expect("a key of ours")).collect())
 }
 
-/// A call of etcd's JSON gateway; none unless it has succeeded.
+/// Calls etcd's JSON gateway. Returns `None` on any failure.
 fn ask(server: SocketAddr, call: &str, request: &Value) -> Option<Value> {
     let mut stream = TcpStream::connect_timeout(&server, PATIENCE).ok()?;
     stream.set_read_timeout(Some(PATIENCE)).expect("a time-out");

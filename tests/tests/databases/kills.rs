@@ -1,5 +1,5 @@
-//! PostgreSQL on a claim, while agents, monitors, controllers and the database itself are killed, its pod is deleted and updated, and
-//! volumes are made, grown and deleted.
+//! Runs PostgreSQL on a PersistentVolumeClaim while agents, monitors, controllers and the database are killed, its pod is deleted and
+//! updated, and other volumes are created, expanded and deleted.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,16 +15,16 @@ use crate::postgres::{self, PRIMARY};
 use crate::writer::has_all;
 use crate::{LIMIT, Seeded, size, volumes};
 
-/// What happens to the database in every day's run; each kind that a person could name comes once.
+/// The faults of a regular run: each main kind once.
 const BLOWS: usize = 6;
-/// For each round that the chaos lane asks for.
+/// The faults of each round in the chaos lane.
 const BLOWS_A_ROUND: usize = 10;
-/// What is chosen by it comes in the same order each time.
+/// A fixed seed makes the order of the faults reproducible.
 const SEED: u64 = 0x0dd_ba11;
-/// Between two blows, at most.
+/// The longest pause between two faults.
 const PAUSE_MS_MAX: u64 = 600;
 
-/// A volume that comes and goes beside the database's.
+/// A volume that is created and deleted beside the database's.
 const SCRAP: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -44,22 +44,22 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: scrap-NUMBER}}]
 ";
 
-/// One after the other until the end of a round; the seed says which.
+/// Injects the faults of one round, which the seed selects.
 struct Blows<'a> {
     cluster: &'a Cluster,
     seeded: Seeded,
-    /// Volumes beside the database's.
+    /// The numbers of the additional volumes.
     scraps: Vec<usize>,
 }
 
 impl Blows<'_> {
-    /// Number `number`; each kind comes once before the seed chooses.
+    /// Injects fault `number`. Each kind occurs once before the seed selects.
     fn strike(&mut self, number: usize) {
         let kind = match number {
             0..6 => number as u64,
             _ => self.seeded.below(8),
         };
-        std::thread::sleep(Duration::from_millis(self.seeded.below(PAUSE_MS_MAX))); // a moment that nobody chose
+        std::thread::sleep(Duration::from_millis(self.seeded.below(PAUSE_MS_MAX))); // a random moment
         match kind {
             0 => self.make(number),
             1 => self.kill("the agent", &[self.cluster.process("node-1").pid]),
@@ -93,7 +93,7 @@ impl Blows<'_> {
         });
     }
 
-    /// Asks until it is taken: a controller that has just started may not lead yet.
+    /// Retries until the change is accepted, because a restarted controller may not be the leader yet.
     fn change(&self, what: &str, words: &[&str]) {
         println!("{what}");
         wait_for(what, LIMIT, || (self.cluster.ctl(words).code == 0).then_some(()));
@@ -121,7 +121,7 @@ impl Blows<'_> {
     }
 }
 
-/// The monitors of the cluster's pods.
+/// Returns the pids of the cluster's monitors.
 fn monitors(cluster: &Cluster) -> Vec<i32> {
     let run = format!("/run/bulkhead/{}/", cluster.name);
     let is_monitor = |pid: &i32| {

@@ -1,5 +1,5 @@
-//! Real databases on claims, in images made of this machine's packages: whatever happens to their pods and machines, what they have
-//! acknowledged is there in the end.
+//! Real databases on PersistentVolumeClaims, in images built from this machine's packages. No fault of their pods or machines may lose
+//! an acknowledged write.
 
 mod etcd;
 mod kills;
@@ -16,12 +16,12 @@ use tests::{Cluster, wait_for};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A small generator: the same seed, the same blows.
+/// A small random number generator. The same seed gives the same faults.
 struct Seeded(u64);
 
 impl Seeded {
     fn below(&mut self, limit: u64) -> u64 {
-        // xorshift64: good enough to choose what goes wrong
+        // xorshift64 is good enough to select faults
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -29,12 +29,12 @@ impl Seeded {
     }
 }
 
-/// Where a node has its volumes.
+/// Returns a node's volume directory.
 fn volumes_of(cluster: &Cluster, node: &str) -> PathBuf {
     PathBuf::from(format!("/var/lib/bulkhead/{}/{node}/data/volumes", cluster.name))
 }
 
-/// Directories of volumes on the first node, whatever their names; sorted.
+/// Returns the sorted directories in the first node's volume directory, including temporary ones.
 fn volumes(cluster: &Cluster) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(volumes_of(cluster, "node-1")).expect("the volumes");
     let paths = entries.flatten().map(|entry| entry.path());
@@ -43,7 +43,7 @@ fn volumes(cluster: &Cluster) -> Vec<PathBuf> {
     all
 }
 
-/// The directory that pods of a claim see.
+/// Returns the directory that is mounted into the pods of a claim.
 fn data_of(cluster: &Cluster, claim: &str) -> PathBuf {
     let volume = text(&cluster.get(&format!("pvc/{claim}")), "/spec/volumeName");
     let volume = cluster.get(&format!("pv/{volume}"));
@@ -52,7 +52,7 @@ fn data_of(cluster: &Cluster, claim: &str) -> PathBuf {
     volumes.join(text(&volume, "/metadata/uid")).join("data")
 }
 
-/// The patch by which a claim asks for so much.
+/// Returns a patch that sets a claim's storage request.
 fn size(gibibytes: usize) -> String {
     format!(r#"{{"spec": {{"resources": {{"requests": {{"storage": "{gibibytes}Gi"}}}}}}}}"#)
 }
@@ -61,7 +61,7 @@ fn field(cluster: &Cluster, pod: &str, pointer: &str) -> String {
     text(&cluster.get(&format!("pod/{pod}")), pointer)
 }
 
-/// Applies a changed StatefulSet, and waits until each of its pods is another one.
+/// Applies a changed StatefulSet, and waits until all its pods have been replaced.
 fn roll_out(cluster: &Cluster, name: &str, manifest: &str) {
     let uids = || -> Vec<String> {
         let pods = cluster.list("pods", &format!("app={name}"));
@@ -75,7 +75,7 @@ fn roll_out(cluster: &Cluster, name: &str, manifest: &str) {
     assert!(!after.iter().any(|uid| before.contains(uid)), "{after:?}");
 }
 
-/// Waits until the cluster has missed the node of a pod with a claim. The pod stays there, and people are told their choice.
+/// Waits until the node of a pod with a claim counts as lost. The pod must stay bound, and the user must be shown the options.
 fn is_missed(cluster: &Cluster, pod: &str, uid: &str, node: &str) {
     wait_for("the node to be missed", LIMIT, || {
         let pod = cluster.get(&format!("pod/{pod}"));

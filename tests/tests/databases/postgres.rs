@@ -1,4 +1,4 @@
-//! PostgreSQL: its image, its StatefulSet, and clients.
+//! PostgreSQL: its image, its StatefulSet and its clients.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -13,16 +13,16 @@ use tests::{Cluster, ImageRoot, machine};
 
 use crate::writer::Writer;
 
-/// Where clients reach the primary: at a port of the first node.
+/// The address of the primary: a node port on the first node.
 pub(crate) const PRIMARY: &str = "host=10.89.0.11 port=30432";
-/// A machine that is off closes no connection.
+/// The timeouts are needed because a powered-off machine closes no connection.
 const CLIENT: &str = "user=postgres connect_timeout=2 tcp_user_timeout=2000 keepalives_idle=1 keepalives_interval=1 \
                       keepalives_count=2";
-/// For an answer: a primary whose replica is away gives none.
+/// The response timeout. A primary does not respond while its synchronous replica is down.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The first pod is the primary, any other a replica of it. Whoever finds the lock taken has a volume that another container still
-/// writes to, and notes it there. The lock goes with the last process of the database, not with the first.
+/// The first pod is the primary, and any other is its replica. A container that finds the lock held shares its volume with another
+/// writer, and records that in the volume. The lock is released when the last database process exits, not the first.
 const SET: &str = r#"
 apiVersion: apps/v1
 kind: StatefulSet
@@ -90,7 +90,7 @@ spec:
   ports: [{port: 5432, nodePort: 30432}]
 "#;
 
-/// Each round has another template. Where there is a replica, a row is acknowledged once both have it.
+/// Returns the StatefulSet, with another template for each round. With a replica, a row is acknowledged once both servers have it.
 pub(crate) fn set(replicas: usize, round: usize) -> String {
     with_programs(SET)
         .replace("REPLICAS", &replicas.to_string())
@@ -98,12 +98,12 @@ pub(crate) fn set(replicas: usize, round: usize) -> String {
         .replace("NUMBER", &round.to_string())
 }
 
-/// A manifest with the directory of the image's programs for `PROGRAMS`.
+/// Replaces `PROGRAMS` in a manifest with the directory of PostgreSQL's programs.
 pub(crate) fn with_programs(manifest: &str) -> String {
     manifest.replace("PROGRAMS", &programs().display().to_string())
 }
 
-/// Whether it is installed; where it is not, `test` counts as skipped.
+/// Returns whether PostgreSQL is installed. If not, `test` is recorded as skipped.
 pub(crate) fn is_installed(test: &str) -> bool {
     installed().is_some() || machine::skip(test, "needs Debian's package postgresql")
 }
@@ -112,14 +112,14 @@ fn programs() -> PathBuf {
     installed().expect("the test has asked")
 }
 
-/// Where Debian's package has the programs of the newest version that is installed.
+/// Returns the program directory of the newest version that Debian's packages have installed.
 fn installed() -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
     let found = versions.map(|version| version.path().join("bin"));
     found.filter(|path| path.join("initdb").is_file()).max()
 }
 
-/// Puts PostgreSQL as it is on this machine on every node.
+/// Imports an image of this machine's PostgreSQL on every node.
 pub(crate) fn import(cluster: &Cluster) {
     let programs = programs();
     let image = ImageRoot::new(cluster, "postgres-image");
@@ -153,7 +153,7 @@ pub(crate) fn import(cluster: &Cluster) {
     image.import(cluster, "postgres:1");
 }
 
-/// A client that prints rows and nothing else, and ends at the first error.
+/// Returns a psql command that prints only rows and exits at the first error.
 pub(crate) fn psql(server: &str) -> Command {
     let mut psql = Command::new(programs().join("psql"));
     psql.args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
@@ -161,14 +161,14 @@ pub(crate) fn psql(server: &str) -> Command {
     psql
 }
 
-/// What a server has; none where it does not answer.
+/// Returns a server's rows, or `None` if it does not respond.
 pub(crate) fn rows(server: &str) -> Option<BTreeSet<u64>> {
     let answer = run(psql(server).args(["-c", "select n from rows"]));
     let rows = answer.stdout.lines().map(|line| line.parse().expect("a number"));
     (answer.code == 0).then(|| rows.collect())
 }
 
-/// Writes to the primary, with a new session whenever one has ended.
+/// Writes to the primary, and reconnects whenever the session closes.
 pub(crate) fn writer() -> Writer {
     let mut session = None;
     Writer::start(move |row| {
@@ -183,7 +183,7 @@ pub(crate) fn writer() -> Writer {
     })
 }
 
-/// A session with the database that answers each statement with a line, or ends.
+/// A database session that prints one line for each statement, or exits.
 struct Session(Child, BufReader<UnixStream>);
 
 impl Session {
@@ -193,7 +193,7 @@ impl Session {
         let child = psql(PRIMARY)
             .stdin(Stdio::piped())
             .stdout(OwnedFd::from(output))
-            .stderr(Stdio::null()) // that it was cut off is what this is about
+            .stderr(Stdio::null()) // connection errors are expected in these tests
             .spawn()
             .expect("psql");
         let mut session = Self(child, BufReader::new(answers));
@@ -212,7 +212,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // It ends with its input; it may have ended before.
+        // psql exits when its input closes, and may have exited already.
         drop(self.0.stdin.take());
         if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
             eprintln!("psql: {error}");

@@ -1,4 +1,4 @@
-//! Power cuts and kills of the agent in the midst of making, growing and deleting volumes, while PostgreSQL writes to one beside them.
+//! Cuts the power or kills the agent while volumes are created, expanded and deleted. PostgreSQL writes to another volume meanwhile.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,21 +15,21 @@ use crate::postgres::{self, PRIMARY};
 use crate::writer::has_all;
 use crate::{LIMIT, Seeded, data_of, size, volumes};
 
-/// Blows of every day's run: a power cut in each of the three kinds of work.
+/// The faults of a regular run: one power cut during each of the three operations.
 const BLOWS: usize = 3;
-/// For each round of the chaos lane: the first ten cut the power, the others kill the agent.
+/// The faults of each round in the chaos lane. The first ten cut the power, and the others kill the agent.
 const BLOWS_A_ROUND: usize = 15;
 const CUTS_A_ROUND: usize = 10;
 const SEED: u64 = 0xb1ac_0075;
-/// A blow that comes by the clock comes at most so long after `ctl` was started: time enough for the work to be done.
+/// The latest time of a timed fault after the start of `ctl`. It is long enough for the operation to complete.
 const LATE_US_MAX: u64 = 150_000;
-/// One that comes when the node has touched its volumes comes up to 2 to the power of this in microseconds later: steps that take
-/// microseconds are hit as often as syncs, which take milliseconds.
+/// A fault that is triggered by a change of the node's volumes is delayed by up to 2 to this power, in microseconds. The logarithmic
+/// scale hits steps of microseconds as often as syncs of milliseconds.
 const SOON_BITS_MAX: u64 = 15;
-/// How often the node's volumes are looked at for that.
+/// The polling interval for such a change.
 const LOOK_EVERY: Duration = Duration::from_micros(100);
 
-/// A volume whose first pod gives it a mark that no other has, and says so once that is on the disk.
+/// A volume whose first pod writes a unique mark to it, and signals when the mark is synced.
 const SCRAP: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -68,12 +68,12 @@ enum Work {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Blow {
-    /// Of the node alone, or of the controller too.
+    /// The machines that lose power: the node, or also the controller.
     Cut(&'static [&'static str]),
     KillAgent,
 }
 
-/// A volume beside the database's, as it was once its pod had written to it.
+/// An additional volume, in its state after its pod has written the mark.
 struct Scrap {
     name: String,
     data: PathBuf,
@@ -81,7 +81,7 @@ struct Scrap {
 }
 
 impl Scrap {
-    /// Waits until its pod has run.
+    /// Waits until the volume's pod has written the mark.
     fn of(cluster: &Cluster, name: String) -> Self {
         cluster.ready(&name);
         let data = data_of(cluster, &name);
@@ -108,14 +108,14 @@ struct Story<'a> {
     seeded: Seeded,
     /// The oldest first.
     scraps: Vec<Scrap>,
-    /// How often a blow has left what on the disk.
+    /// How often each intermediate state was found on disk after a fault.
     found: BTreeMap<String, usize>,
     cuts: usize,
     cuts_that_lost_writes: usize,
 }
 
 impl Story<'_> {
-    /// Begins some work, strikes, and has the work done after that.
+    /// Starts an operation, injects the fault, and then completes the operation.
     fn strike(&mut self, number: usize, work: Work, blow: Blow) {
         println!("{number}: {blow:?} in {work:?}");
         let cluster = self.cluster;
@@ -161,7 +161,7 @@ impl Story<'_> {
             }
             None => cluster.bring_up(),
         }
-        // What `ctl` was told is done is not asked for again.
+        // An operation that `ctl` has confirmed is not repeated.
         if !asked.expect("it was begun").wait().expect("ctl").success() {
             wait_for("the work to be taken", LIMIT, || {
                 (cluster.ctl(&words).code == 0).then_some(())
@@ -178,7 +178,7 @@ impl Story<'_> {
         self.nothing_is_left();
     }
 
-    /// Counts how far the work had come on the disk.
+    /// Records the stage that the operation had reached on disk.
     fn note(&mut self, work: Work, before: &[PathBuf]) {
         let after = volumes(self.cluster);
         let has = |begin: &str| {
@@ -194,7 +194,7 @@ impl Story<'_> {
         *self.found.entry(format!("{work:?} {stage}")).or_default() += 1;
     }
 
-    /// Node and cluster come to have the volumes of the claims, and no others.
+    /// Waits until the node and the cluster have exactly the volumes of the claims.
     fn nothing_is_left(&self) {
         let wanted = self.scraps.len() + 1;
         wait_for("as many volumes as claims", LIMIT, || {
@@ -204,11 +204,11 @@ impl Story<'_> {
     }
 }
 
-/// Starts `ctl`, and returns at a moment of its work that nobody chose.
+/// Starts `ctl`, and returns at a random moment of its operation.
 fn begin(cluster: &Cluster, seeded: &mut Seeded, work: Work, words: &[&str]) -> Child {
     let before = volumes(cluster);
     let asked = cluster.command(words).stdout(Stdio::null()).spawn().expect("ctl");
-    // A volume that grows looks as before.
+    // An expansion does not change the list of volumes.
     let pause = if work == Work::Grow || seeded.below(3) == 0 {
         seeded.below(LATE_US_MAX)
     } else {

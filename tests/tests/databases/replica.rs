@@ -1,4 +1,4 @@
-//! PostgreSQL with a replica that has each row before it is acknowledged, and their nightly dump.
+//! PostgreSQL with a synchronous replica and a nightly dump.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -51,7 +51,7 @@ fn a_primary_and_its_replica_keep_every_row_and_their_dump_has_them() {
     let cluster = Cluster::up_with(1, 2, &[]);
     power::give_disks(&cluster, &MACHINES);
     postgres::import(&cluster);
-    // Clients come in by the first node, which is to be the one that stays.
+    // Clients connect through the first node, so the primary must run on the node that survives.
     cluster.ok(&["cordon", "node-2"]);
     cluster.apply(&postgres::set(2, 0));
     wait_for("the primary's node", LIMIT, || {
@@ -83,7 +83,7 @@ fn a_primary_and_its_replica_keep_every_row_and_their_dump_has_them() {
     }
     cluster.apply(&postgres::with_programs(DUMP).replace("SCHEDULE", &tonight()));
     if !is_long {
-        // Its time may be a minute away.
+        // The CronJob's next run may be a minute away.
         cluster.ok(&["create", "job", "now", "--from", "cronjob/dump"]);
     }
     the_dump_has(&cluster, &acknowledged);
@@ -95,7 +95,7 @@ fn rows_of(cluster: &Cluster, pod: &str) -> Option<BTreeSet<u64>> {
     postgres::rows(&format!("host={address} port=5432"))
 }
 
-/// Its pod waits for its node, and the replica has every row meanwhile.
+/// The primary's pod waits for its node, and the replica has every row meanwhile.
 fn the_primary_is_away(cluster: &Cluster, writer: &Writer) {
     let uid = field(cluster, "db-0", "/metadata/uid");
     let cut = PowerCut::now(cluster, &["node-1"]);
@@ -106,7 +106,7 @@ fn the_primary_is_away(cluster: &Cluster, writer: &Writer) {
     assert_eq!(field(cluster, "db-0", "/metadata/uid"), uid);
 }
 
-/// What `ctl why` says to do gives a new one on another node.
+/// Following the advice of `ctl why` creates a new replica on another node.
 fn the_replica_is_lost_for_good(cluster: &Cluster, writer: &Writer) {
     let uid = field(cluster, "db-1", "/metadata/uid");
     drop(PowerCut::now(cluster, &["node-2"]));
@@ -116,14 +116,14 @@ fn the_replica_is_lost_for_good(cluster: &Cluster, writer: &Writer) {
     assert_eq!(field(cluster, "db-1", "/spec/nodeName"), "node-1");
 }
 
-/// Daily, at the next full minute of Tokyo's clocks that leaves time to apply it. They are nine hours ahead all year.
+/// Returns a daily schedule in Tokyo time for the next full minute that leaves time for the apply. Tokyo is UTC+9 all year.
 fn tonight() -> String {
     let now = SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
     let minute = (now + 5) / 60 + 1 + 9 * 60;
     format!("{} {} * * *", minute % 60, minute / 60 % 24)
 }
 
-/// The CronJob has one written, of which a database can be made.
+/// Asserts that the CronJob has written a dump from which the database can be restored.
 fn the_dump_has(cluster: &Cluster, acknowledged: &BTreeSet<u64>) {
     wait_for("a dump", 2 * LIMIT, || {
         let time = text(&cluster.get("cronjob/dump"), "/status/lastSuccessfulTime");

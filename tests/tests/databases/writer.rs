@@ -1,4 +1,4 @@
-//! A client that writes numbered rows all the time, and knows which were acknowledged.
+//! A client that continuously writes numbered rows and records the acknowledged ones.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,12 +10,12 @@ use tests::wait_for;
 
 use crate::LIMIT;
 
-/// Between two rows: the cluster needs processors too.
+/// The pause between two rows, which leaves CPU time for the cluster.
 const PACE: Duration = Duration::from_millis(5);
-/// After a row that got no answer.
+/// The pause after an unacknowledged row.
 const BACK_OFF: Duration = Duration::from_millis(100);
 
-/// It writes until it is dropped.
+/// Writes until it is dropped.
 pub(crate) struct Writer {
     acknowledged: Arc<Mutex<BTreeSet<u64>>>,
     stop: Arc<AtomicBool>,
@@ -23,7 +23,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// `write` says whether a row was acknowledged. One that was not may be there, and is not written again.
+    /// `write` returns whether a row was acknowledged. An unacknowledged row may have been stored, so it is not written again.
     pub(crate) fn start(mut write: impl FnMut(u64) -> bool + Send + 'static) -> Self {
         let acknowledged = Arc::new(Mutex::new(BTreeSet::new()));
         let stop = Arc::new(AtomicBool::new(false));
@@ -44,7 +44,7 @@ impl Writer {
         }
     }
 
-    /// Waits until a row is acknowledged that was sent from now on.
+    /// Waits for the acknowledgement of a row that is sent after this call.
     #[track_caller]
     pub(crate) fn goes_on(&self, when: &str) {
         let count = || self.acknowledged.lock().expect("the rows").len();
@@ -54,12 +54,12 @@ impl Writer {
         });
     }
 
-    /// So far.
+    /// Returns the rows that have been acknowledged so far.
     pub(crate) fn acknowledged(&self) -> BTreeSet<u64> {
         self.acknowledged.lock().expect("the rows").clone()
     }
 
-    /// All that were acknowledged.
+    /// Stops the writer and returns all acknowledged rows.
     pub(crate) fn finish(self) -> BTreeSet<u64> {
         let rows = self.acknowledged.clone();
         drop(self);
@@ -77,7 +77,7 @@ impl Drop for Writer {
     }
 }
 
-/// Waits until a server has all these rows: a replica may still be reading its log. `rows` gives none while it does not answer.
+/// Waits until a server has all these rows, because a replica may still replay its log. `rows` returns `None` while it does not respond.
 #[track_caller]
 pub(crate) fn has_all(server: &str, acknowledged: &BTreeSet<u64>, rows: impl Fn() -> Option<BTreeSet<u64>>) {
     let mut told = None;

@@ -59,7 +59,7 @@ fn wait_until_served(scheme: &str, path: &str, options: &[&str]) {
     });
 }
 
-/// A certificate for the host, which trusts itself, as the Secret `hello-tls`; its file.
+/// Creates a self-signed certificate for `HOST`, applies it as the Secret `hello-tls`, and returns its path.
 fn certify(cluster: &Cluster, number: u32) -> PathBuf {
     let [certificate, key] = ["crt", "key"].map(|end| cluster.directory().join(format!("{number}.{end}")));
     let made = run(Command::new("openssl")
@@ -93,7 +93,7 @@ fn certify(cluster: &Cluster, number: u32) -> PathBuf {
     certificate
 }
 
-/// A connection with TLS that stays open, whatever is asked.
+/// A TLS connection that stays open across requests.
 struct Kept {
     process: std::process::Child,
     write: ChildStdin,
@@ -127,7 +127,7 @@ impl Kept {
         }
     }
 
-    /// The status and the body.
+    /// Sends a request, and returns the status line and the body.
     fn ask(&mut self) -> std::io::Result<(String, String)> {
         write!(self.write, "GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n")?;
         self.write.flush()?;
@@ -152,13 +152,13 @@ impl Kept {
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        // An error: it has ended.
+        // An error means that the process has exited.
         drop(self.process.kill());
         drop(self.process.wait());
     }
 }
 
-/// What curl says of a place of the host, at a node.
+/// Requests a path of `HOST` from a node. Returns curl's exit code, and the body followed by the status.
 fn curl(node: &str, scheme: &str, path: &str, more: &[&str]) -> (i32, String) {
     let port = if scheme == "https" { 443 } else { 80 };
     let output = run(Command::new("curl")
@@ -236,7 +236,7 @@ fn a_kept_connection_notices_neither_a_rollout_nor_a_new_certificate_nor_a_new_a
     });
     assert!(cluster.ok(&["why", "ingress/hello"]).contains("nothing is wrong"));
 
-    // Nobody listens any more.
+    // Without an Ingress, the nodes close the ports.
     cluster.ok(&["delete", "ingress/hello"]);
     wait_for("closed ports", MINUTE, || {
         let closed = |node: &String| curl(node, "http", "/", &[]).0 == 7; // "failed to connect"

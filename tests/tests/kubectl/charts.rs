@@ -1,4 +1,4 @@
-//! The charts of `tests/charts` are installed, upgraded, rolled back and uninstalled, and do their work at each step.
+//! Installs, upgrades, rolls back and uninstalls the charts in `tests/charts`, and checks that they work after each step.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use tests::{Cluster, ImageRoot, Release, Tools, can_run, machine, wait_for};
 
 use crate::MINUTE;
 
-/// A release of a chart, in the namespace of its name.
+/// A Helm release of a chart, in the namespace of the same name.
 struct Chart<'a> {
     tools: &'a Tools,
     name: &'static str,
@@ -40,7 +40,7 @@ impl Chart<'_> {
         self.tools.helm(&self.words("rollback", "1 --wait"));
     }
 
-    /// Nothing that the chart has made stays.
+    /// Uninstalls the release, and waits until all its objects are deleted.
     fn uninstall(&self) {
         self.tools.helm(&self.words("uninstall", "--wait"));
         let kinds = "all,secrets,configmaps,serviceaccounts,ingresses,networkpolicies,pdb,roles,rolebindings";
@@ -63,7 +63,7 @@ fn all_live(test: &str, release: Release) {
     let cluster = Cluster::up(1, 1);
     let tools = Tools::of(&cluster, release);
     let chart = |name| Chart { tools: &tools, name };
-    // Side by side: most of their time is helm's waiting.
+    // Run the charts in parallel, because they mostly wait for helm.
     std::thread::scope(|scope| {
         scope.spawn(|| database(&chart("database")));
         scope.spawn(|| web(&chart("web")));
@@ -84,7 +84,7 @@ fn charts_live_their_lives_with_helm_4() {
     all_live("charts_live_their_lives_with_helm_4", Release::New);
 }
 
-/// Its volume and its password outlive every step. helm's waiting alone has to see to it that each pod is the new one.
+/// The volume and the password must survive every step. `helm --wait` alone must guarantee that every pod has been updated.
 fn database(chart: &Chart) {
     chart.install();
     chart.upgrade("connections=200,replicas=2");
@@ -118,7 +118,7 @@ fn web(chart: &Chart) {
         tested.contains("Succeeded") && tested.contains("hello"),
         "{tested}"
     );
-    // Its hook fails, and nothing else is touched.
+    // The hook fails, and no other object is changed.
     let broken = chart.words("upgrade", &format!("{} --set greeting=broken", chart.path()));
     let broken = run(&mut chart.tools.command("helm", &broken));
     assert!(
@@ -138,7 +138,7 @@ fn web(chart: &Chart) {
 }
 
 fn operator(chart: &Chart) {
-    // Whoever has greeted holds the Lease, which it took from nobody or from a pod that has gone.
+    // The operator that reconciled the object holds the Lease, which was free or belonged to a deleted pod.
     let greets = |words: &str| {
         chart.kubectl(&format!(
             "wait greeting/ann '--for=jsonpath={{.status.text}}={words}' --timeout=60s"
@@ -161,7 +161,7 @@ fn operator(chart: &Chart) {
     greets("Hello, Ann");
     chart.uninstall();
     chart.tools.refuses("get clusterrole operator", "NotFound");
-    // helm leaves definitions. With theirs go the objects, and what these own.
+    // helm keeps CRDs. Deleting the CRD deletes its objects and their dependents.
     chart.kubectl("delete crd greetings.example.com");
     chart.kubectl("wait --for=delete configmap/ann --timeout=60s");
 }

@@ -1,4 +1,4 @@
-//! Programs that are no command lines: the Python client itself, and the requests that Prometheus and Argo CD make.
+//! API clients other than command-line tools: the real Python client, and the requests that Prometheus and Argo CD send.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use tests::{Access, can_run, machine};
 
 use crate::{KINDS, MINUTE, inhabited};
 
-/// Each takes JSON where it is not given protobuf.
+/// Both clients accept JSON if the server does not send protobuf.
 const ACCEPT: &str = "application/vnd.kubernetes.protobuf, */*";
 
 #[test]
@@ -59,13 +59,13 @@ fn what_prometheus_and_argo_cd_ask_is_answered() -> anyhow::Result<()> {
     })
 }
 
-/// The watch that goes on where a list has ended.
+/// Returns the URL of the watch that continues a list.
 fn watch(path: &str, list: &Value) -> String {
     let revision = text(list, "/metadata/resourceVersion");
     format!("{path}?allowWatchBookmarks=true&resourceVersion={revision}&timeoutSeconds=421&watch=true")
 }
 
-/// An informer for each role of its service discovery; each finds what it makes a target's address of.
+/// Runs one informer for each role of Prometheus' service discovery. Each must find the field that becomes a target's address.
 async fn prometheus(rest: &Rest) -> anyhow::Result<()> {
     for (path, name, address) in [
         ("/api/v1/nodes", "node-1", "/status/addresses/0/address"),
@@ -105,7 +105,7 @@ async fn prometheus(rest: &Rest) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// It keeps all objects of all kinds that can be watched.
+/// Argo CD caches all objects of every kind that supports watch.
 async fn argo(rest: &Rest) -> anyhow::Result<()> {
     let json = async |path: &str| rest.get(path, "application/json, */*").await?.json().await;
     ensure!(json("/version").await?["major"] == "1");

@@ -1,4 +1,4 @@
-//! Kubernetes' own tools at a real cluster, unchanged.
+//! Runs Kubernetes' unmodified tools against a real cluster.
 
 mod charts;
 mod definitions;
@@ -17,10 +17,10 @@ use tests::{Cluster, Release, Tools, can_run};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// What a command does, or a few that belong together. It finds [`THERE`] running, and leaves that as it is.
+/// A named check of one command or a few related ones. [`THERE`] is running before the check and must be unchanged after it.
 type Row = (&'static str, fn(&Tools));
 
-/// The pod `echo` says back what it is told at its port, and `end` once that has ended.
+/// The pod `echo` echoes the data that it receives on its port, and sends `end` after the end of the input.
 const THERE: &str = "\
 apiVersion: v1
 kind: Pod
@@ -43,7 +43,7 @@ spec:
 
 const KINDS: &str = include_str!("../../clients/kinds.yaml");
 
-/// Web servers, of this name.
+/// Returns a Deployment of web servers.
 fn deployment(name: &str, replicas: u32) -> String {
     format!(
         "\
@@ -66,7 +66,7 @@ spec:
     )
 }
 
-/// A cluster on which [`THERE`] and the Deployment `web` run.
+/// Returns a cluster that runs [`THERE`] and the Deployment `web`.
 fn inhabited() -> Cluster {
     let cluster = Cluster::up(1, 1);
     cluster.apply(&format!("{THERE}---\n{}", deployment("web", 1)));
@@ -75,7 +75,7 @@ fn inhabited() -> Cluster {
     cluster
 }
 
-/// All rows are tried, and those that fail are named together.
+/// Runs all rows, and reports the failing ones together.
 fn all_work(test: &str, release: Release, rows: &[&[Row]]) {
     if !can_run(test, &["ip", "nft", "python3"]) || !release.is_fetched(test) {
         return;
@@ -93,7 +93,7 @@ fn all_work(test: &str, release: Release, rows: &[&[Row]]) {
     assert!(failed.is_empty(), "of {release:?} failed: {failed:?}");
 }
 
-/// `top` needs pods that have run for a while, and nothing runs after `drain`.
+/// `top` needs pods that have run for a while, and `drain` must be last because it evicts all pods.
 const ALL: &[&[Row]] = &[
     reading::ROWS,
     writing::ROWS,

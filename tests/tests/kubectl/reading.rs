@@ -1,4 +1,4 @@
-//! Commands that change nothing.
+//! Read-only commands.
 
 use serde_json::Value;
 use tests::cluster::text;
@@ -42,7 +42,7 @@ fn resources(tools: &Tools) {
     let table = tools.kubectl("api-resources");
     let wanted = vec!["deployments", "deploy", "apps/v1", "true", "Deployment"];
     assert!(words(&table).contains(&wanted), "{table}");
-    // What discovery says can be listed, can: as Tables, of every kind.
+    // Every kind that discovery marks as listable must be listable as a Table.
     let listed = tools.kubectl("api-resources --verbs=list -o name");
     let listed: Vec<&str> = listed.lines().collect();
     tools.says(&format!("get -A {}", listed.join(",")), "pod/echo");
@@ -60,7 +60,7 @@ fn tables(tools: &Tools) {
         (row[0], row[7], row[row.len() - 1]),
         ("default", "node-1", "echo")
     );
-    // In pages of one, and by a field that is no column.
+    // Use a page size of one, and sort by a field that is not a column.
     let sorted =
         tools.kubectl("get pods --chunk-size=1 --sort-by=.spec.containers[0].command[2] --no-headers");
     let names: Vec<&str> = words(&sorted).iter().map(|row| &row[0][..3]).collect();

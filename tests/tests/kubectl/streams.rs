@@ -1,4 +1,4 @@
-//! Commands that talk to programs in pods.
+//! Commands that stream data to and from pods.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -20,7 +20,7 @@ pub(crate) const ROWS: &[Row] = &[
     ("port-forward", forward),
 ];
 
-/// More than any buffer on the way holds.
+/// Returns more data than any buffer on the path holds.
 fn long() -> String {
     ".".repeat(1 << 20)
 }
@@ -39,7 +39,7 @@ fn logs(tools: &Tools) {
     following.until("Z four");
 }
 
-/// Pods that run come first for kubectl, if it takes them for the Job's.
+/// kubectl prefers running pods, so it must not mistake other pods for the Job's.
 fn job_logs(tools: &Tools) {
     tools.kubectl("create job report --image=hello:1 -- echo reported");
     tools.kubectl("wait --for=condition=Complete job/report --timeout=50s");
@@ -59,7 +59,7 @@ fn exec(tools: &Tools) {
     tools.refuses("exec echo -- missing", "missing");
 }
 
-/// The program waits; nobody on the way keeps what it says.
+/// An unread stream blocks the program. No component buffers its output without limit.
 fn unread(tools: &Tools) {
     let mut command = tools.command("kubectl", "exec echo -- yes");
     let mut kubectl = command.stdout(Stdio::piped()).spawn().expect("kubectl");
@@ -87,7 +87,7 @@ fn copy(tools: &Tools) {
     assert!(std::fs::read_to_string(tools.directory().join("back")).expect("a file") == long());
 }
 
-/// `run` attaches to the pod that it makes.
+/// `run` attaches to the pod that it creates.
 fn attach(tools: &Tools) {
     let said = tools.told(
         "run once -i --rm --restart=Never --image=hello:1 --command -- cat",
@@ -117,7 +117,7 @@ fn connect(forwarding: &Following) -> impl Fn() -> TcpStream + use<> {
     }
 }
 
-/// What comes back, once all was sent and that was said.
+/// Sends `text`, half-closes the connection, and returns the response.
 fn talk(mut stream: TcpStream, text: &str) -> String {
     let mut answer = String::new();
     std::thread::scope(|scope| {
@@ -134,7 +134,7 @@ fn talk(mut stream: TcpStream, text: &str) -> String {
 fn forward(tools: &Tools) {
     let to_pod = tools.follow("port-forward pod/echo :7000 --address=127.0.0.1");
     let echo = connect(&to_pod);
-    // Two at a time, of which one says nothing.
+    // Two connections are open at once, and one of them stays silent.
     let _silent = echo();
     let answer = talk(echo(), &long());
     assert!(answer == long() + "end\n", "{} bytes came back", answer.len());

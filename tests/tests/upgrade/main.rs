@@ -19,7 +19,7 @@ use tests::{Cluster, Output, SetAtEnd, can_run, kernel, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// What runs all the time: web servers on both nodes, and one at a port of its node.
+/// The workloads that must survive the upgrade: web servers on both nodes, and one with a host port.
 const KEPT: &str = "\
 apiVersion: v1
 kind: ConfigMap
@@ -63,7 +63,7 @@ spec:
     command: [sh, -c, 'hostname > /www/index.html; exec httpd -f -p 80 -h /www']
     ports: [{containerPort: 80, hostPort: 8080}]
 ";
-/// Pods that have the label `kept`.
+/// The number of pods with the label `kept`.
 const KEPT_PODS: usize = 5;
 
 const SERVICE: &str = "\
@@ -90,7 +90,7 @@ spec:
   containers: [{name: main, image: 'hello:1', command: [sleep, '3600']}]
 ";
 
-/// The directory with the last release's programs; none where nobody has built them.
+/// Returns the directory of the last release's programs, or `None` if they have not been built.
 fn released(test: &str) -> Option<PathBuf> {
     let Some(directory) = std::env::var_os("BULKHEAD_RELEASED") else {
         machine::skip(
@@ -110,7 +110,7 @@ fn agent_level(cluster: &Cluster, node: &str) -> u64 {
         .expect("a schema level")
 }
 
-/// Controllers of one version with agents of another, and the `ctl` of the controllers.
+/// Returns a directory with the controller and `ctl` of one version and the agent of another.
 fn mixture(controllers: &Path, agents: &Path) -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
     for (programs, name) in [
@@ -165,7 +165,7 @@ impl Ctl<'_> {
         applied.stdout
     }
 
-    /// What people and scripts do with a Deployment.
+    /// Runs the usual commands on a Deployment.
     #[track_caller]
     fn rolls_out(self, name: &str) {
         let target = format!("deployment/{name}");
@@ -206,14 +206,14 @@ fn deployment(name: &str, word: &str) -> String {
     )
 }
 
-/// First processes of all that is kept, by pod.
+/// Returns the container pids of all kept pods, by pod name.
 fn containers(cluster: &Cluster) -> BTreeMap<String, Vec<i32>> {
     let pods = cluster.list("pods", "kept=yes");
     let one = |pod: &Value| (text(pod, "/metadata/name"), cluster.first_processes(pod));
     pods.iter().map(one).collect()
 }
 
-/// The page at HOST:PORT, as this machine sees it.
+/// Fetches the page at HOST:PORT from this machine.
 fn page(address: &str) -> Option<String> {
     let mut stream =
         TcpStream::connect_timeout(&address.parse().expect("an address"), Duration::from_secs(1)).ok()?;
@@ -224,7 +224,7 @@ fn page(address: &str) -> Option<String> {
     Some(answer.split_once("\r\n\r\n")?.1.trim().to_owned())
 }
 
-/// Everything that was there runs as it did, is reached from the other node, and answers to its agent.
+/// Asserts that no kept container has restarted, and that each is reachable from the other node and through its agent.
 #[track_caller]
 fn goes_on(cluster: &Cluster, before: &BTreeMap<String, Vec<i32>>) {
     let pods = cluster.all_ready("kept=yes", KEPT_PODS, MINUTE);
@@ -239,7 +239,7 @@ fn goes_on(cluster: &Cluster, before: &BTreeMap<String, Vec<i32>>) {
         let (from, to) = (web_on(from), web_on(to));
         let script = format!("timeout 5 wget -q -O - http://{}/", text(to, "/status/podIP"));
         let name = text(from, "/metadata/name");
-        // Its agent may have come a moment ago.
+        // The agent may have only just reconnected.
         let answer = wait_for("a page from the other node", Duration::from_secs(30), || {
             let answer = cluster.ctl(&["exec", &name, "--", "sh", "-c", &script]);
             (answer.code == 0).then_some(answer.stdout)
@@ -250,7 +250,7 @@ fn goes_on(cluster: &Cluster, before: &BTreeMap<String, Vec<i32>>) {
     assert_eq!(page("10.89.0.11:8080").as_deref(), Some("door"));
 }
 
-/// A running pod sees what changes.
+/// Asserts that a running pod sees a ConfigMap update.
 #[track_caller]
 fn shows(cluster: &Cluster, word: &str) {
     cluster.ok(&[
@@ -268,7 +268,7 @@ fn shows(cluster: &Cluster, word: &str) {
     }
 }
 
-/// Whether `new` says all that `old` does.
+/// Returns whether `new` contains every field of `old` with the same value.
 fn says_all(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(new), Value::Object(old)) => old
@@ -281,10 +281,10 @@ fn says_all(new: &Value, old: &Value) -> bool {
     }
 }
 
-/// What scripts read is where it was.
+/// Asserts that the output which scripts read is unchanged.
 #[track_caller]
 fn reads_the_same(old: Ctl, new: Ctl) {
-    // One that is on its way out may be gone between the two looks.
+    // A terminating pod could disappear between the two reads.
     wait_for("pods that end to be gone", MINUTE, || {
         let pods = new.json(&["get", "pods", "-A"]);
         let mut pods = pods["items"].as_array().into_iter().flatten();
@@ -313,7 +313,7 @@ fn reads_the_same(old: Ctl, new: Ctl) {
         assert_eq!(heading(new), heading(old), "{kind}");
         let objects = |ctl: Ctl| {
             let mut list = ctl.json(&words);
-            // How it goes changes from one look to the next.
+            // The status changes between two reads.
             for object in list["items"].as_array_mut().into_iter().flatten() {
                 object["status"].take();
                 object["metadata"]["resourceVersion"].take();
@@ -325,7 +325,7 @@ fn reads_the_same(old: Ctl, new: Ctl) {
     }
 }
 
-/// All controllers answer and lack nothing.
+/// Waits until all controllers are healthy and up to date.
 #[track_caller]
 fn members_are_well(ctl: Ctl) {
     wait_for("all members to be up to date", MINUTE, || {
@@ -338,7 +338,7 @@ fn members_are_well(ctl: Ctl) {
     });
 }
 
-/// Controllers are upgraded one after the other, while both versions of `ctl` write and read.
+/// Upgrades the controllers one by one, while both versions of `ctl` write and read.
 fn upgrade_controllers(cluster: &Cluster, old: Ctl, new: Ctl) {
     let (stop, writes) = (AtomicBool::new(false), AtomicUsize::new(0));
     let work = || {
@@ -369,7 +369,7 @@ fn upgrade_controllers(cluster: &Cluster, old: Ctl, new: Ctl) {
         let _end = SetAtEnd(&stop);
         let worker = scope.spawn(work);
         for number in 1..=3 {
-            // While one of them is old, nothing is written that it does not know.
+            // While any controller is old, objects of the new schema level are rejected.
             let refused = new.try_apply(NEWEST);
             assert_ne!(refused.code, 0, "{refused:?}");
             cluster.upgrade(&format!("controller-{number}"), new.programs);
@@ -397,14 +397,14 @@ fn a_cluster_of_the_last_release_goes_on_while_it_is_upgraded() {
     old.apply(KEPT);
     cluster.all_ready("kept=yes", KEPT_PODS, MINUTE);
     let before = containers(&cluster);
-    // Two revisions, to go back to the first one after the upgrade.
+    // Create two revisions, to roll back to the first after the upgrade.
     for word in ["first", "second"] {
         old.apply(&deployment("changed", word));
         old.ok(&["rollout", "status", "deployment/changed"]);
     }
     new.rolls_out("early");
 
-    // A node ahead of its controllers.
+    // A node that is newer than its controllers.
     cluster.upgrade("node-2", &today);
     goes_on(&cluster, &before);
     shows(&cluster, "pear");
@@ -416,7 +416,7 @@ fn a_cluster_of_the_last_release_goes_on_while_it_is_upgraded() {
     });
     new.apply(SERVICE);
 
-    // A node behind its controllers.
+    // A node that is older than its controllers.
     goes_on(&cluster, &before);
     shows(&cluster, "plum");
     old.rolls_out("behind");
@@ -452,7 +452,7 @@ fn a_cluster_of_the_last_release_goes_on_while_it_is_upgraded() {
     starts_again_with_a_filter(&cluster, "door", before["door"][0]);
 }
 
-/// Of a pod whose monitor is still the last release's, which takes no profile by name.
+/// Restarts a container whose monitor is still from the last release, which does not accept a seccomp profile by name.
 fn starts_again_with_a_filter(cluster: &Cluster, pod: &str, first: i32) {
     kill(Pid::from_raw(first), Signal::SIGKILL).expect("it runs");
     wait_for("the container's next run", MINUTE, || {
@@ -462,7 +462,7 @@ fn starts_again_with_a_filter(cluster: &Cluster, pod: &str, first: i32) {
     assert_eq!(kernel::status(containers(cluster)[pod][0])["Seccomp"], "2");
 }
 
-/// After an upgrade a pod may still wait for its first container, in a monitor that ends the connection of who asks it to hold one.
+/// After an upgrade, a pod may still wait for its first container. Its old monitor closes the connection on a request to hold a container.
 #[test]
 fn a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_today() {
     let Some(released) =
@@ -471,7 +471,7 @@ fn a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_toda
         return;
     };
     let programs = tempfile::tempdir().expect("a directory");
-    // No links: an agent takes the runtime that lies beside its own file.
+    // Use copies, not symlinks, because an agent runs the runtime next to its own file.
     let copy =
         |from: &Path, name: &str| std::fs::copy(from.join(name), programs.path().join(name)).expect("a copy");
     for name in ["bulkhead-controller", "bulkhead-agent", "ctl"] {
@@ -499,7 +499,7 @@ fn a_monitor_of_the_last_release_starts_its_first_container_for_an_agent_of_toda
     assert!(program == std::fs::read(released.join("bulkhead-runtime")).expect("the runtime"));
 }
 
-/// What a backup has to bring back.
+/// Returns the data that a restore must bring back.
 fn kept(cluster: &Cluster) -> [Value; 4] {
     let [mut words, mut login, mut web] =
         ["configmap/words", "secret/login", "deployment/web"].map(|name| cluster.get(name));
