@@ -1,4 +1,4 @@
-//! What clients of Kubernetes' API look for in some kinds, and the schema does not have: it is added when they are shown.
+//! Adds fields that Kubernetes clients expect in some kinds but that the schema lacks, when an object is returned.
 
 use model::kinds::job::CONTROLLER_UID;
 use model::{Kind, object};
@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use crate::VERSION;
 
-/// How nodes call what runs their containers; Kubernetes has `containerd://2.1.0` there.
+/// The `containerRuntimeVersion` of nodes. Kubernetes reports values such as `containerd://2.1.0`.
 pub(crate) const RUNTIME: &str = concat!("bulkhead://", env!("CARGO_PKG_VERSION"));
 
-/// Of the few kinds of which clients ask for more than the schema says. Others are written without a tree.
+/// Returns the function that adds such fields, for the few kinds that need one. Other kinds are serialized without building a JSON tree.
 pub(crate) fn amendment(object: &Object) -> Option<fn(&mut Value)> {
     match object::try_kind(object)? {
         Kind::Node => Some(amend_node),
@@ -22,7 +22,7 @@ pub(crate) fn amendment(object: &Object) -> Option<fn(&mut Value)> {
     }
 }
 
-/// Names that say what is not here; clients ask for each.
+/// Fills in fields for components that Bulkhead does not have, because clients require them.
 fn amend_node(node: &mut Value) {
     if let Some(info) = node
         .pointer_mut("/status/nodeInfo")
@@ -35,7 +35,7 @@ fn amend_node(node: &mut Value) {
     }
 }
 
-/// What Kubernetes says of a Service since it knows IPv6. Clients that do so too look there alone.
+/// Adds the dual-stack fields of a Service. Clients that support IPv6 read only these.
 fn amend_service(service: &mut Value) {
     amend_conditions(service);
     if let Some(address) = service.pointer("/spec/clusterIP").cloned() {
@@ -46,7 +46,8 @@ fn amend_service(service: &mut Value) {
     }
 }
 
-/// A Service that was read and is put back without its clusterIP still has the copy. That stands for the address, unless it is to have none.
+/// A Service that a client reads and writes back without `clusterIP` still has the copy in `clusterIPs`. That copy then sets the address,
+/// unless the type is ExternalName.
 pub(crate) fn read_back_service(service: &mut Value) {
     let Some(Value::Object(spec)) = service.get_mut("spec") else {
         return;
@@ -64,7 +65,7 @@ pub(crate) fn read_back_service(service: &mut Value) {
     }
 }
 
-/// Clients find the pods of a Job by its selector: without one `kubectl logs job/NAME` takes any pod of the namespace.
+/// Clients find the pods of a Job by its selector. Without one, `kubectl logs job/NAME` would pick any pod of the namespace.
 fn amend_job(job: &mut Value) {
     let uid = job.pointer("/metadata/uid").cloned();
     if let (Some(uid), Some(Value::Object(spec))) = (uid, job.get_mut("spec")) {
@@ -73,7 +74,7 @@ fn amend_job(job: &mut Value) {
     }
 }
 
-/// Conditions of Kubernetes' newer type, in which each of these is required.
+/// Fills in the fields that Kubernetes' `metav1.Condition` requires.
 fn amend_conditions(object: &mut Value) {
     let made = object["metadata"]["creationTimestamp"].clone();
     let conditions = object
@@ -90,7 +91,7 @@ fn amend_conditions(object: &mut Value) {
     }
 }
 
-/// With Kubernetes it is a patch of what has the revision: `kubectl rollout undo` sends it back as it is.
+/// In Kubernetes, a revision's data is a patch of its owner, which `kubectl rollout undo` sends back unchanged.
 fn amend_revision(revision: &mut Value) {
     if let Some(template) = revision.pointer("/data/template").cloned() {
         revision["data"] = json!({ "spec": { "template": template } });

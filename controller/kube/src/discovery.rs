@@ -1,5 +1,5 @@
-//! What the API has: groups, versions, resources, in the old form and in the one that tells all at once. Clients refuse by themselves what
-//! is not in it.
+//! API discovery: groups, versions and resources, in the legacy and the aggregated format. Clients reject a kind that discovery does not
+//! list.
 
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
@@ -17,7 +17,7 @@ use crate::query::Query;
 use crate::review::REVIEWS;
 use crate::{custom, metrics, openapi, shown};
 
-/// What can be done with objects that people write.
+/// The verbs of kinds that users write.
 pub(crate) const VERBS: &[&str] = &[
     "create",
     "delete",
@@ -28,15 +28,15 @@ pub(crate) const VERBS: &[&str] = &[
     "update",
     "watch",
 ];
-/// With those that come by themselves and can be changed.
+/// The verbs of kinds that the cluster creates and users may change.
 const WITHOUT_CREATE: &[&str] = VERBS.split_at(1).1;
-/// With those that the cluster alone writes.
+/// The verbs of kinds that only the cluster writes.
 const READING: &[&str] = &["get", "list", "watch"];
 
-/// Of an answer that a client may keep for a year without asking again; kubectl does.
+/// Lets a client cache a response for a year, which kubectl does.
 const FOR_EVER: &str = "private, max-age=31536000, immutable";
 
-/// Of both forms that tell all at once the body is the same (Kubernetes, staging/src/k8s.io/api/apidiscovery).
+/// Both versions of aggregated discovery have the same body (Kubernetes, staging/src/k8s.io/api/apidiscovery).
 const AGGREGATED: [(&str, &str); 2] = [
     (
         "v2",
@@ -100,7 +100,7 @@ pub(crate) fn answer(
         Place::Schema(version) if known(version) => {
             let text = openapi::of(version).to_string();
             let mut answer = shown::packed(headers, "application/json", text);
-            // The address has a sum of the schema in it, so that nothing else will ever be there.
+            // The URL contains a hash of the schema, so its content never changes.
             if query.text("hash") == openapi::sum() {
                 answer
                     .headers_mut()
@@ -113,7 +113,7 @@ pub(crate) fn answer(
     Ok(shown::json(StatusCode::OK, &answer))
 }
 
-/// Which of the newer forms a client asks for first.
+/// Returns the aggregated format that the client prefers, if any.
 fn aggregated(headers: &HeaderMap<HeaderValue>) -> Option<(&'static str, &'static str)> {
     shown::accepted(headers).iter().find_map(|parameters| {
         let value = |name: &str| {
@@ -126,7 +126,7 @@ fn aggregated(headers: &HeaderMap<HeaderValue>) -> Option<(&'static str, &'stati
     })
 }
 
-/// Each version of each group once, as in manifests.
+/// Returns each `apiVersion` once.
 fn versions() -> impl Iterator<Item = &'static str> {
     let kinds = Kind::ALL.into_iter().filter(|kind| !kind.is_custom());
     let kinds = kinds.map(Kind::api_version);
@@ -159,7 +159,7 @@ fn paths() -> Vec<String> {
     paths
 }
 
-/// Group and version.
+/// Splits an `apiVersion` into group and version.
 fn split(version: &str) -> (&str, &str) {
     version.split_once('/').unwrap_or(("", version))
 }
@@ -222,13 +222,13 @@ fn resources(version: &str) -> Value {
     json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": resources })
 }
 
-/// Kinds of which this version has the numbers, and what those are called.
+/// Returns the kinds for which this group version has metrics, with the kinds of those metrics.
 fn measured(version: &str) -> impl Iterator<Item = (Kind, &'static str)> {
     let is_it = version == metrics::VERSION;
     metrics::MEASURED.into_iter().filter(move |_| is_it)
 }
 
-/// All groups with all that is in them, or the one without a name.
+/// Builds the aggregated discovery document, for the core group or for all other groups.
 fn everything(is_core: bool, form: &str) -> Value {
     let groups = groups().into_iter().filter(|name| name.is_empty() == is_core);
     let items = groups.map(|name| {

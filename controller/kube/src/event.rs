@@ -1,5 +1,5 @@
-//! Events that programs write, by either of Kubernetes' two groups. The newer one has the same fields under other names, and is here for
-//! writing alone: discovery does not name it, so that whoever reads takes the older.
+//! Writes Events through either of Kubernetes' two API groups. `events.k8s.io` has the same fields under other names and supports only
+//! writes. Discovery omits it, so readers use the core group.
 
 use http::{Method, Request, Response, StatusCode};
 use model::patch;
@@ -14,9 +14,9 @@ use crate::failure::{self, Failure};
 use crate::place::Target;
 use crate::{Held, shown, write};
 
-/// The newer group.
+/// The newer API group of Events.
 pub(crate) const NEWER: &str = "events.k8s.io/v1";
-/// What it calls fields, and what the older does (Kubernetes, pkg/apis/events/v1/conversion.go).
+/// The field names in the newer group and in the core group (Kubernetes, pkg/apis/events/v1/conversion.go).
 const NAMES: [(&str, &str); 7] = [
     ("regarding", "involvedObject"),
     ("note", "message"),
@@ -27,7 +27,7 @@ const NAMES: [(&str, &str); 7] = [
     ("deprecatedCount", "count"),
 ];
 
-/// Answers a request to the newer group.
+/// Serves a write to `events.k8s.io`.
 pub(crate) async fn write_newer(
     call: &Call,
     target: &Target,
@@ -40,7 +40,7 @@ pub(crate) async fn write_newer(
     Ok(shown::json(code, &event))
 }
 
-/// Answers one to the older.
+/// Serves a write to the core group.
 pub(crate) async fn write(
     call: &Call,
     target: &Target,
@@ -70,7 +70,7 @@ async fn record(
         }
         (&Method::PATCH, name) if !name.is_empty() => {
             let Patch { how, mut value } = Patch::read(request, hold).await?;
-            // An event has no lists, so these two are the same.
+            // An Event has no lists, so both patch types have the same effect.
             if !matches!(how, How::Patch(patch::Patch::Merge | patch::Patch::Strategic)) {
                 return Err(failure::media_type(
                     "an event is patched by merge-patch+json or strategic-merge-patch+json",

@@ -1,5 +1,5 @@
-//! `exec` and `attach`: a program in a pod and a client talk over a WebSocket, whose messages begin with the number of their channel, or over
-//! streams of SPDY, as kubectl before 1.30 has it.
+//! `exec` and `attach`. The client connects over a WebSocket, whose messages begin with a channel number, or over SPDY streams, as kubectl
+//! does before 1.30.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,29 +21,29 @@ use crate::place::Target;
 use crate::spdy::{self, Frame, Replies};
 use crate::upgrade::{Agreed, Incoming, Outgoing};
 
-/// Channels of the protocol (apimachinery, pkg/util/remotecommand).
+/// The channels of the protocol (apimachinery, pkg/util/remotecommand).
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-/// What a stream of SPDY calls itself in its header `streamtype`, by the number of its channel.
+/// The `streamtype` header of the SPDY stream for each channel.
 const STREAMS: [&str; 5] = ["stdin", "stdout", "stderr", "error", "resize"];
-/// With the number of a channel behind it: that one has ended. Only in the newer version.
+/// Closes the channel whose number follows. Only version 5 of the protocol has it.
 const ENDED: u8 = 255;
-/// Versions that are spoken, the best first. Over SPDY both are the same, as streams have ends.
+/// The supported protocol versions, the preferred one first. They are equivalent over SPDY, whose streams can be closed.
 const PROTOCOLS: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
 
-/// Messages on their way to the node; more wait in the client.
+/// Maximum number of messages queued for the node. Further input waits in the client.
 const INPUTS_MAX: usize = 16;
-/// Bytes of one of them.
+/// Maximum size of one such message.
 const INPUT_BYTES_MAX: usize = 32 << 10;
-/// After the end the client has this long to close: what is cut at once loses its last output.
+/// The time that the client gets to close after the command exits. Closing the connection at once would lose the last output.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A client of SPDY opens its streams one after the other, and has this long for all (as the kubelet gives it).
+/// The time that a SPDY client gets to open all its streams, the same as in the kubelet.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Begins a program of its own in the pod, or with `attach` takes part in the container's.
+/// Starts a command in the pod, or with `attach` connects to the container's main process.
 pub(crate) async fn begin(
     call: &Arc<Call>,
     target: &Target,
@@ -78,7 +78,7 @@ pub(crate) async fn begin(
     if sender.send(first).await.is_err() {
         return Err(failure::bad("the call ended before it began"));
     }
-    // What speaks against it is told by an answer: later there is only a connection.
+    // Start the call before the upgrade, while an error can still be returned as an HTTP response.
     let answer = call.api().exec(call.ask(ReceiverStream::new(receiver))).await;
     let outputs = answer
         .map_err(|status| target.subject().failure(status))?
@@ -109,7 +109,7 @@ pub(crate) async fn begin(
     Ok(response)
 }
 
-/// Which parts of the conversation a client takes part in.
+/// The streams that a client requested.
 #[derive(Clone, Copy, Debug)]
 struct Wanted {
     stdin: bool,
@@ -119,7 +119,7 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// Whether a stream is there for each of them, and for how the program ended.
+    /// Returns whether all requested streams and the error stream are open.
     fn is_there(self, streams: &[u32; 5]) -> bool {
         let wanted = [self.stdin, self.stdout, self.stderr, true, self.resize];
         wanted
@@ -129,7 +129,7 @@ impl Wanted {
     }
 }
 
-/// How a client speaks.
+/// The framing of the client's input.
 enum Heard {
     Messages,
     Streams {
@@ -138,15 +138,15 @@ enum Heard {
     },
 }
 
-/// How one is spoken to.
+/// The framing of the output.
 #[derive(Clone, Copy)]
 enum Said {
     Messages,
-    /// By the numbers of channels; 0: there is none.
+    /// The SPDY stream of each channel, or 0 if it has none.
     Streams([u32; 5]),
 }
 
-/// Waits for the streams of a client of SPDY, which come in no certain order.
+/// Waits for a SPDY client to open its streams, which it does in any order.
 async fn gather(incoming: &mut Incoming, outgoing: &Outgoing, wanted: Wanted) -> Option<(Heard, Said)> {
     let mut reader = Box::new(spdy::Reader::default());
     let (mut replies, mut streams) = (Replies::default(), [0; 5]);
@@ -176,7 +176,7 @@ async fn gather(incoming: &mut Incoming, outgoing: &Outgoing, wanted: Wanted) ->
             }
             Frame::Ping(id) => spdy::pong(id),
             Frame::GoAway => return None,
-            // Clients say nothing before they have all streams.
+            // Clients send no data before all streams are open.
             Frame::Data { .. } | Frame::Reset(_) => continue,
         };
         if !outgoing.put(&answer).await {
@@ -186,7 +186,7 @@ async fn gather(incoming: &mut Incoming, outgoing: &Outgoing, wanted: Wanted) ->
     Some((Heard::Streams { reader, streams }, Said::Streams(streams)))
 }
 
-/// Carries both directions, each at its own pace: a program that waits for its output to be read takes no input.
+/// Relays both directions independently, because a command that is blocked on its output reads no input.
 async fn converse(
     incoming: Incoming,
     heard: Heard,
@@ -211,7 +211,7 @@ impl Said {
     async fn put(self, outgoing: &Outgoing, channel: u8, data: &[u8]) -> bool {
         match self {
             Self::Messages => outgoing.put(&[&[channel][..], data].concat()).await,
-            // What nobody asked for is for nobody.
+            // Output on a channel that the client did not open is discarded.
             Self::Streams(streams) => match streams[usize::from(channel)] {
                 0 => true,
                 stream => outgoing.put(&spdy::data(stream, data, false)).await,
@@ -219,7 +219,7 @@ impl Said {
         }
     }
 
-    /// That nothing more comes.
+    /// Closes the output streams.
     async fn end(self, outgoing: &Outgoing) -> bool {
         if let Self::Streams(streams) = self {
             for channel in [STDOUT, STDERR, ERROR] {
@@ -233,7 +233,7 @@ impl Said {
     }
 }
 
-/// What the command says, to its end; none when nobody listens any more.
+/// Relays the command's output and returns its final status, or none if the client disconnected.
 async fn send(mut outputs: Streaming<ExecOutput>, outgoing: &Outgoing, said: Said) -> Option<Value> {
     loop {
         let output = match outputs.message().await {
@@ -253,7 +253,7 @@ async fn send(mut outputs: Streaming<ExecOutput>, outgoing: &Outgoing, said: Sai
     }
 }
 
-/// What the client says, until it goes.
+/// Relays the client's input until it disconnects.
 async fn receive(
     mut incoming: Incoming,
     mut heard: Heard,
@@ -291,14 +291,14 @@ async fn receive(
 
 async fn pass(meant: Vec<Input>, inputs: &mpsc::Sender<ExecInput>) {
     for input in meant {
-        // Behind the command's end nobody takes it.
+        // The send fails once the command has exited.
         if inputs.send(ExecInput { input: Some(input) }).await.is_err() {
             return;
         }
     }
 }
 
-/// What a client's data on a stream mean.
+/// Converts data from a SPDY stream to inputs of the call.
 fn of_stream(streams: &[u32; 5], stream: u32, data: Vec<u8>, ended: bool) -> Vec<Input> {
     let channel = streams.iter().position(|own| *own == stream);
     let Some(channel) = channel.and_then(|channel| u8::try_from(channel).ok()) else {
@@ -314,7 +314,7 @@ fn of_stream(streams: &[u32; 5], stream: u32, data: Vec<u8>, ended: bool) -> Vec
     inputs
 }
 
-/// What a message of the client means.
+/// Converts a channel message to inputs of the call.
 fn meant(message: &[u8]) -> Vec<Input> {
     match message {
         [STDIN, data @ ..] => data
@@ -333,7 +333,7 @@ fn meant(message: &[u8]) -> Vec<Input> {
     }
 }
 
-/// How the command ended, as clients take their own exit code from it.
+/// Builds the final `Status`, from which clients take their own exit code.
 fn ended(end: &ExecEnd) -> Value {
     match (end.exit_code, end.error.as_str()) {
         (0, "") => json!({ "metadata": {}, "status": "Success" }),

@@ -1,10 +1,10 @@
-//! `port-forward`: connections to ports of a pod, all on the one connection of a client. Each is a call of the API.
+//! `port-forward`: multiplexes connections to a pod's ports over one client connection. Each connection is one gRPC call.
 //!
-//! | client | speaks |
+//! | client | protocol |
 //! |---|---|
-//! | kubectl up to 1.30 | SPDY: two streams for each connection, its data and what went wrong |
-//! | kubectl from 1.31 on | the same within the messages of a WebSocket |
-//! | client libraries | a WebSocket, whose messages begin with the number of their channel: two for each port of the query |
+//! | kubectl up to 1.30 | SPDY, with a data stream and an error stream for each connection |
+//! | kubectl 1.31 and later | the same, tunnelled through a WebSocket |
+//! | client libraries | a WebSocket whose messages begin with a channel number; two channels for each port in the query |
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,18 +28,18 @@ use crate::query::Query;
 use crate::spdy::{self, Frame, Replies};
 use crate::upgrade::{Agreed, Incoming, Outgoing};
 
-/// Channels with their numbers before each message.
+/// The WebSocket protocol with a channel number before each message.
 const CHANNELS: &str = "v4.channel.k8s.io";
-/// SPDY within the messages of a WebSocket.
+/// SPDY tunnelled through a WebSocket.
 const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 const STREAMS: &str = "portforward.k8s.io";
 
-/// Connections of one client at a time; a browser opens dozens. More are refused, and the client says so.
+/// Maximum number of concurrent connections of one client; a browser opens dozens. Further ones are refused, which the client reports.
 const CONNECTIONS_MAX: usize = 256;
-/// Ports of one request: their channels have numbers up to 255.
+/// Maximum number of ports in one request, because channel numbers end at 255.
 const PORTS_MAX: usize = 128;
-/// Parts of a connection's data on their way to the pod. While it takes none of them, the client's other connections wait too: it can't be
-/// told to stop one alone.
+/// Maximum number of chunks queued for the pod on one connection. When the queue is full, the client's other connections wait too, because
+/// the protocol has no flow control per stream.
 const INPUTS_MAX: usize = 32;
 
 pub(crate) async fn begin(
@@ -57,7 +57,7 @@ pub(crate) async fn begin(
         name: target.name.clone(),
         container: String::new(),
     };
-    // Whether the pod can be reached is told by an answer: later there is only a connection.
+    // Check that the pod is reachable before the upgrade, while an error can still be returned as an HTTP response.
     let asked = call
         .api()
         .port_forward(call.ask(stream::iter([start(&pod, 0)])))
@@ -74,7 +74,7 @@ pub(crate) async fn begin(
     Ok(response)
 }
 
-/// `ports=80&ports=443` or `ports=80,443`.
+/// Parses `ports=80&ports=443` or `ports=80,443`.
 fn ports(query: &Query) -> Result<Vec<u16>, Failure> {
     let words = query.all("ports").flat_map(|words| words.split(','));
     let ports = words.map(|word| match word.parse() {
@@ -117,12 +117,12 @@ async fn serve(agreed: &Agreed, upgraded: Upgraded, call: Arc<Call>, pod: PodRef
     }
 }
 
-/// Where a client looks for what a connection says, and for what went wrong with it.
+/// The channels or streams that carry a connection's data and its errors.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Ends {
-    /// The number of its first channel; the second follows.
+    /// The number of the data channel. The error channel is the next one.
     Channels(u8),
-    /// Streams of SPDY.
+    /// Two SPDY streams.
     Streams { data: u32, error: u32 },
 }
 
@@ -141,7 +141,7 @@ impl Ends {
         }
     }
 
-    /// That no more data come; channels have no end.
+    /// Returns the frame that closes the data stream. Channels cannot be closed.
     fn data_end(self) -> Option<Vec<u8>> {
         match self {
             Self::Channels(_) => None,
@@ -149,7 +149,7 @@ impl Ends {
         }
     }
 
-    /// Clients of SPDY wait for it, also where nothing went wrong.
+    /// Returns the frame that closes the error stream. SPDY clients wait for it even if there was no error.
     fn error_end(self) -> Option<Vec<u8>> {
         match self {
             Self::Channels(_) => None,
@@ -158,9 +158,9 @@ impl Ends {
     }
 }
 
-/// What a client says on a connection, and that it wants to hear nothing more when this is dropped.
+/// The input side of one connection. Dropping it cancels the connection.
 struct Sender {
-    /// None: it has said everything.
+    /// None after the client has closed its side.
     data: Option<mpsc::Sender<Vec<u8>>>,
     #[expect(dead_code, reason = "whoever holds the other half hears when it is dropped")]
     wanted: oneshot::Sender<()>,
@@ -170,9 +170,9 @@ struct Forwarding {
     call: Arc<Call>,
     pod: PodRef,
     outgoing: Outgoing,
-    /// Each ends with its number.
+    /// Each task returns the number of its connection.
     connections: JoinSet<u32>,
-    /// By the number of the channel or stream with their data.
+    /// Indexed by the number of the data channel or stream.
     inputs: HashMap<u32, Sender>,
 }
 
@@ -189,7 +189,7 @@ impl Forwarding {
                 let text = format!("error forwarding port {port} to pod {name}: {why}");
                 outgoing.put(&ends.error(&text)).await;
             }
-            // Who does not hear it has gone, which whoever reads from the client hears too.
+            // A failed send means that the client disconnected; the read loop handles that.
             if let Some(end) = ends.error_end() {
                 outgoing.put(&end).await;
             }
@@ -197,7 +197,7 @@ impl Forwarding {
         });
     }
 
-    /// Passes on what the client says on a connection.
+    /// Forwards the client's data to a connection.
     async fn pass(&mut self, number: u32, data: Vec<u8>, ended: bool) {
         let Some(sender) = self.inputs.get_mut(&number) else {
             return;
@@ -216,7 +216,7 @@ impl Forwarding {
     async fn by_channels(mut self, incoming: Incoming, ports: &[u16]) {
         for (index, port) in (0..).zip(ports) {
             let ends = Ends::Channels(2 * index);
-            // Both channels begin with their port.
+            // Both channels begin with the port number.
             let port_bytes = port.to_le_bytes();
             let error = [&[2 * index + 1][..], &port_bytes].concat();
             if !self.outgoing.put(&ends.data(&port_bytes)).await || !self.outgoing.put(&error).await {
@@ -224,7 +224,7 @@ impl Forwarding {
             }
             self.connect(*port, u32::from(2 * index), ends);
         }
-        // It is not begun anew where something else comes first: it may be in the middle of an answer.
+        // The read is not cancelled when another branch completes, because it may be in the middle of replying to a ping.
         let mut coming = Box::pin(next(incoming));
         loop {
             tokio::select! {
@@ -274,7 +274,7 @@ impl Forwarding {
                         Some(_) => replies.take(stream),
                         None => spdy::refuse(stream),
                     };
-                    // What is said on a stream before it is taken is lost.
+                    // The client discards data on a stream that is not accepted yet.
                     if !self.outgoing.put(&answer).await {
                         return;
                     }
@@ -307,7 +307,7 @@ async fn next(mut incoming: Incoming) -> (Option<Vec<u8>>, Incoming) {
     (message, incoming)
 }
 
-/// Streams whose counterpart is not there yet, by what both call their connection.
+/// Streams that wait for the other stream of their connection, by request ID.
 #[derive(Default)]
 struct Opened(HashMap<String, Half>);
 
@@ -326,8 +326,8 @@ impl Half {
 }
 
 impl Opened {
-    /// A stream of the client. With its counterpart: port, data and error. None: it is no part of a connection.
-    /// Without `room` only counterparts are taken.
+    /// Registers a stream. Returns the port, the data stream and the error stream once both are open. The outer none means that the stream
+    /// is refused. Without `room`, only a stream that completes a pair is accepted.
     fn add(
         &mut self,
         stream: u32,
@@ -344,7 +344,7 @@ impl Opened {
             "error" => Half::Error(stream),
             _ => return None,
         };
-        // Clients before Kubernetes 1.2 have no ids: there the data follow the error at once.
+        // Clients before Kubernetes 1.2 send no ID, and open the data stream directly after the error stream.
         let id = header("requestid").unwrap_or_default();
         let pair = match (self.0.remove(id), half) {
             (Some(Half::Error(error)), Half::Data { stream, port })
@@ -359,7 +359,7 @@ impl Opened {
     }
 }
 
-/// Passes on what a client and the program say, until the program has ended or the client wants no more.
+/// Relays one connection until the pod closes it or the client cancels it.
 async fn carry(
     call: &Call,
     pod: &PodRef,
@@ -376,7 +376,7 @@ async fn carry(
     let mut answers = call.api().port_forward(call.ask(inputs)).await?.into_inner();
     let mut open = true;
     loop {
-        // No frame is broken off: one that has begun is written before this is looked at again.
+        // Cancellation is checked only between frames, so no frame is left incomplete.
         let answer = tokio::select! {
             biased;
             _ = &mut unwanted => return Ok(()),

@@ -1,4 +1,4 @@
-//! `metrics.k8s.io/v1beta1`: what pods and nodes use, for `kubectl top` and for gauges. The numbers are those of `ctl top`.
+//! `metrics.k8s.io/v1beta1`: resource usage of pods and nodes, for `kubectl top` and dashboards. The values are those of `ctl top`.
 
 use http::{Response, StatusCode};
 use model::Kind;
@@ -13,23 +13,23 @@ use crate::failure::{self, Failure, Subject};
 use crate::shown::{self, Form};
 
 pub(crate) const VERSION: &str = "metrics.k8s.io/v1beta1";
-/// The kinds that are measured, and what their measurements are called.
+/// The kinds that have metrics, with the kinds of those metrics.
 pub(crate) const MEASURED: [(Kind, &str); 2] = [(Kind::Node, "NodeMetrics"), (Kind::Pod, "PodMetrics")];
 pub(crate) const VERBS: [&str; 2] = ["get", "list"];
-/// Nodes measure over this time.
+/// The interval over which nodes measure.
 const WINDOW: &str = "15s";
 
-/// Whose numbers a path leads to.
+/// The objects whose metrics a path selects.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Measurements {
     kind: Kind,
     called: &'static str,
     namespace: String,
-    /// Empty: of all.
+    /// Empty for a list.
     name: String,
 }
 
-/// What stands behind the group's version, and behind its namespace if there is one.
+/// Resolves the path after the group version and the optional namespace.
 pub(crate) fn find(namespace: &str, resource: &str, rest: &[&str]) -> Option<Measurements> {
     let (kind, called) = MEASURED.into_iter().find(|(kind, _)| kind.plural() == resource)?;
     let name = match rest {
@@ -37,7 +37,7 @@ pub(crate) fn find(namespace: &str, resource: &str, rest: &[&str]) -> Option<Mea
         [name] => name,
         _ => return None,
     };
-    // As of objects: one of a namespace is in one, and nothing else is.
+    // As for objects, a named pod needs a namespace, and nodes have none.
     let fits = kind.namespaced() != namespace.is_empty() || kind.namespaced() && name.is_empty();
     fits.then(|| Measurements {
         kind,
@@ -114,7 +114,7 @@ fn shown(measured: &Measured, kind: Kind, called: &str, time: &str) -> Value {
     shown
 }
 
-/// As Kubernetes' own server says it: billionths of a processor, and KiB.
+/// Formats usage as metrics-server does, in nanocores and KiB.
 fn usage(used: &ContainerUsage) -> Value {
     json!({ "cpu": format!("{}n", used.cpu.saturating_mul(1000)), "memory": format!("{}Ki", used.memory >> 10) })
 }

@@ -1,4 +1,5 @@
-//! The schema as OpenAPI: `kubectl apply`, `explain` and `diff` look there. Made of ours, with the comments there as descriptions.
+//! OpenAPI documents for `kubectl apply`, `explain` and `diff`. They are generated from Bulkhead's schema, whose comments become the
+//! descriptions.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,19 +13,20 @@ use tonic::body::Body;
 
 use crate::{VERSION, shown, swagger};
 
-/// Of version 2 in the only form that kubectl takes. With an `@` in the place of the first dot, as it is asked for, old ones can't read
-/// it.
+/// The media type of OpenAPI 2 in protobuf, the only form that kubectl accepts. Clients request it with `@` in place of a dot, but old ones
+/// cannot parse that spelling in a response.
 const OLD_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 pub(crate) const TITLE: &str = "Kubernetes";
-/// Parameters of every change. kubectl looks for the first before it leaves validation to the server.
+/// The query parameters of every write. kubectl leaves validation to the server only if it finds the first one.
 pub(crate) const PARAMETERS: [&str; 4] = ["fieldValidation", "dryRun", "fieldManager", "force"];
-/// Fields whose parts exclude each other: told so, `kubectl apply` takes out what the manifest does not have, defaults too.
+/// Fields with mutually exclusive members. With this patch strategy, `kubectl apply` removes the members that the manifest lacks, including
+/// defaults.
 const ALTERNATIVES: [(&str, &str, &str); 2] = [
     ("DeploymentSpec", "strategy", "retainKeys"),
     ("PodSpec", "volumes", "merge,retainKeys"),
 ];
 
-/// That of version 2, of everything at once.
+/// Serves the OpenAPI 2 document, which covers all kinds.
 pub(crate) fn old(headers: &HeaderMap<HeaderValue>) -> Response<Body> {
     let document = swagger::older(&everything());
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
@@ -34,14 +36,14 @@ pub(crate) fn old(headers: &HeaderMap<HeaderValue>) -> Response<Body> {
     }
 }
 
-/// Of the schema, in the addresses of its documents.
+/// Returns the hash of the schema for the URLs of its documents.
 pub(crate) fn sum() -> String {
     let mut hasher = DefaultHasher::new();
     (VERSION, proto::DESCRIPTORS).hash(&mut hasher);
     format!("{:016X}", hasher.finish())
 }
 
-/// Where the documents of version 3 are. Clients keep them by these addresses, so another schema has others.
+/// Builds the index of OpenAPI 3 documents. Clients cache by URL, so the URLs change with the schema.
 pub(crate) fn list(versions: impl Iterator<Item = &'static str>) -> Value {
     let sum = sum();
     let paths: Map<String, Value> = versions
@@ -57,12 +59,12 @@ pub(crate) fn list(versions: impl Iterator<Item = &'static str>) -> Value {
     json!({ "paths": paths })
 }
 
-/// That of a version of a group.
+/// Builds the OpenAPI 3 document of one group version.
 pub(crate) fn of(version: &str) -> Value {
     document(shown::kinds(version).map(|kind| (version, kind)))
 }
 
-/// All kinds, each in its newest version.
+/// Builds a document with all kinds, each in its newest version.
 fn everything() -> Value {
     document(Kind::ALL.into_iter().map(|kind| (kind.api_version(), kind)))
 }
@@ -100,7 +102,7 @@ fn document<'a>(kinds: impl Iterator<Item = (&'a str, Kind)>) -> Value {
     })
 }
 
-/// A message, and all that it leads to.
+/// Adds the schema of a message and of every message that it references.
 pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<String, Value>) {
     if schemas.contains_key(name) {
         return;
@@ -121,14 +123,14 @@ pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<S
         }
         properties.insert(field.name().to_owned(), property);
     }
-    // kubectl makes no patch of an object with a field that it does not find here, also where that asks for nothing.
+    // kubectl cannot compute a patch for an object with a field that is missing here, even if the field has no effect.
     for name in explained.unsupported() {
         let property = json!({ "description": "Not supported yet." });
         properties.insert(name.to_owned(), property);
     }
     let mut schema = json!({ "type": "object", "properties": properties });
     if explained.name().is_empty() {
-        // Of a message in a field, that says it.
+        // A message inside a field is described by that field instead.
         schema["description"] = explained.about().join("\n").into();
     }
     if !required.is_empty() {
@@ -167,7 +169,7 @@ fn property(field: &Explained, schemas: &mut BTreeMap<String, Value>) -> Value {
     property
 }
 
-/// A value by the name of its type.
+/// Returns the schema of a single value of this type.
 fn single(kind: &str, field: &Explained, schemas: &mut BTreeMap<String, Value>) -> Value {
     match kind {
         "boolean" | "integer" | "number" | "string" => json!({ "type": kind }),
@@ -177,7 +179,7 @@ fn single(kind: &str, field: &Explained, schemas: &mut BTreeMap<String, Value>) 
         "IntOrString" => json!({ "type": "string", "format": "int-or-string" }),
         message => {
             gather(message, field, schemas);
-            // Beside a reference nothing else counts, so it has a place of its own.
+            // Siblings of `$ref` are ignored, so the reference is wrapped in `allOf`.
             json!({ "allOf": [{ "$ref": format!("#/components/schemas/{message}") }] })
         }
     }
@@ -203,7 +205,7 @@ mod tests {
         }
     }
 
-    /// kubectl up to 1.27 asks it whether a server knows dry runs, and Argo CD by which keys lists are merged.
+    /// kubectl up to 1.27 reads it to detect dry-run support, and Argo CD to find merge keys.
     #[test]
     fn the_old_form_has_every_kind_with_its_keys_and_references() {
         let document = swagger::older(&everything());

@@ -1,4 +1,4 @@
-//! Paths: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/PART`, `/apis/GROUP/VERSION/...`, and what clients ask about the API itself.
+//! Parses paths: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/SUBRESOURCE`, `/apis/GROUP/VERSION/...`, and the discovery paths.
 
 use std::sync::Arc;
 
@@ -14,52 +14,52 @@ use crate::query::decode;
 use crate::review::{self, Review};
 use crate::{event, shown};
 
-/// What a path leads to.
+/// The target of a path.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Place {
-    /// `/`: the paths that there are.
+    /// `/`: the list of paths.
     Root,
     Version,
     Alive,
     Ready,
-    /// `/api`: the versions of the group without a name.
+    /// `/api`: the versions of the core group.
     Core,
-    /// `/apis`: the other groups.
+    /// `/apis`: all other groups.
     Groups,
-    /// One of them.
+    /// One group.
     Group(String),
-    /// What a version of a group has, as `apps/v1`.
+    /// The resources of a group version such as `apps/v1`.
     Resources(String),
     /// OpenAPI 2.
     OldSchema,
-    /// Where the documents of OpenAPI 3 are.
+    /// The index of OpenAPI 3 documents.
     Schemas,
-    /// That of a version of a group.
+    /// The OpenAPI 3 document of a group version.
     Schema(String),
     Objects(Target),
-    /// Events by the path of their newer group.
+    /// Events in the group `events.k8s.io`.
     NewerEvents(Target),
-    /// What pods or nodes use.
+    /// Resource usage of pods or nodes.
     Metrics(Measurements),
-    /// A question about rights or about oneself.
+    /// An authentication or authorization review.
     Review {
         review: &'static Review,
         namespace: String,
     },
 }
 
-/// Objects of a kind, one of them, or a part of one.
+/// A collection, an object, or a subresource.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Target {
     pub(crate) kind: Kind,
-    /// What a program has said of it that brought it along.
+    /// The CRD, for a custom resource.
     pub(crate) custom: Option<Arc<Custom>>,
-    /// Empty: all, or there are none.
+    /// Empty for all namespaces, and for a cluster-scoped kind.
     pub(crate) namespace: String,
-    /// Empty: all.
+    /// Empty for a collection.
     pub(crate) name: String,
     pub(crate) part: Option<&'static Part>,
-    /// It is to be written as an earlier version of its group has it.
+    /// The path names the earlier API version of the kind.
     pub(crate) older: bool,
 }
 
@@ -80,7 +80,7 @@ impl Target {
         }
     }
 
-    /// An object as its clients see it.
+    /// Serializes an object for the client.
     pub(crate) fn shown(&self, call: &Call, object: Object) -> Vec<u8> {
         let mut text = Vec::new();
         match &self.custom {
@@ -119,11 +119,11 @@ impl Place {
         })
     }
 
-    /// Behind the version of a group.
+    /// Parses the path after the group version.
     fn below(version: String, steps: &[&str]) -> Result<Self, Failure> {
         let (namespace, steps) = match steps {
             [] => return Ok(Self::Resources(version)),
-            // What is behind a namespace is in it, but for what is a part of the namespace itself.
+            // A path below a namespace names a resource in it, unless it names a subresource of the namespace itself.
             ["namespaces", namespace, rest @ ..]
                 if !rest.is_empty() && part::find(Kind::Namespace, rest[0]).is_none() =>
             {
@@ -149,7 +149,7 @@ impl Place {
             [name, part] => (*name, Some(part::find(kind, part).ok_or_else(failure::no_path)?)),
             _ => return Err(failure::no_path()),
         };
-        // One object of a kind that is in namespaces is in one, and nothing else is.
+        // A single object of a namespaced kind needs a namespace, and a cluster-scoped kind has none.
         if kind.namespaced() == namespace.is_empty() && !(kind.namespaced() && name.is_empty()) {
             return Err(failure::no_path());
         }

@@ -1,8 +1,8 @@
-//! What stands behind the question mark. An unknown parameter is ignored, as Kubernetes does; an unknown value of a known one is refused.
+//! Query strings. As in Kubernetes, an unknown parameter is ignored, and an invalid value of a known one is rejected.
 
 use crate::failure::{self, Failure};
 
-/// Names with their values, decoded, in their order.
+/// The decoded names and values, in order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query(Vec<(String, String)>);
 
@@ -17,7 +17,7 @@ impl Query {
         Self(pairs.collect())
     }
 
-    /// The first value; empty where there is none.
+    /// Returns the first value of a parameter, or an empty string.
     pub(crate) fn text(&self, name: &str) -> &str {
         self.all(name).next().unwrap_or_default()
     }
@@ -27,7 +27,7 @@ impl Query {
         found.map(|(_, value)| value.as_str())
     }
 
-    /// As Go reads a boolean; without a value it is true.
+    /// Parses a boolean as Go does. A parameter without a value is true.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Failure> {
         match self.all(name).next() {
             None | Some("0" | "f" | "F" | "false" | "False" | "FALSE") => Ok(false),
@@ -38,7 +38,7 @@ impl Query {
         }
     }
 
-    /// A whole number from 0 on; none where nothing is said.
+    /// Parses a non-negative integer. Returns none if the parameter is absent or empty.
     pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, Failure> {
         let text = self.text(name);
         match text.parse() {
@@ -51,7 +51,7 @@ impl Query {
     }
 }
 
-/// Takes percent-encoding off (RFC 3986, section 2.1); what is none stays.
+/// Decodes percent-encoding (RFC 3986, section 2.1). Invalid escapes are left unchanged.
 pub(crate) fn decode(text: &str) -> String {
     if !text.contains('%') {
         return text.to_owned();

@@ -1,4 +1,4 @@
-//! Questions about rights and tokens, and about who asks: objects that are posted and never kept.
+//! Authentication and authorization reviews. Clients POST these objects, and they are never stored.
 
 use http::{Response, StatusCode};
 use proto::v1::PolicyRule;
@@ -10,28 +10,28 @@ use crate::call::Call;
 use crate::failure::{self, Failure};
 use crate::shown;
 
-/// A question.
+/// One review resource.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Review {
     pub(crate) api_version: &'static str,
     pub(crate) resource: &'static str,
     pub(crate) kind: &'static str,
-    /// Whether it is asked in a namespace, and about it alone.
+    /// Whether the review is posted to a namespace and limited to it.
     pub(crate) namespaced: bool,
     asks: Asks,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Asks {
-    /// Who am I?
+    /// SelfSubjectReview.
     Who,
-    /// May I?
+    /// SelfSubjectAccessReview.
     Own,
-    /// May somebody?
+    /// SubjectAccessReview and LocalSubjectAccessReview.
     Others,
-    /// What may I?
+    /// SelfSubjectRulesReview.
     Rules,
-    /// Whose is this token?
+    /// TokenReview.
     Token,
 }
 
@@ -93,7 +93,7 @@ pub(crate) const REVIEWS: &[Review] = &[
     ),
 ];
 
-/// Questions that everybody may ask who is known, whatever roles say.
+/// The reviews that every authenticated user may create, regardless of RBAC.
 const FOR_ALL: [(&str, &[&str]); 2] = [
     ("authentication.k8s.io", &["selfsubjectreviews"]),
     (
@@ -101,7 +101,7 @@ const FOR_ALL: [(&str, &[&str]); 2] = [
         &["selfsubjectaccessreviews", "selfsubjectrulesreviews"],
     ),
 ];
-/// Paths that tell of the API itself: whoever is known may read them, and nobody writes there.
+/// Discovery and health paths. Every authenticated user may read them, and they accept no writes.
 const PATHS: [&str; 10] = [
     "/api",
     "/api/*",
@@ -115,14 +115,14 @@ const PATHS: [&str; 10] = [
     "/version",
 ];
 
-/// Whom a token is to be for, by the spec of a request.
+/// Returns the token audiences in the spec of a request.
 pub(crate) fn audiences(spec: &Value) -> Result<Vec<String>, Failure> {
     let said: Result<Option<Vec<String>>, _> = serde_json::from_value(spec["audiences"].clone());
     let said = said.map_err(|_| failure::invalid("spec.audiences: must be a list of texts"))?;
     Ok(said.unwrap_or_default())
 }
 
-/// Where kubectl 1.26 and 1.27 ask who they are. Clients are not told of these versions.
+/// kubectl 1.26 and 1.27 send `auth whoami` to these versions. Discovery does not list them.
 const EARLIER: [&str; 2] = ["authentication.k8s.io/v1alpha1", "authentication.k8s.io/v1beta1"];
 
 pub(crate) fn find(api_version: &str, resource: &str) -> Option<&'static Review> {
@@ -243,7 +243,7 @@ async fn of_path(call: &Call, asked: &Value, user: &str, groups: Vec<String>) ->
     Ok(json!({ "allowed": allowed, "reason": reason }))
 }
 
-/// A `*` at the end of one of them stands for all that is below.
+/// Returns whether a path is in the list. A trailing `*` matches any suffix.
 fn is_among<'a>(path: &str, paths: impl IntoIterator<Item = &'a str>) -> bool {
     paths.into_iter().any(|known| match known.strip_suffix('*') {
         Some(beginning) => path.starts_with(beginning),
@@ -251,7 +251,7 @@ fn is_among<'a>(path: &str, paths: impl IntoIterator<Item = &'a str>) -> bool {
     })
 }
 
-/// As `kubectl auth can-i --list` shows them.
+/// Returns the caller's rules, as `kubectl auth can-i --list` shows them.
 async fn rules(call: &Call, spec: &Value) -> Result<Value, Failure> {
     let namespace = spec["namespace"].as_str().unwrap_or_default();
     if namespace.is_empty() {
@@ -292,7 +292,7 @@ fn of_resources(rule: &PolicyRule) -> Value {
     shown
 }
 
-/// For programs that are called with tokens of service accounts, and ask whose they are.
+/// Serves a TokenReview, with which a service authenticates a ServiceAccount token.
 async fn token(call: &Call, spec: &Value) -> Result<Value, Failure> {
     let token = spec["token"].as_str().unwrap_or_default();
     if token.is_empty() {

@@ -1,4 +1,4 @@
-//! Answers: which form a client asks for, and objects in it.
+//! Responses: content negotiation, and the serialization of objects.
 
 use std::io::Write;
 
@@ -20,37 +20,37 @@ use crate::failure::{self, Failure};
 use crate::query::Query;
 use crate::table;
 
-/// Group of tables and of objects without all but their metadata.
+/// The `apiVersion` of Table and PartialObjectMetadata.
 pub(crate) const META: &str = "meta.k8s.io/v1";
 
-/// Smaller documents fit into a packet or two as they are.
+/// Smaller documents are not compressed, because they fit into one or two packets.
 const PACKED_BYTES_MIN: usize = 2 << 10;
 
-/// How objects are written.
+/// The format of objects in a response.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Form {
-    /// As they are.
+    /// The complete object.
     Whole,
-    /// As the version before has them, of the one kind that has two.
+    /// The earlier API version of the only kind that has two, HorizontalPodAutoscaler.
     Older,
-    /// Their metadata alone.
+    /// Only the metadata.
     Metadata,
-    /// Rows with their cells, and with this of the object.
+    /// Table rows, each with this part of its object.
     Table(Included),
 }
 
-/// What a row has of its object.
+/// The part of an object that its table row includes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Included {
     Nothing,
-    /// Of its metadata the name, the namespace and the labels.
+    /// Only the name, the namespace and the labels.
     Labels,
     Metadata,
     Object,
 }
 
 impl Form {
-    /// The first that is known of those that a client takes; all clients take plain JSON in the end.
+    /// Picks the first supported format in the `Accept` header. The fallback is plain JSON, which every client accepts.
     pub(crate) fn parse(headers: &HeaderMap<HeaderValue>, query: &Query) -> Result<Self, Failure> {
         let wanted = accepted(headers).into_iter().find_map(|parameters| {
             let named = |name: &str| parameters.iter().find(|(known, _)| known == name);
@@ -64,7 +64,7 @@ impl Form {
             }
         });
         match (wanted.unwrap_or(Self::Whole), query.text("includeObject")) {
-            // It shows nothing else of them, and reads each row's object three times: that is most of its time.
+            // `kubectl get` uses no other metadata, and spends most of its time parsing each row's object three times.
             (Self::Table(_), "") if is_kubectl_get(headers) => Ok(Self::Table(Included::Labels)),
             (Self::Table(_), "" | "Metadata") => Ok(Self::Table(Included::Metadata)),
             (Self::Table(_), "None") => Ok(Self::Table(Included::Nothing)),
@@ -76,7 +76,7 @@ impl Form {
         }
     }
 
-    /// One object.
+    /// Serializes a single object.
     pub(crate) fn object(self, object: Object, now: i64, text: &mut Vec<u8>) {
         let Self::Table(_) = self else {
             return self.item(object, now, text);
@@ -91,7 +91,7 @@ impl Form {
         text.extend(b"]}");
     }
 
-    /// One of many.
+    /// Serializes an item of a list.
     pub(crate) fn item(self, mut object: Object, now: i64, text: &mut Vec<u8>) {
         match self {
             Self::Whole if amendment(&object).is_some() => append(&self::object(object), text),
@@ -119,13 +119,13 @@ impl Form {
         }
     }
 
-    /// What stands before the items of a list. `]}` ends it.
+    /// Returns the text before the items of a list. The caller closes it with `]}`.
     pub(crate) fn opening(self, kind: Kind, revision: u64, go_on: &str) -> String {
         let of = (format!("{kind}List"), kind.api_version().to_owned());
         self.open(of, revision, go_on, || table::columns(kind))
     }
 
-    /// The same of a list with this kind and apiVersion.
+    /// Like [`Form::opening`], for a list with this kind and apiVersion.
     pub(crate) fn open(
         self,
         of: (String, String),
@@ -150,7 +150,7 @@ impl Form {
         before_items(&list, items)
     }
 
-    /// Of a watch: how far it is. `over`: all that there was at the beginning has been shown.
+    /// Builds a watch bookmark. `over` marks the end of the initial events.
     pub(crate) fn bookmark(self, kind: Kind, revision: u64, over: bool) -> Value {
         let object = self.mark(kind.as_str(), kind.api_version(), revision, over);
         match self {
@@ -167,7 +167,7 @@ impl Form {
 }
 
 impl Form {
-    /// An object that says nothing but how far a watch is.
+    /// Builds the object of a bookmark, which carries only a resourceVersion.
     pub(crate) fn mark(self, kind: &str, api_version: &str, revision: u64, over: bool) -> Value {
         let mut object = json!({
             "kind": kind, "apiVersion": api_version,
@@ -180,7 +180,7 @@ impl Form {
     }
 }
 
-/// A list or a table, open where its items begin.
+/// Serializes a list or a table up to the opening bracket of its items.
 fn before_items(list: &Value, items: &str) -> String {
     let mut text = list.to_string();
     text.pop(); // the brace, behind which nothing could stand
@@ -196,7 +196,7 @@ pub(crate) fn metadata(object: &Value) -> Value {
     json!({ "kind": "PartialObjectMetadata", "apiVersion": META, "metadata": object["metadata"] })
 }
 
-/// The same without writing the rest, which is most of a pod.
+/// Serializes a PartialObjectMetadata without converting the rest of the object, which is most of a pod.
 fn metadata_alone(metadata: &ObjectMeta, text: &mut Vec<u8>) {
     for part in [
         r#"{"kind":"PartialObjectMetadata","apiVersion":""#,
@@ -224,7 +224,8 @@ fn is_kubectl_get(headers: &HeaderMap<HeaderValue>) -> bool {
     headers.get(COMMAND).is_some_and(|said| said == "kubectl get")
 }
 
-/// An object as Kubernetes' own server writes it, whichever version stored it: with all defaults, as clients follow pointers to them.
+/// Converts an object to the JSON that kube-apiserver would return. All defaults are filled in, whichever release stored it, because
+/// clients dereference them.
 pub(crate) fn object(mut object: Object) -> Value {
     default::object(&mut object);
     let mut value = write::client_json(&object);
@@ -234,7 +235,7 @@ pub(crate) fn object(mut object: Object) -> Value {
     value
 }
 
-/// An autoscaler of autoscaling/v2 in the words of v1, which knows of cpu alone.
+/// Converts an autoscaler from autoscaling/v2 to v1, which supports only CPU.
 fn older(mut autoscaler: Value) -> Value {
     autoscaler["apiVersion"] = OLDER_VERSION.into();
     let places = [
@@ -263,7 +264,7 @@ fn older(mut autoscaler: Value) -> Value {
         );
         part.retain(|name, _| !["behavior", "conditions"].contains(&name.as_str()));
     }
-    // Typed clients refuse a whole list without these, also of one that was just made.
+    // Typed clients reject a whole list if these fields are missing, even in a newly created object.
     for name in ["currentReplicas", "desiredReplicas"] {
         let count = &mut autoscaler["status"][name];
         if count.is_null() {
@@ -273,7 +274,7 @@ fn older(mut autoscaler: Value) -> Value {
     autoscaler
 }
 
-/// What a version of a group has; in one there is what the next has too.
+/// Returns the kinds of a group version. autoscaling/v1 serves the same kind as v2.
 pub(crate) fn kinds(version: &str) -> impl Iterator<Item = Kind> {
     let is_it = move |kind: &Kind| *kind == Kind::HorizontalPodAutoscaler && version == OLDER_VERSION;
     Kind::ALL
@@ -281,7 +282,7 @@ pub(crate) fn kinds(version: &str) -> impl Iterator<Item = Kind> {
         .filter(move |kind| kind.api_version() == version || is_it(kind))
 }
 
-/// The parameters of each media type that a client takes as JSON, the best first.
+/// Returns the parameters of each JSON media type in the `Accept` header, the preferred one first.
 pub(crate) fn accepted(headers: &HeaderMap<HeaderValue>) -> Vec<Vec<(String, String)>> {
     let all = headers
         .get_all(ACCEPT)
@@ -310,7 +311,7 @@ pub(crate) fn response(
     with_body(code, media_type, Body::new(Full::new(content.into())))
 }
 
-/// A document, made smaller for whoever takes it so.
+/// Builds a response, compressed with gzip if the client accepts that.
 pub(crate) fn packed(
     headers: &HeaderMap<HeaderValue>,
     media_type: &'static str,
@@ -326,7 +327,7 @@ pub(crate) fn packed(
         return response(StatusCode::OK, media_type, content);
     }
     let mut packing = GzEncoder::new(Vec::new(), Compression::fast());
-    // Nothing can go wrong in memory; if it did the document is as good as it is.
+    // Compressing in memory cannot fail. If it did, the uncompressed document would do.
     let packed = packing.write_all(&content).and_then(|()| packing.finish());
     let Ok(packed) = packed else {
         return response(StatusCode::OK, media_type, content);
@@ -384,7 +385,7 @@ mod tests {
         read::manifests("test", text.as_bytes()).unwrap().remove(0).object
     }
 
-    /// Go clients follow these pointers: without them `kubectl describe` panics.
+    /// Go clients dereference these fields, and `kubectl describe` panics without them.
     #[test]
     fn defaults_are_written_out() {
         let web = object(read(
@@ -479,7 +480,7 @@ mod tests {
         );
     }
 
-    /// `kubectl autoscale` up to 1.33 knows no other.
+    /// `kubectl autoscale` up to 1.33 supports only autoscaling/v1.
     #[test]
     fn an_autoscaler_is_shown_in_the_version_that_is_asked_for() {
         let text = "{apiVersion: autoscaling/v1, kind: HorizontalPodAutoscaler, metadata: {name: web}, spec: {maxReplicas: 3, \

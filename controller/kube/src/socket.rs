@@ -1,14 +1,14 @@
-//! WebSocket (RFC 6455): a server's side of it, from bytes to messages and back. Pure.
+//! The server side of WebSocket framing (RFC 6455), without I/O.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 
-/// Longest message: clients send what is typed or piped in parts of some 32 KiB.
+/// Maximum size of a message. Clients send their input in chunks of about 32 KiB.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Of frames that are no data (section 5.5).
+/// Maximum payload of a control frame (section 5.5).
 const CONTROL_BYTES_MAX: usize = 125;
-/// What the answer to a handshake is made of (section 1.3).
+/// The constant of the handshake response (section 1.3).
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const CONTINUATION: u8 = 0;
@@ -18,20 +18,20 @@ const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 
-/// What a client has sent.
+/// A message from the client.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Message {
     Data(Vec<u8>),
-    /// It wants this back.
+    /// The payload must be echoed in a pong.
     Ping(Vec<u8>),
     Close,
 }
 
-/// What a client sends and no client should.
+/// A protocol violation by the client.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Broken(pub(crate) &'static str);
 
-/// `Sec-WebSocket-Accept` for a client's key.
+/// Computes `Sec-WebSocket-Accept` for a client's key.
 pub(crate) fn accept(key: &str) -> String {
     let mut digest = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     digest.update(key.as_bytes());
@@ -47,12 +47,12 @@ pub(crate) fn pong(payload: &[u8]) -> Vec<u8> {
     frame(PONG, payload)
 }
 
-/// The end, which went well.
+/// Encodes a normal closure.
 pub(crate) fn close() -> Vec<u8> {
     frame(CLOSE, &1000_u16.to_be_bytes())
 }
 
-/// Whole, and with no mask: that is for clients (section 5.1).
+/// Encodes a final frame. Only clients mask their frames (section 5.1).
 fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(payload.len() + 10);
     frame.push(0x80 | opcode);
@@ -71,11 +71,11 @@ fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Makes messages of what comes.
+/// Assembles messages from received bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
     bytes: Vec<u8>,
-    /// Parts of a message that is not whole yet.
+    /// The fragments of an incomplete message.
     begun: Option<Vec<u8>>,
 }
 
@@ -84,7 +84,7 @@ impl Reader {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next message, if it is here.
+    /// Returns the next message if it is complete.
     pub(crate) fn next(&mut self) -> Result<Option<Message>, Broken> {
         while let Some((is_last, opcode, payload)) = self.frame()? {
             let message = match (opcode, self.begun.take()) {
@@ -114,7 +114,7 @@ impl Reader {
         Ok(None)
     }
 
-    /// Whether it is its message's last, what it is, and what is in it.
+    /// Returns the next complete frame: its FIN flag, its opcode and its payload.
     fn frame(&mut self) -> Result<Option<(bool, u8, Vec<u8>)>, Broken> {
         let [first, second, rest @ ..] = self.bytes.as_slice() else {
             return Ok(None);
@@ -163,7 +163,7 @@ impl Reader {
 mod tests {
     use super::*;
 
-    /// As a client sends it.
+    /// Encodes a frame as a client does.
     fn masked(first: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = frame(0, payload);
         let header = frame.len() - payload.len();

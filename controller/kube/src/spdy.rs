@@ -1,93 +1,93 @@
-//! SPDY/3.1: a server's side of it, from bytes to frames and back. Pure.
+//! The server side of SPDY/3.1 framing (The SPDY Protocol, draft 3.1), without I/O.
 //!
-//! kubectl speaks it where it forwards ports, and up to 1.29 also where it runs commands: a few streams on one connection, which the client
-//! opens. (The SPDY Protocol, draft 3.1.) Deviation: there are no windows, since those clients neither send nor heed WINDOW_UPDATE; a stream
-//! whose data nobody takes holds its connection.
+//! kubectl uses SPDY for port forwarding, and up to 1.29 also for commands. The client opens a few streams on one connection. Deviation:
+//! there is no flow control, because these clients neither send nor obey WINDOW_UPDATE. A stream whose data is not consumed blocks its
+//! connection.
 
 use flate2::{Decompress, FlushDecompress};
 
-/// Longest frame that is no data: a stream is opened with a few short headers.
+/// Maximum size of a control frame. A stream is opened with a few short headers.
 const CONTROL_BYTES_MAX: usize = 16 << 10;
-/// Headers of a stream once they are unpacked: a small frame could say a lot.
+/// Maximum size of a stream's headers after decompression, which can expand a small frame greatly.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-/// Headers of one stream.
+/// Maximum number of headers of one stream.
 const HEADERS_MAX: u32 = 64;
 
-/// Bytes before what is in a frame.
+/// The length of a frame's header.
 const HEAD_BYTES: usize = 8;
-/// First two bytes of a frame that is no data: that it is none, and the version.
+/// The first two bytes of a control frame: the control bit and the version.
 const CONTROL: [u8; 2] = [0x80, 3];
 const SYN_STREAM: u8 = 1;
 const SYN_REPLY: u8 = 2;
 const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
-/// Flag of a frame: its sender says nothing more on this stream.
+/// The frame flag that closes the sender's side of a stream.
 const FIN: u8 = 1;
-/// Why a stream is not taken: REFUSED_STREAM.
+/// The status code REFUSED_STREAM.
 const REFUSED: u32 = 3;
 
-/// Texts that both sides know before the first header (section 2.6.10.1), each with its length before it.
+/// The first part of the zlib dictionary for headers (section 2.6.10.1). Each word is prefixed with its length.
 const KNOWN: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language accept-ranges age allow \
     authorization cache-control connection content-base content-encoding content-language content-length content-location content-md5 \
     content-range content-type date etag expect expires from host if-match if-modified-since if-none-match if-range if-unmodified-since \
     last-modified location max-forwards pragma proxy-authenticate proxy-authorization range referer retry-after server te trailer \
     transfer-encoding upgrade user-agent vary via warning www-authenticate method get status 200_OK version HTTP/1.1 url public set-cookie \
     keep-alive origin";
-/// Those behind them, without lengths.
+/// The rest of the dictionary, without length prefixes.
 const KNOWN_TOO: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505203 \
     Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden404 Not Found500 Internal \
     Server Error501 Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, \
     Fri, Sat, Sun, GMTchunked,text/html,image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,text/javascript,\
     publicprivatemax-age=gzip,deflate,sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
 
-/// What a client has sent.
+/// A frame from the client.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Frame {
-    /// It begins a stream.
+    /// Opens a stream.
     Open {
-        /// Its number.
+        /// The stream ID.
         stream: u32,
-        /// Names, in lower case, with their values.
+        /// Lower-case names and their values.
         headers: Vec<(String, String)>,
-        /// It will say nothing on it.
+        /// The client will send no data on this stream.
         ended: bool,
     },
-    /// What it says on a stream; a long frame comes in several parts.
+    /// Data on a stream. A long frame is delivered in several parts.
     Data {
-        /// On which.
+        /// The stream ID.
         stream: u32,
-        /// What.
+        /// The payload.
         data: Vec<u8>,
-        /// It says nothing more.
+        /// The client has closed its side of the stream.
         ended: bool,
     },
-    /// It wants to hear nothing more of a stream either.
+    /// Cancels a stream in both directions.
     Reset(u32),
-    /// It wants this back.
+    /// The ID must be echoed.
     Ping([u8; 4]),
-    /// It opens no more streams.
+    /// The client will open no more streams.
     GoAway,
 }
 
-/// What a client sends and no client should.
+/// A protocol violation by the client.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Broken(pub(crate) &'static str);
 
-/// Makes frames of what comes.
+/// Parses frames from received bytes.
 pub(crate) struct Reader {
     bytes: Vec<u8>,
     begun: Option<Begun>,
     headers: Headers,
 }
 
-/// Data that are not whole yet.
+/// A data frame that is not completely received yet.
 struct Begun {
     stream: u32,
     left: usize,
-    /// Short ones come whole, as some mean something together.
+    /// A short frame is delivered whole, because it can be one message that must not be split.
     is_short: bool,
-    /// Whether the stream ends with them.
+    /// The frame has the FIN flag.
     is_last: bool,
 }
 
@@ -104,12 +104,12 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// More of what the client sends.
+    /// Appends received bytes.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next frame, if it is here.
+    /// Returns the next frame if it has arrived.
     pub(crate) fn next(&mut self) -> Result<Option<Frame>, Broken> {
         loop {
             if let Some(begun) = &mut self.begun {
@@ -155,14 +155,14 @@ impl Reader {
             let frame = match kind {
                 SYN_STREAM => Some(Frame::Open {
                     stream: number(body)?,
-                    // Behind the number: that of another stream, a priority, and nothing.
+                    // The stream ID is followed by an associated stream ID, a priority and an unused byte.
                     headers: self.headers.read(body.get(10..).unwrap_or_default())?,
                     ended: flags & FIN != 0,
                 }),
                 RST_STREAM => Some(Frame::Reset(number(body)?)),
                 PING => body.first_chunk().map(|id| Frame::Ping(*id)),
                 GOAWAY => Some(Frame::GoAway),
-                // Headers that follow share the memory of those before, so none can be skipped; no client of ours sends any.
+                // All headers share one compression context, so a header block cannot be skipped. No supported client sends these frames.
                 SYN_REPLY | 8 => return Err(Broken("headers of a stream that has begun")),
                 _ => None, // SETTINGS, WINDOW_UPDATE, and what may come later
             };
@@ -174,7 +174,7 @@ impl Reader {
     }
 }
 
-/// A stream's: 31 bits, and not 0.
+/// Parses a stream ID, which has 31 bits and is not 0.
 fn number(bytes: &[u8]) -> Result<u32, Broken> {
     let number = bytes
         .first_chunk()
@@ -184,7 +184,7 @@ fn number(bytes: &[u8]) -> Result<u32, Broken> {
         .ok_or(Broken("a frame of no stream"))
 }
 
-/// Unpacks the headers of a connection, which are one stream of zlib (RFC 1950) from its beginning to its end.
+/// Decompresses the headers of a connection, which form one zlib stream (RFC 1950).
 struct Headers {
     unpack: Decompress,
     begun: bool,
@@ -192,7 +192,7 @@ struct Headers {
 
 impl Headers {
     fn new() -> Self {
-        // Without zlib's frame: a block that is not packed brings what is known before, in the place of a dictionary.
+        // Use raw deflate, and load the dictionary by feeding it in as an uncompressed block.
         let mut unpack = Decompress::new(false);
         let known = known();
         let length = u16::try_from(known.len()).unwrap_or_default();
@@ -205,7 +205,7 @@ impl Headers {
 
     fn read(&mut self, mut packed: &[u8]) -> Result<Vec<(String, String)>, Broken> {
         if !self.begun {
-            // RFC 1950, section 2.2: two bytes, and four of the dictionary's sum where the second says that there is one.
+            // RFC 1950, section 2.2: a header of two bytes, and a four-byte dictionary checksum if the FDICT flag is set.
             let has_dictionary = packed.get(1).is_some_and(|flags| flags & 0x20 != 0);
             packed = packed
                 .get(if has_dictionary { 6 } else { 2 }..)
@@ -235,7 +235,7 @@ fn known() -> Vec<u8> {
     known
 }
 
-/// A count, then names and values with their lengths before them.
+/// Parses a header block: a count, then length-prefixed names and values.
 fn pairs(bytes: &[u8]) -> Option<Vec<(String, String)>> {
     let (count, mut rest) = bytes.split_first_chunk::<4>()?;
     let count = u32::from_be_bytes(*count);
@@ -255,16 +255,16 @@ fn control(kind: u8, body: &[u8]) -> Vec<u8> {
     [&CONTROL[..], &[0, kind, 0], &length[1..], body].concat()
 }
 
-/// Takes the streams of a client. Its own headers are as few as there can be: none.
+/// Accepts the streams of a client. The replies carry no headers.
 #[derive(Debug, Default)]
 pub(crate) struct Replies {
     begun: bool,
 }
 
 impl Replies {
-    /// That a stream is taken.
+    /// Encodes the reply that accepts a stream.
     pub(crate) fn take(&mut self, stream: u32) -> Vec<u8> {
-        // Zlib's two bytes once; then a block with the count 0 as it is, and an empty one, behind which readers look at what they have.
+        // The zlib header is sent once. An uncompressed block with a header count of 0 follows, then an empty block as a sync flush.
         let head: &[u8] = if self.begun { &[] } else { &[0x78, 1] };
         self.begun = true;
         let none = [0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
@@ -272,7 +272,7 @@ impl Replies {
     }
 }
 
-/// That a stream is not taken.
+/// Encodes the frame that refuses a stream.
 pub(crate) fn refuse(stream: u32) -> Vec<u8> {
     control(
         RST_STREAM,
@@ -280,12 +280,12 @@ pub(crate) fn refuse(stream: u32) -> Vec<u8> {
     )
 }
 
-/// The answer to a ping.
+/// Encodes the reply to a ping.
 pub(crate) fn pong(id: [u8; 4]) -> Vec<u8> {
     control(PING, &id)
 }
 
-/// What is said on a stream; with `ended` there is no more. At most 16 MiB, as the length has three bytes.
+/// Encodes a data frame; `ended` closes the stream. The length field has three bytes, so the data must be below 16 MiB.
 pub(crate) fn data(stream: u32, data: &[u8], ended: bool) -> Vec<u8> {
     let length = (data.len() as u32).to_be_bytes();
     [&stream.to_be_bytes()[..], &[u8::from(ended)], &length[1..], data].concat()

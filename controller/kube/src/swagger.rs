@@ -1,13 +1,13 @@
-//! OpenAPI 2 of a document of OpenAPI 3, as text and in the binary form that kubectl takes: gnostic's `openapi.v2.Document`, whose numbers stand
-//! in openapiv2/OpenAPIv2.proto there. Up to 1.27 kubectl looks for fields, merge keys and dry runs here, and Argo CD does today.
+//! Converts an OpenAPI 3 document to OpenAPI 2, as JSON and in the protobuf form that kubectl requests: gnostic's `openapi.v2.Document`
+//! (openapiv2/OpenAPIv2.proto). kubectl up to 1.27 and Argo CD read fields, merge keys and dry-run support from it.
 
 use serde_json::{Map, Value, json};
 
-/// Where schemas are in either version.
+/// The prefix of schema references in each version.
 const SCHEMAS: &str = "#/components/schemas/";
 const DEFINITIONS: &str = "#/definitions/";
 
-/// The same in the words of version 2, as far as our documents go.
+/// Converts a document to OpenAPI 2. It supports only the constructs that Bulkhead's documents use.
 pub(crate) fn older(document: &Value) -> Value {
     let schemas = document["components"]["schemas"]
         .as_object()
@@ -47,7 +47,7 @@ fn definition(schema: &Value) -> Value {
     let mut changed = Map::new();
     for (name, value) in fields {
         match name.as_str() {
-            // A reference beside which something else counts, which version 2 ignores where it stands beside it.
+            // OpenAPI 3 wraps a reference that has siblings. OpenAPI 2 takes the plain reference and ignores the siblings.
             "allOf" => {
                 let reference = value[0]["$ref"].as_str().unwrap_or_default();
                 let reference = reference.replace(SCHEMAS, DEFINITIONS);
@@ -65,7 +65,7 @@ fn definition(schema: &Value) -> Value {
     Value::Object(changed)
 }
 
-/// The binary form of a document of version 2.
+/// Encodes an OpenAPI 2 document as protobuf.
 pub(crate) fn binary(document: &Value) -> Vec<u8> {
     let info = [
         text(1, &document["info"]["title"]),
@@ -100,7 +100,7 @@ fn binary_operation(operation: &Value) -> Vec<u8> {
                 text(4, &parameter["name"]),
                 text(6, &parameter["type"]),
             ];
-            // Within each other: an item, a parameter, one that is not the body, one of the query.
+            // Nested messages: a list item, a parameter, a non-body parameter, a query parameter.
             inner(8, &inner(1, &inner(2, &inner(3, &query.concat()))))
         })
         .collect();
@@ -143,7 +143,7 @@ fn binary_schema(schema: &Value) -> Vec<u8> {
     bytes
 }
 
-/// A map, as names with their values.
+/// Encodes a map as a list of named values.
 fn each(map: &Value, number: u32, value: impl Fn(&Value) -> Vec<u8>) -> Vec<u8> {
     let entries = map.as_object().into_iter().flatten();
     let entries = entries.flat_map(|(name, item)| {
@@ -153,7 +153,7 @@ fn each(map: &Value, number: u32, value: impl Fn(&Value) -> Vec<u8>) -> Vec<u8> 
     entries.collect()
 }
 
-/// What begins with `x-`.
+/// Encodes the vendor extensions, whose names begin with `x-`.
 fn extensions(of: &Value, number: u32) -> Vec<u8> {
     let fields = of.as_object().into_iter().flatten();
     let own = fields.filter(|(name, _)| name.starts_with("x-"));
@@ -164,12 +164,12 @@ fn extensions(of: &Value, number: u32) -> Vec<u8> {
     own.collect()
 }
 
-/// Any value, as YAML; JSON is some.
+/// Encodes an arbitrary value as YAML, of which JSON is a subset.
 fn any(value: &Value) -> Vec<u8> {
     bytes(2, value.to_string().as_bytes())
 }
 
-/// Nothing where there is no text.
+/// Encodes a string field, or nothing if it is absent or empty.
 fn text(number: u32, text: &Value) -> Vec<u8> {
     match text.as_str() {
         None | Some("") => Vec::new(),
@@ -177,12 +177,12 @@ fn text(number: u32, text: &Value) -> Vec<u8> {
     }
 }
 
-/// A message within another; an empty one counts too.
+/// Encodes a nested message, even an empty one.
 fn inner(number: u32, message: &[u8]) -> Vec<u8> {
     bytes(number, message)
 }
 
-/// A field of protobuf that has a length.
+/// Encodes a length-delimited protobuf field.
 fn bytes(number: u32, content: &[u8]) -> Vec<u8> {
     let mut field = Vec::with_capacity(content.len() + 8);
     for mut rest in [u64::from(number << 3 | 2), content.len() as u64] {
@@ -230,7 +230,7 @@ mod tests {
             "swagger": "2.0", "info": { "title": "t", "version": "1" }, "paths": {},
             "definitions": { "A": { "type": "string", "x-y": [1] } },
         });
-        // 9: definitions, 1: a named schema (1: its name, 2: 22: type, 31: what is said besides).
+        // 9: definitions, 1: a named schema (1: its name, 2: the schema with 22: type and 31: extensions).
         let said = [
             0xfa, 1, 12, 10, 3, b'x', b'-', b'y', 18, 5, 18, 3, b'[', b'1', b']',
         ];

@@ -1,4 +1,4 @@
-//! Tables: the columns and rows that `ctl` shows too, in the order in which scripts cut Kubernetes' own by their numbers.
+//! Tables with the same columns as `ctl`. They are in Kubernetes' order, because scripts select columns by position.
 
 use model::rules::Cell;
 use model::{Kind, object};
@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use crate::amendment::RUNTIME;
 
-/// What stands for nothing in kubectl's tables.
+/// kubectl's placeholder for an empty cell.
 const NONE: &str = "<none>";
-/// Prefix of the labels that say what a node is for.
+/// The prefix of node role labels.
 const ROLE: &str = "node-role.kubernetes.io/";
 
-/// Kubernetes' columns where ours differ, those that are always shown first. What we have besides follows, for `-o wide`.
+/// Kubernetes' default and wide columns, for the kinds where Bulkhead's differ. Bulkhead's additional columns follow in `-o wide`.
 const COLUMNS: &[(Kind, &[&str], &[&str])] = &[
     (
         Kind::Pod,
@@ -32,14 +32,14 @@ const COLUMNS: &[(Kind, &[&str], &[&str])] = &[
     ),
 ];
 
-/// Heading and text, and whether it is for `-o wide`.
+/// One cell with its column.
 struct Place {
     heading: &'static str,
     is_wide: bool,
     text: String,
 }
 
-/// `columnDefinitions` of a kind.
+/// Returns the `columnDefinitions` of a kind.
 pub(crate) fn columns(kind: Kind) -> Value {
     let places = row(&kind.empty(), 0).into_iter();
     let columns = places.map(|place| {
@@ -52,7 +52,7 @@ pub(crate) fn columns(kind: Kind) -> Value {
     columns.collect()
 }
 
-/// `cells` of an object.
+/// Returns the `cells` of an object.
 pub(crate) fn cells(object: &Object, now: i64) -> Value {
     let texts = row(object, now).into_iter().map(|place| place.text);
     let shown = |text: String| match text.as_str() {
@@ -91,7 +91,7 @@ fn row(object: &Object, now: i64) -> Vec<Place> {
     places
 }
 
-/// What Kubernetes' tables have and ours do not.
+/// Computes a column that only Kubernetes' tables have.
 fn missing(object: &Object, heading: &str) -> String {
     match heading {
         "ROLES" => {
@@ -104,7 +104,8 @@ fn missing(object: &Object, heading: &str) -> String {
     }
 }
 
-/// As Kubernetes writes headings: `Up-To-Date`, `External-IP`. kubectl shows them in capitals, others as they are.
+/// Capitalizes a heading as Kubernetes does: `Up-To-Date`, `External-IP`. kubectl prints headings in upper case; other clients print them
+/// unchanged.
 fn heading(name: &str) -> String {
     let word = |word: &str| match word {
         "IP" | "OS" | "UID" | "CIDR" => word.to_owned(),

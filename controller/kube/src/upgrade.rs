@@ -1,4 +1,4 @@
-//! From a request to a conversation: over WebSocket, as clients speak today, or over SPDY, as kubectl did before 1.30 and 1.31.
+//! Upgrades a request to a bidirectional stream: WebSocket, or SPDY as kubectl uses before 1.30 (commands) and 1.31 (port forwarding).
 
 use std::sync::Arc;
 
@@ -13,25 +13,25 @@ use tonic::body::Body;
 use crate::failure::{self, Failure};
 use crate::socket::{self, Message, Reader};
 
-/// How a client of SPDY calls it.
+/// The `Upgrade` header of a SPDY client.
 const SPDY: &str = "SPDY/3.1";
-/// By which of them a client and a server speak on its streams; several headers, each with one.
+/// Negotiates the protocol on SPDY streams. The client sends one header for each protocol that it offers.
 const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
-/// Bytes that are read at a time.
+/// The size of one read.
 const READ_BYTES: usize = 32 << 10;
 
 type Socket = TokioIo<Upgraded>;
 
-/// What a client and this server will speak.
+/// The negotiated transport and protocol.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Agreed {
     pub(crate) protocol: &'static str,
-    /// Within the messages of a WebSocket: the counterpart of its key. Else SPDY's frames are on the connection itself.
+    /// The `Sec-WebSocket-Accept` value for a WebSocket. None: SPDY runs directly on the connection.
     accept: Option<String>,
 }
 
 impl Agreed {
-    /// The first that a client offers too, of those that are spoken over WebSocket and of those over SPDY.
+    /// Picks the first protocol that the client also offers, from the list for its transport.
     pub(crate) fn on(
         headers: &HeaderMap<HeaderValue>,
         what: &str,
@@ -70,7 +70,7 @@ impl Agreed {
         self.accept.is_some()
     }
 
-    /// The answer, behind which the conversation begins.
+    /// Builds the 101 response.
     pub(crate) fn response(&self) -> Response<Body> {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -93,7 +93,7 @@ impl Agreed {
         response
     }
 
-    /// Both directions of the connection.
+    /// Splits the upgraded connection into its two directions.
     pub(crate) fn split(&self, upgraded: Upgraded) -> (Incoming, Outgoing) {
         let (read, write) = tokio::io::split(TokioIo::new(upgraded));
         let outgoing = Outgoing {
@@ -110,17 +110,17 @@ impl Agreed {
     }
 }
 
-/// What a client says.
+/// The input from a client.
 pub(crate) struct Incoming {
     read: ReadHalf<Socket>,
     buffer: Vec<u8>,
     messages: Option<Reader>,
-    /// For answers to pings.
+    /// Used to reply to pings.
     outgoing: Outgoing,
 }
 
 impl Incoming {
-    /// The next message of a WebSocket, or the next bytes of another connection. None: the client has gone.
+    /// Returns the next WebSocket message, or the next bytes of a SPDY connection. None: the client disconnected.
     pub(crate) async fn next(&mut self) -> Option<Vec<u8>> {
         loop {
             if let Some(messages) = &mut self.messages {
@@ -151,7 +151,7 @@ impl Incoming {
     }
 }
 
-/// What is said to a client. Clones go to the same one, each with whole messages or frames.
+/// The output to a client. Clones share the connection, and each writes whole messages or frames.
 #[derive(Clone)]
 pub(crate) struct Outgoing {
     write: Arc<Mutex<WriteHalf<Socket>>>,
@@ -159,7 +159,7 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// A message, or a frame. False: nobody listens any more.
+    /// Sends a message or a frame. Returns false if the client disconnected.
     pub(crate) async fn put(&self, bytes: &[u8]) -> bool {
         match self.is_socket {
             true => self.write(&socket::data(bytes)).await,
@@ -167,7 +167,7 @@ impl Outgoing {
         }
     }
 
-    /// Says that this was all, where there is a word for it.
+    /// Sends a close frame if the transport is a WebSocket.
     pub(crate) async fn close(&self) -> bool {
         !self.is_socket || self.write(&socket::close()).await
     }

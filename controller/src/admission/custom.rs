@@ -1,4 +1,4 @@
-//! Objects of kinds that programs have brought along: held against what their definitions say.
+//! Admission of custom resources: merges, defaults and validates them according to their CRD.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use rpc::v1::{ApplyItem, Refusal};
 use super::item::{Admission, Admitted};
 use crate::api::status::{Reason, invalid};
 
-/// The version in whose words an object is written.
+/// Returns the CRD version that an object is written in.
 fn version<'a>(definition: &'a Definition, object: &Object) -> Option<Version<'a>> {
     match custom::version_of(object) {
         "" => definition.kept(),
@@ -35,7 +35,7 @@ impl Admission<'_> {
         is_it.then(|| definition.clone())
     }
 
-    /// What an apply makes of what an object says. `given` is as it was sent, `object` merged but for that.
+    /// Merges the body of an applied custom resource. `given` is the manifest, and `object` is already merged except for its body.
     pub(super) fn join(
         &self,
         object: &mut Object,
@@ -63,7 +63,7 @@ impl Admission<'_> {
         }
     }
 
-    /// Where an object says otherwise than another manager.
+    /// Returns the paths at which an object conflicts with another manager's apply.
     pub(super) fn disputed(&self, live: &Object, object: &Object, other: &Object) -> Vec<String> {
         let definition = self.definition(object);
         let version = definition
@@ -82,7 +82,7 @@ impl Admission<'_> {
         }
     }
 
-    /// Fills in what the definition says, and tells what is wrong.
+    /// Applies the CRD's defaults, and records validation errors.
     pub(super) fn custom(&mut self, item: usize, object: &mut Object, live: Option<&Object>) {
         let Some(definition) = self.definition(object) else {
             let name = custom::split(&object::meta(object).name).0.to_owned();
@@ -98,7 +98,7 @@ impl Admission<'_> {
             return self.refuse(item, "version", Reason::Invalid, message);
         };
         let mut body = custom::body(object).unwrap_or_default();
-        // Written when `status` was a field like others: it stays until its program writes it by itself.
+        // A status that was stored before the CRD had the subresource stays until the operator writes it through the subresource.
         let former = live.filter(|_| version.has_status()).and_then(custom::body);
         let former = former.and_then(|mut former| former.get_mut("status").map(serde_json::Value::take));
         if let (Some(status), Some(fields)) = (&former, body.as_object_mut()) {
@@ -118,7 +118,7 @@ impl Admission<'_> {
         if !errors.is_empty()
             && let Some(mut live) = live.and_then(custom::body)
         {
-            // A schema may be newer than the object, and what was wrong may stay.
+            // The schema may be newer than the object, so errors that the stored object already has are tolerated.
             version.complete(&mut live);
             let known = check(live);
             errors.retain(|error| !known.contains(error));
@@ -132,7 +132,7 @@ impl Admission<'_> {
         self.wrong(item, errors, &version, &whole, live);
     }
 
-    /// Tells what is not as the schema says; where nothing is, the rules that are broken: they count on the schema.
+    /// Records the schema errors. Only if there are none does it evaluate the CEL rules, which rely on the schema.
     fn wrong(
         &mut self,
         item: usize,
@@ -153,7 +153,7 @@ impl Admission<'_> {
         }));
     }
 
-    /// The status of an object, and nothing else of it.
+    /// Admits a write to the `status` subresource, and ignores the rest of the object.
     pub(super) fn status(
         &mut self,
         item: usize,
@@ -202,7 +202,7 @@ impl Admission<'_> {
         })
     }
 
-    /// Whether an owner is what it is called, for its clients.
+    /// Returns whether the custom resource with this stored name has the kind and name in an owner reference.
     pub(super) fn is_called(&self, name: &str, owner: &OwnerReference) -> bool {
         let (definition, own) = custom::split(name);
         let definition = self.definitions.get(definition);

@@ -1,5 +1,5 @@
-//! What an apply removes because it no longer speaks of it: only what the same manager applied before, with labels that say
-//! that it belongs to the set, and never what others made.
+//! Pruning: deletes objects that an apply no longer contains. It selects only objects that the same manager applied and that match the
+//! label selector.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use super::item::Admitted;
 use super::place;
 use crate::api::status::{Reason, refusal};
 
-/// The objects that go, or why none does.
+/// Returns the objects to delete, or the reasons for rejecting the request.
 pub(super) fn unwanted(
     state: &State,
     prune: &Prune,
@@ -83,12 +83,12 @@ pub(super) fn unwanted(
         );
         return Err(invalid(message));
     }
-    // What was made last goes first.
+    // Delete the kinds in the reverse of the order in which they are created.
     unwanted.reverse();
     Ok(unwanted)
 }
 
-/// How one of them goes, and what that rests on.
+/// Returns the precondition and the operation that delete one object.
 pub(super) fn removal(object: &Object) -> (Precondition, Operation) {
     let key = object::key(object);
     let meta = object::meta(object);

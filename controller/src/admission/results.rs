@@ -1,5 +1,5 @@
-//! The answer to an apply from what the state kept of it, and what makes that possible: uids and generated names that
-//! come from the request's id.
+//! Reconstructs the response to an apply from the reply that the state stored. This works because uids and generated names derive from the
+//! request ID.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use rpc::v1::{ApplyItem, ApplyResult};
 use sha2::{Digest, Sha256};
 use state::State;
 
-/// The uid of the object that this item of this request makes.
+/// Returns the uid of the object that this item of this request creates.
 pub(crate) fn made_uid(request: &str, item: usize) -> String {
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest("uid", request, item, 0)[..16]);
     name::uid(bytes)
 }
 
-/// The end of a name that this item leaves to the cluster, in this round of looking for a free one.
+/// Returns the suffix of a generated name for this item. `round` counts the attempts to find a free name.
 pub(crate) fn made_suffix(request: &str, item: usize, round: u32) -> [u8; name::SUFFIX_LEN] {
     let mut bytes = [0; name::SUFFIX_LEN];
     let length = bytes.len();
@@ -35,8 +35,8 @@ fn digest(what: &str, request: &str, item: usize, round: u32) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// What each item came to, given the objects that were written for this request: those that it made bear its uids, the
-/// others were there before, what was not written is as it should be, and what was deleted was pruned.
+/// Returns the outcome of each item from the objects that the request wrote. An object with a uid of this request was created, any other
+/// was configured, an unwritten one is unchanged, and a deleted one was pruned.
 pub(crate) fn results(
     state: &State,
     items: &[ApplyItem],
@@ -78,7 +78,7 @@ pub(crate) fn results(
     items.iter().zip(found).map(result).chain(pruned).collect()
 }
 
-/// Where an object is, or would be.
+/// Returns the kind, the defaulted namespace and the name of an object.
 fn place(object: &Object) -> Option<(Kind, &str, &str)> {
     let (kind, meta) = (object::try_kind(object)?, object::meta(object));
     let namespace = match meta.namespace.as_str() {

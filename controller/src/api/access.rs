@@ -45,24 +45,24 @@ use tonic::Status;
 use super::answered;
 use crate::admission::made_uid;
 
-/// One condition of a call.
+/// One authorization requirement of a call.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Need {
-    /// The item of the request that it is about.
+    /// The index of the request item that it concerns.
     pub(crate) item: usize,
     pub(crate) what: What,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum What {
-    /// A right.
+    /// A permission.
     Right(Access),
-    /// To give rights: hold them all in this namespace, or have the right to give what one does not hold.
+    /// Granting permissions: the caller must hold all of them in this namespace, or have the permission in `or`.
     Give {
         namespace: String,
-        /// None: the role is not there, and nobody knows what it will give.
+        /// None: the role does not exist, so its future rules are unknown.
         rules: Option<Vec<PolicyRule>>,
-        /// escalate of the role, or bind of it.
+        /// `escalate` or `bind` on the role.
         or: Access,
     },
 }
@@ -76,7 +76,7 @@ fn one(access: Access) -> Vec<Need> {
     vec![right(0, access)]
 }
 
-/// Of a resource that Kubernetes does not have.
+/// A permission on a resource that only Bulkhead has.
 fn own(verb: &str, resource: &str, name: &str) -> Access {
     Access {
         verb: verb.to_owned(),
@@ -92,11 +92,11 @@ pub(super) fn object(verb: &str, key: Option<&Key>) -> Result<Vec<Need>, Status>
     Ok(one(Access::to(verb, kind, &key.namespace, &key.name)))
 }
 
-/// List or watch.
+/// The requirements of a list or a watch.
 pub(super) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Result<Vec<Need>, Status> {
     let kind = super::kind(kind)?;
-    // As in Kubernetes: who asks for one object by its name needs the right to that one alone. What is no selector is
-    // refused with its reason later.
+    // As in Kubernetes, selecting one object by name needs permission only for that object. An invalid selector is rejected later, with
+    // its reason.
     let fields = Fields::parse(fields).unwrap_or_default();
     let name = fields.name().unwrap_or_default();
     let mut needs = one(Access::to(verb, kind, namespace, name));
@@ -106,7 +106,7 @@ pub(super) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Res
     Ok(needs)
 }
 
-/// Before it is known what the roles and bindings of an apply are to become. `request`: the request's id.
+/// The requirements of an apply before its roles and bindings are merged. `request` is the request ID.
 pub(super) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
     let all: Vec<&Object> = items.iter().filter_map(|item| item.object.as_ref()).collect();
     let mut needs = writes(items, request, state);
@@ -121,8 +121,8 @@ pub(super) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Ne
     needs
 }
 
-/// The right to write each object. One that this very request made is created once more by its retry, which is one only while
-/// the answer is remembered.
+/// The permission to write each object. A retry of the request that created an object counts as a create again, as long as the state
+/// remembers its reply.
 pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
     let mut needs = Vec::with_capacity(items.len());
     for (item, given) in items.iter().enumerate() {
@@ -167,8 +167,8 @@ pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
     needs
 }
 
-/// What the roles and bindings of an apply give as they are to be written. A manifest may leave out what others have set, which
-/// stays: the role of a binding, or the rules of a role.
+/// The permissions that the merged roles and bindings of an apply grant. A manifest may omit the role of a binding or the rules of a role,
+/// which then keep their stored values.
 pub(super) fn given(items: &[ApplyItem], operations: &[Operation], state: &State) -> Vec<Need> {
     let written = operations.iter().filter_map(|operation| {
         let object = match operation.operation.as_ref()? {
@@ -188,14 +188,14 @@ pub(super) fn given(items: &[ApplyItem], operations: &[Operation], state: &State
             item.is_some_and(|item| object::try_kind(item) == Some(kind) && key_of(kind, item) == key)
         };
         let what = give(&written, state, kind, &key, object)?;
-        // A name that was left to the cluster is in no item.
+        // A generated name matches no item.
         let item = items.iter().position(is_it).unwrap_or_default();
         Some(Need { item, what })
     });
     needs.collect()
 }
 
-/// With the namespace that a manifest leaves out.
+/// Returns the key of an object, with the default namespace if the manifest has none.
 fn key_of(kind: Kind, object: &Object) -> Key {
     let meta = object::meta(object);
     let namespace = match meta.namespace.as_str() {
@@ -205,10 +205,10 @@ fn key_of(kind: Kind, object: &Object) -> Key {
     object::key_of(kind, namespace, &meta.name)
 }
 
-/// What a role or a binding would give, among the objects that are written with it. None: nothing more than it gives already.
+/// Returns the permissions that a role or binding would grant, considering the objects written with it. None: it grants nothing new.
 fn give(with: &[&Object], state: &State, kind: Kind, key: &Key, object: &Object) -> Option<What> {
     let live = state.get(key);
-    // What is there has its defaults.
+    // The stored object has defaults, so compare with defaults.
     let mut object = object.clone();
     default::object(&mut object);
     if let Some(rules) = rbac::rules(&object) {
@@ -229,11 +229,11 @@ fn give(with: &[&Object], state: &State, kind: Kind, key: &Key, object: &Object)
         _ => Kind::ClusterRole,
     };
     let role_key = object::key_of(role_kind, &key.namespace, &role.name);
-    // The role as it will be: it may be in the same request.
+    // The same request may also write the role.
     let coming = with
         .iter()
         .find(|other| object::try_kind(other) == Some(role_kind) && key_of(role_kind, other) == role_key);
-    // One that gathers others' rules has them, whatever is sent.
+    // An aggregated ClusterRole keeps its aggregated rules, whatever the request contains.
     let rules = match coming.filter(|role| rbac::aggregation_rule(role).is_none()) {
         Some(role) => rbac::rules(role),
         None => rbac::rules_of(state, &key.namespace, role),
@@ -246,29 +246,27 @@ fn give(with: &[&Object], state: &State, kind: Kind, key: &Key, object: &Object)
     })
 }
 
-/// What a change of a role gives to those who have it, or who have a role that selects it by its labels. None: nothing that was
-/// not given before.
+/// Returns the rules that a change of a role grants to its subjects, or to those of a role that aggregates it. None: it grants nothing new.
 fn given_by_role(role: &Object, rules: &[PolicyRule], live: Option<&Object>) -> Option<Vec<PolicyRule>> {
     let before = live.and_then(rbac::rules);
     let gathers = rbac::aggregation_rule(role);
     if gathers.is_some() && live.and_then(rbac::aggregation_rule) != gathers {
         return Some(defaults::everything()); // as in Kubernetes: it can gather anything
     }
-    // Those that are said of one that gathers its rules are not written.
+    // The rules in the manifest of an aggregated role are not written.
     let rules: &[PolicyRule] = if gathers.is_some() { &[] } else { rules };
     let labels = |role: &Object| object::meta(role).labels.clone();
     let selected = object::try_kind(role) == Some(Kind::ClusterRole);
     let relabelled = selected && live.is_some_and(|live| labels(live) != labels(role));
     match before {
         Some(before) if before == rules && !relabelled => None,
-        // A manifest that says only labels leaves the rules as they are.
+        // A manifest with only labels leaves the rules unchanged.
         Some(before) if relabelled && rules.is_empty() => Some(before.to_vec()),
         _ => Some(rules.to_vec()),
     }
 }
 
-/// Whether nothing is done but to renew leases. Each program that leads others does so every few seconds, and the audit log would have
-/// nothing else.
+/// Returns whether the call only renews Leases. Leader election does that every few seconds, which would flood the audit log.
 pub(super) fn renews(needs: &[Need]) -> bool {
     let (group, resource) = (Kind::Lease.group(), Kind::Lease.plural());
     let mut needs = needs.iter().peekable();
@@ -300,7 +298,7 @@ pub(super) fn deletes<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<Need
     needs.collect()
 }
 
-/// Who may delete a pod may also evict it, which does less.
+/// The permission to delete a pod also allows the weaker eviction.
 pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<Need>, Status> {
     let (kind, key) = super::key(pod)?;
     let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
@@ -310,7 +308,7 @@ pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<N
     }))
 }
 
-/// Kubernetes has the same events in two groups, and a program's role names the one that it writes to.
+/// Kubernetes serves Events in two API groups, and a role names only the group that its client writes to.
 pub(super) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) -> Vec<Need> {
     let older = Access::to(verb, Kind::Event, &event.namespace, &event.name);
     let newer = Access {
@@ -323,7 +321,7 @@ pub(super) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) ->
     })
 }
 
-/// `kubectl scale` patches and autoscalers update; roles name the one or the other, and both do the same.
+/// `kubectl scale` patches and autoscalers update. Both have the same effect, so either verb is sufficient.
 pub(super) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<Vec<Need>, Status> {
     let (kind, key) = super::key(request.key.as_ref())?;
     let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
@@ -344,7 +342,7 @@ pub(super) fn rollback(request: &RollbackRequest) -> Result<Vec<Need>, Status> {
     object("patch", request.key.as_ref())
 }
 
-/// A call about a pod that its node carries out.
+/// The permission for a call that a pod's node executes.
 fn pod(call: &open::Call, namespace: &str, name: &str) -> Access {
     let to = |verb| Access::to(verb, Kind::Pod, namespace, name);
     match call {
@@ -365,7 +363,7 @@ pub(super) fn of_pod(call: &open::Call, reference: Option<&PodRef>) -> Result<Ve
     Ok(one(pod(call, &key.namespace, &key.name)))
 }
 
-/// What a call needs that another member passes on; None: its pod is not there.
+/// The permission for a call that another member forwards. None: the pod does not exist.
 pub(crate) fn passed_on(state: &State, call: &open::Call, pod_uid: &str) -> Option<Access> {
     if matches!(call, open::Call::ImportImage(_) | open::Call::ListImages(_)) {
         return Some(pod(call, "", ""));
@@ -392,7 +390,7 @@ pub(super) fn account_token(request: &CreateServiceAccountTokenRequest) -> Resul
     Ok(one(account.part("token")))
 }
 
-/// The account that a token is asked for.
+/// Returns the key of the ServiceAccount in a token request.
 pub(super) fn account_key(request: &CreateServiceAccountTokenRequest) -> Key {
     object::key_of(Kind::ServiceAccount, &request.namespace, &request.name)
 }
@@ -401,7 +399,7 @@ pub(super) fn members(verb: &str, name: &str) -> Vec<Need> {
     one(own(verb, "members", name))
 }
 
-/// What only administrators have.
+/// The permission that only administrators have.
 pub(super) fn everything() -> Vec<Need> {
     one(Access::everything())
 }
@@ -416,13 +414,13 @@ pub(super) fn certificates(verb: &str, identity: &str) -> Vec<Need> {
     one(certificate(verb, identity))
 }
 
-/// To the certificates of a user.
+/// A permission on the certificates of a user.
 pub(super) fn certificate(verb: &str, identity: &str) -> Access {
     own(verb, "certificates", identity)
 }
 
-/// A question about the rights of this user and these groups; of nobody: of whoever asks. Programs that ask for others have Kubernetes' right to
-/// it, people may ask of those as whom they may act.
+/// The requirements of an access review for this user and these groups; if both are empty, the review is about the caller. The caller needs
+/// Kubernetes' permission to create the review, or the permission to impersonate the subject.
 pub(super) fn review(
     state: &State,
     who: &Who,
@@ -455,7 +453,7 @@ fn of_reviews(group: &str, resource: &str, namespace: &str) -> Access {
     }
 }
 
-/// As in Kubernetes, where users and groups are resources that are only impersonated.
+/// As in Kubernetes, users and groups are resources whose only verb is `impersonate`.
 pub(super) fn impersonate(user: &str, groups: &[String]) -> Vec<Need> {
     let to = |resource: &str, namespace: &str, name: &str| {
         right(

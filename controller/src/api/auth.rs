@@ -1,4 +1,4 @@
-//! Who people and programs are and what they may: certificates and tokens issued and revoked.
+//! Issues and revokes the certificates of users, and issues ServiceAccount tokens.
 
 use std::time::Duration;
 
@@ -26,18 +26,18 @@ use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
 use crate::security::{new_uuid, revoked, unix_now};
 
-/// How long a certificate is good when nothing is asked for: 30 days.
+/// The default lifetime of a certificate: 30 days.
 const LIFE_SECONDS: u32 = 30 * DAY;
-/// The longest that may be asked for.
+/// The maximum lifetime.
 const LIFE_SECONDS_MAX: u32 = 365 * DAY;
-/// The shortest, as in Kubernetes: clocks differ, and a certificate has to be used at all.
+/// The minimum lifetime, as in Kubernetes. It allows for clock skew and leaves time to use the certificate.
 const LIFE_SECONDS_MIN: u32 = 10 * 60;
 const DAY: u32 = 24 * 60 * 60;
-/// Groups of one certificate: it is shown at each connection.
+/// Maximum number of groups in a certificate, which is sent on every connection.
 const GROUPS_MAX: usize = 64;
 
 impl Service {
-    /// The right to it was checked; what nobody but an administrator may do is refused here.
+    /// RBAC is already checked. This function rejects requests that only an administrator may make.
     pub(super) async fn do_issue(
         &self,
         who: &Who,
@@ -96,8 +96,8 @@ impl Service {
         })
     }
 
-    /// Another certificate for whoever shows one. Who gave that one meant its end: only a role lets its user put it off, by as
-    /// long as the certificate was given for.
+    /// Renews the caller's certificate for its original lifetime. This needs a permission, because the issuer intended the certificate to
+    /// expire.
     pub(super) async fn renew(
         &self,
         request: Request<RenewCertificateRequest>,
@@ -150,7 +150,7 @@ impl Service {
         self.sign(&state, &request.csr, &subject, now, end)
     }
 
-    /// A token of a service account, for as long as was asked for.
+    /// Issues a ServiceAccount token with the requested lifetime.
     pub(super) async fn do_create_account_token(
         &self,
         request: &CreateServiceAccountTokenRequest,
@@ -235,7 +235,7 @@ impl Service {
             );
             return Err(refused_one(Reason::Invalid, message));
         }
-        // They could not ask for a new one, and maybe nobody else could give it.
+        // The caller could not request a new certificate, and there may be no other administrator to issue one.
         if *identity == by.actor {
             let message = format!("{identity} would be locked out; another administrator has to do that");
             return Err(refused_one(Reason::Forbidden, message));
@@ -270,7 +270,7 @@ impl Service {
     }
 }
 
-/// The pod that a token is to end with; with `uid` that very one.
+/// Returns the pod that a token is bound to. A non-empty `uid` must match.
 fn bound_pod(state: &State, key: &Key, uid: &str) -> Result<Pod, Status> {
     let pod = state.get(key).and_then(object::into::<Pod>);
     let pod = pod.ok_or_else(|| missing(Kind::Pod, key))?;

@@ -1,4 +1,4 @@
-//! Who may make which call at all: one table of every call of every service. What users may do with a call is in `access.rs`.
+//! The type of caller that each call of each service accepts. `access.rs` has the RBAC requirements for users.
 
 use http::Extensions;
 use tonic::Status;
@@ -6,12 +6,12 @@ use tonic::Status;
 use crate::security::identity::Identity;
 use crate::security::listen::identity_in;
 
-/// Who may make a call.
+/// The callers that a call accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Callers {
-    /// Anyone who can connect: the call itself asks for a token.
+    /// Any client. The call checks a token itself.
     Anyone,
-    /// People, and programs of theirs, as far as roles let them.
+    /// Users and ServiceAccounts, subject to RBAC.
     Users,
     /// Agents, each for its own node.
     Nodes,
@@ -39,7 +39,7 @@ impl Callers {
     }
 }
 
-/// Every call: service, method, who may.
+/// The service, method and accepted callers of every call.
 const TABLE: &[(&str, &str, Callers)] = &[
     ("Api", "Apply", Callers::Users),
     ("Api", "Get", Callers::Users),
@@ -103,7 +103,7 @@ const TABLE: &[(&str, &str, Callers)] = &[
     ("Relay", "FetchCa", Callers::Members),
 ];
 
-/// Who may make the call of this path, `/bulkhead.rpc.v1.Api/Get`. None: there is no such call.
+/// Returns the accepted callers for a path such as `/bulkhead.rpc.v1.Api/Get`, or none for an unknown call.
 pub(crate) fn callers(path: &str) -> Option<Callers> {
     let (service, method) = path.strip_prefix("/bulkhead.rpc.v1.")?.split_once('/')?;
     TABLE
@@ -112,7 +112,7 @@ pub(crate) fn callers(path: &str) -> Option<Callers> {
         .map(|(_, _, callers)| *callers)
 }
 
-/// Lets a caller make a call, or says why not. `extensions` are those of the HTTP request.
+/// Returns the caller's identity if it may make this call. `extensions` are those of the HTTP request.
 pub(crate) fn check(path: &str, extensions: &Extensions) -> Result<Identity, Status> {
     let Some(callers) = callers(path) else {
         return Err(Status::unimplemented(format!("there is no call {path}")));
@@ -181,7 +181,7 @@ mod tests {
                 matches!(*service, "Raft" | "Relay" | "Join"),
                 "{path}"
             );
-            // Roles say what they may.
+            // RBAC restricts users further.
             assert_eq!(may(&user), matches!(*service, "Api" | "Join"), "{path}");
             assert_eq!(may(&Identity::Anonymous), *service == "Join", "{path}");
         }

@@ -1,4 +1,4 @@
-//! Callers that show a bearer token in place of a client certificate, and calls that end with what was shown for them.
+//! Bearer token authentication, and the termination of open calls whose token or certificate becomes invalid.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,47 +24,47 @@ use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
 use crate::security::unix_now;
 
-/// Before the token (RFC 6750, section 2.1), in any case of letters.
+/// The case-insensitive prefix of the token (RFC 6750, section 2.1).
 const SCHEME: &[u8] = b"Bearer ";
-/// While a call is open its token is held against the state after a change, and at most this often: there may be thousands
-/// of such calls, and thousands of changes a second.
+/// The minimum interval between checks of an open call's token against the state. There can be thousands of such calls, and thousands of
+/// changes per second.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Verifies tokens; clones are the same.
+/// Verifies tokens. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Bearers {
     node: Node,
     authorities: Authorities,
 }
 
-/// A token that was good when its call began.
+/// A token that was valid when its call began.
 #[derive(Clone)]
 pub(super) struct Bearer {
     node: Node,
     claims: Claims,
-    /// Which CA's key signed it.
+    /// The CA whose key signed the token.
     ca: String,
 }
 
-/// A certificate is held against the clock this often: a clock may be set, so no timer knows when it ends.
+/// The interval between checks of a certificate's expiry. A single timer is not enough, because the clock can be set.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Ready when a call has to end, with the reason.
+/// Completes with the reason when a call must be terminated.
 pub(super) type End = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 impl Bearers {
-    /// Over what this member knows.
+    /// Creates a verifier that uses this member's state and CAs.
     pub(crate) fn new(node: Node, authorities: Authorities) -> Self {
         Self { node, authorities }
     }
 
-    /// What is acknowledged anywhere.
+    /// Returns a state that includes every acknowledged write.
     pub(super) async fn state(&self) -> Result<State, Status> {
         self.node.read().await.map_err(reading)
     }
 
-    /// Puts who bears a token in the place of the stranger whose connection it is, and takes the token off the request. None:
-    /// there is no token.
+    /// Replaces the anonymous identity of a request with that of its token, and removes the token from the headers. Returns none if there
+    /// is no token.
     pub(super) async fn recognise(&self, request: &mut Request<Body>) -> Result<Option<Bearer>, Status> {
         let Some(token) = take_token(request.headers_mut())? else {
             return Ok(None);
@@ -78,8 +78,8 @@ impl Bearers {
             )));
         }
         let (claims, ca) = self.authorities.open_token(&token).map_err(refused)?;
-        // Who made the token is certain from here on. What is acknowledged anywhere counts, as for rights: a deleted account
-        // is refused at once.
+        // The signature is verified. Like RBAC, the remaining checks use every acknowledged write, so a deleted ServiceAccount is rejected
+        // at once.
         let state = self.state().await?;
         let now = unix_now();
         check(&claims, &ca, &state, now).map_err(refused)?;
@@ -92,12 +92,12 @@ impl Bearers {
     }
 }
 
-/// Whether a token that this CA's key signed is good at this cluster, as the state is now.
+/// Checks that a token signed by this CA is currently valid for this cluster's API.
 fn check(claims: &Claims, ca: &str, state: &State, now: u64) -> Result<(), TokenRefused> {
     check_for("", claims, ca, state, now)
 }
 
-/// The same for any audience.
+/// Like [`check`], for any audience.
 pub(super) fn check_for(
     audience: &str,
     claims: &Claims,
@@ -134,7 +134,7 @@ fn take_token(headers: &mut HeaderMap<HeaderValue>) -> Result<Option<Vec<u8>>, S
 }
 
 impl Bearer {
-    /// Once the token is good no more: it expired or was revoked, its account or its pod is gone.
+    /// Completes when the token expires or is revoked, or when its ServiceAccount or pod is deleted.
     pub(super) fn end(&self) -> End {
         let Self { node, claims, ca } = self.clone();
         Box::pin(async move {
@@ -160,7 +160,7 @@ impl Bearer {
     }
 }
 
-/// Once a certificate is good no more: its connection may stay for longer. Those that are revoked are cut with theirs.
+/// Completes when a certificate expires, which its connection may outlast. Revocation closes the connection itself.
 pub(super) fn end_of(certificate: Arc<Authenticated>) -> End {
     Box::pin(async move {
         loop {
@@ -168,23 +168,23 @@ pub(super) fn end_of(certificate: Arc<Authenticated>) -> End {
             if let Err(ended) = certificate.current(now) {
                 return Status::unauthenticated(ended.to_string());
             }
-            // It is good for the whole of its last second.
+            // A certificate is valid throughout its last second.
             let left = certificate.not_after.saturating_sub(now).saturating_add(1);
             tokio::time::sleep(Duration::from_secs(left).min(CLOCK_INTERVAL)).await;
         }
     })
 }
 
-/// What an ended token or certificate does to one direction of a call.
+/// The direction of a call that invalid credentials terminate.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Cut {
-    /// Of what comes in: it fails, and so does whoever reads it.
+    /// The request stream, whose reader gets an error.
     Request,
-    /// Of what goes out: the call's status says why it is over.
+    /// The response stream, whose trailers carry the reason.
     Answer,
 }
 
-/// A body that ends with what was shown for it.
+/// Wraps a body so that it ends when its credentials become invalid.
 pub(super) fn cut(body: Body, end: End, how: Cut) -> Body {
     Body::new(Bounded {
         body: Some(body),
@@ -194,7 +194,7 @@ pub(super) fn cut(body: Body, end: End, how: Cut) -> Body {
 }
 
 struct Bounded {
-    /// None once it was cut: what stands behind it is let go.
+    /// None after termination, which frees the inner stream.
     body: Option<Body>,
     end: End,
     how: Cut,
@@ -222,7 +222,7 @@ impl Frames for Bounded {
         Pin::new(body).poll_frame(cx)
     }
 
-    /// A refusal is a head alone.
+    /// An error response consists only of headers.
     fn is_end_stream(&self) -> bool {
         self.body.as_ref().is_none_or(Frames::is_end_stream)
     }

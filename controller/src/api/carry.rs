@@ -1,4 +1,4 @@
-//! Calls about one pod that its node carries out: logs, exec, port-forward, inspect, describe.
+//! Calls about one pod that its node executes: logs, exec, port-forward, inspect and describe.
 
 use std::time::Duration;
 
@@ -23,21 +23,21 @@ use super::status::{Reason, refused_one};
 use super::{Service, access};
 use crate::calls::Call;
 
-/// A client says within this time what its call is about.
+/// The client must send the first message of a stream within this time.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node answers a question within this time: it reads a few files.
+/// The node must respond to a query within this time. It only reads a few files.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a pod is.
+/// The location of a pod.
 #[derive(Clone, Debug)]
 struct Place {
     node: String,
     uid: String,
-    /// The one that was named, or that is meant when none is.
+    /// The requested container, or the default one.
     container: String,
 }
 
-/// The node that has the pod, if it is one that can be asked about.
+/// Returns the location of a pod, or an error if the pod or container cannot be reached yet.
 fn place(pod: &Pod, container: &str) -> Result<Place, Status> {
     let meta = pod.metadata.clone().unwrap_or_default();
     let none = PodSpec::default();
@@ -146,7 +146,7 @@ impl Service {
         }
     }
 
-    /// A question that one frame answers.
+    /// Sends a query whose response is a single frame.
     pub(super) async fn ask(
         &self,
         who: &Who,
@@ -263,7 +263,7 @@ impl Service {
     }
 }
 
-/// Passes the client's input on to the node for as long as the call goes on. What comes back.
+/// Forwards the client's input to the node for the duration of the call, and returns the node's output.
 fn both_ways(
     input: BoxStream<'static, Result<carry_down::Frame, Status>>,
     call: Call,
@@ -278,7 +278,7 @@ fn both_ways(
     stream::unfold(Some(output), Outputs::next)
 }
 
-/// What comes back from a program, and what breaks the call from the client's side.
+/// The output from the node, and any error from the client's input.
 struct Outputs {
     up: mpsc::Receiver<Result<CarryUp, Status>>,
     breaks: Option<oneshot::Receiver<Status>>,
@@ -313,7 +313,7 @@ impl Outputs {
     }
 }
 
-/// Passes a client's input on, as fast as the node takes it. Its end is passed on too; a broken input breaks the call.
+/// Forwards the client's input as fast as the node accepts it. The end of the input is forwarded too, and an input error fails the call.
 async fn feed(
     mut input: BoxStream<'static, Result<carry_down::Frame, Status>>,
     down: mpsc::Sender<CarryDown>,
@@ -338,13 +338,13 @@ async fn feed(
         if broken.send(failed).is_err() {
             tracing::trace!("the client has left");
         }
-        // The node hears first that the client is gone, not that its input ended.
+        // Wait, so that the node sees a cancellation and not a normal end of the input.
         down.closed().await;
         return;
     }
 }
 
-/// A frame of another call: only a bug of the node sends one.
+/// The error for a frame that belongs to another type of call. Only a bug in the agent sends one.
 pub(super) fn unexpected(frame: &CarryUp) -> Status {
     tracing::warn!(
         empty = frame.frame.is_none(),
@@ -398,7 +398,7 @@ mod tests {
             "{}",
             refused.message()
         );
-        // It asks for a node and is not on it yet.
+        // The pod names a node but is not scheduled yet.
         assert!(place(&pod("n1", "False", ""), "").is_err());
         let found = place(&pod("n1", "True", ""), "main").unwrap();
         assert_eq!((found.node.as_str(), found.uid.as_str()), ("n1", "uid-web"));

@@ -1,4 +1,4 @@
-//! Small changes of one thing: the number of replicas, whether nodes take pods, an earlier revision.
+//! The calls that scale a workload, cordon or uncordon nodes, and roll back to an earlier revision.
 
 use std::collections::BTreeMap;
 
@@ -19,16 +19,16 @@ use super::status::{Reason, refusal, refused, refused_one};
 use super::{ATTEMPTS_MAX, By, Service, attempt_id, contended, recall};
 use crate::security::new_uuid;
 
-/// What a look at the state comes to.
+/// The change that a call computed from the state.
 pub(super) struct Change {
-    /// Nothing to do when it is empty.
+    /// Empty if nothing needs to change.
     pub(super) transaction: Transaction,
-    /// The answer when there is nothing to do.
+    /// The response if nothing needs to change.
     as_it_is: Vec<Object>,
 }
 
 impl Service {
-    /// Decides, writes, and decides anew while what it was decided on has changed.
+    /// Computes a change and proposes it. It retries if a concurrent write fails the preconditions.
     async fn change(
         &self,
         what: &str,
@@ -97,7 +97,7 @@ impl Service {
             .iter()
             .map(|object| (object::meta(object).name.as_str(), object))
             .collect();
-        // A node that is named twice was changed once.
+        // A node that is listed twice was changed only once.
         let mut told = std::collections::BTreeSet::new();
         let results = request.nodes.iter().map(|name| match written.get(name.as_str()) {
             Some(node) if told.insert(name.as_str()) => ApplyResult {
@@ -132,7 +132,7 @@ impl Service {
     }
 }
 
-/// The object is as it was when this was decided.
+/// Returns the precondition that the object still has this resourceVersion.
 fn unchanged(key: Key, meta: &ObjectMeta) -> Precondition {
     Precondition {
         key: Some(key),
@@ -163,7 +163,7 @@ fn scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> Result
     let mut transaction = Transaction::default();
     if replicas != request.replicas {
         let meta = object::meta(&object);
-        // Without a number to compare with, any change in between is fine.
+        // Without an expected replica count, concurrent changes do not matter.
         if request.current_replicas.is_some() {
             transaction.preconditions.push(unchanged(key.clone(), meta));
         }
@@ -220,8 +220,7 @@ fn put(object: Object) -> Operation {
     }
 }
 
-/// As `kubectl rollout undo` has it: the template of an earlier revision becomes the wanted one; where it is that already,
-/// nothing happens.
+/// Restores the pod template of an earlier revision, like `kubectl rollout undo`. Nothing changes if it is already the current template.
 pub(super) fn rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> Result<Change, Status> {
     let Some(mut object) = state.get(key) else {
         return Err(missing(kind, key));
@@ -282,7 +281,7 @@ pub(super) fn rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> R
     })
 }
 
-/// Templates of what has revisions, by number: a Deployment's are in ReplicaSets.
+/// Returns a workload's pod templates by revision. A Deployment keeps them in ReplicaSets.
 fn revisions(state: &State, uid: &str) -> BTreeMap<u64, PodTemplateSpec> {
     let numbered = state.owned_by(uid).filter_map(|object| match object.object? {
         Any::ReplicaSet(set) => {
@@ -374,7 +373,7 @@ mod tests {
         object
     }
 
-    /// What the leader's loop does of it.
+    /// Runs the leader's reconcilers on the state.
     fn settle(state: &mut State) {
         for _ in 0..10 {
             for batch in Board::of(state).plan(state, 2_000) {

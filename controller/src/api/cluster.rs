@@ -1,4 +1,4 @@
-//! The cluster itself: its members, and the tokens that let others join.
+//! The calls for cluster members and join tokens.
 
 use futures_util::future::join_all;
 use model::name;
@@ -18,7 +18,7 @@ use crate::raft::{ChangeError, MemberId, MemberInfo};
 use crate::security::token::{self, LIFE_SECONDS, LIFE_SECONDS_MAX, Role, USES_MAX};
 use crate::security::{new_uuid, unix_now};
 
-/// What a token is asked for, complete and within bounds.
+/// The validated and defaulted parameters of a join token.
 #[derive(Debug, PartialEq, Eq)]
 struct Wanted {
     role: Role,
@@ -122,10 +122,10 @@ impl Service {
         }
     }
 
-    /// Also while nobody leads: that is when it is looked at.
+    /// Works without a leader too, because that is when operators need it.
     pub(super) async fn do_members(&self) -> MembersResponse {
         let leader = self.node.leadership().borrow().leader;
-        // Whoever takes a machine away counts on those that are said to vote.
+        // An operator who removes a machine relies on the members that are reported as voters.
         let voters = self.node.sure_voters().await;
         let members = self.node.members().into_iter().map(|member| MemberInfo {
             voter: voters.contains(&member.id),
@@ -143,13 +143,13 @@ impl Service {
         }
     }
 
-    /// Unless told otherwise, not while too few of those that stay answer: they would decide nothing any more.
+    /// Unless forced, it refuses if too few of the remaining voters respond to form a quorum.
     pub(super) async fn do_remove_member(
         &self,
         request: &RemoveMemberRequest,
     ) -> Result<RemoveMemberResponse, Status> {
         let name = &request.name;
-        // Else a member that lags would not know who has joined.
+        // Catch up first, or a lagging member would miss members that have joined.
         self.state().await?;
         let members = self.node.members();
         let Some(found) = members.iter().find(|info| info.member.name == *name) else {
@@ -175,8 +175,8 @@ impl Service {
     }
 }
 
-/// One that joins can be elected while its promotion is half done, and until that is over most of the earlier voters are needed too: of
-/// two, both. Shown as the leader it would be counted on, and whoever then took one of those away would stop the cluster for good.
+/// A joining member can be elected during its promotion. Until that completes, a quorum of the old voters is needed too, which is both of
+/// two. If it were reported as the leader, an operator might remove an old voter and stop the cluster permanently.
 fn shown(member: MemberInfo, leader: Option<MemberId>, progress: Option<ProgressReply>) -> Member {
     let role = match &progress {
         None => "unreachable",
@@ -241,7 +241,7 @@ mod tests {
         }
     }
 
-    /// While member 1 leads.
+    /// Returns the reported role while member 1 is the leader.
     fn role(id: MemberId, voter: bool, answers: bool) -> String {
         let member = MemberInfo {
             id,

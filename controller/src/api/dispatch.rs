@@ -1,4 +1,4 @@
-//! Every call of `service Api`: what it needs to be let in, and who carries it out.
+//! Every call of `service Api`: its authorization requirements and its handler.
 
 use futures_util::stream::BoxStream;
 use proto::v1::Object;
@@ -332,7 +332,7 @@ impl Api for Service {
         admitted.done(answer).await.map(Response::new)
     }
 
-    /// For everybody with a certificate or a token; with a certificate also while nobody leads.
+    /// Open to every authenticated caller. With a certificate, it also works without a leader.
     async fn version(&self, _: Request<VersionRequest>) -> Result<Response<VersionResponse>, Status> {
         Ok(Response::new(VersionResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -417,7 +417,7 @@ impl Api for Service {
         self.answer_token(request).await.map(Response::new)
     }
 
-    /// For everybody with a certificate or a token.
+    /// Open to every authenticated caller.
     async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
         let Asker { who, .. } = Asker::of(request.extensions())?;
         Ok(Response::new(Self::do_who_am_i(who, request.extensions())))

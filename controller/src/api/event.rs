@@ -1,4 +1,4 @@
-//! RecordEvent: what a program has to say of an object, as client-go's recorders write it: created once, patched when it happens again.
+//! The `RecordEvent` call. As client-go's recorders expect, an Event is created once and patched when it recurs.
 
 use model::kinds::event::say_both_ways;
 use model::patch::{self, Patch};
@@ -17,9 +17,11 @@ use crate::admission::made_suffix;
 use crate::security::new_uuid;
 use crate::{clock, events};
 
-/// Of an event whose message was cut: room for labels and annotations. All that programs have written take at most 40 MiB so.
+/// Maximum size of an Event after its message is truncated. It leaves space for labels and annotations, and limits all clients' Events to
+/// 40 MiB.
 const BYTES_MAX: usize = 8 << 10;
-/// A patch may have a whole message, and libraries "should be prepared to handle values up to 64kB" (Kubernetes, events/v1, `note`).
+/// Maximum size of a patch. It may contain a whole message, and libraries "should be prepared to handle values up to 64kB" (Kubernetes,
+/// events/v1, `note`).
 const PATCH_BYTES_MAX: usize = 128 << 10;
 
 impl Service {
@@ -36,7 +38,7 @@ impl Service {
         let needs = |state: &_| Ok(access::event(state, &who, verb, object::meta(&event)));
         let account = rbac::account_of(&who.name);
         let call = match account {
-            // Not noted unless the right is missing, as a renewal of a lease: the audit log would have little else.
+            // Like a Lease renewal, it is audited only if it is denied. Otherwise it would flood the audit log.
             Some(_) => Call::reads("RecordEvent"),
             None => Call::writes("RecordEvent"),
         };
@@ -79,7 +81,7 @@ impl Service {
         }
     }
 
-    /// Not found at a member that has not heard of it: recorders create it anew then.
+    /// Returns NotFound if this member has not received the Event. Recorders then create it again.
     fn patched_event(&self, named: &Object, patch: &str) -> Result<Object, Status> {
         let key = object::key(named);
         let live = self.events.get(&key.namespace, &key.name);

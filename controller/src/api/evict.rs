@@ -1,4 +1,4 @@
-//! Evict: a delete that budgets may refuse. Whoever empties a node asks for each of its pods until it goes.
+//! The `Evict` call: a deletion that PodDisruptionBudgets can reject. A drain retries it for each pod until it succeeds.
 
 use model::object;
 use proto::state::v1::command::Kind as Body;
@@ -30,7 +30,7 @@ impl Service {
         admitted.done(answer).await
     }
 
-    /// Who is kept is told by a read: asking again and again writes nothing.
+    /// A rejection is determined by a read, so retries write nothing to the log.
     async fn do_evict(&self, evict: &Evict, dry_run: bool, by: &By) -> Result<EvictResponse, Status> {
         let (kind, key) = super::key(evict.pod.as_ref())?;
         if kind != model::Kind::Pod {
@@ -70,7 +70,7 @@ impl Service {
             let id = attempt_id(&id, attempt);
             match self.propose(by, id, Body::Transaction(transaction)).await? {
                 Ok(_) => return Ok(EvictResponse::default()),
-                // Another one took what a budget had left, and the next look says which.
+                // A concurrent eviction used up the budget. The next attempt reports which budget.
                 Err(refusal) if refusal.reason == Reason::Conflict.as_str() => {
                     tracing::debug!(attempt, ?refusal, "an eviction is decided anew");
                 }
@@ -81,7 +81,7 @@ impl Service {
     }
 }
 
-/// While some member knows no budgets, there are none.
+/// Below the schema level of PodDisruptionBudgets none can exist, so an eviction is a plain deletion.
 fn operation(state: &state::State, evict: &Evict) -> Op {
     match state.level() >= level::BUDGETS {
         true => Op::Evict(evict.clone()),

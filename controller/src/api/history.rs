@@ -1,4 +1,4 @@
-//! History and Undo: who made what of an object, and bringing an earlier form of it back.
+//! The `History` and `Undo` calls: list the changes of an object and their authors, and restore an earlier revision.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use super::{
 use crate::admission::{self, Asked};
 use crate::clock;
 
-/// Paths that are told of one change: a line or two for a person.
+/// Maximum number of changed paths reported for one change, about two lines of output.
 const PATHS_MAX: usize = 20;
 
 impl Service {
@@ -29,7 +29,7 @@ impl Service {
         let (_, key) = super::key(request.key.as_ref())?;
         let state = self.state().await?;
         let revision = request.revision;
-        // Objects are compared field by field.
+        // Comparing objects field by field is expensive.
         blocking(move || {
             let past = state.history(&key);
             let mut entries = entries(&past);
@@ -57,7 +57,7 @@ impl Service {
         };
         let admitted = self.admit(call, asker, |state| needs(state, &request)).await;
         let admitted = admitted.map_err(|status| match status.code() {
-            // Whoever counts through the revisions is not told what there is that is not theirs.
+            // A caller who enumerates revisions must not learn about objects that it may not read.
             Code::PermissionDenied if request.key.is_none() => no_change(request.revision),
             _ => status,
         })?;
@@ -84,7 +84,7 @@ impl Service {
                 blocking(move || decide(&state, &request, &id)).await??
             };
             let (decision, revision) = decided;
-            // Once more: what is to come back may be another form by now.
+            // Authorize again, because the revision to restore may have changed meanwhile.
             admit::check(&state, who, &needs(&state, &request)?)?;
             admission::tenant::check(&state, who, &decision.transaction, &[], &id)?;
             let result = decision.results.into_iter().next().unwrap_or_default();
@@ -106,7 +106,7 @@ impl Service {
     }
 }
 
-/// What an undo comes to, and the revision that the object goes back to.
+/// Returns the decision for an undo, and the revision that it restores.
 pub(super) fn decide(
     state: &State,
     request: &UndoRequest,
@@ -134,7 +134,7 @@ pub(super) fn decide(
     Ok((decision, revision))
 }
 
-/// What an undo needs of whoever asks for it. Where nothing is to come back, the call itself says why.
+/// Returns the authorization requirements of an undo. If there is nothing to restore, the call itself reports the reason.
 fn needs(state: &State, request: &UndoRequest) -> Result<Vec<Need>, Status> {
     let key = meant(state, request)?;
     match wanted(state, request) {
@@ -155,14 +155,14 @@ fn needs(state: &State, request: &UndoRequest) -> Result<Vec<Need>, Status> {
     }
 }
 
-/// As if somebody applied it. `said`: of that form.
+/// Builds the apply item that restores a revision. `said` holds the managers' last applies at that revision.
 fn item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
     let key = wanted.key.unwrap_or_default();
     let live = state.get(&key);
     let mut object = wanted.object;
     if let Some(object) = &mut object {
         let meta = object::meta_mut(object);
-        // Whoever is gone owns nothing any more, and what only such owned would go again.
+        // Drop references to deleted owners, or the garbage collector would delete the object again.
         meta.owner_references
             .retain(|owner| state.key_by_uid(&owner.uid).is_some());
         let there = live.as_ref().map(|live| object::meta(live).finalizers.as_slice());
@@ -178,7 +178,7 @@ fn item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
     }
 }
 
-/// Those of manifests go back with what was said; whoever else has put one in still waits for the object's end.
+/// Finalizers from manifests revert with those manifests. Finalizers that other clients added are kept.
 fn finalizers(there: &[String], now: &[LastApply], then: &[LastApply]) -> Vec<String> {
     let said = |all: &[LastApply]| -> BTreeSet<String> {
         let said = all.iter().filter_map(|one| one.said.as_ref());
@@ -195,7 +195,7 @@ fn finalizers(there: &[String], now: &[LastApply], then: &[LastApply]) -> Vec<St
     stay.chain(back).cloned().collect()
 }
 
-/// The object of which an earlier form is to come back.
+/// Returns the key of the object to restore.
 fn meant(state: &State, request: &UndoRequest) -> Result<Key, Status> {
     if request.key.is_some() {
         return Ok(super::key(request.key.as_ref())?.1);
@@ -212,7 +212,7 @@ fn no_change(revision: u64) -> Status {
     refused_one(Reason::NotFound, message)
 }
 
-/// The form that is to come back.
+/// Returns the revision to restore.
 fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
     let key = meant(state, request)?;
     let past = state.history(&key);
@@ -245,12 +245,12 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
         );
         return Err(refused_one(Reason::Conflict, message));
     }
-    // What went with its namespace or its owner was deleted by nobody who is known: the last form is it.
+    // A deletion through the namespace or the owner has no history entry, so the last recorded revision is restored.
     if state.get(&key).is_none() && last.object.is_some() {
         return Ok(last.clone());
     }
     match past.iter().rev().nth(1) {
-        // Behind a deletion it is another object, which the cluster has made again.
+        // After a deletion, the entry belongs to another object that the cluster recreated.
         Some(before) if !last.created && before.object.is_some() => Ok(before.clone()),
         _ => {
             let message = format!(
@@ -279,7 +279,7 @@ fn unknown(state: &State, key: &Key, revision: u64) -> Status {
     )
 }
 
-/// As people name it.
+/// Formats a key as `kind/name`.
 fn shown(key: &Key) -> String {
     format!("{}/{}", key.kind.to_ascii_lowercase(), key.name)
 }
@@ -316,7 +316,7 @@ fn entries(past: &[Past]) -> Vec<HistoryEntry> {
     entries
 }
 
-/// A Secret shows its keys alone.
+/// Clears the values of a Secret and keeps its keys.
 fn without_values(mut object: Object) -> Object {
     if let Some(Any::Secret(secret)) = &mut object.object {
         secret.data.values_mut().for_each(Vec::clear);

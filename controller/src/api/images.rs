@@ -1,4 +1,4 @@
-//! Images without a registry: an archive to many nodes at once, and what each node has.
+//! Imports an image archive to many nodes at once without a registry, and lists the images of each node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,31 +25,31 @@ use super::carry::START_TIMEOUT;
 use super::status::{Reason, refusal, refused};
 use crate::calls::Call;
 
-/// Pieces of the archive that wait for one node; the client is read no faster than the slowest node takes them.
+/// Maximum number of archive chunks queued for one node. The client is read only as fast as the slowest node accepts them.
 const PIECES_MAX: usize = 4;
-/// A node that takes no piece for this long is given up, so that it holds up no other.
+/// A node that accepts no chunk for this long is dropped, so that it does not block the others.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node that has the whole archive says something at least this often: unpacking takes minutes at most.
+/// A node that has the whole archive must report progress within this time. Unpacking takes minutes at most.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Steps that wait for the client to read them.
+/// Maximum number of progress messages queued for the client.
 const STEPS_MAX: usize = 64;
-/// Nodes asked at a time.
+/// Maximum number of nodes that are queried concurrently.
 const ASKED_MAX: usize = 64;
-/// A call that is given up tells its node so within this time.
+/// The time to wait for a node to notice a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A piece for one node. Without `Whole` before it ends, the archive is not whole.
+/// A chunk for one node. A stream that ends without `Whole` is an incomplete archive.
 enum Piece {
     Data(Vec<u8>),
     Whole,
 }
 
-/// How long a node may take.
+/// The timeouts for one node.
 #[derive(Clone, Copy, Debug)]
 struct Patience {
-    /// For one piece.
+    /// For accepting one chunk.
     stall: Duration,
-    /// From one word to the next.
+    /// Between two progress messages.
     silence: Duration,
 }
 
@@ -103,7 +103,7 @@ impl Service {
                 Err(status) => {
                     let step = failed(&node, status.message());
                     let steps = steps.clone();
-                    // The client reads only once this call has answered.
+                    // The client starts reading only after this call has returned.
                     tokio::spawn(async move { tell(&steps, step).await });
                 }
             }
@@ -164,7 +164,7 @@ fn failed(node: &str, message: &str) -> ImportProgress {
     }
 }
 
-/// The nodes that are named, or all that are ready.
+/// Returns the named nodes, or all ready nodes if none is named.
 fn chosen(state: &State, named: &[String]) -> Result<BTreeSet<String>, Status> {
     if named.is_empty() {
         let ready: BTreeSet<String> = state
@@ -202,12 +202,12 @@ fn is_ready(node: &Node) -> bool {
         .any(|condition| condition.r#type == "Ready" && condition.status == "True")
 }
 
-/// Whether the client still reads.
+/// Sends progress to the client. Returns false if it disconnected.
 async fn tell(steps: &mpsc::Sender<Result<ImportProgress, Status>>, step: ImportProgress) -> bool {
     steps.send(Ok(step)).await.is_ok()
 }
 
-/// Gives every piece of the archive to every node that still takes them.
+/// Sends every chunk of the archive to every node that is still importing.
 async fn distribute(
     mut input: Streaming<ImportInput>,
     mut nodes: Vec<mpsc::Sender<Piece>>,
@@ -233,7 +233,7 @@ async fn distribute(
             Ok(None) => return give(&mut nodes, || Piece::Whole).await,
             Err(status) => status,
         };
-        // Without `Whole` the nodes throw away what they have.
+        // The nodes discard an archive that ends without `Whole`.
         if steps.send(Err(failed)).await.is_err() {
             tracing::trace!("the client has left");
         }
@@ -247,7 +247,7 @@ async fn give(nodes: &mut Vec<mpsc::Sender<Piece>>, piece: impl Fn() -> Piece) {
     nodes.retain(|_| sent.next().is_some_and(|sent| sent.is_ok()));
 }
 
-/// One node's import, from its first piece to its last step.
+/// Runs the import on one node.
 async fn one_node(
     node: String,
     call: Call,
@@ -293,7 +293,7 @@ async fn one_node(
                     drop(room.send(frame));
                     deadline = Instant::now() + patience.silence;
                 }
-                // The node takes nothing more: its reason comes up.
+                // The node has closed its input. Its reason arrives on the output stream.
                 _ => down = None,
             },
             piece = pieces.recv(), if down.is_some() && waiting.is_none() => match piece {
@@ -311,7 +311,7 @@ async fn one_node(
             }
         }
     };
-    // Up first: the node hears that the call is given up, not that the archive is whole.
+    // Drop the output first, so that the node sees a cancellation and not a complete archive.
     drop(up);
     if let Some(cause) = cause {
         tell(&steps, failed(&node, &cause)).await;

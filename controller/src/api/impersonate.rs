@@ -1,5 +1,5 @@
-//! Calls that somebody makes as somebody else, by Kubernetes' headers `Impersonate-User` and `Impersonate-Group`: with the rights of the other,
-//! for those who may impersonate them. What stands behind the guard knows the other as the caller; the audit log names both.
+//! Impersonation through Kubernetes' `Impersonate-User` and `Impersonate-Group` headers. A caller with the `impersonate` permission acts
+//! with the permissions of another user. Handlers behind the guard see that user as the caller, and the audit log records both.
 
 use http::{HeaderMap, HeaderValue};
 use state::rbac::{self, Who};
@@ -12,20 +12,20 @@ use crate::security::identity::Identity;
 
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
-/// Both, and what is not carried out: uids, and what authenticators of Kubernetes say besides.
+/// The prefix of both headers, and of the unsupported ones for uids and extra fields.
 const PREFIX: &str = "impersonate-";
-/// What Kubernetes calls a caller without a name.
+/// Kubernetes' name for an anonymous caller.
 const NOBODY: &str = "system:anonymous";
-/// Asks for what belongs to the certificate that is shown, which is of somebody else then.
+/// This call renews the presented certificate, which does not belong to the impersonated user.
 const OWN: &str = "/RenewCertificate";
-/// Groups that one call may name, as many as a certificate.
+/// Maximum number of impersonated groups, the same as in a certificate.
 const GROUPS_MAX: usize = 64;
 
-/// Who really makes a call.
+/// The real caller of an impersonated call.
 #[derive(Clone, Debug)]
 pub(super) struct Real(pub(super) Who);
 
-/// As whom a call is to be made, if as somebody else.
+/// Returns the user to impersonate, if any.
 fn wanted(headers: &HeaderMap<HeaderValue>) -> Result<Option<Who>, Status> {
     let refuse = |message: String| Err(Status::invalid_argument(message));
     let texts = |name: &str| {
@@ -55,7 +55,7 @@ fn wanted(headers: &HeaderMap<HeaderValue>) -> Result<Option<Who>, Status> {
     }
 }
 
-/// The identity that a call goes on with, and who really makes it, if that is somebody else.
+/// Returns the effective identity of a call, and the real caller if it impersonates.
 pub(super) async fn act(
     headers: &HeaderMap<HeaderValue>,
     path: &str,
@@ -83,7 +83,7 @@ pub(super) async fn act(
             return forbidden(format!("only a member of {} acts as another", rbac::ADMINS));
         }
         let state = bearers.state().await?;
-        // The group that everybody is in gives nothing, nor those that a service account has by itself.
+        // No permission is needed for the group of all authenticated users, or for a ServiceAccount's own groups.
         let own = rbac::account_of(&wanted.name).map(|(namespace, _)| rbac::account_groups(namespace));
         let asked = wanted.groups.iter().filter(|group| {
             *group != rbac::AUTHENTICATED && !own.as_ref().is_some_and(|own| own.contains(group))

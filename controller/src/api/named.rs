@@ -1,10 +1,10 @@
-//! The objects that calls name.
+//! Parses the kinds and keys in requests.
 
 use model::{Kind, default, object};
 use proto::state::v1::Key;
 use tonic::Status;
 
-/// The key of a call, with the namespace that it leaves out.
+/// Validates the key in a request, and fills in the default namespace.
 pub(super) fn key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
     let given = given.ok_or_else(|| Status::invalid_argument("the call names no object"))?;
     let kind = kind(&given.kind)?;
@@ -22,7 +22,7 @@ pub(super) fn kind(text: &str) -> Result<Kind, Status> {
     Kind::parse(text).map_err(|cause| Status::invalid_argument(cause.to_string()))
 }
 
-/// How a missing object is spoken of.
+/// Returns the error message for a missing object.
 pub(super) fn not_found(kind: Kind, key: &Key) -> String {
     let (kind_name, name) = (kind.singular(), &key.name);
     if kind.namespaced() {

@@ -1,5 +1,5 @@
-//! What each manager's last apply said of an earlier form of an object. It comes back with the form: else their next applies would
-//! take what came back for somebody else's, and leave it for good.
+//! Recovers each manager's last apply at an earlier revision of an object. An undo restores these records too. Otherwise a manager's next
+//! apply would treat the restored fields as another manager's and never remove them.
 
 use model::{merge, object, recall};
 use proto::state::v1::{Key, LastApply, Past};
@@ -9,10 +9,10 @@ use state::State;
 
 use super::apply::MANAGER;
 
-/// What the history calls an apply.
+/// The verb of an apply in the history.
 const APPLY: &str = "apply";
 
-/// What is said of an object now.
+/// Returns the managers' current last applies.
 pub(super) fn now(state: &State, key: &Key) -> Vec<LastApply> {
     let said = state.said(key).into_iter();
     said.map(|(manager, said)| LastApply {
@@ -22,8 +22,8 @@ pub(super) fn now(state: &State, key: &Key) -> Vec<LastApply> {
     .collect()
 }
 
-/// What had been said of a form of the history. Of forms from below schema level 7 nobody wrote it down: then it follows from what
-/// the applies since have taken away, as far as one manager alone can have said it.
+/// Returns the last applies at a revision in the history. Below schema level 7 they were not recorded. They are then inferred from the
+/// fields that later applies removed, where only one manager can have set them.
 pub(super) fn then(state: &State, key: &Key, past: &[Past], wanted: &Past) -> Vec<LastApply> {
     if let Some(known) = &wanted.said {
         return known.said.clone();
@@ -36,7 +36,7 @@ pub(super) fn then(state: &State, key: &Key, past: &[Past], wanted: &Past) -> Ve
         }
         said = match (&before.said, &before.object, &after.object) {
             (Some(known), _, _) => known.said.clone(),
-            // An apply deletes only what its manager had applied.
+            // An apply prunes only objects that its own manager had applied.
             (None, Some(before), None) if after.verb == APPLY => vec![LastApply {
                 manager: MANAGER.to_owned(),
                 said: Some(merge::said(before)),
@@ -58,11 +58,11 @@ fn before_apply(mut said: Vec<LastApply>, before: &Object, after: &Object) -> Ve
     said
 }
 
-/// What is to be said of what makes pods once it has an earlier template again.
+/// Returns the last applies for a workload that is rolled back to an earlier template.
 pub(super) fn with_template(state: &State, live: &Object, template: &PodTemplateSpec) -> Vec<LastApply> {
     let key = object::key(live);
     let past = state.history(&key);
-    // Not of one that was deleted and had its name.
+    // Skip the history of a deleted object with the same name.
     let first = past
         .iter()
         .rposition(|past| past.created || past.object.is_none());

@@ -1,4 +1,4 @@
-//! Who writes, and under which ids: a call that is repeated is answered as the first time.
+//! The author and the request ID of a write. A retried call gets the same response as the first attempt.
 
 use proto::state::v1::Applied;
 use proto::state::v1::command_reply::Reply;
@@ -10,16 +10,16 @@ use tonic::Status;
 use super::ATTEMPTS_MAX;
 use crate::security::new_uuid;
 
-/// Longest request id of a client.
+/// Maximum length of a client's request ID.
 const REQUEST_ID_BYTES_MAX: usize = 120;
-/// Of its digest: 128 bits, as the uids that are made of it have.
+/// The length of its digest: 128 bits, like the uids derived from it.
 const OWN_ID_BYTES: usize = 16;
 const _: () = assert!(
     2 * OWN_ID_BYTES + 8 <= state::REQUEST_ID_BYTES_MAX,
     "the number of the attempt fits behind it"
 );
 
-/// Who writes and what they call it, for the history.
+/// The user and the verb that the history records.
 #[derive(Clone, Debug)]
 pub(super) struct By {
     pub(super) actor: String,
@@ -37,8 +37,8 @@ impl By {
     }
 }
 
-/// A client's request id as the state knows it: one for each user, so that nobody is answered what somebody else was, or is
-/// kept from writing by whoever took the id before. Empty: the client gave none.
+/// Scopes a client's request ID to its user. So a user can neither receive another user's response nor block a write by taking its ID
+/// first. The result is empty if the client sent no ID.
 pub(super) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
     match given.len() {
         0 => Ok(String::new()),
@@ -56,7 +56,7 @@ pub(super) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
     }
 }
 
-/// The id under which a call writes: the client's, as [`own_id`] has it, or one of its own.
+/// Returns the ID for a write: the result of [`own_id`], or a new one if that is empty.
 pub(super) fn request_id(own: &str) -> String {
     match own {
         "" => new_uuid(),
@@ -64,7 +64,7 @@ pub(super) fn request_id(own: &str) -> String {
     }
 }
 
-/// A call that decides anew writes under another id: the state remembers refusals too.
+/// Each attempt needs its own ID, because the state also remembers rejections.
 pub(super) fn attempt_id(id: &str, attempt: u32) -> String {
     match attempt {
         0 => id.to_owned(),
@@ -72,7 +72,7 @@ pub(super) fn attempt_id(id: &str, attempt: u32) -> String {
     }
 }
 
-/// The object that was written for this request, whichever attempt it was.
+/// Returns the reply to this request if any of its attempts was applied.
 pub(super) fn answered(state: &State, id: &str) -> Option<Applied> {
     (0..ATTEMPTS_MAX).find_map(|attempt| match state.reply(&attempt_id(id, attempt))?.reply {
         Some(Reply::Applied(applied)) => Some(applied),

@@ -1,4 +1,4 @@
-//! Questions about rights and tokens: whether somebody may do something, all that they may, and whose a token is.
+//! Access reviews, rules reviews and token reviews.
 
 use rpc::v1::{
     ReviewAccessRequest, ReviewAccessResponse, ReviewRulesRequest, ReviewRulesResponse, ReviewTokenRequest,
@@ -93,7 +93,7 @@ impl Service {
         admitted.done(answer).await
     }
 
-    /// A token that is not good is an answer like others.
+    /// An invalid token is a normal response, not an error.
     async fn do_review_token(
         &self,
         token: &[u8],
@@ -133,7 +133,7 @@ impl Service {
     }
 }
 
-/// Whom a question is about: whoever asks, unless it names somebody.
+/// Returns the subject of a review: the named user, or else the caller.
 fn meant(asker: &Who, user: &str, groups: &[String]) -> Who {
     match (user, groups) {
         ("", []) => asker.clone(),
@@ -141,7 +141,7 @@ fn meant(asker: &Who, user: &str, groups: &[String]) -> Who {
     }
 }
 
-/// Somebody as whom another acts. A service account has the groups that its token would have, unless others are named.
+/// Returns an impersonated user. A ServiceAccount gets the groups of its token unless groups are given.
 pub(super) fn acting(user: &str, groups: &[String]) -> Who {
     match rbac::account_of(user) {
         Some((namespace, _)) if groups.is_empty() => {

@@ -1,4 +1,4 @@
-//! The change to a new CA, as its operator sees it: begun, looked at, finished. Members carry it out by themselves
+//! The `RotateCa` call: begins a CA rotation, reports its progress, and finishes it. The members execute the rotation themselves
 //! (`security/rotation.rs`).
 
 use proto::state::v1::CaBegin;
@@ -18,7 +18,7 @@ use crate::security::ca::Authority;
 use crate::security::listen::Caller;
 use crate::security::{rotation, unix_now};
 
-/// Names that a refusal lists; the status has all of them.
+/// Maximum number of names in an error. The rotation's status lists all of them.
 const NAMES_MAX: usize = 10;
 
 impl Service {
@@ -37,7 +37,7 @@ impl Service {
         admitted.done(answer).await
     }
 
-    /// `issuer`: whose certificate the caller shows; empty: none.
+    /// `issuer` is the CA of the caller's certificate, or empty if the caller has none.
     async fn do_rotate(&self, request: &RotateCaRequest, issuer: &str) -> Result<RotateCaResponse, Status> {
         match request.step.as_str() {
             "" => {}
@@ -51,7 +51,7 @@ impl Service {
         Ok(self.progress_of_rotation(&self.state().await?))
     }
 
-    /// Nothing when a change is under way.
+    /// Does nothing if a rotation is already in progress.
     async fn begin_rotation(&self, force: bool) -> Result<(), Status> {
         let change = self.authorities.change().await;
         let state = self.state().await?;
@@ -84,7 +84,7 @@ impl Service {
             member: self.node.id(),
             before: id(&current),
         };
-        // On its disk before the cluster hears of it: nobody else has the key.
+        // Persist the key before proposing the rotation, because no other member has it yet.
         change.add(&current, new).map_err(|cause| failed(&cause))?;
         self.step(Step::Begin(begin)).await
     }
@@ -110,7 +110,7 @@ impl Service {
             return Err(refused_one(Reason::Conflict, message));
         }
         let new = self.authorities.get(&rotation.ca).ok_or_else(behind)?;
-        // They could not see what becomes of it, and maybe nobody else could.
+        // The caller would lose access, and there may be no other administrator.
         if !issuer.is_empty() && issuer != new.name() {
             let message = "your own certificate is of the CA that is to be retired: renew it first with `ctl auth renew`";
             return Err(refused_one(Reason::Conflict, message.to_owned()));

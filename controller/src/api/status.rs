@@ -1,4 +1,4 @@
-//! What goes wrong, as gRPC statuses; a refused write carries every reason in the status's details.
+//! Converts errors to gRPC statuses. A rejected write carries all its reasons in the status details.
 
 use model::validate::FieldError;
 use proto::Message;
@@ -8,12 +8,12 @@ use tonic::{Code, Status};
 
 use crate::raft::{ProposeError, ReadError};
 
-/// Details travel base64-coded in a trailer, and a client's HTTP/2 takes 16 KiB of those by default.
+/// Maximum size of the details. They are sent as base64 in a trailer, and HTTP/2 clients accept 16 KiB of trailers by default.
 pub(crate) const REFUSALS_BYTES_MAX: usize = 8 << 10;
-/// Longest text of a status: in the same trailer, where other than ASCII costs three times its bytes.
+/// Maximum length of a status message. It shares that trailer, in which each non-ASCII byte takes three.
 const MESSAGE_BYTES_MAX: usize = 1 << 10;
 
-/// Why an item is refused, in the schema's words.
+/// The reason for rejecting an item, named as in the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     Invalid,
@@ -35,7 +35,7 @@ impl Reason {
     }
 }
 
-/// One reason about one item.
+/// Builds one rejection of one item.
 pub(crate) fn refusal(item: usize, path: &str, reason: Reason, message: impl Into<String>) -> Refusal {
     Refusal {
         item: u32::try_from(item).unwrap_or(u32::MAX),
@@ -45,12 +45,12 @@ pub(crate) fn refusal(item: usize, path: &str, reason: Reason, message: impl Int
     }
 }
 
-/// What validation said of one item.
+/// Converts a validation error of one item.
 pub(crate) fn invalid(item: usize, error: FieldError) -> Refusal {
     refusal(item, &error.path, Reason::Invalid, error.message)
 }
 
-/// What the state said of one item.
+/// Converts the state's rejection of one item.
 pub(crate) fn by_state(item: usize, refused: &Refused) -> Refusal {
     Refusal {
         item: u32::try_from(item).unwrap_or(u32::MAX),
@@ -60,7 +60,7 @@ pub(crate) fn by_state(item: usize, refused: &Refused) -> Refusal {
     }
 }
 
-/// The status of a refused write, with as many of its reasons as fit.
+/// Builds the status of a rejected write, with as many of its reasons as fit.
 pub(crate) fn refused(mut refusals: Vec<Refusal>) -> Status {
     let count = refusals.len();
     let code = code(&refusals);
@@ -99,7 +99,7 @@ pub(crate) fn refused(mut refusals: Vec<Refusal>) -> Status {
     Status::with_details(code, message, details.into())
 }
 
-/// One status for all: that of their common reason, else that of a request that has to be changed.
+/// Returns the code of the common reason, or `InvalidArgument` if the reasons differ.
 fn code(refusals: &[Refusal]) -> Code {
     let first = refusals.first().map_or("", |refusal| refusal.reason.as_str());
     if refusals.iter().any(|refusal| refusal.reason != first) {
@@ -122,17 +122,17 @@ fn cut(text: &mut String, bytes_max: usize) {
     }
 }
 
-/// One refusal that is about the whole call.
+/// Builds the status for one reason that concerns the whole call.
 pub(crate) fn refused_one(reason: Reason, message: impl Into<String>) -> Status {
     refused(vec![refusal(0, "", reason, message)])
 }
 
-/// A read that nobody could confirm.
+/// Converts the error of a read that no quorum confirmed.
 pub(crate) fn reading(cause: ReadError) -> Status {
     Status::unavailable(cause.to_string())
 }
 
-/// A write without an answer.
+/// Converts the error of a proposal that got no reply.
 pub(crate) fn proposing(cause: ProposeError) -> Status {
     match cause {
         ProposeError::TooLarge { .. } => Status::invalid_argument(cause.to_string()),

@@ -1,5 +1,5 @@
-//! How much of answers a member holds that their callers have not taken: a request of some bytes asks for a list of megabytes, and
-//! one connection has hundreds under way.
+//! Limits the responses that a member buffers for clients that have not read them. A request of a few bytes can return a list of megabytes,
+//! and one connection can have hundreds of requests.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use tonic::{Code, Status};
 
 use super::intake::Held;
 
-/// Calls whose one answer can be large, and can be refused when it is there: nothing was done for it.
+/// The unary calls with large responses. They have no side effects, so a finished response can still be replaced by an error.
 const READS: [&str; 7] = ["Get", "List", "History", "Why", "Describe", "Inspect", "Top"];
 
-/// A caller has this long to take an answer, as at Kubernetes' API server (`--request-timeout`), and what it needs over the slowest link.
+/// The time to read a response, as in kube-apiserver (`--request-timeout`). The transfer time over the slowest supported link is added.
 const TAKING: Duration = Duration::from_secs(60);
-/// Bytes a second of that link.
+/// The speed of that link in bytes per second.
 const LINK_BYTES: usize = 256 << 10;
 
 pub(super) fn counts(call: &str) -> bool {
     READS.contains(&call)
 }
 
-/// An answer that counts against its caller until it is sent, or a refusal in its place. Whoever makes another answer of it in this
-/// process keeps its extensions for as long: they hold the count too. One that is not taken in time ends its connection
-/// (`dismissed`), which is the only way to get it back from the server.
+/// Charges a response to its caller until it is sent, or fails at the limit. The response's extensions hold the charge too, so an
+/// in-process client that converts the response must keep them. If the response is not read in time, `dismissed` closes the connection,
+/// which is the only way to free the server's buffer.
 pub(super) async fn counted(
     answer: Response<Body>,
     mut held: Held,

@@ -1,4 +1,4 @@
-//! What clients ask about kinds that programs have brought along: groups, resources, schemas.
+//! Discovery and OpenAPI for custom resources: groups, resources and schemas.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,10 +15,10 @@ use crate::openapi::{self, PARAMETERS, TITLE};
 use crate::place::Place;
 use crate::{VERSION, shown};
 
-/// Of parts that are written by themselves.
+/// The verbs of subresources.
 const PART_VERBS: [&str; 3] = ["get", "patch", "update"];
 
-/// Names of the versions of each group, the one to prefer first.
+/// Returns the versions of each group, the preferred one first.
 fn groups(definitions: &Definitions) -> BTreeMap<&str, Vec<&str>> {
     let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for definition in definitions.established() {
@@ -38,7 +38,7 @@ fn group(name: &str, versions: &[&str]) -> Value {
     json!({ "name": name, "versions": versions, "preferredVersion": versions.first() })
 }
 
-/// Adds these groups to an answer that has the others, whichever form it has.
+/// Adds the groups of CRDs to a discovery response in either format.
 pub(crate) fn with_groups(answer: &mut Value, definitions: &Definitions) {
     let groups = groups(definitions);
     if let Some(Value::Array(there)) = answer.get_mut("groups") {
@@ -73,7 +73,7 @@ pub(crate) fn with_groups(answer: &mut Value, definitions: &Definitions) {
     }
 }
 
-/// The definitions of a group that have this version.
+/// Returns the CRDs of a group that have this version.
 fn of<'a>(
     definitions: &'a Definitions,
     group: &'a str,
@@ -85,7 +85,7 @@ fn of<'a>(
     own.filter(move |definition| definition.version(version).is_some())
 }
 
-/// What is asked about such kinds alone.
+/// Serves the discovery paths that concern only custom resources.
 pub(crate) fn answer(place: &Place, definitions: &Definitions) -> Option<Response<Body>> {
     let groups = groups(definitions);
     let known = |text: &str| {
@@ -117,7 +117,7 @@ pub(crate) fn answer(place: &Place, definitions: &Definitions) -> Option<Respons
     Some(shown::json(StatusCode::OK, &answer))
 }
 
-/// Parts, each with group, version and kind of what stands there.
+/// Returns the subresources, each with the group, version and kind of its content.
 fn parts(definition: &Definition, version: &str) -> Vec<(&'static str, Value)> {
     let own = json!({ "group": definition.group(), "version": version, "kind": definition.names().kind });
     let scale = json!({ "group": "autoscaling", "version": "v1", "kind": "Scale" });
@@ -131,7 +131,7 @@ fn parts(definition: &Definition, version: &str) -> Vec<(&'static str, Value)> {
         .collect()
 }
 
-/// A kind and its parts in the older form.
+/// Describes a resource and its subresources in the legacy discovery format.
 fn listed(definition: &Arc<Definition>, version: &str) -> Vec<Value> {
     let (names, namespaced) = (definition.names(), definition.kind().namespaced());
     let mut resources = vec![json!({
@@ -147,7 +147,7 @@ fn listed(definition: &Arc<Definition>, version: &str) -> Vec<Value> {
     resources
 }
 
-/// The same in the form that tells all at once.
+/// Describes a resource in the aggregated discovery format.
 fn aggregated(definition: &Arc<Definition>, version: &str) -> Value {
     let names = definition.names();
     let scope = if definition.kind().namespaced() {
@@ -165,7 +165,7 @@ fn aggregated(definition: &Arc<Definition>, version: &str) -> Value {
     })
 }
 
-/// OpenAPI 3 of a version of a group.
+/// Builds the OpenAPI 3 document of a group version.
 fn schemas(definitions: &Definitions, group: &str, version: &str) -> Value {
     let mut schemas = BTreeMap::new();
     if let Ok(metadata) = explain::find(Kind::ConfigMap, "metadata") {

@@ -1,4 +1,4 @@
-//! Tables of objects of programs' kinds.
+//! Tables of custom resources.
 
 use model::custom::Version;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ pub(super) fn columns(version: &Version<'_>) -> Value {
     std::iter::once(name).chain(others).collect()
 }
 
-/// `object`: as its clients see it.
+/// Returns the cells of one row. `object` is the JSON that clients see.
 pub(super) fn cells(version: &Version<'_>, object: &Value, now: i64) -> Value {
     let name = std::iter::once(object["metadata"]["name"].clone());
     name.chain(version.cells(object, now)).collect()

@@ -1,4 +1,4 @@
-//! A pod that gets a deadline. Quotas that go by that would count it elsewhere from then on, and are asked only when a pod is made.
+//! Adding `activeDeadlineSeconds` to a pod. It would move the pod between ResourceQuota scopes, and quotas are checked only at creation.
 
 use model::kinds::resource_quota::{NOT_TERMINATING, TERMINATING, scopes};
 use model::validate::FieldError;
@@ -6,7 +6,7 @@ use model::{Kind, object};
 use proto::v1::{Object, Pod, ResourceQuota};
 use state::State;
 
-/// Why it can't.
+/// Returns the reason for rejecting the change, if any.
 pub(super) fn refusal(state: &State, live: &Object, wanted: &Object) -> Option<FieldError> {
     let deadline = |pod| object::of::<Pod>(pod)?.spec.as_ref()?.active_deadline_seconds;
     if deadline(live).is_some() || deadline(wanted).is_none() {

@@ -1,4 +1,4 @@
-//! Ephemeral containers: a pod that runs gets more of them, and nothing else of it changes.
+//! Adds ephemeral containers to a running pod. No other field of the pod may change.
 
 use model::object;
 use model::validate::FieldError;
@@ -6,7 +6,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Node, Object, Pod};
 use state::{State, level};
 
-/// The pod that is there, with the ephemeral containers that are asked for. Err: why it can't have them.
+/// Returns the stored pod with the requested ephemeral containers, or the reason for rejecting them.
 pub(super) fn with_more(state: &State, live: &Object, wanted: &Object) -> Result<Object, FieldError> {
     let refuse = |path: &str, message: String| {
         Err(FieldError {

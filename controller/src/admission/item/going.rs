@@ -1,11 +1,11 @@
-//! What may still be done to an object that is being deleted. Whoever applies one would take it for one that stays.
+//! The writes that are allowed to a terminating object. An ordinary apply is rejected, because its user would assume that the object stays.
 
 use model::{default, object};
 use proto::v1::Object;
 
-/// Why it is not to become `new`. `is_change`: whoever writes has named what is there, by a patch or a replacement.
+/// Returns the reason for rejecting `new`. `is_change` means that the write is a patch or a replacement of the existing object.
 pub(super) fn refusal(new: &Object, live: &Object, is_change: bool) -> Option<String> {
-    // A program may have much to note of an object of its own before it lets it go, and notes a little on those of others.
+    // An operator may need to update its custom resource before it removes its finalizer, and to annotate other objects.
     if finalizes(new, live) || object::kind(live).is_custom() || (is_change && is_of_metadata(new, live)) {
         return None;
     }
@@ -20,13 +20,13 @@ pub(super) fn refusal(new: &Object, live: &Object, is_change: bool) -> Option<St
     })
 }
 
-/// Whether finalizers are taken out and none put in.
+/// Returns whether the write removes finalizers and adds none.
 fn finalizes(new: &Object, live: &Object) -> bool {
     let (new, old) = (&object::meta(new).finalizers, &object::meta(live).finalizers);
     new.len() < old.len() && new.iter().all(|finalizer| old.contains(finalizer))
 }
 
-/// Whether all else stays as it is. That no finalizer is put in the state itself sees to.
+/// Returns whether only the metadata changes. The state itself rejects new finalizers.
 fn is_of_metadata(new: &Object, live: &Object) -> bool {
     let rest = |object: &Object| {
         let mut object = object.clone();

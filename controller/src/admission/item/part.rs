@@ -1,8 +1,8 @@
-//! Writes to a part of a pod, which has a right of its own: `pods/resize`, `pods/ephemeralcontainers`.
+//! Writes to the pod subresources that have their own permission: `pods/resize` and `pods/ephemeralcontainers`.
 
 use proto::v1::Pod;
 
-/// Where a pod differs in what an update may change, and so is not for who may only write a part of it.
+/// Returns a changed field that needs the permission to update the whole pod, if any.
 pub(super) fn beside(there: &Pod, wanted: &Pod) -> Option<&'static str> {
     let images = |pod: &Pod| -> Vec<String> {
         let all = pod

@@ -1,12 +1,11 @@
-//! A resize: containers of a pod get other amounts of cpu and memory, and nothing else of it changes. Whether they can have them
-//! is for the state to say.
+//! In-place resize: only the CPU and memory of a pod's containers may change. The state checks whether the new amounts are available.
 
 use model::validate::{self, FieldError};
 use model::{object, resize};
 use proto::v1::{Object, Pod, PodSpec};
 use state::State;
 
-/// Why a pod that is there cannot become this one by a resize.
+/// Returns the reasons why the change is not a valid resize.
 pub(super) fn refusals(state: &State, live: &Object, wanted: &Object) -> Vec<FieldError> {
     let refuse = |path: &str, message: &str| {
         vec![FieldError {
