@@ -1,4 +1,4 @@
-//! Connections to programs of a pod, made from inside of its network: to them they come from a neighbour in the pod.
+//! Connects to a pod's ports from inside its network namespace, so that its programs see a local client.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,11 +9,11 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::pod::in_netns;
 use super::{Network, NetworkError};
 
-/// Nothing is between the two: who does not answer in this time has a full queue, or a filter of the pod's own drops it.
+/// The connection is local, so a timeout means a full accept queue or a packet filter in the pod.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Network {
-    /// Connects to a TCP port of a pod; none where the pod is not attached.
+    /// Connects to a TCP port of a pod. Returns `None` if the pod is not attached.
     pub async fn connect(&self, uid: &str, port: u16) -> Result<Option<TcpStream>, NetworkError> {
         let pod = self.state.lock().await.pods.get(uid).cloned();
         let Some(pod) = pod else { return Ok(None) };
@@ -22,13 +22,13 @@ impl Network {
     }
 }
 
-/// Connects to a TCP port of a pod that is in the node's own network.
+/// Connects to a TCP port of a `hostNetwork` pod.
 pub(crate) async fn connect_here(node: Ipv4Addr, port: u16) -> Result<TcpStream, NetworkError> {
     connect(sockets(node, port), port).await
 }
 
-/// Where programs listen, each with a socket for it: most at every address, some at localhost alone, which is either of two
-/// addresses, and some at the pod's own. A socket belongs to the network namespace in which it was made, whoever uses it.
+/// Returns a socket for each address on which a program may listen: both loopback addresses and the pod's address. A socket stays in
+/// the network namespace in which it was created, whichever thread uses it.
 fn sockets(own: Ipv4Addr, port: u16) -> Vec<(SocketAddr, io::Result<TcpSocket>)> {
     let addresses = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into(), own.into()];
     let addresses = addresses.map(|address| SocketAddr::new(address, port));
@@ -39,7 +39,7 @@ fn sockets(own: Ipv4Addr, port: u16) -> Vec<(SocketAddr, io::Result<TcpSocket>)>
     addresses.map(|address| (address, socket(address))).into()
 }
 
-/// The first that answers; else what the first one said.
+/// Returns the first successful connection, or else the first error.
 async fn connect(
     sockets: Vec<(SocketAddr, io::Result<TcpSocket>)>,
     port: u16,

@@ -1,8 +1,8 @@
-//! Has the kernel forget the connections to pods that are gone.
+//! Deletes the conntrack entries of deleted pods.
 //!
-//! Where a connection leads is chosen with its first packet, and then stands with it, for some time also after its end. A client
-//! that uses its port again would be led to the address of a pod that is gone: to nobody, or to whoever has it by then. Pods get
-//! the addresses of a node in turn, and none before all nodes have done this (`policy::resting`).
+//! A connection's endpoint is chosen for its first packet, and the entry outlives the connection for a while. A client that reuses its
+//! source port would be sent to the address of a deleted pod, which may be unassigned or belong to another pod. A node assigns its
+//! addresses round-robin, and reuses none before all nodes have deleted these entries (`policy::resting`).
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -14,15 +14,15 @@ use super::nft::Netfilter;
 use crate::node::Node;
 use crate::objects::Services;
 
-/// As [`keep`], for a node: its connections are there before its own network.
+/// Runs [`keep`] as a subsystem. It does not wait for the node's network, because conntrack entries exist without it.
 pub(crate) async fn run(_: Arc<Node>, services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) {
     keep(services, &reached).await;
 }
 
-/// Until nobody tells any more which pods there are. `reached` gets the revision that the kernel is at.
+/// Deletes entries until the sender of `services` is dropped. `reached` receives the revision that has been applied.
 pub async fn keep(mut services: watch::Receiver<Arc<Services>>, reached: &watch::Sender<u64>) {
     let mut ending = BTreeSet::new();
-    // What an earlier agent was told it has done: somebody else may have the address by now.
+    // An earlier agent has already handled these pods, and their addresses may have been reused.
     let mut went = services.borrow().gone.clone();
     loop {
         let now = services.borrow_and_update().clone();

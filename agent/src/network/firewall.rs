@@ -1,7 +1,7 @@
-//! The nftables table `inet bulkhead`: masquerade for what leaves the cluster, ports of the node that lead to pods, and what
-//! pods must not reach of the node.
+//! The nftables table `inet bulkhead`: masquerading of traffic that leaves the cluster, host ports, and rules that protect the node
+//! from pods.
 //!
-//! Its rules follow from the node's configuration and are written whole, in one transaction of `nft`. Ports are elements, which are
+//! The rules depend only on the node's configuration and are written in one `nft` transaction. Host ports are map elements, which are
 //! changed by netlink.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -19,7 +19,7 @@ use super::pod::HOST_PREFIX;
 use super::ports::{Map, Ports};
 use super::{NetworkConfig, NetworkError, gateway, name_server};
 
-/// A port of the node that leads to a pod's port.
+/// A host port: a port of the node that is forwarded to a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
     /// Address of the node that it is bound to; none for all.
@@ -59,7 +59,7 @@ impl Protocol {
         Self::ALL.into_iter().find(|protocol| protocol.number() == number)
     }
 
-    /// As manifests name it.
+    /// Parses a protocol name from a manifest.
     pub(super) fn of_name(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()
@@ -77,27 +77,27 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// What stands before the pod's address in rules of the first version, which had one for each port.
+/// The text before the pod's address in the rules of the first release, which had one rule per host port.
 const TO_POD: &str = " dnat ip to ";
-/// The map of ports.
+/// The name of the map of host ports.
 const PORTS: &str = "ports";
 
-/// The table `inet bulkhead`, and which ports of the node lead to pods.
+/// Manages the table `inet bulkhead` and its host ports.
 #[derive(Debug)]
 pub(super) struct Firewall {
     pub(super) ports: Ports,
     netfilter: Netfilter,
     news: News,
-    /// Nobody has touched what was written.
+    /// The table is unchanged since the last write.
     stands: bool,
-    /// Others have changed rules of their own.
+    /// Another program has changed its own tables.
     others_changed: bool,
-    /// What comes from pods of other nodes in the clear is dropped, and what would go to them so.
+    /// Unencrypted pod traffic from and to other nodes is dropped.
     is_closed: bool,
 }
 
 impl Firewall {
-    /// Takes over the ports that an earlier agent has left.
+    /// Adopts the host ports of an earlier agent.
     pub(super) async fn open() -> Result<Self, NetworkError> {
         let failed = || NetworkError::io("read which ports of the node lead to pods");
         let news = News::open().map_err(failed())?;
@@ -116,7 +116,7 @@ impl Firewall {
         })
     }
 
-    /// Whether the kernel has what was last written, and nobody has touched it.
+    /// Whether the table is unchanged since the last write.
     pub(super) fn stands(&mut self) -> Result<bool, NetworkError> {
         let changed = self
             .hear(0)
@@ -125,29 +125,29 @@ impl Firewall {
         Ok(self.stands)
     }
 
-    /// Says whether packets of other nodes' pods, and for them, are dropped unless they are encrypted, from the next `write` on.
+    /// Sets whether unencrypted pod traffic between nodes is dropped. It takes effect with the next `write`.
     pub(super) fn close(&mut self, is_closed: bool) {
         self.stands &= self.is_closed == is_closed;
         self.is_closed = is_closed;
     }
 
-    /// Whether others have changed rules of their own since this was asked last.
+    /// Whether another program has changed its own tables since the last call.
     pub(super) fn others_changed(&mut self) -> bool {
         std::mem::take(&mut self.others_changed)
     }
 
-    /// Whether somebody has changed the table, other than this process and its child.
+    /// Whether a program other than this process and `child` has changed the table.
     fn hear(&mut self, child: u32) -> io::Result<bool> {
         let changed = self.news.read([self.netfilter.port(), child])?;
         self.others_changed |= changed.has_others();
         Ok(changed.has(NODE))
     }
 
-    /// Has the kernel know which port leads where, after the rules if they are not there.
+    /// Writes the host ports, and first the rules if they have changed.
     pub(super) async fn write(&mut self, config: &NetworkConfig) -> Result<(), NetworkError> {
         let failed = || NetworkError::io("lead ports of the node to pods");
         let mut stands = self.stands;
-        // Also where this future is dropped.
+        // The flag stays false if this future is cancelled.
         self.stands = false;
         if !stands {
             let child = replace(NODE, &rules(config, self.is_closed)).await?;
@@ -176,7 +176,7 @@ impl Firewall {
     }
 }
 
-/// The map of ports as the kernel has it.
+/// Reads the map of host ports from the kernel.
 fn read(netfilter: &mut Netfilter) -> io::Result<Map> {
     let entries = netfilter.elements(NODE, PORTS)?;
     let read = |entry: &Entry| match &entry.data {
@@ -186,7 +186,7 @@ fn read(netfilter: &mut Netfilter) -> io::Result<Map> {
     Ok(entries.iter().filter_map(read).collect())
 }
 
-/// The rules of the table. Which ports lead to pods are elements of its map.
+/// Returns the rules of the table. Host ports are elements of its map.
 fn rules(config: &NetworkConfig, is_closed: bool) -> String {
     let NetworkConfig {
         bridge,
@@ -200,8 +200,8 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
         let [one, other] = interfaces(bridge);
         let ours = format!("{{ \"{bridge}\", \"{one}\", \"{other}\", \"lo\" }}");
         guard += &format!("    iifname != {ours} ip saddr {cluster} drop\n");
-        // The route that leads nowhere is not enough: who flushes the routes to other nodes (systemd-networkd does so with what
-        // it has not made) takes that one along, and the machine's default route would carry pods' packets as they are.
+        // The unreachable route is not enough. A program that flushes the routes to other nodes, as systemd-networkd does with foreign
+        // routes, removes it too, and the machine's default route would then carry pod traffic unencrypted.
         chains += &format!(
             "  chain closed {{
     type filter hook postrouting priority 0;
@@ -210,13 +210,13 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
 "
         );
     }
-    // -100 is the priority `dstnat`, a name that the output hook does not take.
-    // `fib`: another machine's address is not the node's to give away. Packets for it may only pass through here.
-    // The last two of `postrouting`: the node reaching a port by 127.0.0.1, and a pod reaching itself by one.
-    // `guard` is asked before addresses are changed back: what a pod answers to 127.0.0.1 still goes to the bridge's own.
-    // With route_localnet pods would reach what listens on 127.0.0.1 alone (CVE-2020-8558), and by IPv6, which they don't
-    // have, become the node's router (CVE-2020-13401). The tunnels' port takes packets of any sender for any pod: only
-    // nodes may use it, not pods, be it through a tunnel; between pods it is a port like others.
+    // -100 is the priority `dstnat`; nft does not accept that name for the output hook.
+    // `fib`: host ports apply only to the node's own addresses. Packets for other machines pass through unchanged.
+    // The last two rules of `postrouting` handle the node reaching a host port by 127.0.0.1, and a pod reaching its own host port.
+    // `guard` runs before NAT is reversed, so a pod's reply to 127.0.0.1 is still addressed to the bridge.
+    // With route_localnet, pods could reach services that listen only on 127.0.0.1 (CVE-2020-8558). With IPv6 router advertisements
+    // they could become the node's router (CVE-2020-13401). The VXLAN port accepts packets with any source for any pod, so only nodes
+    // may send to it; pods may not, even through a tunnel. Between pods it is an ordinary port.
     format!(
         "  map {PORTS} {{ type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service; }}
   set self {{ type ipv4_addr . ipv4_addr; flags dynamic; size 65536; }}
@@ -252,8 +252,8 @@ fn rules(config: &NetworkConfig, is_closed: bool) -> String {
     )
 }
 
-/// What keeps others than this node and its pods from the cluster's names, at the end of `guard`; and a chain of its own. No
-/// question and no answer takes a place in the table of connections: nothing about them is translated.
+/// Returns the rules for the end of `guard` that restrict DNS to this node and its pods, and one more chain. UDP queries and
+/// responses bypass conntrack, because they need no NAT.
 fn names(config: &NetworkConfig) -> (String, String) {
     let Some(services) = config.services else {
         return Default::default();
@@ -275,18 +275,18 @@ fn names(config: &NetworkConfig) -> (String, String) {
     (guard, untracked)
 }
 
-/// Writes all rules of a table anew, in one transaction that leaves the elements of its sets as they are. Returns the id of the
-/// process that did it.
+/// Replaces all rules of a table in one transaction, and keeps the elements of its sets. Returns the process id of the `nft` that
+/// wrote them.
 pub(super) async fn replace(table: Table, rules: &str) -> Result<u32, NetworkError> {
     let anew = format!("table {table}\nflush table {table}\ntable {table} {{\n{rules}}}\n");
     if let Ok(child) = run("nft", &anew).await {
         return Ok(child);
     }
-    // One of another version, say, whose sets are of other types.
+    // The table is recreated, for example because another version's sets have other types.
     run("nft", &format!("{}table {table} {{\n{rules}}}\n", removal(table))).await
 }
 
-/// Ports of the first version, whose agent the node had before this one.
+/// Reads the host ports that an agent of the first release has left.
 async fn standing() -> Result<Map, NetworkError> {
     let shown = listed(query("nft", &["list", "chain", "inet", "bulkhead", "ports"]).await)?;
     Ok(String::from_utf8_lossy(&shown.unwrap_or_default())
@@ -310,22 +310,22 @@ fn port_of_rule(rule: &str) -> Option<(Front, SocketAddrV4)> {
     Some((front, to.parse().ok()?))
 }
 
-/// Tells what is not there from a question that failed, after which nothing is known.
+/// Distinguishes a missing object (`None`) from a failed query, after which the state is unknown.
 fn listed(answer: Result<Vec<u8>, NetworkError>) -> Result<Option<Vec<u8>>, NetworkError> {
     match answer {
         Ok(shown) => Ok(Some(shown)),
-        // ENOENT, as nft has it from strerror(3).
+        // ENOENT, which nft prints with strerror(3).
         Err(NetworkError::Rules { message, .. }) if message.contains("No such file or directory") => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// The transaction that takes a table away. `table` first: deleting what is not there would fail.
+/// Returns the transaction that deletes a table. It declares the table first, because deleting a missing table fails.
 pub(super) fn removal(table: Table) -> String {
     format!("table {table}\ndelete table {table}\n")
 }
 
-/// Runs `nft -f -` or `tc -batch -` with `rules` as its input. Returns the id that its process had.
+/// Runs `nft -f -` or `tc -batch -` with `rules` as its input. Returns the process id.
 pub(super) async fn run(program: &'static str, rules: &str) -> Result<u32, NetworkError> {
     let flag = if program == "nft" { "-f" } else { "-batch" };
     let what = || format!("run {program} (is it installed?)");
@@ -341,7 +341,7 @@ pub(super) async fn run(program: &'static str, rules: &str) -> Result<u32, Netwo
     let id = child.id().unwrap_or_default();
     if let Some(mut input) = child.stdin.take() {
         match input.write_all(rules.as_bytes()).await {
-            // It ended early; its error output says why.
+            // A broken pipe means that the program exited early; its error output has the reason.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 return Err(NetworkError::io(what())(error));
             }
@@ -352,7 +352,7 @@ pub(super) async fn run(program: &'static str, rules: &str) -> Result<u32, Netwo
     answer(program, output).map(|_| id)
 }
 
-/// What a program prints.
+/// Runs a program and returns its standard output.
 pub(super) async fn query(program: &'static str, arguments: &[&str]) -> Result<Vec<u8>, NetworkError> {
     let output = Command::new(program)
         .args(arguments)

@@ -1,10 +1,10 @@
-//! Where something is served, as the kernel's sets and its connections have it.
+//! Fronts (address, protocol and port) and flows, and their encoding in nftables sets.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::Protocol;
 
-/// In a front: each address of this node.
+/// As the address of a front: every address of this node.
 pub(super) const EVERY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
 /// Address, protocol and port.
@@ -24,7 +24,7 @@ impl Front {
         }
     }
 
-    /// The fields `ipv4_addr . inet_proto . inet_service`, each filled up to four bytes, in the order in which they travel.
+    /// Encodes the fields `ipv4_addr . inet_proto . inet_service` in network byte order, each padded to four bytes.
     pub(super) fn key(&self) -> Vec<u8> {
         let mut key = Vec::with_capacity(16);
         key.extend(self.address.octets());
@@ -34,7 +34,7 @@ impl Front {
         key
     }
 
-    /// Reads what `key` gives, and returns what follows.
+    /// Decodes the result of `key`, and returns the remaining bytes.
     pub(super) fn read(key: &[u8]) -> Option<(Self, &[u8])> {
         let (address, rest) = key.split_first_chunk::<4>()?;
         let (protocol, rest) = rest.split_first_chunk::<4>()?;
@@ -48,13 +48,13 @@ impl Front {
     }
 }
 
-/// The fields `ipv4_addr . inet_service`.
+/// Encodes the fields `ipv4_addr . inet_service`.
 pub(super) fn endpoint_key(endpoint: SocketAddrV4) -> Vec<u8> {
     let port = endpoint.port().to_be_bytes();
     [&endpoint.ip().octets()[..], &port, &[0; 2]].concat()
 }
 
-/// Reads what `endpoint_key` gives.
+/// Decodes the result of `endpoint_key`.
 pub(super) fn read_endpoint(key: &[u8]) -> Option<SocketAddrV4> {
     let (address, rest) = key.split_first_chunk::<4>()?;
     let port = rest.first_chunk::<2>()?;
@@ -64,24 +64,24 @@ pub(super) fn read_endpoint(key: &[u8]) -> Option<SocketAddrV4> {
     ))
 }
 
-/// Who answers a client.
+/// A client's connection to a front, and the endpoint that serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Flow {
     pub(super) client: Ipv4Addr,
-    /// What the client speaks to.
+    /// The original destination.
     pub(super) front: Front,
     pub(super) endpoint: SocketAddrV4,
 }
 
 impl Flow {
-    /// Nobody has changed its destination.
+    /// Whether the destination was not translated.
     pub(super) fn is_led_nowhere(&self) -> bool {
         SocketAddrV4::new(self.front.address, self.front.port) == self.endpoint
     }
 
-    /// What is known of the client's front: by `at`, for a node with this address.
+    /// Looks up the flow's front with `at`, and falls back to the wildcard front. `node` is this node's address.
     pub(super) fn find<T>(&self, node: Ipv4Addr, at: impl Fn(Front) -> Option<T>) -> Option<T> {
-        // Which other addresses are the node's own, the kernel knows. What it has led somewhere was at one of them.
+        // Only the kernel knows the node's other addresses. A flow that it translated was addressed to one of them.
         let is_own = self.front.address == node || !self.is_led_nowhere();
         at(self.front).or_else(|| at(self.front.everywhere()).filter(|_| is_own))
     }

@@ -1,4 +1,4 @@
-//! The kernel's side of `plan`: what stands there under our names and with our marks, and single changes of it.
+//! The I/O for `plan`: reads the objects that have the agent's names and marks from the kernel, and executes single steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -28,19 +28,19 @@ use super::plan::{Entry, Found, Gate, Kind, Link, Mac, Step, Wanted, Way, is_our
 use super::policy::SEEN;
 use super::{NetworkError, link, pod};
 
-/// Marks our routes but those to pods, so that they are found when nobody knows them any more (rtnetlink(7), rtm_protocol;
+/// Marks the agent's routes, except routes to pods, so that leftovers can be found (rtnetlink(7), rtm_protocol;
 /// above RTPROT_STATIC).
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(84);
-/// The pods' own table of routes, and how early it is asked: just before the main one.
+/// The pods' routing table, and the priority of its rule: just before the main table.
 const PODS: u8 = 84;
 const PODS_PRIORITY: u32 = 32_700;
-/// How early gates are asked: before any table but that of the node's own addresses.
+/// The priority of the gates: before every table except `local`.
 const GATES_PRIORITY: u32 = 32_690;
-/// Whoever has a route of their own to an address goes by it: the least of all metrics (kernel, networking/vrf.rst, which
-/// proposes it for the same purpose).
+/// The least preferred metric, so that any other route to the same range wins (kernel, networking/vrf.rst, which proposes this
+/// value for the same purpose).
 const LAST_METRIC: u32 = 4_278_198_272;
 
-/// Everything at one look.
+/// Reads the whole observed state.
 pub(super) async fn look(handle: &Handle, wanted: &Wanted) -> Result<Found, NetworkError> {
     let mut found = Found::default();
     let messages = link::all(handle).await?;
@@ -143,7 +143,7 @@ fn interface(message: &LinkMessage, names: &BTreeMap<u32, &str>) -> Link {
     }
 }
 
-/// The node's own end, if the tunnel is in all else as ours are.
+/// Returns the tunnel's local address, if its other attributes match the agent's.
 fn local_end(found: &[InfoVxlan]) -> Option<Ipv4Addr> {
     let fixed = [
         InfoVxlan::Id(VXLAN_ID),
@@ -157,8 +157,8 @@ fn local_end(found: &[InfoVxlan]) -> Option<Ipv4Addr> {
     local.filter(|_| fixed.iter().all(|info| found.contains(info)))
 }
 
-/// What makes a port take nothing that is not for its pod. Isolated: two pods of one node reach each other by routing alone,
-/// where policy sees them.
+/// The flags that restrict a port to its own pod's traffic. Isolation forces traffic between two pods of one node through routing,
+/// where policies apply.
 pub(super) const CLOSED: [InfoBridgePort; 5] = [
     InfoBridgePort::Isolated(true),
     InfoBridgePort::Learning(false),
@@ -193,7 +193,7 @@ async fn addresses(
     Ok(())
 }
 
-/// An entry that an agent has made, by its MAC address.
+/// Parses a neighbour or forwarding entry that an agent created, recognized by its MAC address.
 fn neighbour(message: &NeighbourMessage, ours: &BTreeMap<u32, &str>) -> Option<Entry> {
     let link = (*ours.get(&message.header.ifindex)?).to_owned();
     let (mut mac, mut to) = (None, None);
@@ -201,7 +201,7 @@ fn neighbour(message: &NeighbourMessage, ours: &BTreeMap<u32, &str>) -> Option<E
         match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) => mac = Mac::try_from(bytes.as_slice()).ok(),
             NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => to = Some(*address),
-            // A bridge's table says nothing of the family.
+            // Forwarding entries do not specify the address family.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
                 to = <[u8; 4]>::try_from(bytes.as_slice()).ok().map(Ipv4Addr::from);
             }
@@ -246,14 +246,14 @@ fn route(message: &RouteMessage, ours: &BTreeMap<u32, &str>) -> Option<Entry> {
             link,
             source: source?,
         },
-        // Pods' carry no mark of ours, as an agent of an earlier version would take them for routes to nodes that are gone.
+        // Routes to pods have no mark, because an older agent would mistake them for routes to deleted nodes.
         (false, None, Some(link)) if to.prefix_len() == 32 => Way::Link(link),
         _ => return None,
     };
     Some(Entry::Route { to, way })
 }
 
-/// A rule that an agent has made.
+/// Parses a routing rule that an agent created.
 fn rule(message: &RuleMessage) -> Option<Entry> {
     gate(message).map(Entry::Gate).or_else(|| pods_table(message))
 }
@@ -298,7 +298,7 @@ fn gate_rule(handle: &Handle, gate: &Gate) -> RuleAddRequest<Ipv4Addr> {
         Gate::From(link) => request.input_interface(link),
         Gate::To(range) => request.destination_prefix(range.network(), range.prefix_len()),
     };
-    // Without a mark beside it: packets that have none of these bits.
+    // A mask without a mark value matches packets that have none of these bits.
     let message = request.message_mut();
     message.attributes.push(RuleAttribute::FwMask(SEEN));
     request.table_id(0).action(RuleAction::Blackhole)
@@ -320,7 +320,7 @@ fn setting(link: Option<&str>, name: &str) -> String {
     }
 }
 
-/// Makes the bridge or a tunnel.
+/// Creates the bridge or a tunnel.
 pub(super) async fn make(handle: &Handle, name: &str, wanted: &Link) -> Result<(), NetworkError> {
     let message = match &wanted.kind {
         Kind::Bridge { mac } => LinkBridge::new(name).address(mac.to_vec()).build(),
@@ -338,7 +338,7 @@ pub(super) async fn make(handle: &Handle, name: &str, wanted: &Link) -> Result<(
     set(handle, name, wanted).await
 }
 
-/// Gives the bridge or a tunnel what can be changed about it.
+/// Sets the mutable attributes of the bridge or a tunnel.
 pub(super) async fn set(handle: &Handle, name: &str, wanted: &Link) -> Result<(), NetworkError> {
     let index = link::index(name)?;
     let mut message = LinkUnspec::new_with_index(index).mtu(wanted.mtu).up();
@@ -349,7 +349,7 @@ pub(super) async fn set(handle: &Handle, name: &str, wanted: &Link) -> Result<()
     done.map_err(NetworkError::netlink(format!("set up interface {name}")))
 }
 
-/// Makes an entry, in place of another one for the same thing. `index` is that of its interface, if it has one.
+/// Creates or replaces an entry. `index` is the index of its interface, if it has one.
 pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<(), NetworkError> {
     let what = || format!("add {}", shown(entry));
     let done = match entry {
@@ -358,13 +358,13 @@ pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<()
             return std::fs::write(&path, value).map_err(NetworkError::io(format!("set {path} to {value}")));
         }
         Entry::Address { address, .. } => {
-            // /32: every pod has a route of its own, so no other address of the range is taken to be on the bridge.
+            // /32: every pod has its own route, so the rest of the range must not count as on-link.
             let request = handle.address().add(index, IpAddr::V4(*address), 32);
             request.replace().execute().await
         }
         Entry::Shared { address, .. } => {
             let mut request = handle.address().add(index, IpAddr::V4(*address), 32).replace();
-            // ip-address(8): one that is valid inside this host alone is no source of packets to others.
+            // ip-address(8): an address with host scope is never chosen as the source of outgoing packets.
             request.message_mut().header.scope = AddressScope::Host;
             request.execute().await
         }
@@ -379,7 +379,7 @@ pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<()
         }
         Entry::Rule { link } => pods_rule(handle, link).execute().await,
         Entry::Gate(gate) => match gate_rule(handle, gate).execute().await {
-            // An earlier agent's.
+            // An earlier agent created the rule.
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EEXIST => Ok(()),
             done => done,
         },
@@ -387,7 +387,7 @@ pub(super) async fn add(handle: &Handle, entry: &Entry, index: u32) -> Result<()
     done.map_err(NetworkError::netlink(what()))
 }
 
-/// Takes an entry away; fine when it has gone.
+/// Deletes an entry. A missing entry is not an error.
 pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), NetworkError> {
     let index = match entry.link() {
         Some(name) => match link::find(handle, name).await? {
@@ -398,7 +398,7 @@ pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), Network
     };
     let neighbours = handle.neighbours();
     let done = match entry {
-        // An interface's, and go with it.
+        // These entries are removed with their interface.
         Entry::Setting { .. } | Entry::Address { .. } | Entry::Shared { .. } => return Ok(()),
         Entry::Neighbour { address, .. } => {
             let message = neighbours.add(index, IpAddr::V4(*address)).message_mut().clone();
@@ -410,7 +410,7 @@ pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), Network
         }
         Entry::Route { to, way } => {
             let mut message = route_message(*to, way, index);
-            // Whoever made it: an earlier version may have marked it in another way.
+            // Any protocol matches, because an earlier version may have marked the route differently.
             message.header.protocol = RouteProtocol::Unspec;
             handle.route().del(message).execute().await
         }
@@ -424,7 +424,7 @@ pub(super) async fn delete(handle: &Handle, entry: &Entry) -> Result<(), Network
         }
     };
     match done {
-        // rtnetlink's answers for a route and for a neighbour that are not there.
+        // The errors of rtnetlink for a missing route and a missing neighbour.
         Err(rtnetlink::Error::NetlinkError(error))
             if [-libc::ESRCH, -libc::ENOENT].contains(&error.raw_code()) =>
         {
@@ -442,17 +442,17 @@ fn pods_rule(handle: &Handle, link: &str) -> RuleAddRequest<Ipv4Addr> {
         .action(RuleAction::ToTable)
 }
 
-/// An entry for a MAC address: of the tunnel, where `node` says to which end, or of the bridge, for one of its ports.
+/// Builds a forwarding entry for a MAC address: of the tunnel if `node` is set, otherwise of a bridge port.
 fn frames(handle: &Handle, index: u32, mac: &Mac, node: Option<Ipv4Addr>) -> NeighbourAddRequest {
     let request = handle.neighbours().add_bridge(index, mac);
     match node {
-        // Own (NTF_SELF): an entry of the tunnel itself, not of a bridge that it is a port of.
+        // NTF_SELF: the entry belongs to the tunnel itself, not to a bridge above it.
         Some(node) => request.destination(IpAddr::V4(node)).flags(NeighbourFlags::Own),
         None => request.flags(NeighbourFlags::Controller),
     }
 }
 
-/// Takes away the routes that go with no interface of ours.
+/// Removes the agent's routes that are not removed with one of its interfaces.
 pub(super) async fn forget_routes(handle: &Handle) -> Result<(), NetworkError> {
     let nothing = Wanted {
         peers_known: true,

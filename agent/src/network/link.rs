@@ -1,4 +1,4 @@
-//! Netlink in small steps: find, name, remove.
+//! Finds, lists and removes network interfaces by netlink.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use super::NetworkError;
 
-/// The kernel sees to a carrier at least once a second.
+/// The kernel processes a carrier change within a second.
 const CARRIER_WAIT_MAX: Duration = Duration::from_secs(2);
 const CARRIER_PAUSE: Duration = Duration::from_millis(1);
 
-/// A connection in the network namespace of the calling thread. It ends with its last handle.
+/// Opens a netlink connection in the calling thread's network namespace. It closes with its last handle.
 pub(super) fn connect() -> Result<Handle, NetworkError> {
     let (connection, handle, _) =
         rtnetlink::new_connection().map_err(NetworkError::io("open a netlink socket"))?;
@@ -24,7 +24,7 @@ pub(super) fn connect() -> Result<Handle, NetworkError> {
     Ok(handle)
 }
 
-/// An interface by its name; none when it is not there.
+/// Returns the interface with this name, if it exists.
 pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkMessage>, NetworkError> {
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
     match links.try_next().await {
@@ -34,14 +34,14 @@ pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkMessa
     }
 }
 
-/// The index of an interface that must be there, in the namespace of the calling thread. Netlink would tell all else of it too.
+/// Returns the index of an existing interface in the calling thread's namespace. A netlink query would return all its attributes.
 pub(super) fn index(name: &str) -> Result<u32, NetworkError> {
     if_nametoindex(name).map_err(|errno| NetworkError::io(format!("find interface {name}"))(errno.into()))
 }
 
-/// Waits until an interface that has just got its carrier takes packets. It drops them until a worker of the kernel has seen to it
-/// (net/core/link_watch.c), which on a busy machine is later than a program sends its first. From Linux 6.8 on, asking for the
-/// interface does that work.
+/// Waits until an interface that has just got its carrier passes packets. It drops them until a kernel worker has processed the change
+/// (net/core/link_watch.c), which on a busy machine happens after a program's first packet. Since Linux 6.8, querying the
+/// interface triggers that processing.
 pub(super) async fn carries(
     handle: &Handle,
     name: &str,
@@ -55,7 +55,7 @@ pub(super) async fn carries(
             Some(link) if link.header.flags.contains(LinkFlags::Up) && !link.attributes.iter().any(is_up) => {
                 tokio::time::sleep(CARRIER_PAUSE).await;
             }
-            // Also where somebody has taken it away or down: no waiting puts that right.
+            // Waiting is also pointless if the interface was removed or set down.
             _ => return Ok(()),
         }
     }
@@ -66,7 +66,7 @@ pub(super) async fn carries(
     Ok(())
 }
 
-/// Every interface.
+/// Returns all interfaces.
 pub(super) async fn all(handle: &Handle) -> Result<Vec<LinkMessage>, NetworkError> {
     let request = handle
         .link()
@@ -76,7 +76,7 @@ pub(super) async fn all(handle: &Handle) -> Result<Vec<LinkMessage>, NetworkErro
     links.map_err(NetworkError::netlink("list interfaces"))
 }
 
-/// Every interface's name.
+/// Returns the names of all interfaces.
 pub(super) async fn names(handle: &Handle) -> Result<Vec<String>, NetworkError> {
     let links = all(handle).await?;
     Ok(links
@@ -85,7 +85,7 @@ pub(super) async fn names(handle: &Handle) -> Result<Vec<String>, NetworkError> 
         .collect())
 }
 
-/// The indices of those that are up, by name.
+/// Returns the indices of the interfaces that are up, by name.
 pub(super) async fn indices_of_up(handle: &Handle) -> Result<BTreeMap<String, u32>, NetworkError> {
     let links = all(handle).await?;
     let up = links
@@ -110,7 +110,7 @@ pub(super) fn mtu(link: &LinkMessage) -> Option<u32> {
     })
 }
 
-/// Removes an interface; fine when it is not there or goes meanwhile.
+/// Removes an interface. A missing interface is not an error.
 pub(super) async fn remove(handle: &Handle, name: &str) -> Result<(), NetworkError> {
     let Some(link) = find(handle, name).await? else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Puts back what is gone, whoever took it away: a restart of the machine's network, `nft flush ruleset`, a crash between two steps.
+//! Repairs the node's network, for example after a restart of the machine's networking, `nft flush ruleset`, or a crash between two steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,21 @@ use super::encryption::Said;
 use super::plan::{Step, Wanted, steps};
 use super::{Bandwidth, Network, NetworkError, State, forward, kernel, link, node, pod, shape};
 
-/// What was wrong at one look.
+/// The result of one repair pass.
 #[derive(Debug, Default)]
 pub struct Mended {
-    /// Single changes that it took, or would have taken.
+    /// The number of changes that were needed, including failed ones.
     pub steps: usize,
-    /// Uids of pods whose own interface was gone or useless, and is there again.
+    /// Uids of pods whose interface was missing or broken and has been restored.
     pub pods: Vec<String>,
-    /// Those that are still without one, each with the cause.
+    /// Pods that still have no interface, each with the cause.
     pub cut_off: Vec<(String, NetworkError)>,
-    /// What else could not be put right.
+    /// The other failures.
     pub failed: Vec<NetworkError>,
 }
 
 impl Mended {
-    /// The first failure.
+    /// Returns the first failure, if there is one.
     pub fn whole(self) -> Result<(), NetworkError> {
         let cut_off = self.cut_off.into_iter().map(|(_, error)| error);
         self.failed.into_iter().chain(cut_off).next().map_or(Ok(()), Err)
@@ -30,11 +30,11 @@ impl Mended {
 }
 
 impl Network {
-    /// Compares all that the agent has made with what is there, and makes again what is missing. What others have made stays.
+    /// Compares the desired network with the kernel's, and restores missing parts. Objects of other programs are not changed.
     pub async fn mend(&self) -> Mended {
         let done = async {
             let pods = self.state.lock().await.pods.clone();
-            // Others may be attached meanwhile.
+            // The lock is released, so that other pods can be attached meanwhile.
             let pods = pods.into_iter().collect();
             let unplugged = pod::unplugged(&self.config, pods).await?;
             let mut state = self.state.lock().await;
@@ -46,7 +46,7 @@ impl Network {
         })
     }
 
-    /// `unplugged` are pods whose own end of their pair is not as it was.
+    /// Runs one repair pass. `unplugged` lists the pods whose own end of the veth pair has changed.
     pub(super) async fn put_right(
         &self,
         handle: &Handle,
@@ -92,7 +92,7 @@ impl Network {
         Ok(mended)
     }
 
-    /// Goes on past what fails: one pod's trouble is not that of the others.
+    /// Executes the steps and continues after failures, so that one pod's problem does not affect other pods.
     async fn carry_out(
         &self,
         handle: &Handle,
@@ -108,7 +108,7 @@ impl Network {
         for step in steps {
             let of_pod = match &step {
                 Step::Make(name) | Step::Set(name) => pods.get(name),
-                // That its interface is missing was told.
+                // The missing interface has already been reported.
                 Step::Add(entry) if entry.link().is_some_and(|link| without.contains(link)) => continue,
                 _ => None,
             };
@@ -152,7 +152,7 @@ impl Network {
         Ok(())
     }
 
-    /// Gives interfaces that encrypt their keys, and the other nodes'.
+    /// Writes the keys and peers of the WireGuard interfaces.
     fn encrypt_links(&self, state: &mut State, steps: &mut usize) -> Result<(), NetworkError> {
         if let Some(told) = state.said.told().filter(|_| self.is_able) {
             *steps += state.keys.write(&self.config.bridge, told)?;
@@ -179,7 +179,7 @@ impl Network {
         Ok(())
     }
 
-    /// Has the machine's own firewall accept what pods send and receive. Where that fails they may have a network all the same.
+    /// Makes the host's firewall accept pod traffic. A failure is only logged, because the network may work regardless.
     async fn let_through(&self) {
         if let Err(error) = forward::open(&self.config.bridge).await {
             let cause = runtime::monitor::chain(&error);
@@ -193,7 +193,7 @@ impl Network {
     }
 }
 
-/// A step that is about no pod's pair.
+/// Executes a step that does not concern a pod's veth pair.
 async fn change(handle: &Handle, wanted: &Wanted, step: &Step) -> Result<(), NetworkError> {
     match step {
         Step::Remove(name) => link::remove(handle, name).await,

@@ -1,4 +1,4 @@
-//! The node's side: the bridge with its address, forwarding, and the way to other nodes.
+//! The desired state of the node's side of the network: the bridge, forwarding, and the routes to other nodes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,12 +14,12 @@ use super::{Backend, NetworkConfig, NetworkError, Peer, gateway, link, name_serv
 
 /// What VXLAN adds to a packet: outer IPv4, UDP and VXLAN headers and the inner Ethernet header (RFC 7348, section 5).
 const VXLAN_OVERHEAD: u32 = 50;
-/// The tunnel's network identifier; one cluster's nodes agree on it.
+/// The VXLAN network identifier, which is the same on all nodes.
 pub(super) const VXLAN_ID: u32 = 4244;
 /// IANA's port for VXLAN.
 pub(super) const VXLAN_PORT: u16 = 4789;
 
-/// Name of the tunnel that goes with a bridge.
+/// Returns the name of a bridge's VXLAN interface.
 pub(super) fn tunnel_name(bridge: &str) -> String {
     // Interface names have at most fifteen characters.
     format!("{}-vx", bridge.chars().take(12).collect::<String>())
@@ -28,16 +28,16 @@ pub(super) fn tunnel_name(bridge: &str) -> String {
 /// The other nodes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Others<'a> {
-    /// None while nobody has told them, or whether packets to them are encrypted.
+    /// `None` until both the other nodes and the encryption settings are known.
     pub(super) peers: Option<&'a [Peer]>,
-    /// How packets to them are encrypted, if they are.
+    /// The encryption settings, if encryption is enabled or being enabled.
     pub(super) told: Option<&'a Told>,
-    /// The kernel is able to do that.
+    /// The kernel supports WireGuard.
     pub(super) is_able: bool,
 }
 
-/// All that is to stand in the kernel but the table of rules, keys, and limits of bandwidth. `pods` are uids and addresses.
-/// `guarded`: the tables of policies have been written.
+/// Returns the desired kernel state, except for nftables, WireGuard keys and bandwidth limits. `pods` yields uids and addresses.
+/// `guarded` means that the policy tables have been written.
 pub(super) fn wanted<'a>(
     config: &NetworkConfig,
     mtu: u32,
@@ -71,7 +71,7 @@ pub(super) fn wanted<'a>(
     if guarded {
         wanted.entries.extend(gates(config).map(Entry::Gate));
     }
-    // An address that no pod has is not to be looked for elsewhere.
+    // Packets for an unassigned pod address must not follow the default route.
     wanted.entries.insert(Entry::Route {
         to: config.cluster.trunc(),
         way: Way::Nowhere,
@@ -115,7 +115,7 @@ pub(super) fn wanted<'a>(
             });
         }
     }
-    // One way to each range, or two would replace each other for ever.
+    // Each range gets one route, because two routes would keep replacing each other.
     let peers = others.peers.unwrap_or_default().iter();
     let peers: BTreeMap<Ipv4Net, &Peer> = peers.map(|peer| (peer.range.trunc(), peer)).collect();
     for (to, peer) in peers.into_iter().filter(|(to, _)| *to != config.range.trunc()) {
@@ -130,7 +130,7 @@ pub(super) fn wanted<'a>(
                 };
                 wanted.entries.insert(Entry::Route { to, way });
             }
-            // No way at all: nothing leaves in the clear.
+            // Without WireGuard there is no route, so that nothing is sent unencrypted.
             Some(_) => {}
         }
     }
@@ -145,7 +145,7 @@ pub(super) fn wanted<'a>(
     wanted
 }
 
-/// What holds pods closed without policies.
+/// Returns the routing rules that isolate pods while the policy tables are missing.
 pub(super) fn gates(config: &NetworkConfig) -> [Gate; 3] {
     let range = config.range.trunc();
     [
@@ -155,8 +155,8 @@ pub(super) fn gates(config: &NetworkConfig) -> [Gate; 3] {
     ]
 }
 
-/// While nodes change how they send, packets come by another interface than that by which their senders are reached, which the
-/// kernel would drop where a machine asks for it (ip-sysctl, rp_filter: the greater one of `all` and the interface's own counts).
+/// Sets loose reverse-path filtering. While nodes switch transports, packets arrive on another interface than the route to their
+/// sender uses, and strict filtering would drop them (ip-sysctl, rp_filter: the higher of `all` and the interface's value applies).
 fn from_either(link: String) -> Entry {
     Entry::Setting {
         link: Some(link),
@@ -173,13 +173,13 @@ fn settings(bridge: &str) -> [Entry; 5] {
     };
     [
         setting(None, "ip_forward", "1"),
-        // The interface's own and `all` are or-ed (kernel, ip-sysctl, send_redirects): packets between two pods come in and
-        // go out by the bridge, and a redirect would tell a pod to reach the other directly, which isolated ports refuse.
+        // Redirects are sent if either `all` or the interface enables them (ip-sysctl, send_redirects). Packets between two pods enter and
+        // leave through the bridge, and a redirect would send a pod directly to the other pod, which isolated ports refuse.
         setting(None, "conf/all/send_redirects", "0"),
         setting(Some(bridge), "send_redirects", "0"),
-        // Where a sender's address is looked up (rp_filter), gates are asked too: by the packet's mark then, not by none.
+        // The reverse-path lookup (rp_filter) also evaluates the gates, so it must use the packet's mark.
         setting(None, "conf/all/src_valid_mark", "1"),
-        // Host ports by way of 127.0.0.1: without it the reply from the pod is a martian.
+        // For host ports on 127.0.0.1. Without this setting the pod's reply is a martian packet.
         setting(Some(bridge), "route_localnet", "1"),
     ]
 }
@@ -211,7 +211,7 @@ fn way_to(peer: &Peer, backend: Backend, tunnel: &str) -> Vec<Entry> {
     }
 }
 
-/// The MTU of pods, which follows from that of the interface that has the node's address.
+/// Returns the MTU of pods from the MTU of the interface that has the node's address.
 pub(super) fn mtu(underlay: u32, backend: Backend, is_encrypted: bool) -> u32 {
     underlay.saturating_sub(match backend {
         _ if is_encrypted => OVERHEAD,

@@ -1,7 +1,7 @@
-//! What is to be done so that the kernel has what the node's network consists of: pure, from what is wanted and what was found.
+//! Computes the steps from the observed to the desired state of the node's interfaces, addresses and routes. Pure.
 //!
-//! Interfaces come first, since addresses, neighbours and routes go with them. What others have made is in neither, so no
-//! step touches it.
+//! Interfaces come first, because addresses, neighbours and routes are removed with their interface. Objects of other programs are in
+//! neither state, so no step changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,16 +13,16 @@ use super::pod;
 /// An Ethernet address.
 pub(super) type Mac = [u8; 6];
 
-/// How MAC addresses begin that are ours.
+/// Prefix of the MAC addresses that the agent assigns.
 const MAC: [u8; 2] = [0x0a, 0x62];
 
-/// A locally administered MAC address that follows from an IPv4 address, so that both ends know it without asking.
+/// Derives a locally administered MAC address from an IPv4 address, so that both ends know it without ARP.
 pub(super) fn mac(address: Ipv4Addr) -> Mac {
     let [a, b, c, d] = address.octets();
     [MAC[0], MAC[1], a, b, c, d]
 }
 
-/// Whether an agent has given this address.
+/// Whether an agent has assigned this MAC address.
 pub(super) fn is_ours(mac: &[u8]) -> bool {
     mac.starts_with(&MAC)
 }
@@ -35,7 +35,7 @@ pub(super) struct Link {
     pub(super) up: bool,
 }
 
-/// What an interface is.
+/// The type of an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Bridge {
@@ -43,24 +43,24 @@ pub(super) enum Kind {
     },
     Tunnel {
         mac: Mac,
-        /// Its own end; none when something else about it is not as ours are.
+        /// The local VXLAN address; `None` if any other attribute differs from the agent's.
         local: Option<Ipv4Addr>,
     },
-    /// Encrypts by WireGuard; its keys and peers are not told here.
+    /// A WireGuard interface. Its keys and peers are managed elsewhere.
     Encrypted,
-    /// The node's end of a pod's pair.
+    /// The node's end of a pod's veth pair.
     Port {
         bridge: Option<String>,
-        /// It takes nothing but what is for its pod.
+        /// The port is isolated and receives only traffic for its pod.
         closed: bool,
     },
-    /// Something that only has the name.
+    /// An interface of another type that has one of the agent's names.
     Other,
 }
 
 impl Link {
-    /// Whether one that was found can be made into this one. A bridge of ours with another address was that of another range:
-    /// pods would send to an address that the node no longer has.
+    /// Whether an existing interface can be modified into this one. The agent's bridge with another MAC address belonged to another
+    /// range, so its pods would send to an address that the node no longer has.
     fn can_come_of(&self, found: &Self) -> bool {
         match (&self.kind, &found.kind) {
             (Kind::Bridge { mac }, Kind::Bridge { mac: found }) => mac == found || !is_ours(found),
@@ -78,7 +78,7 @@ impl Link {
     }
 }
 
-/// What is no interface.
+/// A network object other than an interface.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Entry {
     /// A file below /proc/sys/net/ipv4, of an interface if one is named.
@@ -92,69 +92,69 @@ pub(super) enum Entry {
         link: String,
         address: Ipv4Addr,
     },
-    /// One that each node has for what it serves to its own pods. Nothing is ever sent from it unasked: answers would go to
-    /// whichever node the receiver is on.
+    /// An address that every node has, for services to its own pods. It is never the source of a new connection, because replies
+    /// would go to the receiver's own node.
     Shared {
         link: String,
         address: Ipv4Addr,
     },
-    /// Whose an address is: nobody has to ask for it.
+    /// A permanent neighbour entry, which makes ARP unnecessary.
     Neighbour {
         link: String,
         address: Ipv4Addr,
         mac: Mac,
     },
-    /// Where frames for a MAC address go: out of this port of the bridge, or by the tunnel to a node.
+    /// A forwarding database entry: frames for a MAC address go to this bridge port, or through the tunnel to a node.
     Forward {
         link: String,
         mac: Mac,
         node: Option<Ipv4Addr>,
     },
-    /// A route of the main table, or of the pods' own.
+    /// A route in the main table or in the pods' table.
     Route {
         to: Ipv4Net,
         way: Way,
     },
-    /// What comes in by this link is routed by the pods' own table first.
+    /// A routing rule: packets from this interface use the pods' table first.
     Rule {
         link: String,
     },
     Gate(Gate),
 }
 
-/// Rules of routing by which nothing is forwarded that the tables of policies have not seen: while somebody has taken these away, pods
-/// are closed and not open. They are asked before all others, in this order.
+/// Routing rules that drop packets that the policy tables have not marked, so pods fail closed if those tables are removed. They
+/// precede the other rules, in this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Gate {
-    /// What the node itself sends to its pods passes.
+    /// Allows traffic from the node to its own pods.
     Node(Ipv4Net),
-    /// From pods, which are on this link.
+    /// Drops unmarked traffic from the pods on this bridge.
     From(String),
-    /// To pods.
+    /// Drops unmarked traffic to pods.
     To(Ipv4Net),
 }
 
-/// Where a route leads.
+/// The next hop of a route.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Way {
-    /// To a pod of this node, which is on this link.
+    /// To a pod of this node on this bridge.
     Link(String),
-    /// The same from another pod of this node, straight to its port. With br_netfilter (Docker has it) the bridge changes packets'
-    /// destinations by itself, and would then switch, from port to port, what it has a way for: isolated ports refuse that.
+    /// From another pod of this node, directly to the pod's port. With br_netfilter, which Docker loads, the bridge performs DNAT itself and
+    /// would then switch packets from port to port if the route pointed to the bridge. Isolated ports refuse that.
     Port(String),
     /// Through a tunnel, to its end on the other node.
     Tunnel { link: String, far: Ipv4Addr },
     /// To a node on the same network as this one.
     Node(Ipv4Addr),
-    /// By a link alone: to whoever serves it, where the destination is another one before a packet leaves, or to the node whose key
-    /// the link has for it. It comes from this address, which all nodes know the way to.
+    /// Through an interface without a gateway: for cluster IPs, which DNAT replaces before the packet leaves, and for WireGuard, which
+    /// selects the peer by destination. `source` is an address to which all nodes have a route.
     Served { link: String, source: Ipv4Addr },
-    /// To nobody: the sender is told.
+    /// An unreachable route: the sender gets an error.
     Nowhere,
 }
 
 impl Entry {
-    /// The interface with which it goes.
+    /// Returns the interface with which the entry is removed.
     pub(super) fn link(&self) -> Option<&str> {
         match self {
             Self::Setting { link, .. } => link.as_deref(),
@@ -162,7 +162,7 @@ impl Entry {
             | Self::Shared { link, .. }
             | Self::Neighbour { link, .. }
             | Self::Forward { link, .. } => Some(link),
-            // It waits for the next one of that name.
+            // A rule survives its interface and applies to the next interface of that name.
             Self::Rule { .. } | Self::Gate(_) => None,
             Self::Route { way, .. } => match way {
                 Way::Link(link) | Way::Port(link) | Way::Tunnel { link, .. } | Way::Served { link, .. } => {
@@ -174,27 +174,27 @@ impl Entry {
     }
 }
 
-/// What there should be.
+/// The desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) links: BTreeMap<String, Link>,
     pub(super) entries: BTreeSet<Entry>,
-    /// Interfaces that are there with other settings alone, and are to go.
+    /// Interfaces that belong to other settings and must be removed.
     pub(super) unwanted: BTreeSet<String>,
-    /// Addresses of all pods: what else is routed by way of the bridge is somebody's.
+    /// The cluster's pod range. Routes through the bridge to other addresses belong to other programs.
     pub(super) cluster: Ipv4Net,
-    /// The other nodes are known: ways to those that are not among them go.
+    /// The other nodes are known, so routes to unknown nodes are removed.
     pub(super) peers_known: bool,
 }
 
 impl Wanted {
-    /// An interface that a step names.
+    /// Returns the desired interface that a step names.
     pub(super) fn link(&self, name: &str) -> &Link {
         self.links.get(name).expect("steps make what is wanted alone")
     }
 }
 
-/// What there is under our names and with our marks.
+/// The observed objects that have the agent's names or marks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) links: BTreeMap<String, Link>,
@@ -204,17 +204,17 @@ pub(super) struct Found {
 /// One change of the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Removes an interface, with all that goes with it.
+    /// Removes an interface with all of its entries.
     Remove(String),
-    /// Makes a wanted interface.
+    /// Creates a desired interface.
     Make(String),
-    /// Makes what was found into what is wanted.
+    /// Modifies an existing interface to match the desired one.
     Set(String),
     Delete(Entry),
     Add(Entry),
 }
 
-/// All steps, in their order. None when everything is as it should be.
+/// Returns the steps in order; empty if the states match.
 pub(super) fn steps(wanted: &Wanted, found: &Found) -> Vec<Step> {
     let stays = |name: &str| match (wanted.links.get(name), found.links.get(name)) {
         (Some(wanted), Some(found)) => wanted.can_come_of(found),
@@ -222,10 +222,10 @@ pub(super) fn steps(wanted: &Wanted, found: &Found) -> Vec<Step> {
     };
     let mut steps = Vec::new();
     let going = found.links.iter().filter(|(name, _)| !stays(name));
-    // What only has the name of our bridge is somebody's: making ours beside it fails, and that is told.
+    // A foreign interface with the bridge's name is kept. Creating the bridge then fails, and that failure is reported.
     let going = going.filter(|(_, link)| link.kind != Kind::Other);
     steps.extend(going.map(|(name, _)| Step::Remove(name.clone())));
-    // Ports after the bridge.
+    // Ports are handled after the bridge.
     let (ports, others): (Vec<_>, Vec<_>) = wanted
         .links
         .iter()
@@ -239,17 +239,17 @@ pub(super) fn steps(wanted: &Wanted, found: &Found) -> Vec<Step> {
         }
     }
     let stands = |entry: &Entry| found.entries.contains(entry) && entry.link().is_none_or(stays);
-    // Pods that an earlier agent has attached, and this one not yet: their ports know their addresses.
+    // The forwarding entries of ports identify the pods that an earlier agent attached and this agent has not yet.
     let attached: BTreeSet<Mac> = found.entries.iter().filter_map(pod_of_port).collect();
     let missing: Vec<&Entry> = wanted.entries.iter().filter(|entry| !stands(entry)).collect();
-    // The kernel puts a new route into the place of the one that is there: no packet finds none.
+    // The kernel replaces a route atomically, so no packet is without a route.
     let replaced: BTreeSet<Ipv4Net> = missing.iter().filter_map(|entry| to_node(entry)).collect();
     let stale = found.entries.iter().filter(|entry| {
         let is_replaced = to_node(entry).is_some_and(|to| replaced.contains(&to));
         let is_stale = !wanted.entries.contains(entry) && stands(entry) && !is_replaced;
         is_stale && goes(entry, wanted, &attached)
     });
-    // Until then it needs what finds the far end of its tunnel.
+    // Until it is replaced, the old route needs the entries for the far end of its tunnel.
     let ends = found.entries.iter().filter_map(|entry| match entry {
         Entry::Route {
             to,
@@ -274,7 +274,7 @@ fn pod_of_port(entry: &Entry) -> Option<Mac> {
     }
 }
 
-/// Where a route leads that goes to another node, whichever way.
+/// Returns the destination of a route to another node, by any transport.
 fn to_node(entry: &Entry) -> Option<Ipv4Net> {
     match entry {
         Entry::Route {
@@ -285,10 +285,10 @@ fn to_node(entry: &Entry) -> Option<Ipv4Net> {
     }
 }
 
-/// Whether an entry that is not wanted is a remainder of ours.
+/// Whether an undesired entry is a leftover of the agent and must be deleted.
 fn goes(entry: &Entry, wanted: &Wanted, attached: &BTreeSet<Mac>) -> bool {
     match entry {
-        // A port's entry moves when its address does, and goes with the port.
+        // A port's forwarding entry moves with its address, and is removed with the port.
         Entry::Setting { .. } | Entry::Address { .. } | Entry::Shared { .. } => false,
         Entry::Rule { .. } | Entry::Gate(_) => false,
         Entry::Forward { node: None, .. } => false,

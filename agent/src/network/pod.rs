@@ -1,4 +1,4 @@
-//! One pod's side: the veth pair, its address and its only route.
+//! The pod's side of the network: the veth pair, its address and its default route.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,15 +11,15 @@ use rtnetlink::{Handle, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth
 use super::plan::{Entry, Mac, Way, mac};
 use super::{Bandwidth, NetworkConfig, NetworkError, gateway, kernel, link, short};
 
-/// How the node's ends of pods' pairs are called.
+/// Prefix of the names of the node's ends of veth pairs.
 pub(super) const HOST_PREFIX: &str = "bh-";
 
-/// Name of the node's end of a pod's pair.
+/// Returns the name of the node's end of a pod's veth pair.
 pub(super) fn host_name(uid: &str) -> String {
     format!("{HOST_PREFIX}{}", short(uid))
 }
 
-/// What the node has to know of a pod so that packets reach it.
+/// Returns the node's neighbour, forwarding and route entries for a pod.
 pub(super) fn entries(bridge: &str, port: &str, address: Ipv4Addr) -> [Entry; 5] {
     let mac = mac(address);
     [
@@ -28,7 +28,7 @@ pub(super) fn entries(bridge: &str, port: &str, address: Ipv4Addr) -> [Entry; 5]
             address,
             mac,
         },
-        // The bridge does not learn.
+        // MAC learning is disabled on the bridge's ports.
         Entry::Forward {
             link: port.to_owned(),
             mac,
@@ -50,24 +50,24 @@ pub(super) fn entries(bridge: &str, port: &str, address: Ipv4Addr) -> [Entry; 5]
     ]
 }
 
-/// A pod that has its network.
+/// A pod that is attached to the network.
 #[derive(Clone, Debug)]
 pub(super) struct Attached {
-    /// Holds its namespace, so that what is gone there can be made again.
+    /// Keeps the pod's network namespace alive, so that its interface can be restored.
     pub(super) netns: Arc<OwnedFd>,
     pub(super) address: Ipv4Addr,
     pub(super) bandwidth: Bandwidth,
 }
 
-/// A pod's pair, and the indices of the interfaces at the node's end.
+/// The interface indices at the node's end of a pod's veth pair.
 pub(super) struct Plugged {
-    /// It was made now.
+    /// The pair was just created.
     pub(super) fresh: bool,
     pub(super) bridge: u32,
     pub(super) port: u32,
 }
 
-/// Makes the pair, or puts the one that is there right.
+/// Creates a pod's veth pair, or repairs the existing one.
 pub(super) async fn plug(
     handle: &Handle,
     config: &NetworkConfig,
@@ -84,7 +84,7 @@ pub(super) async fn plug(
         let has_mtu = link::mtu(&found) == Some(mtu);
         if in_netns(&pod.netns, move || inside.mend(has_mtu)).await?? {
             let port = found.header.index;
-            // A pair outlives the bridge that it was a port of.
+            // A pair outlives its bridge, so it is attached again.
             let joined = join(handle, port, bridge, mtu).await;
             joined.map_err(NetworkError::netlink(what()))?;
             return Ok(Plugged {
@@ -93,14 +93,14 @@ pub(super) async fn plug(
                 port,
             });
         }
-        // Half of an earlier attempt, or of a namespace that has gone and whose pair is still being taken down.
+        // The interface is left from a failed attempt, or from a deleted namespace whose pair the kernel is still removing.
         link::remove(handle, &host).await?;
     }
     let peer = LinkMessageBuilder::<LinkUnspec>::new()
         .name("eth0")
         .address(inside.mac.to_vec())
         .mtu(mtu)
-        // Made in the pod's namespace from the first; brought up there afterwards (with IFF_UP here: ENOTCONN).
+        // The peer is created in the pod's namespace and set up there later; IFF_UP here fails with ENOTCONN.
         .setns_by_fd(pod.netns.as_raw_fd());
     let pair = LinkVeth::new(&host, "eth0")
         .set_info_data(InfoData::Veth(InfoVeth::Peer(with_one_queue(peer))))
@@ -111,7 +111,7 @@ pub(super) async fn plug(
     let joined = join(handle, port, bridge, mtu).await;
     joined.map_err(NetworkError::netlink(what()))?;
     in_netns(&pod.netns, move || inside.set_up()).await??;
-    // A port's state is unknown until the kernel has first looked; a bridge's for as long as it has never been without a carrier.
+    // A port's state is unknown until the kernel first checks it. A bridge's state is unknown until it first loses its carrier.
     link::carries(handle, &host, |state| state == State::Up).await?;
     let is_up = |state| matches!(state, State::Up | State::Unknown);
     link::carries(handle, &config.bridge, is_up).await?;
@@ -122,14 +122,14 @@ pub(super) async fn plug(
     })
 }
 
-/// Else the kernel makes a queue for each processor and takes all but one away again (drivers/net/veth.c, `veth_init_queues`).
+/// Requests one queue. Otherwise the kernel creates one per CPU and then removes all but one (drivers/net/veth.c, `veth_init_queues`).
 fn with_one_queue<T>(end: LinkMessageBuilder<T>) -> LinkMessage {
     end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
         .append_extra_attribute(LinkAttribute::NumRxQueues(1))
         .build()
 }
 
-/// Makes an interface a port of the bridge that takes nothing but what is for its pod, and then brings it up.
+/// Attaches an interface to the bridge as an isolated port, and then sets it up.
 async fn join(handle: &Handle, index: u32, bridge: u32, mtu: u32) -> Result<(), rtnetlink::Error> {
     let set = LinkUnspec::new_with_index(index).controller(bridge).mtu(mtu);
     handle.link().set(set.build()).execute().await?;
@@ -140,7 +140,7 @@ async fn join(handle: &Handle, index: u32, bridge: u32, mtu: u32) -> Result<(), 
     handle.link().set_port(port.up().build()).execute().await
 }
 
-/// Uids of those whose own end is no longer as it was made. Each is visited, on one thread.
+/// Returns the uids of pods whose own end of the pair has changed. One thread enters all their namespaces in turn.
 pub(super) async fn unplugged(
     config: &NetworkConfig,
     pods: Vec<(String, Attached)>,
@@ -155,7 +155,7 @@ pub(super) async fn unplugged(
                     .unwrap_or(false)
         };
         let pods = pods.into_iter();
-        // Where it can't be told, the attempt to put it right says why.
+        // A pod that cannot be checked counts as unplugged; the repair then reports the cause.
         pods.filter(|(_, pod)| !is_whole(pod))
             .map(|(uid, _)| uid)
             .collect()
@@ -163,7 +163,7 @@ pub(super) async fn unplugged(
     on_thread("look at the pods' interfaces", move || Ok(look())).await
 }
 
-/// What stands inside the pod's namespace.
+/// The desired state inside the pod's namespace.
 #[derive(Clone, Copy)]
 struct Inside {
     mac: Mac,
@@ -182,8 +182,8 @@ impl Inside {
         }
     }
 
-    /// Whether the pod has its address and its way out, which stand only on an interface that is up. A pod that may change
-    /// its network can send what leaves it by an interface of its own, a VPN's say.
+    /// Whether the pod has its address and a default route, which exist only while the interface is up. A pod with NET_ADMIN may have
+    /// moved its default route to its own interface, such as a VPN's.
     fn is_complete(self) -> Result<bool, NetworkError> {
         let read = |name: &str| {
             let path = format!("/proc/thread-self/net/{name}");
@@ -192,7 +192,7 @@ impl Inside {
         Ok(has_way_out(&read("route")?, self.gateway) && has_address(&read("fib_trie")?, self.address))
     }
 
-    /// Puts the pod's end right. False when it has to be made anew, which then says why.
+    /// Repairs the pod's end. Returns false if the pair must be recreated, which then reports any error.
     fn mend(self, has_mtu: bool) -> Result<bool, NetworkError> {
         match self.is_complete()? {
             true => Ok(has_mtu || self.resize().is_ok()),
@@ -200,7 +200,7 @@ impl Inside {
         }
     }
 
-    /// Gives `eth0` its MTU: the node's end drops in silence what is longer than its own.
+    /// Sets the MTU of `eth0`. The node's end silently drops packets above its own MTU.
     fn resize(self) -> Result<(), NetworkError> {
         runtime()?.block_on(async {
             let handle = link::connect()?;
@@ -262,7 +262,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, NetworkError> {
     runtime.map_err(NetworkError::io("start a runtime"))
 }
 
-/// Whether /proc/net/route has a default route by `eth0` and this gateway, or one by another interface.
+/// Whether /proc/net/route has a default route through `eth0` and this gateway, or through another interface.
 fn has_way_out(routes: &str, gateway: Ipv4Addr) -> bool {
     // Destination and gateway in network byte order, read as a native number, in hexadecimal (proc(5)).
     let gateway = format!("{:08X}", u32::from_ne_bytes(gateway.octets()));
@@ -293,13 +293,13 @@ pub(super) async fn in_netns<T: Send + 'static>(
     .await
 }
 
-/// Never a pooled thread: it would stay in the pod's namespace.
+/// Runs `work` on a new thread. A pooled thread would stay in the pod's namespace.
 async fn on_thread<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, NetworkError> {
     let (done, result) = tokio::sync::oneshot::channel();
-    // The receiver is gone only when the pod's task was cancelled: nobody asks any more.
+    // The send fails only if the pod's task was cancelled, so the result is not needed.
     let thread = std::thread::Builder::new()
         .name("netns".to_owned())
         .spawn(move || drop(done.send(work())));

@@ -1,4 +1,4 @@
-//! Ports of the node that lead to pods: who has which, and what the kernel's map of them is to have. Pure.
+//! Tracks which pod holds which host port, and computes the changes of the kernel's map. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -6,21 +6,21 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use super::HostPort;
 use super::front::{EVERY, Flow, Front};
 
-/// Where each front leads.
+/// The endpoint of each host port.
 pub(super) type Map = BTreeMap<Front, SocketAddrV4>;
 
-/// The node's ports.
+/// The node's host ports.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
-    /// By uid: the pod's address, and what leads there.
+    /// Each pod's address and host ports, by uid.
     held: BTreeMap<String, (Ipv4Addr, Vec<HostPort>)>,
-    /// What an earlier agent has left for pods that were not attached again yet. It keeps no port from another pod.
+    /// Entries of an earlier agent for pods that have not been attached again. They do not block other pods.
     inherited: Map,
-    /// As last written or read.
+    /// The kernel's map as last written or read.
     kernel: Map,
 }
 
-/// What has to change in the kernel.
+/// A change of the kernel's map.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Change {
     /// To be deleted, before the new ones are added.
@@ -36,14 +36,14 @@ fn front(port: &HostPort) -> Front {
     }
 }
 
-/// Whether some packet could be for both.
+/// Whether one packet could match both fronts.
 fn overlap(one: Front, other: Front) -> bool {
     let same_address = one.address == EVERY || other.address == EVERY || one.address == other.address;
     same_address && one.everywhere() == other.everywhere()
 }
 
 impl Ports {
-    /// The first of `wanted` that another pod holds, and that pod.
+    /// Returns the first of `wanted` that another pod holds, with that pod's uid.
     pub(super) fn conflict(&self, uid: &str, wanted: &[HostPort]) -> Option<(HostPort, String)> {
         wanted.iter().find_map(|port| {
             let mut others = self.held.iter().filter(|(other, _)| *other != uid);
@@ -53,7 +53,7 @@ impl Ports {
         })
     }
 
-    /// Gives a pod these ports, in place of those that it had.
+    /// Replaces a pod's host ports.
     pub(super) fn give(&mut self, uid: &str, address: Ipv4Addr, ports: &[HostPort]) {
         self.inherited.retain(|_, endpoint| *endpoint.ip() != address);
         self.take(uid);
@@ -62,32 +62,32 @@ impl Ports {
         }
     }
 
-    /// Takes a pod's ports away.
+    /// Releases a pod's host ports.
     pub(super) fn take(&mut self, uid: &str) {
         self.held.remove(uid);
     }
 
-    /// Takes away those of all pods but these.
+    /// Releases the host ports of all pods except `uids`.
     pub(super) fn retain(&mut self, uids: &[String]) {
         self.held.retain(|uid, _| uids.contains(uid));
     }
 
-    /// What an earlier agent has left.
+    /// Records the entries that an earlier agent has left.
     pub(super) fn inherit(&mut self, map: Map) {
         self.inherited = map;
     }
 
-    /// Whoever was to come has come.
+    /// Drops the inherited entries, once all remaining pods have been attached again.
     pub(super) fn settle(&mut self) {
         self.inherited.clear();
     }
 
-    /// Takes over what was read from the kernel, whatever was written to it.
+    /// Replaces the record of the kernel's map with the map that was read.
     pub(super) fn found(&mut self, kernel: Map) {
         self.kernel = kernel;
     }
 
-    /// What has to change in the kernel. It counts as done: if it fails, `found` has to say what is there.
+    /// Returns the pending change and records it as written. After a failed write the caller must call `found`.
     pub(super) fn change(&mut self) -> Change {
         let held = self.held.values().flat_map(|(address, ports)| {
             let endpoint = |port: &HostPort| SocketAddrV4::new(*address, port.container_port);
@@ -113,7 +113,7 @@ impl Ports {
         }
     }
 
-    /// Whether a client at the node with this address has to be led anew.
+    /// Whether a flow's endpoint differs from the current map. `node` is this node's address.
     pub(super) fn is_stale(&self, node: Ipv4Addr, flow: &Flow) -> bool {
         match flow.find(node, |front| self.kernel.get(&front)) {
             Some(endpoint) => *endpoint != flow.endpoint,
@@ -123,7 +123,7 @@ impl Ports {
 }
 
 impl Change {
-    /// Where clients may have been led before, or past.
+    /// Returns the fronts whose existing flows may be stale.
     pub(super) fn fronts(&self) -> BTreeSet<Front> {
         self.gone
             .iter()

@@ -1,18 +1,18 @@
-//! Room for connections in the kernel, which follows each of them, for two minutes after its end too, and drops new ones when it has no
-//! room. It goes by the machine's memory: one of 1 GiB has 8,192, which 70 new connections a second fill.
+//! Raises the size of the conntrack table. An entry lasts two minutes beyond its connection, and a full table drops new connections.
+//! The default depends on memory: a machine with 1 GiB has 8,192 entries, which 70 new connections per second fill.
 
 use std::path::Path;
 use std::{fs, io};
 
-/// The least of kube-proxy too (`--conntrack-min`). Only those that there are take memory, some 300 bytes each.
+/// The same minimum as kube-proxy's `--conntrack-min`. Only existing entries use memory, about 300 bytes each.
 const CONNECTIONS_MIN: u64 = 131_072;
-/// Settings of the kernel (Documentation/networking/nf_conntrack-sysctl.rst) with their least values. Without more lists each would be long.
+/// Kernel settings (Documentation/networking/nf_conntrack-sysctl.rst) and their minimums. More buckets keep the hash chains short.
 const LEAST: [(&str, u64); 2] = [
     ("nf_conntrack_max", CONNECTIONS_MIN),
     ("nf_conntrack_buckets", CONNECTIONS_MIN / 2),
 ];
 
-/// Raises what is less, and lowers nothing. The node works without it, and says when it runs out.
+/// Raises the settings that are below their minimum. A failure is only logged; the node reports a nearly full table as a condition.
 pub(super) fn make() {
     match raise(Path::new("/proc/sys/net/netfilter")) {
         Ok(()) => {}
@@ -34,7 +34,7 @@ fn raise(settings: &Path) -> io::Result<()> {
             .trim()
             .parse()
             .map_err(io::Error::other)?;
-        // Older kernels take none for no limit.
+        // Older kernels treat 0 as no limit.
         if (1..least).contains(&now) {
             fs::write(&path, least.to_string())?;
         }

@@ -1,5 +1,5 @@
-//! Bandwidth limits of a pod: a token bucket (tc-tbf(8)) on the node's end of its pair for what it receives, and one on
-//! an intermediate device (ifb) for what it sends, where a root with CAP_NET_ADMIN inside the pod cannot take it away.
+//! Bandwidth limits of a pod. A token bucket (tc-tbf(8)) on the node's end of the veth pair limits ingress. Another one on an ifb
+//! device limits egress. Both are outside the pod, so a process with CAP_NET_ADMIN in the pod cannot remove them.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +15,18 @@ use rtnetlink::{Handle, LinkIfb, LinkUnspec};
 use super::firewall::run;
 use super::{Bandwidth, NetworkError, link, pod, short};
 
-/// How the devices that limit egress are called.
+/// Prefix of the names of the devices that limit egress.
 pub(super) const LIMITER_PREFIX: &str = "bi-";
-/// How long a packet may wait in a full bucket, as bytes of queue at the rate.
+/// Longest time that a packet waits for tokens. It determines the length of the queue.
 const LATENCY: &str = "25ms";
-/// Least burst: one packet of the largest size that segmentation offload makes.
+/// Least burst: the largest packet that segmentation offload creates.
 const BURST_BYTES_MIN: u64 = 64 << 10;
-/// Bursts last at least this part of a second; below the timer's step a bucket cannot reach its rate (tc-tbf(8)).
+/// A burst lasts at least one second divided by this number. A burst below the timer's resolution cannot reach the rate (tc-tbf(8)).
 const BURST_PER_SECOND: u64 = 100;
 /// TCA_TBF_PARMS, which begins with a `struct tc_ratespec`, and TCA_TBF_RATE64 (linux/pkt_sched.h).
 const TBF_PARMS: u16 = 1;
 const TBF_RATE64: u16 = 4;
-/// Where `rate` stands in a `struct tc_ratespec`.
+/// The offset of `rate` in a `struct tc_ratespec`.
 const RATE_AT: usize = 8;
 
 /// Name of the device that limits a pod's egress.
@@ -34,17 +34,17 @@ pub(super) fn limiter_name(uid: &str) -> String {
     format!("{LIMITER_PREFIX}{}", short(uid))
 }
 
-/// Whether limits that were read are the wanted ones.
+/// Whether the observed limits equal the desired ones.
 pub(super) fn are_same(found: Bandwidth, wanted: Bandwidth) -> bool {
     is_same(found.ingress_bps, wanted.ingress_bps) && is_same(found.egress_bps, wanted.egress_bps)
 }
 
-/// The kernel keeps bytes a second.
+/// The kernel stores rates in bytes per second.
 fn is_same(found: Option<u64>, wanted: Option<u64>) -> bool {
     found.map(|bps| bps / 8) == wanted.map(|bps| bps / 8)
 }
 
-/// Sets a pod's limits in place of those of `before`.
+/// Changes a pod's limits from `before` to `wanted`.
 pub(super) async fn apply(
     handle: &Handle,
     uid: &str,
@@ -96,7 +96,7 @@ fn bucket(device: &str, bps: u64) -> String {
     format!("qdisc replace dev {device} root tbf rate {bps}bit burst {burst} latency {LATENCY}\n")
 }
 
-/// What the kernel limits these pods to, in their order: a limit of egress counts only while everything is sent through it.
+/// Returns the effective limits of these pods, in order. An egress limit counts only if all traffic is redirected through it.
 pub(super) async fn read(handle: &Handle, uids: &[&str]) -> Result<Vec<Bandwidth>, NetworkError> {
     let what = "read the limits of pods' traffic";
     let links = link::indices_of_up(handle).await?;
@@ -133,7 +133,7 @@ pub(super) async fn read(handle: &Handle, uids: &[&str]) -> Result<Vec<Bandwidth
     Ok(found)
 }
 
-/// The rate of a bucket through which all of an interface's traffic goes, in bits a second.
+/// Returns the rate of a root token bucket, in bits per second.
 fn rate(queue: &TcMessage) -> Option<u64> {
     let is_bucket = |attribute: &TcAttribute| matches!(attribute, TcAttribute::Kind(kind) if kind == "tbf");
     if queue.header.parent != TcHandle::ROOT || !queue.attributes.iter().any(is_bucket) {
@@ -156,7 +156,7 @@ fn bytes_a_second(options: &[u8]) -> Option<u64> {
     for option in NlasIterator::new(options) {
         let option = option.ok()?;
         match option.kind() {
-            // Given where the other has no room for it.
+            // Present if the rate does not fit 32 bits.
             TBF_RATE64 => return Some(u64::from_ne_bytes(option.value().try_into().ok()?)),
             TBF_PARMS => {
                 let field = option.value().get(RATE_AT..RATE_AT + 4)?;
@@ -168,7 +168,7 @@ fn bytes_a_second(options: &[u8]) -> Option<u64> {
     rate
 }
 
-/// Whether a filter sends every packet on to an interface.
+/// Whether a filter redirects every packet to an interface.
 fn redirects(filter: &TcMessage, to: u32) -> bool {
     let (mut all, mut sent) = (false, false);
     for attribute in &filter.attributes {

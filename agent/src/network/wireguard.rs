@@ -1,4 +1,4 @@
-//! WireGuard's interfaces, by generic netlink: their keys and peers (linux/wireguard.h).
+//! Reads and writes the keys and peers of WireGuard interfaces by generic netlink (linux/wireguard.h).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -20,24 +20,24 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, sendto, socket,
 };
 
-/// Peers in one message: with all their attributes they have to fit the 16 bits of an attribute's length.
+/// Peers per message. With their attributes they must fit the 16 bits of an attribute's length.
 const MESSAGE_PEERS: usize = 200;
-/// The kernel makes no longer packets of answers.
+/// Largest response datagram of the kernel.
 const ANSWER_BYTES: usize = 64 << 10;
 
 /// A public key.
 pub(super) type Key = [u8; 32];
 
-/// A private key. It is shown to nobody, and goes to the kernel alone.
+/// A private key. It is never printed, and is sent only to the kernel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Secret([u8; 32]);
 
 impl Secret {
-    /// A new one. The kernel makes a number of the curve of it, and the public key.
+    /// Generates a key. The kernel derives the public key from it.
     pub(super) fn random() -> io::Result<Self> {
         let mut bytes = [0; 32];
         getrandom::fill(&mut bytes).map_err(io::Error::other)?;
-        // RFC 7748, section 5: else it would be read back as another one.
+        // RFC 7748, section 5: without clamping, the kernel would return a different key.
         bytes[0] &= 248;
         bytes[31] = bytes[31] & 127 | 64;
         Ok(Self(bytes))
@@ -50,7 +50,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An interface as the kernel has it.
+/// The observed state of an interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Device {
     pub(super) secret: Option<Secret>,
@@ -59,32 +59,32 @@ pub(super) struct Device {
     pub(super) peers: BTreeMap<Key, Found>,
 }
 
-/// A peer as the kernel has it.
+/// The observed state of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) endpoint: Option<SocketAddr>,
     pub(super) ranges: Vec<Ipv4Net>,
-    /// Something was sent or received.
+    /// Traffic was sent or received.
     pub(super) is_used: bool,
 }
 
-/// A peer as it is to be.
+/// The desired state of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Peer {
     pub(super) endpoint: SocketAddrV4,
-    /// What it may send from, and what is sent to it.
+    /// Its allowed IPs.
     pub(super) range: Ipv4Net,
 }
 
-/// What is to be changed about an interface.
+/// A change of an interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Change {
-    /// With another key begins everything anew: all peers go first.
+    /// A new private key. All peers are removed first.
     pub(super) secret: Option<Secret>,
     pub(super) port: Option<u16>,
     pub(super) gone: Vec<Key>,
     pub(super) new: Vec<(Key, Peer)>,
-    /// New peers are spoken to at once: whichever of two nodes is the last to know the other begins, and nobody waits for the next try.
+    /// New peers are contacted at once, so the node that learns of the other last starts the handshake without waiting for a retry.
     pub(super) greets: bool,
 }
 
@@ -93,7 +93,7 @@ impl Change {
         self.secret.is_none() && self.port.is_none() && self.gone.is_empty() && self.new.is_empty()
     }
 
-    /// As messages for the kernel, in their order.
+    /// Returns the netlink messages in order.
     fn messages(&self, name: &str) -> Vec<WireguardMessage> {
         let mut head = vec![WireguardAttribute::IfName(name.to_owned())];
         if let Some(Secret(secret)) = self.secret {
@@ -139,7 +139,7 @@ fn added(key: Key, peer: &Peer, greets: bool) -> Vec<WireguardPeer> {
     if !greets {
         return vec![WireguardPeer(attributes)];
     }
-    // An empty packet is sent when this is set to something, and no more once it is 0 again.
+    // Setting a keepalive interval sends an empty packet; resetting it to 0 stops further ones.
     attributes.push(WireguardPeerAttribute::PersistentKeepalive(1));
     let quiet = vec![
         WireguardPeerAttribute::PublicKey(key),
@@ -149,16 +149,16 @@ fn added(key: Key, peer: &Peer, greets: bool) -> Vec<WireguardPeer> {
     vec![WireguardPeer(attributes), WireguardPeer(quiet)]
 }
 
-/// Speaks with the kernel's WireGuard about the network namespace in which it was opened.
+/// A netlink client for WireGuard in the network namespace in which it was opened.
 #[derive(Debug)]
 pub(super) struct Wireguard {
     socket: OwnedFd,
-    /// The number that the kernel has given to its messages.
+    /// The generic netlink family id.
     family: u16,
 }
 
 impl Wireguard {
-    /// None where the kernel has none. It loads the module where there is one.
+    /// Returns `None` if the kernel has no WireGuard. The lookup loads the module if it is available.
     pub(super) fn open() -> io::Result<Option<Self>> {
         let socket = socket(
             AddressFamily::Netlink,
@@ -192,7 +192,7 @@ impl Wireguard {
         ask(&self.socket, message, flags)
     }
 
-    /// An interface of this kind that must be there.
+    /// Reads an existing WireGuard interface.
     pub(super) fn device(&self, name: &str) -> io::Result<Device> {
         let question = WireguardMessage {
             cmd: WireguardCmd::GetDevice,
@@ -210,7 +210,7 @@ impl Wireguard {
     }
 }
 
-/// An interface from all that the kernel says of it: one with many peers comes in several messages, and a peer may go on in the next.
+/// Parses an interface. A response with many peers spans several messages, and one peer may continue in the next message.
 fn read(attributes: impl Iterator<Item = WireguardAttribute>) -> Device {
     let mut device = Device::default();
     for attribute in attributes {
@@ -260,8 +260,8 @@ fn range(WireguardAllowedIp(attributes): &WireguardAllowedIp) -> Option<Ipv4Net>
     Ipv4Net::new(address?, length?).ok()
 }
 
-/// Sends a message and reads all answers. The kernel has carried it out, and has its answer ready, before `sendto` returns; what is
-/// long is made ready as it is read.
+/// Sends a message and reads all responses. The kernel executes it and queues the response before `sendto` returns; a long dump is
+/// generated while it is read.
 fn ask<F>(socket: &OwnedFd, message: GenlMessage<F>, flags: u16) -> io::Result<Vec<F>>
 where
     F: GenlFamily + Emitable + ParseableParametrized<[u8], GenlHeader> + fmt::Debug,

@@ -1,26 +1,26 @@
-//! From a question to its answer, as far as the cluster's own names go. Pure.
+//! Resolves a query against the cluster's own records. Pure.
 
 use domain::base::iana::{Rcode, Rtype};
 
 use super::message::{Query, Reply};
 use super::zone::{Data, Found, Zone};
 
-/// Services of type ExternalName that lead from one to the next: more are a circle.
+/// Longest chain of ExternalName Services. A longer chain is treated as a loop.
 const ALIASES_MAX: usize = 8;
 
-/// What is to be said.
+/// The result of resolving a query.
 #[derive(Debug)]
 pub(super) enum Answer {
-    /// This.
+    /// A response from the cluster's records.
     Own(Reply),
-    /// What the node's resolvers say of another name, or of the one that was asked for where there is no alias.
+    /// The upstream resolvers must be queried for the last alias, or for the queried name if there is none.
     Elsewhere {
-        /// Names that stand for each other, from the one that was asked for to the one that is somebody else's.
+        /// The CNAME chain from the queried name to the external name.
         aliases: Vec<String>,
     },
 }
 
-/// `order`: any number; the endpoints of a headless Service are told in another order with each.
+/// Resolves a query. `order` is a random seed for the order of a headless Service's endpoints.
 pub(super) fn answer(query: &Query, zone: &Zone, order: u32) -> Answer {
     let mut aliases: Vec<String> = Vec::new();
     let asked = query.text();
@@ -31,7 +31,7 @@ pub(super) fn answer(query: &Query, zone: &Zone, order: u32) -> Answer {
             Found::Alias(other) => {
                 aliases.push(other);
                 match aliases.len() {
-                    // Whoever asks for the alias itself has it.
+                    // A CNAME query is answered by the alias itself.
                     _ if query.kind == Rtype::CNAME => (Rcode::NOERROR, Vec::new()),
                     ..=ALIASES_MAX => continue,
                     _ => (Rcode::SERVFAIL, Vec::new()),
@@ -48,11 +48,11 @@ pub(super) fn answer(query: &Query, zone: &Zone, order: u32) -> Answer {
     }
 }
 
-/// Clients take the first one, so that all would go to the same endpoint.
+/// Shuffles records. Clients use the first one, so a fixed order would send all clients to one endpoint.
 fn shuffled(mut records: Vec<Data>, order: u32) -> Vec<Data> {
     let mut state = u64::from(order) | 1 << 32;
     for last in (1..records.len()).rev() {
-        // Knuth's MMIX generator: its upper bits are even enough for this.
+        // Knuth's MMIX generator. Its upper bits are uniform enough for this.
         state = state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);

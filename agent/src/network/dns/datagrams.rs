@@ -1,5 +1,5 @@
-//! Datagrams that wait are read by one call, and answered by one (recvmmsg(2), sendmmsg(2)): to enter the kernel, and to wake who
-//! asks, costs more than an answer does. None waits for others to come.
+//! Receives and sends datagrams in batches (recvmmsg(2), sendmmsg(2)), because a system call and waking the client cost more than
+//! building a response. A batch holds only the datagrams that are already queued.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddrV4;
@@ -10,12 +10,12 @@ use nix::sys::socket::{MsgFlags, MultiHeaders, SockaddrIn, recvmmsg, sendmmsg};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// Largest question that is read: a name has 255 bytes, and what goes with it is less.
+/// Largest query that is read. A name has at most 255 bytes, and the other fields are smaller.
 pub(super) const QUESTION_BYTES_MAX: usize = 4_096;
-/// Questions of one call: the first waits a third of a millisecond for the answer to the last.
+/// Most queries per batch. The first response is delayed by about a third of a millisecond.
 const QUESTIONS_MAX: usize = 32;
 
-/// Room for the questions of one call.
+/// The buffer for one batch of queries.
 pub(super) struct Inbox(Vec<u8>);
 
 impl Inbox {
@@ -23,7 +23,7 @@ impl Inbox {
         Self(vec![0; QUESTIONS_MAX * QUESTION_BYTES_MAX])
     }
 
-    /// Waits for a question; with those that have come behind it, and who asks each.
+    /// Waits for a query, and returns all queued queries of one batch with their senders.
     pub(super) async fn receive(
         &mut self,
         socket: &UdpSocket,
@@ -47,7 +47,7 @@ impl Inbox {
     }
 }
 
-/// One that can't be sent keeps no other from it.
+/// Sends responses. A failed send does not affect the other responses.
 pub(super) async fn send(socket: &UdpSocket, mut answers: &[(Bytes, SocketAddrV4)]) {
     while let Some((_, first)) = answers.first() {
         let send = || {
@@ -65,12 +65,12 @@ pub(super) async fn send(socket: &UdpSocket, mut answers: &[(Bytes, SocketAddrV4
             )?;
             Ok(sent.count())
         };
-        // An error is that of the first: the call ends before any other that fails, and says how many were sent.
+        // An error belongs to the first datagram: sendmmsg(2) stops before any later failure and returns the number sent.
         let done = socket
             .async_io(Interest::WRITABLE, send)
             .await
             .unwrap_or_else(|error| {
-                // The pod may have gone.
+                // The pod may have been deleted.
                 tracing::debug!(%error, to = %first, "failed to send an answer");
                 1
             });

@@ -1,6 +1,6 @@
-//! Names that are not the cluster's: what the node's resolvers say of them, kept for a moment.
+//! Forwards queries for names outside the cluster, and caches the responses briefly.
 //!
-//! Who asks the same at the same time waits for one question. When no resolver answers, what was heard before does for a while
+//! Concurrent identical queries share one upstream query. If no resolver responds, an expired response is served for a while
 //! (RFC 8767).
 
 use std::collections::HashMap;
@@ -13,28 +13,28 @@ use tokio::time::Instant;
 use super::message::{Asked, Heard};
 use super::resolvers::Resolvers;
 
-/// How long an answer is kept at most, and one that there is none.
+/// Longest cache time of a response, and the cache time of a negative response.
 const KEPT: Duration = Duration::from_secs(30);
 const NOTHING_KEPT: Duration = Duration::from_secs(5);
-/// How long an answer still does when its time is over and nobody has a newer one.
+/// How long an expired response is served while no resolver responds.
 const STALE: Duration = Duration::from_secs(60);
-/// How long a newer one is waited for then: who asked gives up after 5 s, and asks again.
+/// How long to wait for a fresh response before serving the expired one. Clients time out after 5 s.
 const STALE_AFTER: Duration = Duration::from_millis(1_500);
-/// Answers in each half of what is kept. The older half goes when the newer one is full.
+/// Responses in each half of the cache. The older half is dropped when the newer half is full.
 const HALF_MAX: usize = 5_000;
-/// Bytes of the answers in each half: those of full datagrams would be as many.
+/// Bytes in each half of the cache; about `HALF_MAX` full datagrams.
 const HALF_BYTES_MAX: usize = 6 << 20;
-/// Questions that resolvers are asked at the same time: each takes a socket.
+/// Concurrent upstream queries. Each needs a socket.
 const ASKED_MAX: usize = 1_000;
 
-/// An answer, and when it came.
+/// A cached response and its time of arrival.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
     pub(super) heard: Arc<Heard>,
     pub(super) at: Instant,
 }
 
-/// Passes questions on.
+/// Forwards queries to the upstream resolvers.
 #[derive(Debug)]
 pub(super) struct Forwarder {
     resolvers: Resolvers,
@@ -45,7 +45,7 @@ pub(super) struct Forwarder {
 struct State {
     new: Half,
     old: Half,
-    /// What is being asked; the answer is none where nobody has one.
+    /// Upstream queries in progress. The result is `None` if all resolvers fail.
     asked: HashMap<Asked, watch::Receiver<Option<Option<Known>>>>,
 }
 
@@ -63,14 +63,14 @@ impl Forwarder {
         }
     }
 
-    /// What is known of it without asking anybody.
+    /// Returns the cached response, unless it has expired.
     pub(super) fn recall(&self, asked: &Asked) -> Option<Known> {
         self.state()
             .find(asked)
             .filter(|known| known.age() < known.life())
     }
 
-    /// None when no resolver answers.
+    /// Returns the cached or a fresh response, or `None` if no resolver responds.
     pub(super) async fn ask(self: &Arc<Self>, asked: &Asked) -> Option<Known> {
         let (old, coming) = {
             let mut state = self.state();
@@ -85,7 +85,7 @@ impl Forwarder {
         };
         let Some(mut coming) = coming else { return old };
         let heard = async {
-            // An error: whoever asked for it has ended, with the agent.
+            // The wait fails if the querying task was dropped at exit.
             coming.wait_for(Option::is_some).await.ok()?.clone().flatten()
         };
         match old {
@@ -97,7 +97,7 @@ impl Forwarder {
         }
     }
 
-    /// The answer to a question that is under way, or is from now on. None when there are too many.
+    /// Joins or starts the upstream query. Returns `None` if too many queries are in progress.
     fn coming(
         self: &Arc<Self>,
         state: &mut State,

@@ -1,4 +1,4 @@
-//! Who has a port of this node: its processes as /proc shows them (proc_pid_net(5), proc_pid_fd(5)).
+//! Finds the processes that hold a port of this node, through /proc (proc_pid_net(5), proc_pid_fd(5)).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::listen::Way;
 
-/// In words, as far as it can be found.
+/// Returns a message that names the port's holders, if they can be found.
 pub(super) fn of(address: SocketAddr, way: Way) -> String {
     let holders = names(address, way);
     match holders.is_empty() {
@@ -21,12 +21,12 @@ pub(super) fn of(address: SocketAddr, way: Way) -> String {
     }
 }
 
-/// Processes that have it, as `dnsmasq (1234)`, as far as they can be found.
+/// Returns the processes that hold the port, in the form `dnsmasq (1234)`.
 pub(super) fn names(address: SocketAddr, way: Way) -> BTreeSet<String> {
     processes(&sockets(address, way)).collect()
 }
 
-/// Inodes of the sockets that are bound to the port at this address or at all of them.
+/// Returns the inodes of the sockets that are bound to the port at this address or at the wildcard address.
 fn sockets(address: SocketAddr, way: Way) -> BTreeSet<String> {
     let files = match way {
         Way::Udp => ["udp", "udp6"],
@@ -38,16 +38,16 @@ fn sockets(address: SocketAddr, way: Way) -> BTreeSet<String> {
     lines.filter_map(|line| bound(line, address)).collect()
 }
 
-/// The inode of a line that holds the address.
+/// Returns the inode in a line of /proc/net, if that socket holds the address.
 fn bound(line: &str, wanted: SocketAddr) -> Option<String> {
     let mut words = line.split_whitespace();
     let (address, port) = words.nth(1)?.split_once(':')?;
     let address = match address.len() {
-        // The kernel prints the number as it lies in memory.
+        // The kernel prints the address in host byte order.
         8 => IpAddr::from(Ipv4Addr::from(
             u32::from_str_radix(address, 16).ok()?.to_ne_bytes(),
         )),
-        // Of IPv6 only all addresses take one of IPv4.
+        // Of IPv6 addresses, only the wildcard conflicts with an IPv4 address.
         _ if address.bytes().all(|digit| digit == b'0') => Ipv4Addr::UNSPECIFIED.into(),
         _ => return None,
     };
@@ -57,7 +57,7 @@ fn bound(line: &str, wanted: SocketAddr) -> Option<String> {
     words.nth(7).filter(|_| is_same).map(str::to_owned)
 }
 
-/// Processes that have one of these sockets open, as `dnsmasq (1234)`.
+/// Returns the processes that have one of these sockets open, in the form `dnsmasq (1234)`.
 fn processes(sockets: &BTreeSet<String>) -> impl Iterator<Item = String> {
     let links: BTreeSet<String> = sockets.iter().map(|inode| format!("socket:[{inode}]")).collect();
     let has_one = move |pid: &str| {

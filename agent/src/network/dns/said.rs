@@ -1,5 +1,5 @@
-//! Answers about the cluster's own names, as they were sent: pods ask the same again every few seconds, mostly for names that their
-//! search lists make up, and to put an answer together costs a third of all that it does. Pure.
+//! Caches encoded responses for cluster names. Pods repeat the same queries every few seconds, mostly for names that their search
+//! lists generate, and building a response is a third of its total cost. Pure.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -8,25 +8,25 @@ use bytes::Bytes;
 
 use super::zone::Zone;
 
-/// Room for the answers about some 20,000 names. Once it is full, all are forgotten.
+/// Size of the cache: about 20,000 names. A full cache is cleared.
 const BYTES_MAX: usize = 4 << 20;
-/// What an entry takes beside its texts.
+/// Overhead of an entry, besides its query and response.
 const ENTRY_BYTES: usize = 96;
 
-/// A message begins with its id (RFC 1035, section 4.1.1), which an answer has of its question. Both are kept without.
+/// The id at the start of a message (RFC 1035, section 4.1.1). Queries and responses are cached without it.
 type Id = [u8; 2];
 
-/// See the module.
+/// The cache of one socket.
 #[derive(Debug, Default)]
 pub(super) struct Said {
-    /// Of which all of it is true.
+    /// The zone from which all entries were built.
     zone: Weak<Zone>,
     answers: HashMap<Box<[u8]>, Box<[u8]>>,
     bytes: usize,
 }
 
 impl Said {
-    /// Forgets what was said of another zone.
+    /// Clears the cache if the zone has changed.
     pub(super) fn follow(&mut self, zone: &Arc<Zone>) {
         if self.zone.as_ptr() != Arc::as_ptr(zone) {
             *self = Self {
@@ -36,7 +36,7 @@ impl Said {
         }
     }
 
-    /// The answer to a question that was the same in each byte but its id.
+    /// Returns the cached response to a query that is identical except for its id.
     pub(super) fn again(&self, question: &[u8]) -> Option<Bytes> {
         let (id, question): (&Id, _) = question.split_first_chunk()?;
         Some([id, &**self.answers.get(question)?].concat().into())

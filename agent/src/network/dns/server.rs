@@ -1,4 +1,4 @@
-//! Who asks, and how: datagrams and connections of this node's pods.
+//! Serves DNS queries of this node's pods over UDP and TCP.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,44 +22,44 @@ use super::said::Said;
 use super::zone::Zone;
 use crate::link::random;
 
-/// Questions that wait for the node's resolvers: each has a task and its text, a few KiB.
+/// Queries that wait for upstream resolvers. Each needs a task and a few KiB.
 const WAITING_MAX: usize = 1_000;
-/// Those of one pod: a few that ask for ever leave room for all others.
+/// The same limit for one pod, so that a few pods cannot block all others.
 const WAITING_EACH_MAX: usize = 200;
-/// Open connections: each has a descriptor.
+/// Open TCP connections. Each needs a file descriptor.
 const CONNECTIONS_MAX: usize = 500;
 const CONNECTIONS_EACH_MAX: usize = 50;
-/// How long a connection without a question stays open (RFC 7766, section 6.2.3: a few seconds), and how long one may take to
-/// bring or take what it has begun.
+/// The idle timeout of a connection (RFC 7766, section 6.2.3: a few seconds). It also limits the time to finish sending a query
+/// or reading a response.
 const IDLE: Duration = Duration::from_secs(10);
-/// After an error of a socket: it could come at once again.
+/// Pause after a socket error, which could otherwise repeat at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Answers the node's pods.
+/// The DNS server's shared state.
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) zone: ArcSwap<Zone>,
     forwarder: Arc<Forwarder>,
-    /// Who is answered: pods of this node, and the node itself.
+    /// The allowed clients: this node's pods and the node itself.
     pods: Ipv4Net,
     own: Vec<IpAddr>,
     waiting: Places,
     connections: Places,
 }
 
-/// What becomes of a question.
+/// The handling of one query.
 enum Step {
-    /// It is answered at once.
+    /// The response is sent at once.
     Told(Bytes),
-    /// Likewise, and so again as long as the zone is this one.
+    /// The response is sent at once, and can be cached until the zone changes.
     Lasting(Bytes),
-    /// It waits for the node's resolvers.
+    /// The query waits for the upstream resolvers.
     Waits {
         query: Query,
         aliases: Vec<String>,
         room: usize,
     },
-    /// Nobody is answered.
+    /// No response is sent.
     Ignored,
 }
 
@@ -75,7 +75,7 @@ impl Server {
         }
     }
 
-    /// The node's rules keep others away; this is for the moments without them.
+    /// Whether a client is allowed. The node's firewall rules also enforce this, but they can be missing briefly.
     fn knows(&self, from: IpAddr) -> bool {
         match from {
             IpAddr::V4(address) if self.pods.contains(&address) => true,
@@ -83,7 +83,7 @@ impl Server {
         }
     }
 
-    /// Answers datagrams until the task is dropped.
+    /// Serves a UDP socket until the task is dropped.
     pub(super) async fn datagrams(self: Arc<Self>, socket: Arc<UdpSocket>) {
         let (mut inbox, mut said, mut answers) = (Inbox::new(), Said::default(), Vec::new());
         loop {
@@ -121,12 +121,12 @@ impl Server {
             }
             send(&socket, &answers).await;
             answers.clear();
-            // Under a flood too, news of Services is heard and what resolvers say is passed on.
+            // Yielding lets Service updates and upstream responses through during a flood.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Takes connections until the task is dropped.
+    /// Accepts TCP connections until the task is dropped.
     pub(super) async fn streams(self: Arc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
@@ -152,7 +152,7 @@ impl Server {
             return Ok(());
         };
         loop {
-            // At its end there is no next question.
+            // The client has closed the connection or is idle.
             let Ok(Ok(length)) = timeout(IDLE, stream.read_u16()).await else {
                 return Ok(());
             };
@@ -173,7 +173,7 @@ impl Server {
         }
     }
 
-    /// `room`: of the answer; none by a datagram, whose sender says it.
+    /// Starts handling a query. `room` limits the response's size; for UDP it is `None`, and the query sets the limit.
     fn begin(&self, bytes: &[u8], zone: &Zone, room: Option<usize>) -> Step {
         let query = match Query::read(bytes) {
             Ok(query) => query,
@@ -185,7 +185,7 @@ impl Server {
             Answer::Own(reply) if reply.records.len() < 2 => {
                 Step::Lasting(query.reply(&reply, &zone.facts, room))
             }
-            // In another order each time.
+            // Not cached, because the order of the records is random.
             Answer::Own(reply) => Step::Told(query.reply(&reply, &zone.facts, room)),
             Answer::Elsewhere { aliases } => match Asked::of(&query, aliases.last()) {
                 None => Step::Told(query.failure(Rcode::SERVFAIL)),
@@ -213,7 +213,7 @@ fn passed_on(query: &Query, aliases: &[String], known: &Known, room: usize) -> B
     query.pass_on(aliases, &known.heard, known.age(), room)
 }
 
-/// Places that are shared out, with a limit for all and one for each.
+/// A counter of slots, with a total limit and a limit per client.
 #[derive(Debug)]
 struct Places {
     most: usize,
@@ -227,7 +227,7 @@ struct Taken {
     by: HashMap<IpAddr, usize>,
 }
 
-/// One place, until it is dropped.
+/// One slot, which is released when it is dropped.
 struct Place<'a> {
     places: &'a Places,
     by: IpAddr,

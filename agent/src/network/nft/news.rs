@@ -1,4 +1,4 @@
-//! What others change of nftables, so that it is mended at once.
+//! Notifications of nftables changes by other programs, so that the agent can repair its tables at once.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,18 +10,18 @@ use tokio::net::UdpSocket;
 
 use super::{ANSWER_BYTES, GROUP, NEW_GENERATION, NEWS_BYTES, TABLES, Table, attribute, messages, open};
 
-/// Hears of all changes of nftables.
+/// A subscription to all nftables changes.
 #[derive(Debug)]
 pub(in crate::network) struct News {
     socket: OwnedFd,
     buffer: Vec<u8>,
 }
 
-/// Tables that somebody has changed.
+/// The tables that other programs have changed.
 #[derive(Debug, Default)]
 pub(in crate::network) struct Changed {
     tables: BTreeSet<(u8, Vec<u8>)>,
-    /// More than could be told.
+    /// Notifications were lost, so any table may have changed.
     all: bool,
 }
 
@@ -32,7 +32,7 @@ impl Changed {
         self.all || self.tables.iter().any(is_same)
     }
 
-    /// Whether there are others than the agent's own.
+    /// Whether a table that does not belong to the agent has changed.
     pub(in crate::network) fn has_others(&self) -> bool {
         let is_own = |(_, name): &(u8, Vec<u8>)| TABLES.iter().any(|own| name == own.name.as_bytes());
         self.all || !self.tables.iter().all(is_own)
@@ -50,14 +50,14 @@ impl News {
         })
     }
 
-    /// What can be waited for until there is more.
+    /// Returns a handle that waits for further notifications.
     pub(in crate::network) fn alarm(&self) -> io::Result<Alarm> {
-        // tokio knows no such sockets, and waits for all alike.
+        // Tokio has no netlink socket type, but it can poll any socket.
         let socket = UdpSocket::from_std(self.socket.try_clone()?.into())?;
         Ok(Alarm { socket })
     }
 
-    /// What has come since the last time, but for what was changed by `own` ports. That of a program with one socket is its process id.
+    /// Reads pending notifications and ignores those caused by the netlink ports `own`. A program's first socket has its process id as port.
     pub(in crate::network) fn read(&mut self, own: [u32; 2]) -> io::Result<Changed> {
         let mut changed = Changed::default();
         loop {
@@ -71,7 +71,7 @@ impl News {
                 Err(error) => return Err(error.into()),
             };
             for message in messages(&self.buffer[..length]) {
-                // The family, then the table's name, whatever it is about; but for the number of the generation.
+                // Every message except the one for a new generation has the family, and then the table's name.
                 let name = message
                     .body
                     .get(4..)
@@ -87,14 +87,14 @@ impl News {
     }
 }
 
-/// Wakes when there is news.
+/// Waits for notifications.
 #[derive(Debug)]
 pub(in crate::network) struct Alarm {
     socket: UdpSocket,
 }
 
 impl Alarm {
-    /// Resolves once there may be some, and only anew after more has come: read before waiting again.
+    /// Resolves when notifications may be pending. It is edge-triggered, so read them before waiting again.
     pub(in crate::network) async fn wait(&self) -> io::Result<()> {
         self.socket.readable().await?;
         let reset = || Err::<(), _>(io::ErrorKind::WouldBlock.into());

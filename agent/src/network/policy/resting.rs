@@ -1,5 +1,5 @@
-//! Addresses of pods that are gone, while some node may still let them in, or lead their clients there: nobody else gets them
-//! meanwhile.
+//! Withholds the addresses of deleted pods from reuse while some node's policies may still admit them, or its Services may still
+//! send clients there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -7,31 +7,31 @@ use std::time::{Duration, Instant};
 
 use crate::objects::Services;
 
-/// Longest that nodes are waited for: one that hangs loses its lease a little later.
+/// Longest wait for other nodes. A hung node loses its lease shortly afterwards.
 const NODES_MAX: Duration = Duration::from_secs(5);
 
-/// What nodes are told of this one's addresses.
+/// Tracks which of this node's addresses other nodes may still refer to.
 #[derive(Debug, Default)]
 pub(super) struct Resting {
-    /// Of what was heard last.
+    /// The last revision that was received.
     revision: u64,
-    /// Rules mean them, or their pods are on their way out.
+    /// Addresses that policy rules select, or whose pods are terminating.
     meant: BTreeSet<Ipv4Addr>,
-    /// Pods that went at once.
+    /// Pods that were deleted without a terminating phase.
     gone: BTreeMap<String, (Ipv4Addr, String)>,
-    /// With the revision that says so, and when it was heard.
+    /// Released addresses, with the revision that released each and its time of arrival.
     left: BTreeMap<Ipv4Addr, (u64, Instant)>,
 }
 
 impl Resting {
-    /// Takes over what is told as of a revision.
+    /// Applies a new revision.
     pub(super) fn follow(&mut self, told: &Services, node: &str, now: Instant) {
         if std::mem::replace(&mut self.revision, told.revision) == told.revision {
             return;
         }
         let meant = told.policies.on(node).flat_map(|pods| &pods.addresses);
         let meant = meant.map(|bits| Ipv4Addr::from_bits(*bits));
-        // Those of other nodes are here too: nobody asks for them.
+        // This includes addresses of other nodes, which are harmless because this node never assigns them.
         let meant: BTreeSet<Ipv4Addr> = meant.chain(told.ending.values().copied()).collect();
         let went = told.gone.iter();
         let went = went.filter(|(key, pod)| self.gone.get(*key) != Some(pod));
@@ -46,7 +46,7 @@ impl Resting {
         self.meant = meant;
     }
 
-    /// Those that are not to be given to another pod yet. `settled` is what all nodes have reached.
+    /// Returns the addresses that must not be reused yet. `settled` is the revision that all nodes have reached.
     pub(super) fn addresses(&self, settled: u64, now: Instant) -> BTreeSet<Ipv4Addr> {
         let rests = |(revision, since): &(u64, Instant)| {
             *revision > settled && now.saturating_duration_since(*since) < NODES_MAX
