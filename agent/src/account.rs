@@ -1,4 +1,4 @@
-//! Tokens of service accounts, asked of the controllers for the pods of this node.
+//! Requests ServiceAccount tokens from the controllers for this node's pods.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,36 +13,36 @@ use tonic::transport::Channel;
 use crate::identity::Identity;
 use crate::link::{Link, random};
 
-/// Pods that wait to be asked for; more wait in their own tasks.
+/// Length of the request queue. Further pods wait in their own tasks.
 const WAITING_MAX: usize = 16;
-/// Questions under way: a node that starts has many pods at once, and controllers many nodes.
+/// Concurrent requests. A starting node has many pods, and a controller serves many nodes.
 const UNDER_WAY_MAX: usize = 8;
-/// How long a controller may take.
+/// Time limit for a controller's response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a pod is given.
+/// The tokens and the CA for a pod.
 pub(crate) struct Given {
     pub(crate) token: String,
-    /// Those for others than the cluster.
+    /// Tokens for audiences other than the cluster.
     pub(crate) others: Vec<AudienceToken>,
-    /// How long it is good, from when it was asked for.
+    /// The token's lifetime, counted from the request.
     pub(crate) life: Duration,
     /// The cluster's CA, PEM.
     pub(crate) ca: String,
 }
 
-/// Why a pod is given none.
+/// The reason why a pod gets no token.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NotGiven {
     pub(crate) reason: String,
-    /// The pod has ended: there will be none.
+    /// The pod has terminated, so a retry cannot succeed.
     pub(crate) for_good: bool,
 }
 
-/// One pod's question.
+/// One pod's token request.
 pub(crate) struct Asked {
     pub(crate) pod_uid: String,
-    /// How long the token is to be good.
+    /// The requested lifetime.
     pub(crate) life_seconds: u32,
     pub(crate) answer: oneshot::Sender<Result<Given, NotGiven>>,
 }
@@ -56,7 +56,7 @@ impl From<String> for NotGiven {
     }
 }
 
-/// Where pods ask; clones are the same.
+/// The handle through which pods request tokens. Clones share one queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Accounts {
     asked: mpsc::Sender<Asked>,
@@ -64,7 +64,7 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
-    /// And what is to be answered. `identity` follows the node's.
+    /// Returns the handle and the receiver of its requests. `identity` follows the node's identity.
     pub(crate) fn new(identity: watch::Receiver<Identity>) -> (Self, mpsc::Receiver<Asked>) {
         let (sender, asked) = mpsc::channel(WAITING_MAX);
         let accounts = Self {
@@ -74,7 +74,7 @@ impl Accounts {
         (accounts, asked)
     }
 
-    /// Until the cluster has another CA than this one: what was signed before is good for a while only.
+    /// Resolves when the cluster's CA differs from `than`. Tokens from before a CA rotation stay valid only for a limited time.
     pub(crate) async fn other_ca(&self, than: &str) {
         let mut identity = self.identity.clone();
         let other = identity.wait_for(|identity| identity.ca != than).await.is_ok();
@@ -83,7 +83,7 @@ impl Accounts {
         }
     }
 
-    /// A token for a pod.
+    /// Requests a token for a pod.
     pub(crate) async fn ask(&self, pod_uid: &str, life_seconds: u32) -> Result<Given, NotGiven> {
         let (answer, answered) = oneshot::channel();
         let pod_uid = pod_uid.to_owned();
@@ -99,7 +99,7 @@ impl Accounts {
     }
 }
 
-/// Passes questions on to a controller until the task is dropped.
+/// Forwards requests to a controller until the task is dropped.
 pub(crate) async fn answer(link: Arc<Link>, mut asked: mpsc::Receiver<Asked>) {
     let mut identity = link.changes();
     let mut channel = None;
@@ -111,7 +111,7 @@ pub(crate) async fn answer(link: Arc<Link>, mut asked: mpsc::Receiver<Asked>) {
             Ok(()) = identity.changed() => channel = None,
             Some(ended) = under_way.join_next() => match ended {
                 Ok(true) => {}
-                // On with another controller: this one may have no leader.
+                // Switch to another controller, because this one may have no leader.
                 Ok(false) => channel = None,
                 Err(error) => tracing::error!(%error, "a question for a token ended badly"),
             },
@@ -134,7 +134,7 @@ pub(crate) async fn answer(link: Arc<Link>, mut asked: mpsc::Receiver<Asked>) {
     }
 }
 
-/// Whether a controller answered that could.
+/// Sends one request. Returns false if the controller was unavailable or does not support the call.
 async fn ask_for(channel: Channel, ca: String, asked: Asked) -> bool {
     let mut client = NodeClient::new(channel);
     let call = client.pod_token(PodTokenRequest {

@@ -1,4 +1,4 @@
-//! The node's own address, where none is given: the one that packets to a controller carry, as long as the machine has it.
+//! Detects the node's address if none is configured: the source address of packets to a controller, while the machine has it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -9,10 +9,10 @@ use tokio::net::TcpStream;
 
 use crate::link::Link;
 
-/// How often the machine is asked whether it still has the address: with the next one DHCP may have given another.
+/// How often the agent checks that the machine still has the address. DHCP may assign another one with a new lease.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The address toward the first controller that there is a way to.
+/// Returns the source address for the first controller to which a route exists.
 pub(crate) fn toward(endpoints: &[String]) -> Option<Ipv4Addr> {
     let mut found = endpoints.iter().filter_map(|endpoint| {
         let peer = host_port(endpoint);
@@ -28,8 +28,8 @@ fn host_port(endpoint: &str) -> &str {
     endpoint.trim_start_matches("https://")
 }
 
-/// The address at which a controller's answer arrives. A way to it is not enough: while one interface waits for its next address,
-/// packets may leave by another one that leads to nobody.
+/// Returns the local address of a successful connection to a controller. A route is not enough: while one interface waits for its
+/// next address, packets may leave through another interface that cannot reach a controller.
 async fn answered(endpoints: &[String]) -> Option<Ipv4Addr> {
     for endpoint in endpoints {
         let connecting = TcpStream::connect(host_port(endpoint));
@@ -42,11 +42,11 @@ async fn answered(endpoints: &[String]) -> Option<Ipv4Addr> {
     None
 }
 
-/// Resolves when the machine has this address no more, with the one that it has instead.
+/// Resolves with the new address when the machine has lost `address`.
 pub(crate) async fn moved(link: &Link, address: Ipv4Addr) -> Ipv4Addr {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
-        // An address beside others stays good, wherever the way to the controllers begins by now.
+        // The address stays valid while the machine has it, even if the route to the controllers now uses another one.
         if !is_own(address)
             && let Some(other) = answered(&link.identity().endpoints).await
             && other != address

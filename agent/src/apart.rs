@@ -1,4 +1,4 @@
-//! A thread with a runtime of its own: for what has to go on whatever the pods keep the other one busy with.
+//! A thread with its own Tokio runtime, for work that must not wait while pods keep the main runtime busy.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-/// Threads for work that waits for the disk: the ledger, one thing after the other.
+/// Threads for blocking work, such as sequential writes to the ledger.
 const BLOCKING_THREADS_MAX: usize = 4;
-/// How long such a thread is kept for the next work.
+/// How long an idle blocking thread is kept.
 const BLOCKING_THREAD_IDLE: Duration = Duration::from_secs(2);
 
-/// Ends its thread's work when it is dropped.
+/// The handle of such a thread. Dropping it cancels the work.
 #[derive(Debug)]
 pub(crate) struct Apart {
     _stop: oneshot::Sender<Infallible>,
@@ -20,7 +20,7 @@ pub(crate) struct Apart {
 }
 
 impl Apart {
-    /// Begins a thread that does `work`.
+    /// Starts a thread that runs `work`.
     pub(crate) fn start<F>(name: &str, work: impl FnOnce() -> F + Send + 'static) -> io::Result<Self>
     where
         F: Future<Output = ()>,
@@ -45,9 +45,9 @@ impl Apart {
         Ok(Self { _stop: stop, ended })
     }
 
-    /// Returns when the work has ended by itself.
+    /// Resolves when the work has returned or panicked.
     pub(crate) async fn ended(&mut self) {
-        // An error: its sender is gone, with the thread.
+        // The receive fails once the thread has dropped the sender.
         if let Ok(never) = (&mut self.ended).await {
             match never {}
         }

@@ -1,12 +1,12 @@
-//! Small files that are replaced whole.
+//! Atomic replacement of small files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Replaces `path`. After a crash at any point there are the old bytes or the new ones, whole; a `.tmp` that is left is
-/// overwritten by the next replacement.
+/// Replaces `path`. After a crash at any point the file has either its complete old or its complete new content. The next
+/// replacement overwrites a leftover `.tmp` file.
 pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".tmp");
@@ -17,7 +17,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     }
     let written = write_new(temporary, bytes, mode).and_then(|()| fs::rename(temporary, path));
     if let Err(error) = written {
-        // The first error is the one to tell; what cannot be removed is overwritten next time.
+        // The first error is returned. A temporary file that cannot be removed is overwritten next time.
         drop(fs::remove_file(temporary));
         return Err(error);
     }
@@ -26,7 +26,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 }
 
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    // With its mode from the first moment: a key is never open to others.
+    // The mode is set at creation, so that a key is never readable by other users.
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)

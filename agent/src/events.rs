@@ -1,5 +1,5 @@
-//! What happens to pods, on its way to the controllers: repeated events are one with a count, and when nobody takes them
-//! the oldest are dropped.
+//! Queues events for the controllers. Repeated events are merged into one with a count. The oldest events are dropped when the
+//! queue is full.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,17 +10,17 @@ use proto::v1::{Event, EventSource, ObjectMeta, ObjectReference, Pod};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// Events that wait for a session. Enough for a burst of a full node (a dozen for each of 110 pods would be more, but the
-/// oldest of those say least); beyond it the oldest is dropped.
+/// Length of the queue. It holds most of a full node's burst (a dozen events for each of 110 pods is slightly more, but the
+/// oldest events are the least informative).
 const WAITING_MAX: usize = 1024;
 /// Longest message; Kubernetes' limit.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// So long an event waits for others, and lets the report of what it is about go ahead.
+/// How long an event is delayed, so that events are batched and the pod's status report is sent first.
 const GATHER: Duration = Duration::from_millis(4);
-/// Most pods run by then.
+/// The delay for startup events. Most pods are running by then.
 const START: Duration = Duration::from_millis(50);
 
-/// Events of this node. Clones are the same.
+/// The event queue of this node. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Events {
     node: Arc<str>,
@@ -37,12 +37,12 @@ struct Shared {
 struct Queue {
     waiting: VecDeque<Event>,
     dropped: u64,
-    /// When they are to be sent.
+    /// The time at which the queued events must be sent.
     due: Option<Instant>,
 }
 
 impl Events {
-    /// For the node of this name.
+    /// Creates the queue for the node with this name.
     pub fn new(node: &str) -> Self {
         Self {
             node: node.into(),
@@ -50,7 +50,7 @@ impl Events {
         }
     }
 
-    /// Something happened to a pod. `kind` is Normal or Warning.
+    /// Records an event for a pod. `kind` is Normal or Warning.
     pub fn record(&self, pod: &Pod, kind: &str, reason: &str, message: String) {
         if let Some(meta) = &pod.metadata {
             self.note("Pod", meta, kind, reason, message);
@@ -58,7 +58,7 @@ impl Events {
         }
     }
 
-    /// Something normal on the way to a start, which goes with the events of that unless it takes long.
+    /// Records a Normal event of a pod's startup. It is sent with the later startup events, unless the startup is slow.
     pub(crate) fn mention(&self, pod: &Pod, reason: &str, message: String) {
         if let Some(meta) = &pod.metadata {
             self.note("Pod", meta, "Normal", reason, message);
@@ -66,7 +66,7 @@ impl Events {
         }
     }
 
-    /// Something is wrong with the node itself.
+    /// Records a Warning event for the node.
     pub(crate) fn warn_of_node(&self, reason: &str, message: String) {
         let meta = ObjectMeta {
             name: self.node.to_string(),
@@ -102,7 +102,7 @@ impl Events {
             event.last_timestamp = Some(now);
             return;
         }
-        // Its name, and the count over all that were sent, are the controllers' business.
+        // The controller assigns the name and adds up the counts of repeated events.
         queue.push(Event {
             api_version: "v1".to_owned(),
             kind: "Event".to_owned(),
@@ -133,7 +133,7 @@ impl Events {
         });
     }
 
-    /// Takes up to `most` events to send. A session that fails meanwhile loses them, which costs nobody a pod.
+    /// Takes up to `most` events to send. They are lost if the session fails, which does not affect pods.
     pub(crate) fn take(&self, most: usize) -> Vec<Event> {
         let mut queue = self.lock();
         let count = most.min(queue.waiting.len());
@@ -146,7 +146,7 @@ impl Events {
         taken
     }
 
-    /// Returns when it is time to take what there is. May be dropped while it waits.
+    /// Resolves when the queued events must be sent. Cancel-safe.
     pub(crate) async fn filled(&self) {
         loop {
             let (due, sooner) = (self.lock().due, self.shared.filled.notified());
@@ -160,7 +160,7 @@ impl Events {
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        // A panic elsewhere leaves the queue whole: each change is one push or removal.
+        // A panic cannot leave the queue inconsistent: each change is one push or removal.
         self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -175,7 +175,7 @@ impl Queue {
     }
 }
 
-/// Cuts at a character's boundary.
+/// Truncates at a character boundary.
 fn truncate(text: &mut String, most: usize) {
     if text.len() > most {
         let end = (0..=most).rev().find(|at| text.is_char_boundary(*at));
@@ -183,7 +183,7 @@ fn truncate(text: &mut String, most: usize) {
     }
 }
 
-/// The time as objects carry it.
+/// Returns the current time as an object timestamp.
 pub(crate) fn now() -> Timestamp {
     let now = jiff::Timestamp::now();
     Timestamp {

@@ -1,4 +1,4 @@
-//! Takes away what nobody needs: images when the disk fills up, and logs of pods that are gone.
+//! Garbage collection: unused images when the disk fills up, and the logs of deleted pods.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,23 +13,23 @@ use crate::image::{self, ImageError};
 use crate::node::Node;
 use crate::pods::Pods;
 
-/// How often the disk is looked at (as a kubelet).
+/// Time between two collections, as in the kubelet.
 const INTERVAL: Duration = Duration::from_secs(300);
-/// Images are removed when the store's file system is this full, until it is that full, in percent (a kubelet's
+/// Image removal starts at the first disk usage and stops at the second, in percent (the kubelet's
 /// `imageGCHighThresholdPercent` and `imageGCLowThresholdPercent`).
 const DISK_HIGH: u8 = 85;
 const DISK_LOW: u8 = 80;
-/// An image is not removed before it has been here for this long (a kubelet's `imageMinimumGCAge`): it may have come for
-/// a pod that is about to come.
+/// Least age of an image before it is removed (the kubelet's `imageMinimumGCAge`). A new image may have been imported for a pod
+/// that does not exist yet.
 const IMAGE_AGE_MIN_MS: i64 = 120_000;
-/// How long logs of a pod that is gone stay, for those who look for its last words.
+/// How long the logs of a deleted pod are kept for troubleshooting.
 const LOG_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// How much of them stays at most; the oldest go first.
+/// Most bytes of such logs. The oldest logs are removed first.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 /// Deepest directory of logs that is counted: POD/CONTAINER/FILE.
 const LOG_DEPTH_MAX: usize = 4;
 
-/// Looks now and at every interval, until the task is dropped.
+/// Collects garbage now and at every interval, until the task is dropped.
 pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
     loop {
         let (node, pods) = (node.clone(), pods.clone());
@@ -63,7 +63,7 @@ fn collect_images(node: &Node, pods: &Pods) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// Removes images that no pod uses, one after the other, until that is enough.
+/// Removes unused images one by one, until `is_enough` returns true.
 pub(crate) fn remove_images(
     node: &Node,
     pods: &Pods,
@@ -82,7 +82,7 @@ pub(crate) fn remove_images(
             all.chain(&spec.ephemeral_containers)
         });
         for container in containers {
-            // A damaged one is pulled anew, and must not keep all others here.
+            // A damaged image is pulled again, and must not prevent the removal of other images.
             let image = store.resolve(&container.image).ok().flatten();
             used.extend(image.map(|image| image.digest));
         }
@@ -102,12 +102,12 @@ pub(crate) fn remove_images(
     Ok(())
 }
 
-/// One from the future is not: the clock was set back since.
+/// Whether an image is too new to remove. A creation time in the future means that the clock was set back, so it is not new.
 fn is_new(created_ms: i64, now_ms: i64) -> bool {
     (0..IMAGE_AGE_MIN_MS).contains(&now_ms.saturating_sub(created_ms))
 }
 
-/// Of the images that a pod's containers run or have run.
+/// Returns the digests of the images that a pod's containers run or have run.
 fn digests(status: &PodStatus) -> impl Iterator<Item = String> {
     let init = status.init_container_statuses.iter();
     let all = init.chain(&status.container_statuses);
@@ -138,7 +138,7 @@ fn collect_logs(directory: &Path, known: &BTreeSet<String>, now: SystemTime) -> 
     Ok(())
 }
 
-/// Removes the logs of all pods that do not need them, the oldest first, until that is enough.
+/// Removes the logs that are not needed, the oldest first, until `is_enough` returns true.
 pub(crate) fn remove_logs(
     directory: &Path,
     is_needed: impl Fn(&str) -> bool,
@@ -167,7 +167,7 @@ fn logs_but(directory: &Path, is_needed: impl Fn(&str) -> bool) -> io::Result<Ve
             .to_str()
             .and_then(|name| name.rsplit_once('_'))
             .map(|(_, uid)| uid);
-        // What is not of our naming is not ours.
+        // Entries with other names do not belong to the agent.
         if uid.is_none_or(&is_needed) {
             continue;
         }
@@ -178,7 +178,7 @@ fn logs_but(directory: &Path, is_needed: impl Fn(&str) -> bool) -> io::Result<Ve
     Ok(logs)
 }
 
-/// Logs to be removed: too old, or beyond the size, the oldest first. Pure.
+/// Returns the logs that are too old, or are the oldest beyond the size limit. Pure.
 fn condemned(mut logs: Vec<Log>, now: SystemTime) -> Vec<PathBuf> {
     logs.sort_by_key(|log| std::cmp::Reverse(log.changed));
     let mut bytes: u64 = 0;
@@ -193,7 +193,7 @@ fn condemned(mut logs: Vec<Log>, now: SystemTime) -> Vec<PathBuf> {
     paths
 }
 
-/// When anything below was last changed, and the bytes of it.
+/// Returns the latest modification time and the total size of a directory tree.
 fn measure(path: &Path, depth: usize) -> io::Result<(SystemTime, u64)> {
     let meta = fs::symlink_metadata(path)?;
     let (mut changed, mut bytes) = (meta.modified()?, meta.len());

@@ -1,6 +1,6 @@
-//! The end of the machine: containers end before it does, each as its pod asks, while network, disks and controllers are there.
+//! Graceful node shutdown: pods terminate with their grace periods while the network, disks and controllers are still available.
 //!
-//! Else the service manager would end them last and all at once, when what they need to save their work is gone.
+//! Otherwise systemd would kill all containers at the very end, when they can no longer save their data.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,24 +11,24 @@ use tokio::process::Command;
 use crate::pods::Pods;
 use crate::run::notify;
 
-/// How much longer than the longest grace period a stop may take, in seconds: what was killed has to end, and monitors too.
+/// Seconds that a shutdown may take beyond the longest grace period, for killed containers and their monitors to exit.
 const BEYOND_GRACE_S: u64 = 30;
 
-/// Waits until the agent is to stop. Pods go on without it, unless the machine stops too: then until none runs.
+/// Waits for the request to stop the agent. Pods keep running, unless the machine is shutting down: then it also waits for them to exit.
 pub(crate) async fn stop(asked: impl Future<Output = ()>, pods: Arc<Pods>) {
     asked.await;
     if !machine_stops().await {
         tracing::info!("pods go on");
         return;
     }
-    // Grace counts from here, whatever happens to the clock of the wall while services end.
+    // Grace periods count from here, on the monotonic clock, because the wall clock may change during a shutdown.
     let since = Instant::now();
     let waits = |grace: u64| {
         tracing::info!(
             longest_grace_seconds = grace,
             "the machine stops: ending its pods"
         );
-        // sd_notify(3): the unit's own time for a stop may be shorter.
+        // sd_notify(3): the unit's own stop timeout may be shorter.
         let microseconds = (grace + BEYOND_GRACE_S).saturating_mul(1_000_000);
         notify(&format!("EXTEND_TIMEOUT_USEC={microseconds}"));
     };
@@ -36,7 +36,7 @@ pub(crate) async fn stop(asked: impl Future<Output = ()>, pods: Arc<Pods>) {
     tracing::info!("no pod runs any more");
 }
 
-/// Whether the service manager, where there is one, is on its way down (systemctl(1), is-system-running).
+/// Whether systemd is present and is shutting down (systemctl(1), is-system-running).
 async fn machine_stops() -> bool {
     let asked = Command::new("systemctl").arg("is-system-running").output().await;
     match asked {

@@ -1,12 +1,12 @@
-//! What the agent knows of its own health: for metrics, and for heartbeats, which say that this node can act.
+//! The agent's own health, for metrics and for heartbeats, which assert that the agent is responsive.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How often the pods' runtime shows that it takes up tasks.
+/// How often the pods' Tokio runtime records that it is executing tasks.
 const TURN: Duration = Duration::from_secs(1);
-/// After so long without a sign of it the agent can't act: as long as the service manager waits before it ends and starts the
-/// agent (`WatchdogSec` of the unit). No pod keeps the runtime busy for a noticeable part of it.
+/// The agent counts as stalled after this time without such a record. It equals the unit's `WatchdogSec`, after which systemd
+/// restarts the agent. No pod blocks the runtime for a noticeable part of this time.
 pub(crate) const STILL_MAX: Duration = Duration::from_secs(60);
 
 /// Counters and states; written by the session and the pods' runtime, read by metrics and the session.
@@ -14,11 +14,11 @@ pub(crate) const STILL_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Health {
     connected: AtomicBool,
     sessions: AtomicU64,
-    /// Seconds since 1970.
+    /// The time of the last granted lease, in seconds since 1970.
     granted: AtomicI64,
     calls: AtomicU64,
     began: Instant,
-    /// When the pods' runtime last took up a task, in milliseconds since `began`.
+    /// When the pods' runtime last executed `turn`, in milliseconds since `began`.
     turned_ms: AtomicU64,
 }
 
@@ -37,7 +37,7 @@ impl Default for Health {
 
 #[cfg(test)]
 impl Health {
-    /// Of an agent whose pods have waited for long.
+    /// Returns the health of a stalled agent.
     pub(crate) fn still() -> Self {
         Self {
             began: Instant::now().checked_sub(2 * STILL_MAX).unwrap(),
@@ -47,7 +47,7 @@ impl Health {
 }
 
 impl Health {
-    /// Shows that the runtime on which this runs takes up tasks, until it is dropped.
+    /// Records that the current runtime is executing tasks, until the future is dropped.
     pub(crate) async fn turn(&self) {
         loop {
             self.turned_ms.store(self.now_ms(), Ordering::Relaxed);
@@ -55,7 +55,7 @@ impl Health {
         }
     }
 
-    /// Whether the pods' runtime has shown within `STILL_MAX` that it takes up tasks.
+    /// Whether the pods' runtime has executed `turn` within `STILL_MAX`.
     pub(crate) fn acts(&self) -> bool {
         self.acts_at(self.now_ms())
     }

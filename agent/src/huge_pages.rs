@@ -1,4 +1,4 @@
-//! The huge pages that this machine has set aside (Linux, admin-guide/mm/hugetlbpage.rst), and the limits that keep each pod to its own
+//! The machine's preallocated huge pages (Linux, admin-guide/mm/hugetlbpage.rst), and the cgroup limits that hold each pod to its request
 //! (admin-guide/cgroup-v1/hugetlb.rst, cgroup-v2.rst).
 
 use std::{fs, io};
@@ -7,14 +7,14 @@ use model::huge_pages::{SIZES, Size};
 use oci_spec::runtime::LinuxHugepageLimit;
 use runtime::cgroup::Layout;
 
-/// Bytes of each size of which there are some. They are no memory for anything else.
+/// Returns the preallocated bytes of each page size that has any. They are unavailable as ordinary memory.
 pub(crate) fn set_aside() -> Vec<(Size, u64)> {
     let all = SIZES.into_iter().filter_map(|size| {
         let bytes = size.bytes.unsigned_abs();
         let path = format!("/sys/kernel/mm/hugepages/hugepages-{}kB/nr_hugepages", bytes >> 10);
         let count = fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(io::Error::other));
         let count: u64 = count.unwrap_or_else(|error| {
-            // A kernel or a processor without that size has no such file.
+            // The file is missing if the kernel or the CPU does not support the size.
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, path, "failed to read how many huge pages there are; none are offered");
             }
@@ -25,7 +25,7 @@ pub(crate) fn set_aside() -> Vec<(Size, u64)> {
     all.collect()
 }
 
-/// Those that pods can ask for: none where no group can be held to a number of them.
+/// Returns the huge pages that pods can request: none without the hugetlb cgroup controller.
 pub(crate) fn offered() -> Vec<(Size, u64)> {
     let all = set_aside();
     match !all.is_empty() && are_counted() {
@@ -43,7 +43,7 @@ fn are_counted() -> bool {
     }
 }
 
-/// Of a group that has `asked` for so many bytes. Who asks for none of what is `offered` gets none.
+/// Returns the limits of a cgroup that requests `asked` bytes of each size. An `offered` size that is not requested is limited to 0.
 pub(crate) fn limits(
     offered: &[(Size, u64)],
     asked: impl Fn(Size) -> i64,

@@ -1,6 +1,6 @@
-//! Who this node is to the cluster: its name, key and certificate, the CA that it trusts, and where controllers are.
+//! The node's identity: its name, key and certificate, the trusted CA, and the addresses of the controllers.
 //!
-//! All of it is one file, so that key and certificate always belong together.
+//! They are stored in one file, so that the key and the certificate always match.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::durable;
 
 /// The file in the configuration directory.
 pub(crate) const FILE: &str = "node.json";
-/// It holds the node's key.
+/// Only root may read the file, because it holds the node's key.
 const MODE: u32 = 0o600;
 
 /// Why there is no usable identity.
@@ -28,36 +28,36 @@ pub enum IdentityError {
         /// The file.
         path: PathBuf,
     },
-    /// The file failed.
+    /// The file cannot be read or written.
     #[error("failed to {what} {}", .path.display())]
     Io {
-        /// What was being done.
+        /// The failed operation.
         what: &'static str,
         /// The file.
         path: PathBuf,
         /// Cause.
         source: io::Error,
     },
-    /// It is not what `join` wrote.
+    /// The file's content is invalid.
     #[error("{} is damaged: {reason}; join again", .path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         reason: String,
     },
-    /// No key could be made.
+    /// Key generation failed.
     #[error("failed to make a key")]
     Key(#[from] rcgen::Error),
 }
 
-/// What `join` got.
+/// The identity that `join` obtained.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Identity {
     /// The node's name.
     pub name: String,
-    /// Which cluster.
+    /// The id of the cluster.
     pub cluster_id: String,
     /// HOST:PORT of every controller.
     pub endpoints: Vec<String>,
@@ -78,7 +78,7 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// When a certificate is good, in seconds since 1970.
+/// The validity period of a certificate, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Validity {
     pub(crate) begin: i64,
@@ -86,7 +86,7 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
-    /// When it is renewed: after half of its time.
+    /// Returns the renewal time, which is the middle of the period.
     pub(crate) fn half(self) -> i64 {
         self.begin + (self.end - self.begin) / 2
     }
@@ -112,7 +112,7 @@ impl Identity {
         })
     }
 
-    /// Puts it there.
+    /// Writes it to the configuration directory, atomically.
     pub fn save(&self, config_dir: &Path) -> Result<(), IdentityError> {
         let path = config_dir.join(FILE);
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| IdentityError::Damaged {
@@ -126,7 +126,7 @@ impl Identity {
         })
     }
 
-    /// When the certificate is good.
+    /// Returns the validity period of the certificate.
     pub(crate) fn validity(&self) -> Result<Validity, String> {
         let der = rpc::tls::certificates(&self.certificate, "node's certificate");
         let der = der.map_err(|error| error.to_string())?;
@@ -140,7 +140,7 @@ impl Identity {
     }
 }
 
-/// A new key, and the request for a certificate of it; the CA takes nothing but the key from it.
+/// A new key and its certificate signing request. The CA uses only the public key of the request.
 pub(crate) struct Request {
     pub(crate) key: String,
     pub(crate) csr: Vec<u8>,

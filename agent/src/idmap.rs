@@ -1,4 +1,4 @@
-//! Whether image layers can be idmapped here: asked of the kernel once, with the store's own file system.
+//! Probes once whether the kernel supports idmapped mounts of image layers on the image store's file system.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,8 +11,8 @@ use runtime::moment;
 /// First kernel whose overlayfs takes idmapped layers (Linux 5.19, "overlayfs: support idmapped layers").
 const OVERLAY: (u32, u32) = (5, 19);
 
-/// Tries it. A machine where the try itself fails is one that cannot, unless it only lacks something just now: then each container
-/// finds out for itself.
+/// Returns whether a trial mount succeeds. After a transient failure it returns true, and each container then finds out at its
+/// own start.
 pub(crate) fn probe(directory: &Path) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     if version(&release).is_none_or(|version| version < OVERLAY) {
@@ -32,7 +32,7 @@ pub(crate) fn probe(directory: &Path) -> bool {
 }
 
 fn try_it(directory: &Path) -> io::Result<()> {
-    // A process with threads cannot make a user namespace for itself; util-linux's program lends one.
+    // A multithreaded process cannot create a user namespace, so util-linux's `unshare` provides one.
     let holder = Command::new("unshare")
         .args(["--user", "--map-root-user", "sh", "-c", "echo && read -r _"])
         .stdin(Stdio::piped())
@@ -49,7 +49,7 @@ fn try_it(directory: &Path) -> io::Result<()> {
     sys::mount::idmap(tree.as_fd(), users.as_fd(), false)
 }
 
-/// Ends the program with the probe, whatever came of it.
+/// Terminates and reaps `unshare` when the probe returns.
 struct Holder(Child);
 
 impl Drop for Holder {

@@ -1,7 +1,7 @@
-//! `bulkhead-agent join`: with a token, this machine becomes a node.
+//! `bulkhead-agent join`: registers this machine as a node, with a join token.
 //!
-//! The token's last part is the hash of the CA's key, so that the first answer that is trusted is the cluster's own. The
-//! identity is written only when all of it is there, and the data directory, whose presence starts the unit, comes last.
+//! The token's last part is the hash of the CA's key, so the first connection is already authenticated. The identity is written
+//! only when it is complete. The data directory, whose presence starts the unit, is created last.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -19,27 +19,27 @@ use tonic::{Code, Status};
 
 use crate::identity::{Identity, IdentityError, Request};
 
-/// How long one controller may take: it commits to the log of a majority.
+/// Time limit for one controller, which has to commit the join to a quorum.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is asked for.
+/// The parameters of a join.
 #[derive(Clone, Debug)]
 pub struct Join {
-    /// HOST:PORT of controllers; the first that answers is taken.
+    /// HOST:PORT of controllers. The first one that responds is used.
     pub servers: Vec<String>,
     /// The token's text.
     pub token: String,
     /// The node's name.
     pub name: String,
-    /// Labels that it shall have.
+    /// The node's initial labels.
     pub labels: BTreeMap<String, String>,
-    /// Where its data will be.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Where its identity is put.
+    /// The directory for the identity.
     pub config_dir: PathBuf,
 }
 
-/// Why the machine is no node. Nothing was written but what lets it try again.
+/// Why the join failed. Only the record that permits a retry was written.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The token is damaged.
@@ -48,66 +48,66 @@ pub enum JoinError {
     /// No usable address.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No key, or no file for it.
+    /// The key cannot be generated or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Nobody answered.
+    /// No controller responded.
     #[error("{reason}; is a controller running there?")]
     Unreachable {
         /// Each address with its reason.
         reason: String,
     },
-    /// Somebody answered who is not of the cluster.
+    /// The server does not belong to the token's cluster.
     #[error(
         "{server} is no controller of the cluster that made this token, or the cluster has changed its CA since: the CA does not \
          have the hash in the token's last part"
     )]
     ForeignCa {
-        /// Who.
+        /// The server's address.
         server: String,
     },
     /// The token was refused.
     #[error("{server} refused the join token: {message}")]
     TokenRefused {
-        /// Who.
+        /// The controller's address.
         server: String,
-        /// Why.
+        /// The controller's message.
         message: String,
     },
-    /// Something else was refused.
+    /// The request was refused for another reason.
     #[error("{server} refused: {message}")]
     Refused {
-        /// Who.
+        /// The controller's address.
         server: String,
-        /// Why.
+        /// The controller's message.
         message: String,
     },
-    /// What lets the machine try again can't be written down, or taken away.
+    /// The record that permits a retry cannot be written or removed.
     #[error("failed to note an attempt to join in {}", .path.display())]
     Attempt {
-        /// Where.
+        /// The directory of the record.
         path: PathBuf,
         /// Cause.
         source: io::Error,
     },
-    /// A directory.
+    /// A directory cannot be created.
     #[error("failed to create {}", .path.display())]
     Directory {
-        /// Which.
+        /// The directory.
         path: PathBuf,
         /// Cause.
         source: io::Error,
     },
 }
 
-/// Makes this machine a node.
+/// Registers this machine as a node.
 pub async fn join(join: &Join) -> Result<Identity, JoinError> {
     let token: JoinToken = join.token.parse()?;
     if join.servers.is_empty() {
         return Err(TlsError::Endpoints { count: 0 }.into());
     }
     let request = Request::new()?;
-    // Before a use of the token is spent: what cannot be written would be lost.
+    // The directory is created before the token is used, because an identity that cannot be written would be lost.
     directory(&join.config_dir, 0o755)?;
     let noting = |source| JoinError::Attempt {
         path: join.config_dir.clone(),
@@ -145,7 +145,7 @@ pub async fn join(join: &Join) -> Result<Identity, JoinError> {
                 };
                 identity.save(&join.config_dir)?;
                 directory(&join.data_dir, 0o700)?;
-                // The attempt is over with the first session: until then the certificate may be refused.
+                // The record of the attempt stays until the first session, because the certificate may still be refused.
                 return Ok(identity);
             }
             Ok(Err(status)) => status,
@@ -168,23 +168,23 @@ pub async fn join(join: &Join) -> Result<Identity, JoinError> {
     }))
 }
 
-/// What a failed call means.
+/// The consequence of a failed call.
 enum Verdict {
     Final(JoinError),
-    /// Another controller may answer.
+    /// Another controller may succeed.
     Next(String),
 }
 
 fn judge(server: &str, status: &Status) -> Verdict {
     let causes = causes(status);
-    // rustls::CertificateError::UnknownIssuer, by way of io::Error: the chain of errors is all that tonic keeps of it.
+    // rustls::CertificateError::UnknownIssuer, wrapped in an io::Error. tonic preserves it only in the chain of sources.
     if causes.iter().any(|cause| cause.contains("UnknownIssuer")) {
         let server = server.to_owned();
         return Verdict::Final(JoinError::ForeignCa { server });
     }
     let (server, message) = (server.to_owned(), status.message().to_owned());
     match status.code() {
-        // With a cause it is the connection's failure, without one the controller's answer.
+        // A status with a source is a connection failure. A status without one is the controller's response.
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
             let reached = causes.iter().find(|cause| cause.starts_with("cannot reach"));
             Verdict::Next(match (reached, causes.last()) {
@@ -219,7 +219,7 @@ fn directory(path: &Path, mode: u32) -> Result<(), JoinError> {
     })
 }
 
-/// KEY=VALUE, as of `--label`.
+/// Parses the KEY=VALUE of `--label`.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     if key.is_empty() {

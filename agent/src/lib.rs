@@ -1,12 +1,12 @@
-//! The node process: what is to run here comes by the session, is written to the ledger, and is made true by one task for
-//! each pod.
+//! The node agent. It receives the desired state through its session, writes it to the ledger, and reconciles it with one task
+//! per pod.
 //!
-//! `run` starts everything, `session` speaks with the controllers, `pods` keeps the pods' actors (`pod`), `calls` carries
-//! out what clients ask of a node. `ledger` is what outlives the process, `image` and `network` are what pods are made
-//! from. It knows nothing of how the cluster decides, and builds no container itself: that is the runtime's.
+//! `run` starts everything, `session` communicates with the controllers, `pods` manages the pods' actors (`pod`), and `calls` executes
+//! client requests. `ledger` is the persistent state. `image` and `network` provide images and the pod network. The agent makes no
+//! cluster-wide decisions, and leaves creating containers to the runtime.
 //!
-//! Always: what is desired is in the ledger before an actor hears of it; the end of the agent ends no container, unless that of
-//! the machine comes next; without a controller the node goes on with what it knows.
+//! Invariants: the desired state is in the ledger before an actor receives it. Stopping the agent stops no container, unless the
+//! machine is shutting down. Without a controller, the node keeps running its last desired state.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,5 +1,5 @@
-//! Open files of this process. Each pod takes some, and one that is started while there are none left fails; so the agent takes as
-//! many as it may have. Containers have a limit of their own (`runtime::defaults::open_files`).
+//! The agent's limit of open files. Each pod needs several, and its start fails without them, so the agent uses the highest limit
+//! allowed. Containers have their own limit (`runtime::defaults::open_files`).
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! The way to the controllers: the identity as it is now, and channels made with it.
+//! The node's current identity, and the gRPC channels to controllers that use it.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,14 +11,14 @@ use tonic::transport::Channel;
 
 use crate::identity::{Identity, IdentityError};
 
-/// One for the process, in an `Arc`.
+/// The process has one instance, in an `Arc`.
 #[derive(Debug)]
 pub(crate) struct Link {
     config_dir: PathBuf,
     identity: watch::Sender<Identity>,
-    /// The certificate that a controller wants to see no more.
+    /// The certificate whose renewal a controller has requested.
     unwanted: watch::Sender<String>,
-    /// Held for a change: two at once would lose one.
+    /// Serializes updates, so that none is lost.
     changing: Mutex<()>,
 }
 
@@ -37,12 +37,12 @@ impl Link {
         self.identity.borrow().clone()
     }
 
-    /// Tells of renewals and of controllers that come and go.
+    /// Returns a receiver that is notified of certificate renewals and changed controller addresses.
     pub(crate) fn changes(&self) -> watch::Receiver<Identity> {
         self.identity.subscribe()
     }
 
-    /// Has this certificate renewed before its time: its CA is to be retired.
+    /// Requests early renewal of this certificate, because its CA is being retired.
     pub(crate) fn replace(&self, certificate: &str) {
         self.unwanted.send_if_modified(|unwanted| {
             let news = unwanted != certificate;
@@ -53,17 +53,17 @@ impl Link {
         });
     }
 
-    /// Whether the certificate is one that is to be replaced.
+    /// Whether early renewal of the current certificate was requested.
     pub(crate) fn is_unwanted(&self) -> bool {
         *self.unwanted.borrow() == self.identity.borrow().certificate
     }
 
-    /// Tells of certificates that are to be replaced.
+    /// Returns a receiver that is notified of requests for early renewal.
     pub(crate) fn unwanted(&self) -> watch::Receiver<String> {
         self.unwanted.subscribe()
     }
 
-    /// A new channel; its first try is the endpoint of this number, counted round.
+    /// Creates a channel that tries the endpoint with index `first`, modulo their number, first.
     pub(crate) fn channel(&self, first: usize) -> Result<Channel, TlsError> {
         let identity = self.identity.borrow();
         let endpoints = rotated(&identity.endpoints, first);
@@ -74,12 +74,12 @@ impl Link {
         )
     }
 
-    /// A controller takes the certificate: the machine need not try again to join.
+    /// Records that a controller has accepted the certificate, so the join needs no retry.
     pub(crate) fn has_joined(&self) -> io::Result<()> {
         attempt::succeeded(&self.config_dir)
     }
 
-    /// The same, with what tells which controller it has reached.
+    /// Like `channel`, and also returns a handle that reports which controller is connected.
     pub(crate) fn channel_reaching(&self, first: usize) -> Result<(Channel, Reached), TlsError> {
         let identity = self.identity.borrow();
         let endpoints = rotated(&identity.endpoints, first);
@@ -87,14 +87,14 @@ impl Link {
         rpc::tls::channel_reaching(&endpoints, &identity.ca, Some(own))
     }
 
-    /// A new channel to one controller.
+    /// Creates a channel to one controller.
     pub(crate) fn channel_to(&self, address: String) -> Result<Channel, TlsError> {
         let identity = self.identity.borrow();
         let own = (identity.certificate.as_str(), identity.key.as_str());
         rpc::tls::channel(&[address], &identity.ca, Some(own))
     }
 
-    /// Changes what is known, on disk first.
+    /// Updates the identity, on disk first.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut identity = self.identity();
@@ -118,12 +118,12 @@ fn rotated(endpoints: &[String], first: usize) -> Vec<String> {
     all
 }
 
-/// A number that differs from node to node and from time to time, for jitter.
+/// Returns a random number for jitter.
 pub(crate) fn random() -> u32 {
     let mut bytes = [0; 4];
     match getrandom::fill(&mut bytes) {
         Ok(()) => u32::from_le_bytes(bytes),
-        // Jitter only: the process's id differs between nodes, too.
+        // The process id is good enough for jitter, because it differs between nodes.
         Err(_) => std::process::id().wrapping_mul(2_654_435_761),
     }
 }

@@ -1,4 +1,4 @@
-//! What an agent tells of its health, and its metrics.
+//! The agent's readiness and metrics.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::node::Node;
 use crate::node_status;
 use crate::pods::Pods;
 
-/// What is shown.
+/// The sources of the metrics.
 #[derive(Clone)]
 pub(crate) struct Shown {
     pub(crate) node: Arc<Node>,
@@ -31,7 +31,7 @@ impl Source for Shown {
     }
 }
 
-/// In the text format of Prometheus.
+/// Returns the metrics in Prometheus' text format.
 fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
     let pods = shown.pods.counts();
     let network = shown.node.network.borrow().is_some();

@@ -1,4 +1,4 @@
-//! What all parts of the agent share.
+//! The state that all parts of the agent share.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::settings::Settings;
 use crate::volumes::Volumes;
 use crate::volumes::quota::Disk;
 
-/// One for the process, in an `Arc`.
+/// The process has one instance, in an `Arc`.
 #[derive(Debug)]
 pub struct Node {
     /// The node's name, that of its certificate.
@@ -34,48 +34,48 @@ pub struct Node {
     pub idmapped_mounts: bool,
     /// Images on this node.
     pub images: Arc<image::Store>,
-    /// Data of claims on this node.
+    /// The data of PersistentVolumeClaims on this node.
     pub volumes: Volumes,
-    /// Credentials and certificates of registries; read anew for each pull.
+    /// Credentials and certificates of registries; read again for each pull.
     pub registries: image::Registries,
-    /// What outlives the process.
+    /// The state that survives a restart of the agent.
     pub ledger: Ledger,
-    /// What happens to pods, for people to see.
+    /// The queue of events for the controllers.
     pub events: Events,
-    /// What the controller last said of the cluster; known from the ledger before it answers.
+    /// The cluster's settings, from the controller or, before the first session, from the ledger.
     pub cluster: watch::Receiver<Option<ClusterFacts>>,
-    /// Until when what must not run twice may run here, in milliseconds since the machine started: the last lease that a
-    /// controller granted. 0 before the first of this agent.
+    /// The expiry of the last granted lease, in milliseconds since boot. Fenced pods may run until then. It is 0 until this agent
+    /// receives its first lease.
     pub(crate) lease: watch::Receiver<u64>,
-    /// Up to which revision of the items all is in force on every node, as last heard.
+    /// The last reported revision of the items that all nodes have applied.
     pub(crate) settled: watch::Receiver<u64>,
-    /// What all nodes are told of the cluster.
+    /// The items that all nodes receive: Services, policies and Ingresses.
     pub(crate) told: watch::Receiver<Arc<Services>>,
-    /// Where pods ask for tokens of their service accounts.
+    /// The handle through which pods request ServiceAccount tokens.
     pub(crate) accounts: Accounts,
-    /// Whether it can serve Ingresses, once it was to.
+    /// The condition `IngressUnavailable`, once it has been set.
     pub(crate) entrance: watch::Sender<Option<Condition>>,
-    /// How packets of its pods travel to other nodes.
+    /// The transport of pod traffic to other nodes.
     pub(crate) travel: watch::Sender<Travel>,
-    /// What it is short of.
+    /// The node's memory and disk pressure.
     pub(crate) pressure: watch::Sender<Pressure>,
-    /// The cpu and memory that it keeps for each pod.
+    /// The CPU and memory that are allocated to each pod.
     pub(crate) allotments: Allotments,
-    /// The monitor that waits for the next pod.
+    /// The spare: a monitor that waits for the next pod.
     pub(crate) spares: Spares,
-    /// The disk that has pods' own files.
+    /// The disk that holds the pods' ephemeral storage.
     pub(crate) disk: Disk,
     /// The node's network, once its range is known and it was set up.
     pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
 }
 
 impl Node {
-    /// The node's network; none until a range is known and the bridge stands.
+    /// Returns the node's network, or `None` until its range is known and the bridge exists.
     pub async fn network(&self) -> Option<Arc<Network>> {
         self.network.borrow().clone()
     }
 
-    /// Tells when the network comes or is replaced.
+    /// Returns a receiver that is notified when the network is created or replaced.
     pub fn network_changes(&self) -> watch::Receiver<Option<Arc<Network>>> {
         self.network.clone()
     }
@@ -86,7 +86,7 @@ impl Node {
     }
 }
 
-/// What a node must know of its cluster to run pods.
+/// The cluster settings that a node needs to run pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterFacts {
     /// Addresses of this node's pods.
@@ -95,6 +95,6 @@ pub struct ClusterFacts {
     pub cluster_range: Ipv4Net,
     /// DNS domain of services and pods.
     pub domain: String,
-    /// Addresses of Services; none where no controller knows of Services yet: there are no names of them either.
+    /// The range of cluster IPs. It is `None` if the controllers do not support Services yet; there is no cluster DNS then.
     pub service_range: Option<Ipv4Net>,
 }

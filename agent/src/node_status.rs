@@ -1,5 +1,5 @@
-//! What the node says of itself: its size, its addresses, its system, its images, and the conditions that it alone can see.
-//! Whether it is ready is the leader's to say.
+//! Builds the node's status: capacity, addresses, system information, images, and the conditions that only the node can observe.
+//! The leader sets the Ready condition.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,25 +22,25 @@ const PODS_MAX: u64 = 110;
 const MEMORY_RESERVED: u64 = 100 << 20;
 /// Disk that is not given to pods, in percent.
 const DISK_RESERVED_PERCENT: u64 = 10;
-/// Tasks in percent of the machine's limit, above which there is pressure.
+/// PIDPressure starts above this percentage of the machine's task limit.
 const TASKS_PERCENT: u64 = 90;
-/// Connections in percent of those that the kernel follows, above which there is pressure: of a full table new ones are dropped without a
-/// word.
+/// ConnectionPressure starts above this percentage of the conntrack table's size. A full table drops new connections without
+/// an error.
 const CONNECTIONS_PERCENT: u64 = 80;
-/// A list of images that has changed stays for so long: each change is a write of the whole status, and a rollout has all nodes pull.
+/// Least time between two changes of the image list. Each change writes the whole status, and a rollout makes all nodes pull.
 const IMAGES_STAY: Duration = Duration::from_secs(30);
 
-/// What the node has for pods.
+/// The node's allocatable resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Room {
     pub(crate) cpu_millis: i64,
     pub(crate) memory_bytes: i64,
-    /// Known where [`Room::with_disk`] was asked.
+    /// Set only by [`Room::with_disk`].
     pub(crate) disk_bytes: i64,
 }
 
 impl Room {
-    /// Of this machine.
+    /// Returns this machine's allocatable CPU and memory.
     pub(crate) fn here() -> Self {
         let memory = memory_for_pods(meminfo("MemTotal").unwrap_or_default());
         Self {
@@ -50,7 +50,7 @@ impl Room {
         }
     }
 
-    /// With that of the disk on which this lies.
+    /// Adds the allocatable storage of the file system that holds `directory`.
     pub(crate) fn with_disk(self, directory: &Path) -> Self {
         let disk_bytes = i64::try_from(disk_for_pods(disk_bytes(directory))).unwrap_or(i64::MAX);
         Self { disk_bytes, ..self }
@@ -74,7 +74,7 @@ fn cpus() -> u64 {
     std::thread::available_parallelism().map_or(1, |count| count.get() as u64)
 }
 
-/// What the machine shows at one moment.
+/// One sample of the machine's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Measured {
     disk_bytes: u64,
@@ -84,7 +84,7 @@ struct Measured {
     connections_max: u64,
 }
 
-/// The images that the node is said to have.
+/// The image list as last reported.
 #[derive(Debug, Default)]
 struct Images {
     told: Vec<ContainerImage>,
@@ -92,7 +92,7 @@ struct Images {
 }
 
 impl Images {
-    /// Those to tell now. `there` is asked only when they may be others; none: it can't say just now.
+    /// Returns the list to report. `there` is called only when the list may change; it returns `None` if it cannot list images now.
     fn at(
         &mut self,
         now: Instant,
@@ -107,7 +107,7 @@ impl Images {
     }
 }
 
-/// Looks at the machine.
+/// Builds the node's status from the machine's state.
 #[derive(Debug)]
 pub(crate) struct NodeStatuses {
     settings: Settings,
@@ -139,7 +139,7 @@ impl NodeStatuses {
         }
     }
 
-    /// The status as it is now.
+    /// Returns the current status.
     pub(crate) async fn look(&mut self, pressure: &Pressure, store: &Store) -> NodeStatus {
         let measured = measure(&self.settings.data_dir);
         self.conditions = conditions(&self.conditions, &measured, pressure, now());
@@ -176,7 +176,7 @@ impl NodeStatuses {
     }
 }
 
-/// The conditions after a look; one that did not change keeps the time of its last change.
+/// Returns the conditions for a sample. An unchanged condition keeps its transition time.
 fn conditions(
     before: &[Condition],
     measured: &Measured,
@@ -259,7 +259,7 @@ fn measure(data_dir: &Path) -> Measured {
     }
 }
 
-/// How many connections the kernel follows, and how many it can; none and any number where it follows none.
+/// Returns the number of conntrack entries and their limit; 0 and `u64::MAX` without conntrack.
 pub(crate) fn connections() -> (u64, u64) {
     let figure = |name: &str| {
         text(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))
@@ -273,18 +273,18 @@ pub(crate) fn connections() -> (u64, u64) {
     )
 }
 
-/// Bytes of memory that are in use and not easily given back.
+/// Returns the bytes of memory that are in use and not easily reclaimed.
 pub(crate) fn memory_used() -> u64 {
     let [all, available] = ["MemTotal", "MemAvailable"].map(|row| meminfo(row).unwrap_or_default());
     all.saturating_sub(available)
 }
 
-/// Processor time that was used since the machine started, in microseconds.
+/// Returns the CPU time used since boot, in microseconds.
 pub(crate) fn cpu_us() -> u64 {
     busy_us(&text("/proc/stat"))
 }
 
-/// proc_stat(5): `cpu USER NICE SYSTEM IDLE IOWAIT IRQ SOFTIRQ STEAL`, in hundredths of a second; what guests used is in the first two.
+/// proc_stat(5): `cpu USER NICE SYSTEM IDLE IOWAIT IRQ SOFTIRQ STEAL`, in hundredths of a second. The first two include guest time.
 fn busy_us(stat: &str) -> u64 {
     let fields = stat.lines().next().unwrap_or_default().split_whitespace();
     let times: Vec<u64> = fields
@@ -310,12 +310,12 @@ fn meminfo_row(text: &str, row: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// A small file of the kernel's or the distribution's; empty where it has none.
+/// Reads a small system file. The result is empty if the file cannot be read.
 fn text(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// What does not change while the machine runs.
+/// Returns the system information, which does not change while the machine runs.
 pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: bool) -> NodeSystemInfo {
     let line = |path: &str| text(path).trim().to_owned();
     let cgroup_mode = match layout {
@@ -355,7 +355,7 @@ fn os_image(text: &str) -> String {
     value.unwrap_or("Linux").trim_matches(['"', '\'']).to_owned()
 }
 
-/// The name that images and Kubernetes have for it.
+/// Translates Rust's name of an architecture to the name that images and Kubernetes use.
 fn architecture(name: &str) -> &str {
     match name {
         "x86_64" => "amd64",

@@ -1,7 +1,7 @@
-//! The process of an agent, from start to stop.
+//! The agent's process, from start to stop.
 //!
-//! It takes up what the ledger knows before it has spoken to anyone: a node without controllers starts its pods. At the
-//! end it leaves monitors and containers as they are, and the next one adopts them; but when the machine stops, `halt` ends them.
+//! The agent loads the ledger before it connects, so a node starts its pods without a controller. On exit it leaves monitors and
+//! containers running, and the next agent adopts them. Only when the machine shuts down does `halt` terminate them.
 
 use std::future::Future;
 use std::io;
@@ -38,79 +38,79 @@ use crate::volumes::Volumes;
 use crate::wiring::{Guarding, Wiring};
 use crate::{address, durable, garbage, halt, idmap, ledger, limits, pressure, renew, subsystems, wiring};
 
-/// How long pods' actors wait for a network that is likely to stand already.
+/// How long startup waits for the network, which usually exists already, before it starts the pods' actors.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is asked whether the ledger still takes anything.
+/// How often the agent checks whether the ledger has stopped accepting writes.
 const LEDGER_INTERVAL: Duration = Duration::from_secs(10);
-/// Room that the disk must have before a ledger that is stuck is opened again: more than it needs for itself.
+/// Free space that the disk must have before a stuck ledger is reopened; more than the ledger itself needs.
 const LEDGER_ROOM_BYTES: usize = 1 << 20;
 
 /// Why the agent does not run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Namespaces, mounts and groups are root's.
+    /// Creating namespaces, mounts and cgroups requires root.
     #[error("the agent makes namespaces, mounts and cgroups: run it as root")]
     NotRoot,
-    /// Not joined, or damaged.
+    /// The node has not joined, or its identity is damaged.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A directory.
+    /// A directory cannot be created.
     #[error("failed to create {}", .path.display())]
     Directory {
-        /// Which.
+        /// The directory.
         path: PathBuf,
         /// Cause.
         source: io::Error,
     },
-    /// The ledger.
+    /// The ledger failed.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
-    /// The image store.
+    /// The image store cannot be opened.
     #[error("failed to open the store of images")]
     Images(#[from] ImageError),
-    /// No cgroups.
+    /// The cgroup hierarchies cannot be found.
     #[error("failed to find the machine's cgroups")]
     Cgroup(#[from] runtime::cgroup::CgroupError),
-    /// A port is taken, say.
+    /// The metrics port cannot be bound.
     #[error("failed to listen on {address}")]
     Listen {
-        /// Which.
+        /// The address.
         address: SocketAddr,
         /// Cause.
         source: io::Error,
     },
-    /// The runtime's program.
+    /// `bulkhead-runtime` is missing.
     #[error("{} is no program; give the path of bulkhead-runtime with --runtime", .path.display())]
     Runtime {
-        /// Where it was looked for.
+        /// The expected path.
         path: PathBuf,
     },
     /// The node's address is not known.
     #[error("failed to find this node's own address; give it with --node-address")]
     Address,
-    /// It is another one by now. The next start takes it up, and pods go on meanwhile.
+    /// The node's address has changed. The next start uses the new one, and pods keep running meanwhile.
     #[error("this node's address is {now}, and was {before}: the agent has to start again")]
     Moved {
-        /// When the agent was started.
+        /// The address at the agent's start.
         before: Ipv4Addr,
-        /// From now on.
+        /// The new address.
         now: Ipv4Addr,
     },
-    /// A full disk, say, which has room again. The next start opens it anew, and pods go on meanwhile.
+    /// A write to the ledger failed, and the disk has free space again. The next start reopens it, and pods keep running meanwhile.
     #[error("the ledger takes nothing since a write to it failed: the agent has to start again")]
     Stuck,
-    /// No thread for the session.
+    /// The session's thread cannot be started.
     #[error("failed to start a thread")]
     Thread(#[source] io::Error),
-    /// A bug, which must not leave the node without heartbeats.
+    /// The session's thread has exited because of a bug. The agent must restart, or the node would send no heartbeats.
     #[error("the thread that speaks with the controllers has ended: the agent has to start again")]
     Session,
 }
 
-/// Settings, before what the machine says is filled in.
+/// The settings, before the node's address is detected.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    /// All of them; `node_address` is replaced when none was given.
+    /// The settings. `node_address` is replaced if it was not given.
     pub settings: Settings,
     /// Whether `settings.node_address` was given.
     pub address_given: bool,
@@ -123,7 +123,7 @@ pub async fn run(options: RunOptions, stop: impl Future<Output = ()> + 'static) 
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// Neither generic nor of a nameless type, so that the whole process is compiled once, with this crate.
+/// Not generic and with a boxed future, so that the agent's code is compiled once, with this crate.
 fn begin(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>> {
     Box::pin(run_until(options, stop))
 }
@@ -156,7 +156,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         directory(path, mode)?;
     }
     let layout = runtime::cgroup::Layout::detect()?;
-    // The ledger is the lock of the data directory: whoever has it open is the only agent here.
+    // The ledger also locks the data directory against a second agent.
     let ledger = Ledger::open(&settings.ledger_file(), Path::new(ledger::CLAIMS))?;
     let recovered = recover::rebuild_ledger(&ledger, &settings)?;
     ledger.enter_cluster(&identity.cluster_id)?;
@@ -176,7 +176,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         node: identity.name.clone(),
         told: objects.services(),
     };
-    // Before the pods' actors, which else would wait for it at first; what fails here is tried again by `wiring`.
+    // The network is opened before the pods' actors, which would otherwise wait for it. `wiring` retries after a failure.
     let known = facts.borrow().clone();
     let told = peers.borrow().clone();
     let opened = match &known {
@@ -291,8 +291,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     Ok(())
 }
 
-/// Resolves when the ledger takes nothing any more although the disk does: before that a new start would fail. Not while the
-/// machine stops: pods end first.
+/// Resolves when the ledger refuses writes although the disk accepts them again; an earlier restart would fail. It does not resolve
+/// during a machine shutdown, because pods must terminate first.
 async fn stuck(node: Arc<Node>, pods: Arc<Pods>) {
     loop {
         tokio::time::sleep(LEDGER_INTERVAL).await;
@@ -304,7 +304,7 @@ async fn stuck(node: Arc<Node>, pods: Arc<Pods>) {
             durable::replace(&probe, &vec![0u8; LEDGER_ROOM_BYTES], 0o600).is_ok()
                 && std::fs::remove_file(&probe).is_ok()
         };
-        // A worker that died is asked again.
+        // If the task panicked, the next iteration repeats it.
         if matches!(tokio::task::spawn_blocking(has_room).await, Ok(true)) {
             return;
         }
@@ -339,7 +339,7 @@ fn directory(path: &Path, mode: u32) -> Result<(), RunError> {
     })
 }
 
-/// Tells the service manager, if there is one.
+/// Notifies the service manager, if there is one.
 pub(crate) fn notify(state: &str) {
     service::manager::notify(state).unwrap_or_else(untold);
 }

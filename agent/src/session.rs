@@ -1,11 +1,11 @@
-//! The agent's one session: it goes out to whichever controller answers, says what the node has, takes what is to be there,
-//! and brings back what became of it.
+//! The agent's session with a controller. The agent connects to any available controller, reports the node's state, receives the
+//! desired state, and sends status updates.
 //!
-//! Nothing depends on a session lasting: what is desired is in the ledger before a pod's actor hears of it, and each new
-//! session begins with everything that is to be said.
+//! A session may break at any time: the desired state is written to the ledger before a pod's actor receives it, and every new
+//! session starts with a full report.
 //!
-//! It has a thread of its own (`run`), and waits for nothing that pods or the ledger do (`deeds`): a heartbeat that came late
-//! would cost the node its pods. Each says that this agent can act, so that there is none while it can't (`health`).
+//! The session has its own thread (`run`) and never waits for pods or the ledger (`deeds`), because a late heartbeat would cost the
+//! node its pods. A heartbeat asserts that the agent is responsive, so none is sent while the agent is stalled (`health`).
 
 mod deeds;
 #[cfg(test)]
@@ -40,33 +40,33 @@ use crate::node::{ClusterFacts, Node};
 use crate::node_status::NodeStatuses;
 use crate::pods::Pods;
 
-/// How long a controller may take to answer a Hello, including the search for one that accepts.
+/// Time limit for a controller's response to a Hello, including the search for a controller that accepts the connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(15);
-/// Pauses after a session that did not come about or ended: the first and the longest.
+/// The first and the longest backoff after a session failed or closed.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Messages that wait to be sent. Reports are gathered while it is full, so more would only be older.
+/// Length of the send queue. Reports are merged while it is full, so a longer queue would only hold older data.
 const OUTGOING_MAX: usize = 4;
-/// Events of one message.
+/// Most events per message.
 const EVENTS_MAX: usize = 64;
-/// How often the node's own state is looked at, and how often it is told though nothing changed (as a kubelet).
+/// How often the node's status is checked, and how often it is reported without a change (as by the kubelet).
 const NODE_LOOK: Duration = Duration::from_secs(10);
 const NODE_TELL: Duration = Duration::from_secs(300);
-/// How often all pods are reported though nothing changed, the first time after a quarter of it: a report that an earlier
-/// session left under way at a controller that was cut off may have come last.
+/// How often pods are reported without a change; the first time after a quarter of this interval. An earlier session's report may
+/// have been delayed at a partitioned controller and applied after newer reports.
 const PODS_TELL: Duration = Duration::from_secs(60);
-/// After a heartbeat that was not granted the next one comes after this part of the time between them.
+/// After a refused heartbeat, the next one follows after the heartbeat interval divided by this number.
 const REFUSED_PART: u64 = 4;
-/// A controller that says nothing for this many quarters of that time after a heartbeat is left: its machine has vanished, or it
-/// hangs. One that only waits for a leader says so in time, and another one hears the node before its lease is over.
+/// The agent leaves a controller that is silent for this many quarters of the interval after a heartbeat: it is down or hung. A
+/// controller that only lacks a leader responds in time. Another controller then receives a heartbeat before the lease expires.
 const MUTE_QUARTERS: u64 = 5;
-/// Heartbeats without an answer of which the time is kept; a session without any ends long before.
+/// Most unanswered heartbeats whose send time is recorded. A session without responses closes long before that.
 const SENT_MAX: usize = 256;
-/// The least schema level of controllers that want to hear what the node has reached: others end the session at the word.
+/// Lowest schema level of controllers that accept `Reached` messages. Older controllers close the session on receiving one.
 const HEARS_REACHED: u32 = 8;
-/// The same of what it uses.
+/// The same for `Usage` messages.
 const HEARS_USAGE: u32 = 10;
-/// Heartbeats as a controller may ask for them.
+/// The heartbeat intervals that a controller may request.
 const HEARTBEAT_MS: std::ops::RangeInclusive<u64> = 50..=60_000;
 
 /// Why a session ended.
@@ -97,7 +97,7 @@ enum SessionError {
 }
 
 impl SessionError {
-    /// Whether one side does not know who signed the other's certificate, as rustls says it.
+    /// Whether rustls reports that one side does not trust the issuer of the other side's certificate.
     fn is_of_trust(&self) -> bool {
         let Self::Refused(status) = self else {
             return false;
@@ -113,13 +113,13 @@ impl From<Status> for SessionError {
     }
 }
 
-/// How a session ended without a failure.
+/// The reason why a session closed without a failure.
 enum End {
-    /// The certificate was renewed: on with the new one at once.
+    /// The certificate was renewed, so the agent reconnects at once.
     Renewed,
 }
 
-/// What sessions work with.
+/// The state that is shared by consecutive sessions.
 pub(crate) struct Session {
     node: Arc<Node>,
     pods: Arc<Pods>,
@@ -129,19 +129,19 @@ pub(crate) struct Session {
     health: Arc<Health>,
     deeds: Deeds,
     meter: Meter,
-    /// Up to which revision of the items all is in force here.
+    /// The revision of the items that this node has fully applied.
     reached: watch::Receiver<u64>,
-    /// And on all nodes.
+    /// The revision that all nodes have applied.
     settled: watch::Sender<u64>,
 }
 
-/// One that a controller has welcomed.
+/// A session that a controller has accepted.
 struct Opened {
     reached: Reached,
     outgoing: mpsc::Sender<AgentMessage>,
     inbound: Streaming<ControllerMessage>,
     welcome: Welcome,
-    /// What the node said of itself.
+    /// The node status that was sent in the Hello.
     told: Option<NodeStatus>,
 }
 
@@ -167,7 +167,7 @@ impl Session {
         }
     }
 
-    /// Sessions one after the other, until the task is dropped.
+    /// Runs one session after another, until the task is dropped.
     pub(crate) async fn run(mut self) {
         let mut failures: u32 = 0;
         let mut first = random() as usize % 1024; // nodes spread over the controllers
@@ -184,7 +184,7 @@ impl Session {
                 Ok(End::Renewed) => continue,
                 Err(error) => {
                     let cause = runtime::monitor::chain(&error);
-                    // Once for each cause, not once for each try.
+                    // Each cause is logged once, not at every attempt.
                     if said != cause {
                         tracing::warn!(cause, "no session with a controller; trying again");
                         if error.is_of_trust() {
@@ -205,7 +205,7 @@ impl Session {
     }
 
     async fn open(&mut self, first: usize) -> Result<Opened, SessionError> {
-        // What the session before has left half-done would come after what this one says of the ledger.
+        // Unfinished work of the previous session must not change the ledger after the Hello has described it.
         self.deeds.settle().await?;
         if !self.health.acts() {
             return Err(SessionError::Still);
@@ -263,7 +263,7 @@ impl Session {
         let mut looks = ticks(Duration::ZERO, NODE_LOOK);
         let mut tells = ticks(PODS_TELL / 4, PODS_TELL);
         let mut granted = Instant::now();
-        // Since when a heartbeat waits and the controller says nothing.
+        // The send time of the oldest heartbeat since the controller's last message.
         let mut unheard: Option<Instant> = None;
         let mute = Duration::from_millis(beat * MUTE_QUARTERS / 4);
         let mut told = (told, Instant::now());
@@ -292,7 +292,7 @@ impl Session {
                             self.health.granted();
                             until_ms.into_iter().for_each(|until| self.deeds.push(Deed::Lease(until)));
                         } else {
-                            // Nobody leads just now, or the node is to be called ready first: both pass soon.
+                            // There is no leader, or the node must first be marked ready. Both are transient.
                             beats.reset_after(Duration::from_millis(beat / REFUSED_PART));
                         }
                     }
@@ -309,7 +309,7 @@ impl Session {
                         });
                     }
                 },
-                // Not before: with a ledger that takes nothing, sessions would follow each other without a pause.
+                // The backoff is reset only here. Otherwise a failing ledger would cause reconnects without a pause.
                 done = self.deeds.next() => *settled |= done? == Done::Desired,
                 _ = beats.tick() => {
                     self.may_beat(granted, lease)?;
@@ -334,7 +334,7 @@ impl Session {
                         permit.send(message(words));
                     }
                 }
-                // Who does not listen for now can't say that nobody speaks.
+                // The timeout applies only while the agent is reading messages.
                 () = tokio::time::sleep_until(unheard.unwrap_or(granted) + mute),
                     if unheard.is_some() && self.deeds.has_room() =>
                 {
@@ -344,7 +344,7 @@ impl Session {
                 () = self.pods.reported() => {}
                 () = self.node.events.filled() => events_due = true,
                 () = self.node.volumes.news() => looks.reset_immediately(),
-                // Others wait for its keys.
+                // Other nodes are waiting for this node's WireGuard keys.
                 Ok(()) = travel.changed() => looks.reset_immediately(),
                 Ok(()) = pressure.changed() => looks.reset_immediately(),
                 _ = tells.tick() => self.pods.report_active(),
@@ -365,7 +365,7 @@ impl Session {
         }
     }
 
-    /// The node as it is now.
+    /// Returns the current node status.
     async fn look(&mut self) -> NodeStatus {
         let pressure = self.node.pressure.borrow().clone();
         let mut status = self.statuses.look(&pressure, &self.node.images).await;
@@ -375,7 +375,7 @@ impl Session {
         status
     }
 
-    /// Not where nobody leads, nor while this agent can't act.
+    /// Fails if no lease was granted for a whole lease period, or if the agent is stalled.
     fn may_beat(&self, granted: Instant, lease: Duration) -> Result<(), SessionError> {
         if granted.elapsed() > lease {
             return Err(SessionError::NoLease(lease));
@@ -386,7 +386,7 @@ impl Session {
         }
     }
 
-    /// What is to be told next, apart from heartbeats.
+    /// Returns the next report to send, other than a heartbeat.
     fn news(
         &self,
         reports_due: bool,
@@ -418,8 +418,8 @@ impl Session {
     }
 }
 
-/// Heartbeats of one session that have no answer yet, with when they were sent: a lease counts from there, as the leader can
-/// only have heard it later.
+/// The send times of a session's unanswered heartbeats. A lease counts from the send time, because the leader can only have
+/// received the heartbeat later.
 struct Sent {
     lease_ms: u64,
     /// By sequence; milliseconds since the machine started.
@@ -441,8 +441,8 @@ impl Sent {
         }
     }
 
-    /// Until when the lease lasts that this heartbeat asked for; none for one that was never sent. Earlier ones are answered
-    /// with it.
+    /// Returns the expiry of the lease that this heartbeat requested, or `None` if it was never sent. Earlier heartbeats count as
+    /// answered too.
     fn answered(&mut self, sequence: u64) -> Option<u64> {
         let sent = self.at.remove(&sequence);
         self.at.retain(|other, _| *other > sequence);
@@ -450,7 +450,7 @@ impl Sent {
     }
 }
 
-/// Ticks of which one that comes late moves the others.
+/// Returns an interval in which a late tick delays the following ticks.
 fn ticks(first: Duration, every: Duration) -> Interval {
     let mut ticks = interval_at(Instant::now() + first, every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -490,7 +490,7 @@ fn facts(welcome: &Welcome) -> Result<ClusterFacts, String> {
     })
 }
 
-/// Pause after so many failures in a row: doubling, and between half and all of it.
+/// Returns the backoff after consecutive failures: exponential, with jitter between half and all of the value.
 fn pause(failures: u32, random: u32) -> Duration {
     let whole = PAUSE_FIRST.saturating_mul(1 << failures.min(16)).min(PAUSE_MAX);
     whole / 2 + (whole / 2).mul_f64(f64::from(random) / f64::from(u32::MAX))

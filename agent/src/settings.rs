@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::network::Backend;
 use crate::pressure::Thresholds;
 
-/// Where what is, and how the node is reached.
+/// The agent's directories, addresses and limits.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Ledger, images, volumes and containers' writable layers.
@@ -16,11 +16,11 @@ pub struct Settings {
     pub config_dir: PathBuf,
     /// Monitors' directories.
     pub run_dir: PathBuf,
-    /// Logs of pods, and nothing else that matters.
+    /// Logs of pods.
     pub log_dir: PathBuf,
-    /// The group below which every pod has one, absolute in each hierarchy.
+    /// The parent of all pod cgroups, as an absolute path in each hierarchy.
     pub cgroup_parent: PathBuf,
-    /// `bulkhead-runtime`.
+    /// The path of `bulkhead-runtime`.
     pub runtime: PathBuf,
     /// Address by which other nodes reach this one.
     pub node_address: Ipv4Addr,
@@ -32,7 +32,7 @@ pub struct Settings {
     pub metrics_address: SocketAddr,
     /// How many the node has of each extended resource.
     pub resources: BTreeMap<String, u32>,
-    /// When the node is short of something.
+    /// The eviction thresholds.
     pub thresholds: Thresholds,
 }
 
@@ -42,7 +42,7 @@ impl Settings {
         self.monitors_dir().join(uid)
     }
 
-    /// Where all monitors' directories are.
+    /// Returns the parent of all monitor directories.
     pub fn monitors_dir(&self) -> PathBuf {
         self.run_dir.join("pods")
     }
@@ -52,12 +52,12 @@ impl Settings {
         self.pods_dir().join(uid)
     }
 
-    /// Where all pods' own files are.
+    /// Returns the parent of all pod directories.
     pub fn pods_dir(&self) -> PathBuf {
         self.data_dir.join("pods")
     }
 
-    /// Where the data of claims are; a disk of its own can be mounted there.
+    /// Returns the directory of PersistentVolume data. A separate disk can be mounted there.
     pub fn volumes_dir(&self) -> PathBuf {
         self.data_dir.join("volumes")
     }
@@ -67,27 +67,27 @@ impl Settings {
         self.logs_dir().join(format!("{namespace}_{name}_{uid}"))
     }
 
-    /// Where all pods' logs are.
+    /// Returns the parent of all pod log directories.
     pub fn logs_dir(&self) -> PathBuf {
         self.log_dir.join("pods")
     }
 
-    /// Group of a pod.
+    /// Returns a pod's cgroup.
     pub fn pod_cgroup(&self, uid: &str) -> PathBuf {
         self.cgroup_parent.join(format!("{POD_GROUP_PREFIX}{uid}"))
     }
 
-    /// The uid in the name of a pod's group.
+    /// Returns the uid in the name of a pod's cgroup.
     pub fn uid_of_cgroup(name: &str) -> Option<&str> {
         name.strip_prefix(POD_GROUP_PREFIX)
     }
 
-    /// The store of images: its `layers` are labelled by the SELinux policy where they lie.
+    /// Returns the image store's directory. The SELinux policy labels its `layers` by this path.
     pub fn images_dir(&self) -> PathBuf {
         self.data_dir.clone()
     }
 
-    /// What the agent must not forget.
+    /// Returns the path of the ledger.
     pub fn ledger_file(&self) -> PathBuf {
         ledger_file(&self.data_dir)
     }
@@ -98,7 +98,7 @@ impl Settings {
     }
 }
 
-/// How groups of pods begin.
+/// Prefix of the names of pod cgroups.
 const POD_GROUP_PREFIX: &str = "pod-";
 
 /// The ledger in a data directory.

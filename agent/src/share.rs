@@ -1,7 +1,7 @@
-//! Shares of NFS servers, mounted by the kernel's own client: the node needs no program for them.
+//! Mounts NFS exports with the kernel's client, so the node needs no NFS utilities.
 //!
-//! Whoever touches a share whose server is gone waits for it, for ever, as what was written must not be lost (nfs(5), `hard`). So the agent
-//! never does: a process of its own mounts a share, looks whether it answers, and is left behind when its time is over.
+//! Any access to an export whose server is down blocks forever, so that no write is lost (nfs(5), `hard`). The agent therefore never
+//! accesses one. A separate process mounts the export and checks that it responds, and is abandoned after a timeout.
 
 use std::fs;
 use std::io;
@@ -15,14 +15,14 @@ use nix::mount::MsFlags;
 use proto::v1::NfsVolumeSource;
 use tokio::process::Command;
 
-/// How long a server may take. The kernel asks again after a minute (nfs(5), `timeo`): who has not answered by then is not there, or
-/// something between drops what is asked.
+/// Time limit for the server. The kernel retries only after a minute (nfs(5), `timeo`). A server that has not responded by then is
+/// down, or a firewall drops the requests.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// Where servers of version 4 listen (RFC 7530, section 3.1).
+/// The port of NFS version 4 (RFC 7530, section 3.1).
 const PORT: u16 = 2049;
-/// What servers are asked for, the newest first, where nobody says a version.
+/// The versions to try, the newest first, if the options specify none.
 const VERSIONS: [&str; 3] = ["4.2", "4.1", "4.0"];
-/// Bytes of what the process says of a failure.
+/// Most bytes that are read of the process's error output.
 const MESSAGE_BYTES_MAX: usize = 1 << 10;
 /// Options of every file system, which mount(2) takes as flags.
 const FLAGS: [(&str, MsFlags); 7] = [
@@ -34,54 +34,54 @@ const FLAGS: [(&str, MsFlags); 7] = [
     ("relatime", MsFlags::MS_RELATIME),
     ("strictatime", MsFlags::MS_STRICTATIME),
 ];
-/// Options that say what happens anyway, or are for tables of mounts (fstab(5)).
+/// Options that are the default, or that apply only to fstab(5).
 const NOTHING: [&str; 10] = [
     "defaults", "rw", "async", "exec", "suid", "dev", "auto", "_netdev", "nofail", "hard",
 ];
 
-/// Why a share cannot be had.
+/// Why an NFS export cannot be mounted.
 #[derive(Debug, thiserror::Error)]
 pub enum ShareError {
-    /// The address of its server is not known.
+    /// The server's name does not resolve.
     #[error("no address is known of the server {server}: is the name right? Nodes look it up, not pods")]
     Unknown {
-        /// As it was written.
+        /// The name as written in the manifest.
         server: String,
-        /// What the node's resolver says.
+        /// The resolver's error.
         source: io::Error,
     },
-    /// Version 3 locks by a program of the node.
+    /// NFS version 3 needs a locking daemon on the node.
     #[error(
         "NFS 3 keeps locks by programs that the node has not got: add `nolock` to mountOptions, or say nfsvers=4"
     )]
     Locks,
-    /// The kernel said no.
+    /// The kernel refused the mount.
     #[error("failed to mount {share}: {advice}")]
     Mount {
         /// SERVER:PATH.
         share: String,
-        /// What to do about it.
+        /// The next step for the user.
         advice: &'static str,
-        /// The kernel's own word.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// Something else went wrong on the node.
+    /// A file operation on the node failed.
     #[error("failed to {action} {}", .path.display())]
     File {
-        /// What was to be done.
+        /// The failed operation.
         action: &'static str,
-        /// With what.
+        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// Cause.
         source: io::Error,
     },
-    /// It is there, and nobody answers.
+    /// The server does not respond in time.
     #[error("{share} did not answer within {} s: is its server there, and is no firewall between?", ANSWER_MAX.as_secs())]
     Silent {
         /// SERVER:PATH.
         share: String,
     },
-    /// What the process that mounts has said.
+    /// The mounting process reported an error.
     #[error("{message}")]
     Told {
         /// Its last line.
@@ -94,12 +94,12 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ShareE
     move |source| ShareError::File { action, path, source }
 }
 
-/// As people call it.
+/// Formats an export as SERVER:PATH.
 fn name(source: &NfsVolumeSource) -> String {
     format!("{}:{}", source.server, source.path)
 }
 
-/// Has a share mounted on a directory, and looked at; fine where it is already.
+/// Mounts an export on a directory and checks that it responds. An existing mount is only checked.
 pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(), ShareError> {
     let mut command = Command::new("/proc/self/exe"); // also where the file was replaced since
     command.arg0("bulkhead-agent").arg("share").arg(target);
@@ -128,7 +128,7 @@ pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(),
     })
 }
 
-/// The work of that process.
+/// Mounts and checks an export. Runs in the separate process.
 pub fn mount_here(target: &Path, server: &str, path: &str, options: &[String]) -> Result<(), ShareError> {
     if !is_mounted(target)? {
         fs::create_dir_all(target).map_err(failed("create", target))?;
@@ -139,11 +139,11 @@ pub fn mount_here(target: &Path, server: &str, path: &str, options: &[String]) -
         };
         attach(target, &share, address, &Options::of(options)?)?;
     }
-    // Waits until the server answers.
+    // Blocks until the server responds.
     fs::metadata(target).map(drop).map_err(failed("look at", target))
 }
 
-/// By the kernel's table: a look at the directory itself would wait for the server.
+/// Reads the mount table, because an access to the directory itself would block on the server.
 fn is_mounted(target: &Path) -> Result<bool, ShareError> {
     let table = Path::new("/proc/self/mountinfo");
     let text = fs::read_to_string(table).map_err(failed("read", table))?;
@@ -161,7 +161,7 @@ fn address(server: &str) -> Result<IpAddr, ShareError> {
     first.ok_or_else(|| unknown(io::Error::from(io::ErrorKind::NotFound)))
 }
 
-/// By which address the node reaches another one. Nothing is sent.
+/// Returns the node's source address for a server. No packet is sent.
 fn own_address(server: IpAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = match server {
         IpAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
@@ -172,12 +172,12 @@ fn own_address(server: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// What somebody has written as `mountOptions`, as mount(2) wants it.
+/// The `mountOptions` of a volume, in the form that mount(2) needs.
 #[derive(Debug, PartialEq, Eq)]
 struct Options {
     flags: MsFlags,
     versions: Vec<String>,
-    /// All others.
+    /// The remaining options.
     data: Vec<String>,
 }
 
@@ -210,7 +210,7 @@ impl Options {
         }
     }
 
-    /// All that the kernel's client has to know.
+    /// Returns the `data` argument of mount(2).
     fn data(&self, version: &str, server: IpAddr, own: IpAddr) -> String {
         let mut words = vec![format!("vers={version}"), format!("addr={server}")];
         match version {
@@ -241,7 +241,7 @@ fn attach(target: &Path, share: &str, server: IpAddr, options: &Options) -> Resu
         );
         let Err(error) = mounted else { return Ok(()) };
         let first = *first.get_or_insert(error);
-        // A server, or this kernel, that does not know the version.
+        // The server or this kernel does not support the version.
         let is_older = matches!(error, Errno::EPROTONOSUPPORT | Errno::EPROTO | Errno::EINVAL);
         if !is_older || version == options.versions.last().unwrap_or(version) {
             let error = if is_older { first } else { error };
@@ -255,7 +255,7 @@ fn attach(target: &Path, share: &str, server: IpAddr, options: &Options) -> Resu
     Ok(())
 }
 
-/// What to do about what the kernel says.
+/// Returns the next step for the user after this error.
 fn advice(error: Errno) -> &'static str {
     match error {
         Errno::ENODEV => {

@@ -1,6 +1,6 @@
-//! What serves the node beside its pods: each follows the table of objects and makes it true, in the kernel or for whoever asks.
+//! The node's subsystems other than pods. Each one follows the table of objects and implements it, in the kernel or in a server.
 //!
-//! To add one: a file or folder with `run`, and a line in `ALL`.
+//! To add a subsystem, write a module with a function `run`, and add it to `ALL`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,15 +15,15 @@ use crate::node::Node;
 use crate::objects::Services;
 use crate::volumes;
 
-/// After this time a subsystem that ended begins anew.
+/// Delay before a subsystem that exited is restarted.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Runs until it is dropped. It says by the sender up to which revision of the table all is in force that it does, and finds as it
-/// left it, or puts right, what an earlier run has made.
+/// Runs a subsystem until the future is dropped. It reports through the sender the revision of the table that it has applied. It
+/// must adopt or repair the state that an earlier run has left.
 type Run = fn(Arc<Node>, watch::Receiver<Arc<Services>>, watch::Sender<u64>) -> Running;
 type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// All of them, by the names that logs have.
+/// All subsystems, with their names for logs.
 const ALL: &[(&str, Run)] = &[
     ("connections", |node, services, reached| {
         Box::pin(connections::run(node, services, reached))
@@ -48,7 +48,7 @@ const ALL: &[(&str, Run)] = &[
     }),
 ];
 
-/// Runs them all, and says by `reached` what all have in force. It does not return.
+/// Runs all subsystems, and reports in `reached` the revision that all of them have applied. It does not return.
 pub(crate) async fn run(
     node: Arc<Node>,
     services: watch::Receiver<Arc<Services>>,
@@ -84,7 +84,7 @@ async fn run_these(
     }
 }
 
-/// One that ends, or fails by a bug, takes nothing else along.
+/// Restarts a subsystem when it exits or panics, without affecting the other subsystems.
 async fn keep(
     name: &'static str,
     run: Run,

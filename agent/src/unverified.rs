@@ -1,5 +1,5 @@
-//! TLS without a look at the certificate or at who signs with it, for programs in pods: they mostly sign for themselves. Old keys and
-//! hashes are as good as new ones, then.
+//! TLS without verification of certificates or signatures, for connections to pods, which mostly have self-signed certificates.
+//! Legacy key types and hashes are therefore accepted too.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use rustls::crypto::ring;
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-/// Takes whoever answers.
+/// Returns a client configuration that accepts every server.
 pub(crate) fn client() -> ClientConfig {
     ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(rustls::ALL_VERSIONS)

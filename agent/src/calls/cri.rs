@@ -1,15 +1,15 @@
-//! Lines of a log in the CRI format, `TIME stdout|stderr F|P TEXT`, put together to the lines that the container wrote. Pure.
+//! Reassembles a container's output lines from a log in the CRI format, `TIME stdout|stderr F|P TEXT`. Pure.
 //!
-//! A long line is there in pieces, marked `P`, and pieces of the two streams may stand between each other. Those of a line are
-//! held until it ends; one that grows too long for that is shown as it comes, and only what the other stream has meanwhile
-//! interrupts it.
+//! A long line is stored in pieces that are marked `P`, and pieces of the two streams may be interleaved. Pieces are buffered until
+//! their line ends. A line that outgrows the buffer is output as it arrives, and only a line of the other stream can then
+//! interrupt it.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Longest line that is looked at: a piece of 16 KiB and its prefix, with room for another writer's habits.
+/// Longest line of the file that is parsed: a piece of 16 KiB and its prefix, with a margin for other writers.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 10;
-/// What is held of a line that has not ended: more than people or programs write as one line, for each stream of each call.
+/// Most buffered bytes of an unfinished line, per stream and call. Ordinary lines are far shorter.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
 /// One line of the file: a line of the container, or a piece of one.
@@ -17,14 +17,14 @@ const HELD_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Line<'a> {
     /// As written in the file.
     pub(super) time: &'a str,
-    /// Which: 0 or 1.
+    /// 0 for stdout, 1 for stderr.
     pub(super) stream: usize,
     /// The last piece: the container's line ends here.
     pub(crate) whole: bool,
     pub(crate) text: &'a [u8],
 }
 
-/// Takes a line of the file apart; none when it is not of the format, which a crash of the machine may leave.
+/// Parses a line of the file. Returns `None` for a malformed line, which a crash of the machine may leave.
 pub(crate) fn parse(line: &[u8]) -> Option<Line<'_>> {
     let mut parts = line.splitn(4, |byte| *byte == b' ');
     let time = std::str::from_utf8(parts.next()?).ok()?;
@@ -37,7 +37,7 @@ pub(crate) fn parse(line: &[u8]) -> Option<Line<'_>> {
     if time.len() < 20 {
         return None;
     }
-    // Further tags may follow the first, divided by colons.
+    // Further tags may follow the first, separated by colons.
     let whole = match tag.first()? {
         b'F' => true,
         b'P' => false,
@@ -51,72 +51,72 @@ pub(crate) fn parse(line: &[u8]) -> Option<Line<'_>> {
     })
 }
 
-/// A place between two lines of a log's files.
+/// A position between two lines of a log's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Place {
-    /// The time of the file's first line: names change when files are rotated, and inodes come again.
+    /// The time of the file's first line. It identifies the file, because rotation changes names and inodes are reused.
     pub(super) file: String,
     pub(super) offset: u64,
 }
 
-/// Which lines are wanted, how they are shown, and how far that is.
+/// Filters and formats lines, and tracks the progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Selection {
     since: Option<Timestamp>,
-    /// Lines that are passed over before the first one shown.
+    /// Lines to skip before the first line of output.
     skip: u64,
     timestamps: bool,
     held_max: usize,
     streams: [Stream; 2],
-    /// Whose line has begun to be shown and has not ended, and whether it is one that is passed over.
+    /// The stream whose line is partly output, and whether that line is being skipped.
     begun: Option<(usize, bool)>,
-    /// Lines that were shown or passed over.
+    /// Lines that were output or skipped.
     pub(super) lines: u64,
 }
 
 /// One of the container's streams.
 #[derive(Clone, Debug, Default)]
 struct Stream {
-    /// What is held of a line that has not ended, as it will be shown.
+    /// The formatted pieces of an unfinished line.
     held: Vec<u8>,
-    /// Pieces in it.
+    /// The number of buffered pieces.
     pieces: u64,
-    /// The first of them.
+    /// The first buffered piece.
     from: Option<First>,
     /// Pieces that were read.
     read: u64,
-    /// Pieces that were shown before and come once more.
+    /// Pieces to discard after a resume, because the client has already received them.
     again: u64,
     mark: Mark,
 }
 
-/// The first piece of what is held.
+/// The position of the first buffered piece.
 #[derive(Clone, Debug)]
 struct First {
     place: Place,
-    /// Pieces of the other stream, and of both, that had been read until then.
+    /// The number of pieces read before it: of the other stream, and of both streams.
     others: u64,
     all: u64,
 }
 
-/// Where a stream is.
+/// The state of a stream within its current line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Mark {
     /// Between two lines.
     #[default]
     Between,
-    /// In the middle of a line that is shown.
+    /// Inside a line that is selected for output.
     Shown,
-    /// In the middle of one that is too old.
+    /// Inside a line that is older than `since`.
     Old,
 }
 
-/// Where somebody who has seen all that was shown goes on.
+/// The position at which a client resumes after the output so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
-    /// From here on lines are read once more.
+    /// Reading restarts here.
     pub(super) place: Place,
-    /// How many pieces of each stream were shown from there on, and where it was then.
+    /// For each stream, the number of pieces after `place` that were already output, and its state.
     streams: [(u64, Mark); 2],
     begun: Option<usize>,
 }
@@ -132,7 +132,7 @@ impl Selection {
         }
     }
 
-    /// Goes on from `position`; none: its file is gone, and the oldest one comes next.
+    /// Resumes at `position`. `None` means that its file was removed, so reading starts at the oldest file.
     pub(super) fn resume(since: Option<Timestamp>, timestamps: bool, position: Option<&Position>) -> Self {
         let mut selection = Self::new(since, 0, timestamps);
         if let Some(position) = position {
@@ -144,7 +144,7 @@ impl Selection {
         selection
     }
 
-    /// Appends what is to be shown once this line of the file is read, which stands at `place`.
+    /// Processes one line of the file, which is at `place`, and appends the resulting output to `into`.
     pub(super) fn take(&mut self, line: &[u8], place: impl FnOnce() -> Place, into: &mut Vec<u8>) {
         let Some(line) = parse(line) else {
             return;
@@ -192,7 +192,7 @@ impl Selection {
         }
     }
 
-    /// Shows what is held of lines that have not ended: nothing more follows, or not for a while.
+    /// Outputs the buffered parts of unfinished lines, when no more input is expected soon.
     pub(super) fn rest(&mut self, into: &mut Vec<u8>) {
         for stream in 0..self.streams.len() {
             if self.streams[stream].from.is_some() {
@@ -205,7 +205,7 @@ impl Selection {
         let passed = match self.begun {
             Some((begun, passed)) if begun == number => passed,
             other => {
-                // The other stream's line is interrupted; what follows of it is a line of its own.
+                // The other stream's line is interrupted. Its remainder becomes a separate line.
                 if let Some((_, false)) = other {
                     into.push(b'\n');
                 }
@@ -224,12 +224,12 @@ impl Selection {
         (stream.pieces, stream.from) = (0, None);
     }
 
-    /// Lines that have not ended and of which nothing was shown.
+    /// Returns the number of unfinished lines of which nothing was output.
     pub(super) fn held(&self) -> u64 {
         self.streams.iter().filter(|stream| stream.from.is_some()).count() as u64
     }
 
-    /// Where to go on after all that was shown, `here` being behind the last line that was read.
+    /// Returns the position for resuming after the output so far. `here` is the position after the last line that was read.
     pub(super) fn position(&self, here: Place) -> Position {
         let mut position = Position {
             place: here,
@@ -238,7 +238,7 @@ impl Selection {
         };
         let held =
             (0..self.streams.len()).filter_map(|number| Some((self.streams[number].from.as_ref()?, number)));
-        // Of two the one that began first: nothing of the other was held then.
+        // Reading restarts at the earlier of the two buffered lines, when nothing of the other stream was buffered.
         if let Some((from, number)) = held.min_by_key(|(from, _)| from.all) {
             let other = &self.streams[1 - number];
             position.place = from.place.clone();

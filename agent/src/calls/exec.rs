@@ -1,4 +1,4 @@
-//! A program run in a container for a client, or the container's own: its streams go through the pod's monitor.
+//! Exec and attach: connects a client to a new process in a container, or to its main process, through the pod's monitor.
 
 use std::pin::pin;
 
@@ -13,20 +13,20 @@ use super::{Down, Stop, Up};
 use crate::pod::Handle;
 use crate::pod::monitor::{Client, MonitorError, SessionReceiver, SessionSender};
 
-/// What shells say of a program that cannot be run.
+/// The exit code that shells use for a command that cannot be executed.
 const CANNOT_RUN: i32 = 126;
-/// Most of a client's input in one frame of the monitor's.
+/// Most bytes of input per frame to the monitor.
 const INPUT_BYTES_MAX: usize = 64 << 10;
 
-/// What becomes of a program's input when its client brings no more.
+/// What to do with the process's stdin when the client's input ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AtEnd {
     Close,
-    /// Others may bring some later.
+    /// Keep it open for later clients.
     Keep,
 }
 
-/// Runs it to its end. The monitor hangs it up when this is dropped before; a container that a client was attached to goes on.
+/// Runs the call until the process exits. If it is cancelled, the monitor hangs up an exec process; an attached container keeps running.
 pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down) -> Result<(), Stop> {
     if start.command.is_empty() != start.attach {
         return Err(Status::invalid_argument("exec without a command, or attach with one").into());
@@ -66,7 +66,7 @@ pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down
     let client = client.map_err(|error| unavailable(&error))?;
     let session = match client.stream(&request).await {
         Ok(session) => session,
-        // It did not come to a process: the end of the call, not a failure of it.
+        // The process could not be started. That is reported as an exit code, not as a failed call.
         Err(MonitorError::Failed { message, .. }) => {
             return end(up, CANNOT_RUN, message).await;
         }
@@ -79,7 +79,7 @@ pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down
     match talk(&mut input, &mut output, up, down, at_end).await {
         Ok(ended) => end(up, ended.code, ended.error.unwrap_or_default()).await,
         Err(stop) => {
-            // The monitor hangs up a program that was run for this client, but no container.
+            // The monitor hangs up an exec process, but not a container.
             if start.attach && at_end == AtEnd::Close {
                 pass(&mut input, &Stream::Stdin(Vec::new())).await?;
             }
@@ -88,7 +88,7 @@ pub(super) async fn run(pod: &Handle, start: ExecStart, up: &Up, down: &mut Down
     }
 }
 
-/// Passes input and output on until the program ends.
+/// Forwards input and output until the process exits.
 async fn talk(
     input: &mut SessionSender,
     output: &mut SessionReceiver,
@@ -96,7 +96,7 @@ async fn talk(
     down: &mut Down,
     at_end: AtEnd,
 ) -> Result<Ended, Stop> {
-    // Beside the output: a program that writes before it has read all of its input takes no more until it is rid of it.
+    // Input is sent concurrently, because a process that is blocked on writing output reads no more input.
     let mut feeding = pin!(feed_all(input, down, at_end));
     let mut open = true;
     loop {
@@ -119,7 +119,7 @@ async fn talk(
     }
 }
 
-/// Passes all input on, to its end.
+/// Forwards the client's input until it ends.
 async fn feed_all(input: &mut SessionSender, down: &mut Down, at_end: AtEnd) -> Result<(), Stop> {
     loop {
         let frame = down.next().await?;
@@ -138,13 +138,13 @@ async fn feed_all(input: &mut SessionSender, down: &mut Down, at_end: AtEnd) -> 
     }
 }
 
-/// Passes input on; the end of frames is the end of input.
+/// Forwards one input frame. `None` closes stdin.
 async fn feed(input: &mut SessionSender, frame: Option<carry_down::Frame>) -> Result<(), Stop> {
     let frame = match frame {
         None => Stream::Stdin(Vec::new()),
         Some(carry_down::Frame::Exec(frame)) => match frame.input {
             Some(Input::Stdin(bytes)) => {
-                // An empty frame would be the end of input.
+                // An empty frame would close stdin.
                 for piece in bytes.chunks(INPUT_BYTES_MAX) {
                     pass(input, &Stream::Stdin(piece.to_vec())).await?;
                 }
@@ -164,7 +164,7 @@ async fn feed(input: &mut SessionSender, frame: Option<carry_down::Frame>) -> Re
     pass(input, &frame).await
 }
 
-/// None where the client's terminal does not know its own: programs then take what is usual, and not 0.
+/// Returns `None` if the client does not know its terminal size, so that programs use their default instead of 0.
 fn size(size: rpc::v1::TerminalSize) -> Option<TerminalSize> {
     let most = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     (size.columns > 0 && size.rows > 0).then(|| TerminalSize {
@@ -173,7 +173,7 @@ fn size(size: rpc::v1::TerminalSize) -> Option<TerminalSize> {
     })
 }
 
-/// A process that has ended takes no more input, which is no failure: its end is on its way.
+/// Sends a frame to the monitor. An exited process refuses input; that is no failure, because its exit status follows.
 async fn pass(input: &mut SessionSender, frame: &Stream) -> Result<(), Stop> {
     match input.send(frame).await {
         Err(error) if !error.is_gone() => Err(unavailable(&error).into()),
@@ -190,7 +190,7 @@ async fn end(up: &Up, exit_code: i32, error: String) -> Result<(), Stop> {
     send(up, Output::End(ExecEnd { exit_code, error })).await
 }
 
-/// The pod has no container of this name.
+/// Returns the error for a container that the pod does not have.
 pub(super) fn no_container(name: &str) -> Status {
     match name {
         "" => Status::failed_precondition("the pod has no container yet"),

@@ -1,4 +1,4 @@
-//! Imports an archive that a client sends, and lists what is there.
+//! Imports an image archive from a client, and lists the node's images.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use super::{Down, Stop, Up};
 use crate::image::{Image, ImportError, RootDefaults};
 use crate::node::Node;
 
-/// Largest archive; beyond it the client is told so.
+/// Largest archive. The client gets an error beyond it.
 const ARCHIVE_BYTES_MAX: u64 = 64 << 30;
-/// Bytes gathered before they are written: a write is a task for another thread.
+/// Bytes that are buffered before a write, because each write is a task on another thread.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// Takes an archive into the store. What was received of one that is not whole is removed.
+/// Imports an archive into the store. An incomplete archive is discarded.
 pub(super) async fn import(
     node: &Arc<Node>,
     start: ImportStart,
@@ -30,7 +30,7 @@ pub(super) async fn import(
             let (store, reference) = (node.images.clone(), start.reference);
             let work = move || {
                 let name = Some(&*reference).filter(|name| !name.is_empty());
-                // What docker gives an image from `docker import`, an interactive shell, is what people expect to have.
+                // As with `docker import`, the default command is an interactive shell.
                 let defaults = RootDefaults {
                     cmd: vec!["/bin/sh".to_owned()],
                 };
@@ -127,7 +127,7 @@ async fn progress(
     up.send(carry_up::Frame::ImportImage(step)).await
 }
 
-/// Says which images are here.
+/// Sends the list of the node's images.
 pub(super) async fn list(node: &Arc<Node>, up: &Up) -> Result<(), Stop> {
     let store = node.images.clone();
     let listed = tokio::task::spawn_blocking(move || store.list()).await;

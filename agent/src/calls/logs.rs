@@ -1,5 +1,5 @@
-//! Sends a container's log: what is there, then what comes, until the run has ended. Each frame says where somebody goes on who
-//! has it: at another controller, or at the agent that comes after this one.
+//! Sends a container's log, and follows it until the run exits. Each frame carries a position at which the client can resume,
+//! through another controller or after a restart of the agent.
 
 mod files;
 
@@ -22,20 +22,20 @@ use crate::pod::Handle;
 
 /// Bytes after which a frame is sent.
 const FRAME_BYTES: usize = 64 << 10;
-/// A file system that tells of no changes is looked at this often all the same. A line whose end does not come within it is
-/// shown as far as it is there.
+/// The polling interval for file systems that report no changes. A line that does not end within this time is sent
+/// incomplete.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Which log, and where in it.
+/// A position in the log of one container run.
 #[derive(Serialize, Deserialize)]
 struct Cursor {
-    /// Its uid.
+    /// The pod's uid.
     pod: String,
     run: u32,
     at: Position,
 }
 
-/// Sends what `request` asks for of a container of the pod with this uid.
+/// Sends the requested log of a container of the pod with this uid.
 pub(super) async fn send(
     pod: &Handle,
     uid: &str,
@@ -61,7 +61,7 @@ pub(super) async fn send(
     let path = container.log(run);
     let mut watch = None;
     if request.follow && !request.previous {
-        // Before the first read, so that nothing is missed between them.
+        // The watch starts before the first read, so that no change is missed.
         watch = Some(Watch::new(&container.log_dir).map_err(failed)?);
     }
     let (tail, timestamps) = (u64::try_from(request.tail_lines).ok(), request.timestamps);
@@ -87,10 +87,10 @@ pub(super) async fn send(
         of: (uid.to_owned(), run),
     };
     let mut report = pod.report();
-    // Whoever follows knows where to go on before anything new is there.
+    // A following client gets a position even before there is new output.
     let mut told = watch.is_none();
     loop {
-        // Asked before the read: what was written until then is read below.
+        // Checked before the read, so that the read includes all output of an exited run.
         let goes_on = |pod: &Handle| {
             let now = pod.container(&container.name);
             now.is_some_and(|now| now.run == Some(run) && now.running)
@@ -106,7 +106,7 @@ pub(super) async fn send(
         tokio::select! {
             changed = watch.changed() => changed.map_err(failed)?,
             changed = report.changed() => if changed.is_err() {
-                // Its actor has ended: the pod is gone, or will be adopted anew; what is there is sent.
+                // The pod's actor has exited, because the pod was deleted or will be adopted again. The remaining output is sent.
                 return drain(follower, up).await?.rest(up).await;
             },
             () = tokio::time::sleep(LOOK_INTERVAL) => {
@@ -117,7 +117,7 @@ pub(super) async fn send(
     }
 }
 
-/// Where the caller wants to go on, if it has seen a part.
+/// Returns the position at which the client resumes, if the request has one.
 fn cursor(request: &LogsRequest, uid: &str) -> Result<Option<Cursor>, Status> {
     if request.position.is_empty() {
         return Ok(None);
@@ -132,12 +132,12 @@ fn cursor(request: &LogsRequest, uid: &str) -> Result<Option<Cursor>, Status> {
     Ok(Some(cursor))
 }
 
-/// How many lines stand before the last `tail`.
+/// Returns the number of lines before the last `tail` lines.
 fn before(path: &Path, since: Option<Timestamp>, tail: u64) -> io::Result<u64> {
     let mut selection = Selection::new(since, u64::MAX, false);
     let mut files = Files::new(path.to_owned());
     while files.read(|line, place| selection.take(line, place, &mut Vec::new()))? {}
-    // Those that have not ended come last, whenever they do: none of them is passed over in the place of another.
+    // Unfinished lines come last whenever they end, so they are never skipped.
     let all = selection.lines + selection.held();
     Ok(all.saturating_sub(tail).min(selection.lines))
 }
@@ -166,7 +166,7 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Sends all that can be read now.
+/// Sends everything that can be read now.
 async fn drain(follower: Follower, up: &Up) -> Result<Follower, Stop> {
     let mut follower = follower;
     loop {
@@ -186,7 +186,7 @@ async fn drain(follower: Follower, up: &Up) -> Result<Follower, Stop> {
     }
 }
 
-/// Reads, selects, and keeps its place.
+/// Reads and filters a log, and tracks the position.
 struct Follower {
     files: Files,
     selection: Selection,
@@ -196,7 +196,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// Fills a frame; true when nothing more can be read now.
+    /// Fills a frame. Returns true when nothing more can be read now.
     fn fill(&mut self) -> io::Result<bool> {
         while self.frame.len() < FRAME_BYTES {
             let (selection, frame) = (&mut self.selection, &mut self.frame);
@@ -210,7 +210,7 @@ impl Follower {
         Ok(false)
     }
 
-    /// Shows what is there of lines that have not ended.
+    /// Sends the buffered parts of unfinished lines.
     async fn rest(&mut self, up: &Up) -> Result<(), Stop> {
         self.selection.rest(&mut self.frame);
         if self.frame.is_empty() {
@@ -219,7 +219,7 @@ impl Follower {
         self.send(up).await
     }
 
-    /// Sends the frame, and where to go on after it.
+    /// Sends the frame with the position after it.
     async fn send(&mut self, up: &Up) -> Result<(), Stop> {
         let cursor = Cursor {
             pod: self.of.0.clone(),
@@ -233,7 +233,7 @@ impl Follower {
     }
 }
 
-/// Tells of changes in a directory (inotify(7)).
+/// Watches a directory for changes (inotify(7)).
 struct Watch(pipe::Receiver);
 
 impl Watch {
@@ -241,11 +241,11 @@ impl Watch {
         let fd = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
         let flags = inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO;
         inotify::add_watch(&fd, directory, flags)?;
-        // An inotify descriptor is read and waited for as a pipe is.
+        // An inotify descriptor can be polled and read like a pipe.
         Ok(Self(pipe::Receiver::from_owned_fd_unchecked(fd)?))
     }
 
-    /// Returns after a change; what changed is found by looking.
+    /// Resolves after any change, and discards the notifications.
     async fn changed(&mut self) -> io::Result<()> {
         self.0.readable().await?;
         let mut buffer = [0; 4096];

@@ -1,7 +1,7 @@
-//! Calls that a client makes and this node carries out: logs, exec, port-forward, inspect, describe, images.
+//! Client calls that this node executes: logs, exec, port-forward, inspect, describe and images.
 //!
-//! The session asks for a call by `Open`; the agent opens `Carry` for it and says its id first. Frames go both ways over
-//! bounded channels. A failure is a `CallError` and the last frame; when the client leaves, the call stops and says nothing.
+//! The controller requests a call with `Open`. The agent opens a `Carry` stream and sends the call's id first. Frames flow both ways
+//! over bounded channels. A failure is sent as a final `CallError` frame. When the client disconnects, the call stops silently.
 
 pub(crate) mod cri;
 mod exec;
@@ -28,18 +28,18 @@ use crate::node::Node;
 use crate::pod::Handle;
 use crate::pods::Pods;
 
-/// Calls at a time: followed logs and open shells stay for long. The next one is refused.
+/// Concurrent calls; further calls are refused. Followed logs and interactive shells last long.
 const CALLS_MAX: usize = 128;
-/// Connections to programs in pods at a time: a browser opens some dozens, and they must not keep out a shell.
+/// Concurrent port-forward connections. They have their own limit, so that a browser's dozens of connections cannot block a shell.
 const CONNECTIONS_MAX: usize = 256;
-/// Frames on their way to the controller; then whoever makes them waits.
+/// Length of the queue of frames to the controller. The producer waits while it is full.
 const FRAMES_MAX: usize = 8;
 /// The controller waits ten seconds for `Carry`.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A call that is over here is over at the controller as soon as it has read the last frame; a slow client reads it later.
+/// How long a finished call waits for the controller to close it. That happens once the client has read the last frame.
 const END_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Carries out calls. Clones are the same.
+/// Executes calls. Clones share the limits.
 #[derive(Clone)]
 pub(crate) struct Calls {
     node: Arc<Node>,
@@ -47,15 +47,15 @@ pub(crate) struct Calls {
     health: Arc<Health>,
     places: Arc<Semaphore>,
     connections: Arc<Semaphore>,
-    /// Where they are carried out: not that of the session, whose heartbeats must not wait for them.
+    /// The runtime for calls. It is not the session's runtime, because calls must not delay heartbeats.
     runtime: Runtime,
 }
 
-/// Why a call goes no further.
+/// Why a call stops.
 pub(crate) enum Stop {
-    /// To be told.
+    /// A failure to report to the client.
     Failed(Status),
-    /// The client has left, or the connection: nobody listens.
+    /// The client has disconnected, or the connection is closed.
     Left,
 }
 
@@ -70,13 +70,13 @@ impl From<Status> for Stop {
 pub(crate) struct Up(mpsc::Sender<CarryUp>);
 
 impl Up {
-    /// Waits until there is room.
+    /// Sends a frame, and waits while the queue is full.
     async fn send(&self, frame: carry_up::Frame) -> Result<(), Stop> {
         let frame = CarryUp { frame: Some(frame) };
         self.0.send(frame).await.map_err(|_| Stop::Left)
     }
 
-    /// Returns when the connection is gone.
+    /// Resolves when the connection is closed.
     async fn closed(&self) {
         self.0.closed().await;
     }
@@ -89,7 +89,7 @@ pub(crate) struct Down {
 }
 
 impl Down {
-    /// The next frame; none when nothing more follows.
+    /// Returns the next frame, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<carry_down::Frame>, Stop> {
         while !self.ended {
             match self.frames.message().await {
@@ -102,12 +102,12 @@ impl Down {
         Ok(None)
     }
 
-    /// Reads on until the controller has ended the call, too.
+    /// Discards frames until the controller closes the call.
     async fn rest(&mut self) {
         while let Ok(Some(_)) = self.next().await {}
     }
 
-    /// Returns when the client has left, for calls that take no input.
+    /// Resolves when the client disconnects. For calls that take no input.
     async fn left(&mut self, up: &Up) {
         loop {
             tokio::select! {
@@ -119,7 +119,7 @@ impl Down {
 }
 
 impl Calls {
-    /// Calls are carried out on this runtime.
+    /// Calls run on the current Tokio runtime.
     pub(crate) fn new(node: Arc<Node>, pods: Arc<Pods>, health: Arc<Health>) -> Self {
         Self {
             node,
@@ -131,9 +131,9 @@ impl Calls {
         }
     }
 
-    /// Begins a call that the session of the controller at `address` asked for; it goes on by itself. It has a connection of its
-    /// own: what a client does not read fills the window of all streams of a connection (RFC 9113, section 5.2.1), and the
-    /// session's heartbeats would wait for somebody who reads a log.
+    /// Starts a call that the controller at `address` requested, as a separate task. The call gets its own connection: unread data fills
+    /// the flow-control window of all streams of a connection (RFC 9113, section 5.2.1), so a slow reader of a log would otherwise
+    /// block the session's heartbeats.
     pub(crate) fn open(&self, link: Arc<Link>, address: Option<String>, open: Open) {
         let calls = self.clone();
         self.runtime.spawn(async move {
@@ -191,7 +191,7 @@ impl Calls {
                 tracing::debug!(%status, "nobody hears of a call's failure");
             }
         }
-        // A stream of which one half is dropped early is reset, and frames on their way are lost.
+        // Dropping one half of a stream early resets the stream and loses the frames in flight.
         drop(up);
         if tokio::time::timeout(END_TIMEOUT, down.rest()).await.is_err() {
             tracing::debug!("the controller did not end a call that is over");
@@ -248,7 +248,7 @@ impl Calls {
     }
 }
 
-/// Does it, unless the client leaves first.
+/// Runs `work`, and cancels it if the client disconnects.
 async fn unless_left(
     work: impl Future<Output = Result<(), Stop>>,
     up: &Up,
@@ -260,7 +260,7 @@ async fn unless_left(
     }
 }
 
-/// Those of one container; all when none is named.
+/// Keeps the entries of one container, or all entries if `container` is empty.
 fn only<T>(all: Vec<T>, container: &str, name: impl Fn(&T) -> &String) -> Vec<T> {
     let wanted = |one: &T| container.is_empty() || name(one) == container;
     all.into_iter().filter(wanted).collect()

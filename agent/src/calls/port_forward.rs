@@ -1,4 +1,4 @@
-//! A client's connection to a program in a pod: bytes in both directions, each of which ends by itself.
+//! Port forwarding: copies bytes between a client and a TCP port of a pod. Each direction closes independently.
 
 use proto::v1::Pod;
 use rpc::v1::port_forward_input::Input;
@@ -12,10 +12,10 @@ use super::{Down, Stop, Up};
 use crate::network::{NetworkError, connect_here};
 use crate::node::Node;
 
-/// Most of what the program sends in one frame.
+/// Most bytes from the pod per frame.
 const OUTPUT_BYTES: usize = 32 << 10;
 
-/// Connects, and passes on what both say until both have ended, or the client leaves.
+/// Connects and copies bytes until both directions are closed or the client disconnects.
 pub(super) async fn run(node: &Node, pod: &Pod, port: u32, up: &Up, down: &mut Down) -> Result<(), Stop> {
     let port = u16::try_from(port).ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| Status::invalid_argument("a port is a number from 1 to 65535"))?;
@@ -55,7 +55,7 @@ async fn pass(
         received = &mut receiving => {
             received?;
             match sending.await {
-                // Who has said everything need not hear everything.
+                // The pod has finished sending, so its refusal of further input is no failure.
                 Err(Stop::Failed(_)) => Ok(()),
                 sent => sent,
             }
@@ -67,7 +67,7 @@ async fn pass(
     }
 }
 
-/// From the program to the client.
+/// Copies from the pod to the client.
 async fn receive(mut from: impl AsyncRead + Unpin, up: &Up) -> Result<(), Stop> {
     let mut buffer = vec![0; OUTPUT_BYTES];
     loop {
@@ -85,7 +85,7 @@ async fn receive(mut from: impl AsyncRead + Unpin, up: &Up) -> Result<(), Stop> 
     }
 }
 
-/// From the client to the program. The end of the one is told to the other.
+/// Copies from the client to the pod, and then shuts down the write half.
 async fn send(mut to: impl AsyncWrite + Unpin, down: &mut Down) -> Result<(), Stop> {
     while let Some(frame) = down.next().await? {
         let carry_down::Frame::PortForward(PortForwardInput { input }) = frame else {

@@ -1,4 +1,4 @@
-//! What the node and its pods use of cpu and memory, from two looks at the kernel's counters.
+//! Measures the CPU and memory usage of the node and its pods from two samples of the kernel's counters.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::node_status;
 use crate::pods::names;
 use crate::settings::Settings;
 
-/// Time from one look to the next, as between a kubelet's.
+/// Time between two samples, as in the kubelet.
 const INTERVAL: Duration = Duration::from_secs(15);
-/// The second look comes sooner, so that an agent that was just started has something to say.
+/// The second sample is taken sooner, so that a new agent can report early.
 const FIRST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Measures for as long as somebody waits for it.
+/// Takes samples only while `next` is being awaited.
 pub(super) struct Meter {
     node: Arc<Node>,
-    /// When to look next.
+    /// The time of the next sample.
     due: Instant,
     looking: Option<JoinHandle<Look>>,
     before: Option<Look>,
-    /// What came of the last two looks.
+    /// The usage between the last two samples.
     last: Option<Usage>,
 }
 
@@ -41,12 +41,12 @@ impl Meter {
         }
     }
 
-    /// For a controller that knows nothing yet.
+    /// Returns the last measurement, for a new session.
     pub(super) fn last(&self) -> Option<Usage> {
         self.last.clone()
     }
 
-    /// What is used, once it was measured again. May be dropped while it waits.
+    /// Waits for the next measurement. Cancel-safe.
     pub(super) async fn next(&mut self) -> Usage {
         loop {
             let looking = match &mut self.looking {
@@ -55,7 +55,7 @@ impl Meter {
                     tokio::time::sleep_until(self.due).await;
                     self.due = Instant::now() + INTERVAL;
                     let node = self.node.clone();
-                    // Thousands of small files of the kernel's: heartbeats do not wait for them.
+                    // Reading thousands of cgroup files must not delay heartbeats.
                     none.insert(tokio::task::spawn_blocking(move || Look::now(&node)))
                 }
             };
@@ -81,12 +81,12 @@ impl Meter {
     }
 }
 
-/// One look.
+/// One sample.
 struct Look {
     at: Instant,
-    /// Processor time of the whole node so far, in microseconds, and memory in use.
+    /// The node's cumulative CPU time in microseconds, and its memory usage.
     node: (u64, u64),
-    /// The same of each run of a container, by the pod's uid.
+    /// The same for each container run, by the pod's uid.
     pods: BTreeMap<String, HashMap<String, (u64, u64)>>,
 }
 
@@ -105,7 +105,7 @@ impl Look {
                 .unwrap_or_default();
             let used = runs.into_iter().filter_map(|run| {
                 container(&run)?;
-                // One that has just ended may be gone, or without processes.
+                // A run that has just exited may have no cgroup or no processes.
                 let stats = Cgroup::open(&node.layout, &path.join(&run)).ok()?.stats().ok()?;
                 let used = (stats.cpu_usage_us, stats.memory_working_set);
                 (stats.pids > 0).then_some((run, used))
@@ -119,7 +119,7 @@ impl Look {
         }
     }
 
-    /// What was used from `before` on; of a pod only where all of its containers ran all the time.
+    /// Returns the usage since `before`. A pod is included only if all of its running containers are in both samples.
     fn since(&self, before: &Look) -> Usage {
         let micros = self.at.duration_since(before.at).as_micros().max(1);
         let rate = |was: u64, is: u64| {
@@ -156,7 +156,7 @@ impl Look {
     }
 }
 
-/// The container of a run, which is called NAME-NUMBER.
+/// Returns the container's name from the name of a run, NAME-NUMBER.
 fn container(run: &str) -> Option<&str> {
     let (name, number) = run.rsplit_once('-')?;
     number.bytes().all(|byte| byte.is_ascii_digit()).then_some(name)

@@ -1,4 +1,4 @@
-//! The files of a run's log as one text, whatever is rotated meanwhile.
+//! Reads the files of a run's log as one text, also during rotation.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,9 +11,9 @@ use crate::calls::cri::{LINE_BYTES_MAX, Place};
 
 /// Bytes of a file read at once.
 const READ_BYTES: usize = 64 << 10;
-/// The first line's time is within these.
+/// The timestamp of a file's first line fits in this many bytes.
 const TIME_BYTES: u64 = 64;
-/// How often the files are listed when one is renamed in between.
+/// Most attempts to find a file, because rotation may rename it after it was listed.
 const LISTS_MAX: u32 = 3;
 
 /// The files of a run's log, the rotated ones first, read line by line across rotations.
@@ -21,20 +21,20 @@ pub(super) struct Files {
     path: PathBuf,
     current: Option<File>,
     inode: u64,
-    /// The file after the current one, which then is no longer written to.
+    /// The next file. Once it exists, the current file is no longer written to.
     next: Option<File>,
-    /// The begin of a line whose end is not written yet.
+    /// The start of a line whose end has not been written yet.
     rest: Vec<u8>,
-    /// The time of the current one's first line, once that is there.
+    /// The timestamp of the current file's first line, once it is known.
     first: Option<String>,
-    /// Where `rest` begins in it.
+    /// The offset of `rest` in the current file.
     offset: u64,
-    /// Behind the last line that was handed out.
+    /// The position after the last line that was returned.
     place: Place,
 }
 
 impl Files {
-    /// All of the log of this path.
+    /// Reads the log at this path from its start.
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
             path,
@@ -48,7 +48,7 @@ impl Files {
         }
     }
 
-    /// What comes from `place` on, and whether that is still there: else the oldest that is left comes first.
+    /// Reads from `place`, and returns whether that position still exists. Otherwise reading starts at the oldest file.
     pub(super) fn at(path: PathBuf, place: &Place) -> io::Result<(Self, bool)> {
         let mut files = Self::new(path);
         for _ in 0..LISTS_MAX {
@@ -76,12 +76,12 @@ impl Files {
         Ok((files, false))
     }
 
-    /// Behind the last line that was handed out.
+    /// Returns the position after the last line that was returned.
     pub(super) fn place(&self) -> Place {
         self.place.clone()
     }
 
-    /// Reads a piece and hands out the lines in it, each with its place; false when nothing more is there now.
+    /// Reads one block and passes its lines with their positions to `take`. Returns false if nothing more can be read now.
     pub(super) fn read(&mut self, mut take: impl FnMut(&[u8], &dyn Fn() -> Place)) -> io::Result<bool> {
         let mut buffer = vec![0; READ_BYTES];
         loop {
@@ -93,7 +93,7 @@ impl Files {
                 if let Some(file) = &mut self.current
                     && file.stream_position()? > file.metadata()?.len()
                 {
-                    // Without room for another file the log goes on from the beginning of the one that it has.
+                    // If the disk has no space for a new file, the writer truncates the current one.
                     file.rewind()?;
                     self.rest.clear();
                     (self.first, self.offset) = (None, 0);
@@ -110,7 +110,7 @@ impl Files {
                 if self.next.is_none() {
                     return Ok(false);
                 }
-                // Once more: lines may have come between the read and the rotation.
+                // The current file is read once more, because lines may have been written between the read and the rotation.
                 continue;
             }
             self.rest
@@ -137,22 +137,22 @@ impl Files {
         }
     }
 
-    /// The file after the current one; none when that is the last.
+    /// Returns the file after the current one, if there is one.
     fn find_next(&self) -> io::Result<Option<File>> {
         let inode = |path: &Path| match std::fs::metadata(path) {
             Ok(meta) => Ok(Some(meta.ino())),
-            // Removed meanwhile, or between two names: the next look finds it.
+            // The file was removed or is being renamed. The next attempt finds it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         };
         let current = self.current.as_ref().map(|_| self.inode);
-        // Before the directory is listed: one that is rotated in between would be taken for gone, and all read once more.
+        // Checked before the listing. A file that is rotated during the listing would seem removed, and everything would be read again.
         if current.is_some() && inode(&self.path)? == current {
             return Ok(None);
         }
         let mut paths = rotated(&self.path)?;
         paths.push(self.path.clone());
-        // When the current one is gone with all before it: on with the oldest that is left.
+        // If the current file was removed, reading continues with the oldest remaining file.
         let mut next = 0;
         for (at, path) in paths.iter().enumerate() {
             if current.is_some() && inode(path)? == current {
@@ -170,7 +170,7 @@ impl Files {
     }
 }
 
-/// What a line, or a file, begins with.
+/// Returns the timestamp at the start of a line or file.
 fn time(bytes: &[u8]) -> String {
     let time = bytes.split(|byte| *byte == b' ').next().unwrap_or_default();
     String::from_utf8_lossy(time).into_owned()
