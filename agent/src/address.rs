@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn only_an_address_of_the_machine_is_its_own() {
         assert!(is_own(Ipv4Addr::LOCALHOST));
-        // TEST-NET-1 (RFC 5737): nobody has it.
+        // TEST-NET-1 (RFC 5737) is never assigned.
         assert!(!is_own(Ipv4Addr::new(192, 0, 2, 1)));
         let endpoints = ["no port", "https://127.0.0.1:7443"].map(str::to_owned);
         assert_eq!(toward(&endpoints), Some(Ipv4Addr::LOCALHOST));

@@ -69,7 +69,7 @@ mod tests {
             }
         };
         let apart = Apart::start("beside", work).unwrap();
-        // Nothing here is asynchronous: this thread does nothing else meanwhile.
+        // This loop blocks the current thread.
         for _ in 0..5 {
             heard.recv().unwrap();
         }

@@ -217,7 +217,7 @@ mod tests {
         events.record(&pod("web"), "Warning", "BackOff", "otherwise".to_owned());
         let taken = events.take(10);
         assert_eq!(taken.iter().map(|event| event.count).collect::<Vec<_>>(), [3, 1]);
-        // What was sent is counted by the controllers.
+        // The controllers add up the counts of events that were already sent.
         events.record(&pod("web"), "Warning", "BackOff", "again".to_owned());
         assert_eq!(events.take(10)[0].count, 1);
     }

@@ -1,4 +1,4 @@
-//! A node without a machine: directories of its own, no network, and a program in place of the runtime that never starts anything.
+//! A lightweight node for tests: temporary directories, no network, and a stub runtime that never starts anything.
 
 use std::path::Path;
 use std::sync::Arc;

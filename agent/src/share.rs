@@ -309,7 +309,7 @@ mod tests {
             crate::skip::skip("a_share_that_can_not_be_had_says_what_to_do", "needs root");
             return;
         }
-        // In a network of its own, in which nobody serves anything.
+        // The mount runs in an empty network namespace.
         let mount = || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
             let up = std::process::Command::new("ip")
@@ -321,7 +321,7 @@ mod tests {
         };
         let refused = std::thread::spawn(mount).join().unwrap();
         let text = runtime::monitor::chain(&refused);
-        // Also where the kernel has no NFS.
+        // The advice also covers a kernel without NFS.
         let helps = ["modprobe nfs", "nobody serves NFS there"]
             .iter()
             .any(|advice| text.contains(advice));

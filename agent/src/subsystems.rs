@@ -124,7 +124,7 @@ mod tests {
         }
     }
 
-    /// Waits until the test lets it go on.
+    /// A subsystem that waits for the test's permission to start.
     fn slow(_: Arc<Node>, services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) -> Running {
         Box::pin(async move {
             let _permit = MAY_GO_ON.acquire().await.unwrap();
@@ -132,7 +132,7 @@ mod tests {
         })
     }
 
-    /// Has a bug that shows once.
+    /// A subsystem that panics once.
     fn broken(
         _: Arc<Node>,
         services: watch::Receiver<Arc<Services>>,

@@ -1,4 +1,4 @@
-//! Pods of two nodes, each node a network namespace, joined by a bridge in a third: packets that arrive are the proof.
+//! Tests the pod network with real packets. Two nodes are network namespaces, joined by a bridge in a third namespace.
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -42,7 +42,7 @@ mod services;
 mod skip;
 
 impl Node {
-    /// Opens the network, links to `peer` and attaches one pod; twice, as a restarted agent does.
+    /// Opens the network, adds a route to `peer` and attaches one pod. It does so twice, like a restarted agent.
     fn bring_up(&self, peer: Peer, spec: PodNet) {
         let config = self.config.clone();
         self.netns.block_on(move || async move {
@@ -58,7 +58,7 @@ impl Node {
     }
 }
 
-/// Port 8080 of the node, which leads to port 80 of the pod.
+/// Returns a host port that forwards 8080 to the pod's port 80.
 fn web_port() -> HostPort {
     HostPort {
         host_ip: None,
@@ -68,7 +68,7 @@ fn web_port() -> HostPort {
     }
 }
 
-/// Serves `answer` to each caller at a port of the namespace, for as long as the test runs.
+/// Starts a TCP server in the namespace that sends each client its own address, for the rest of the test.
 fn serve(netns: &Netns, port: u16) {
     netns.run(move || {
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).expect("listen");
@@ -83,7 +83,7 @@ fn serve(netns: &Netns, port: u16) {
     });
 }
 
-/// What the server at `to` says of the caller's address.
+/// Connects to `to` and returns the server's response.
 fn ask(netns: &Netns, to: SocketAddrV4) -> std::io::Result<String> {
     netns.run(move || {
         let mut stream = TcpStream::connect_timeout(&to.into(), Duration::from_secs(5))?;
@@ -181,7 +181,7 @@ fn a_port_stays_until_a_new_agent_has_looked_after_its_pod() {
     ask(&two.netns, at).expect_err("its pod was not attached again");
 }
 
-/// As the first version left its table, but for what is not about ports.
+/// The host port rules of the first release.
 const TABLE_OF_THE_FIRST_VERSION: &str = "
 table inet bulkhead
 delete table inet bulkhead
@@ -218,7 +218,7 @@ fn a_port_stays_when_the_agent_of_the_first_version_is_replaced() {
     assert!(map.contains("192.0.2.1 . udp . 53 : 10.244.1.2 . 53"), "{map}");
 }
 
-/// What the calling thread starts from now on finds another program at this path.
+/// Replaces the program at `path` for processes that the calling thread starts.
 fn replace_program(path: &str, other: &Path) {
     nix::sched::unshare(CloneFlags::CLONE_NEWNS).expect("unshare");
     let mount = |from: Option<&Path>, to: &str, flags| {
@@ -268,7 +268,7 @@ fn a_node_with_another_range_than_before_has_a_network() {
     one.bring_up(two.peer(), pod(&old, "uid-old", at_old));
     one.config.range = "10.244.3.0/24".parse().unwrap();
     one.bring_up(two.peer(), pod(&new, "uid-new", Ipv4Addr::new(10, 244, 3, 2)));
-    // It goes on with its address.
+    // The pod keeps its address.
     one.bring_up(two.peer(), pod(&old, "uid-old", at_old));
     serve(&one.netns, 9000);
     for netns in [&new, &old] {
@@ -278,7 +278,7 @@ fn a_node_with_another_range_than_before_has_a_network() {
 
 #[test]
 fn pods_reach_neither_the_nodes_loopback_nor_its_end_of_tunnels() {
-    // Without tunnels, so that the test can listen at their port.
+    // Without VXLAN, so that the test can listen on its port.
     let (_link, [one, two]) = nodes(Backend::HostGateway);
     let a = Netns::new();
     one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
@@ -290,7 +290,7 @@ fn pods_reach_neither_the_nodes_loopback_nor_its_end_of_tunnels() {
         })
     };
     let (service, tunnels) = (listen(9000), listen(4789));
-    // Else the pod's own loopback would take them.
+    // Otherwise the packets would stay on the pod's own loopback.
     a.sh("ip addr del 127.0.0.1/8 dev lo; ip route add 127.0.0.1 via 10.244.1.1 dev eth0 onlink");
     a.run(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
@@ -367,7 +367,7 @@ fn bandwidth_is_held_within_fifteen_percent() {
     }
 }
 
-/// Bits a second of one TCP stream, over two seconds after its start.
+/// Measures one TCP stream for two seconds after its start, in bits per second.
 fn throughput(server: &Netns, client: &Netns, to: SocketAddrV4) -> f64 {
     let listener = server.run(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, to.port())).expect("listen"));
     let reader = std::thread::spawn(move || {
@@ -381,7 +381,7 @@ fn throughput(server: &Netns, client: &Netns, to: SocketAddrV4) -> f64 {
             }
             total as f64 * 8.0 / start.elapsed().as_secs_f64()
         };
-        // The bucket's first burst and TCP's start are not the rate.
+        // The bucket's first burst and TCP slow start are excluded.
         read_for(&mut stream, &mut buffer, Duration::from_millis(700));
         read_for(&mut stream, &mut buffer, Duration::from_secs(2))
     });
@@ -429,7 +429,7 @@ fn nothing_is_left_after_the_pods_and_the_node_have_gone() {
         network.set_peers(&[]).await.expect("no peers");
         network.close().await.expect("close");
     });
-    // Namespaces are taken down by the kernel in its own time.
+    // The kernel removes namespaces asynchronously.
     let end = Instant::now() + Duration::from_secs(10);
     loop {
         let after = one

@@ -18,7 +18,7 @@ fn here(number: usize) -> Place {
     }
 }
 
-/// Reads the lines from `first` on; what is shown of each.
+/// Reads the lines from `first` on, and returns the output for each.
 fn read(selection: &mut Selection, log: &[impl AsRef<str>], first: usize) -> Vec<String> {
     let mut shown = Vec::new();
     for (number, line) in log.iter().enumerate().skip(first) {
@@ -105,7 +105,7 @@ fn a_long_line_is_one_whatever_the_other_stream_says_meanwhile() {
         show(1, true),
         "2026-11-24T10:00:01.000000000Z abc\n2026-11-24T10:00:04.000000000Z long error\n"
     );
-    // By the time at which each began.
+    // `since` compares the time of a line's first piece.
     let since = Some("2026-11-24T10:00:02Z".parse().unwrap());
     assert_eq!(
         shown(Selection::new(since, 0, false), &log),
@@ -154,7 +154,7 @@ proptest! {
             })
             .collect();
         let cut = cut.min(log.len());
-        // Some are shown before they end.
+        // With a small buffer, some lines are output before they end.
         let short = |selection: Selection| Selection { held_max: 9, ..selection };
         let since = Some("2026-11-24T10:00:03Z".parse().unwrap());
         let mut selection = short(Selection::new(since, 0, timestamps));

@@ -22,7 +22,7 @@ fn told(sends: bool, closed: bool) -> Told {
     }
 }
 
-/// As the kernel has it once a change was made.
+/// Returns the kernel's state of an interface after it was configured.
 fn made(secret: Secret, peers: &BTreeMap<Key, Peer>) -> Device {
     let found = |peer: &Peer| Found {
         endpoint: Some(peer.endpoint.into()),
@@ -50,7 +50,7 @@ fn only_what_is_other_than_told_is_changed() {
     let there = made(secret, &wanted);
     assert!(change(&there, secret, DEFAULT_PORTS[0], &wanted, &nothing).is_empty());
 
-    // One has gone, one has another key.
+    // One peer was removed, and one has a new key.
     let mut others = told(true, true);
     others.nodes = vec![Far {
         keys: vec![[9; 32]; 2],
@@ -64,7 +64,7 @@ fn only_what_is_other_than_told_is_changed() {
     );
     assert_eq!((other.secret, other.port), (None, None));
 
-    // Somebody has taken an address away from a peer: only then is the peer written again.
+    // A peer is rewritten only if it differs, here because its allowed IPs were removed.
     let mut harmed = there.clone();
     harmed.peers.get_mut(&[8; 32]).unwrap().ranges.clear();
     assert_eq!(
@@ -74,7 +74,7 @@ fn only_what_is_other_than_told_is_changed() {
         1
     );
 
-    // A new key of its own begins everything anew.
+    // A new private key rewrites all peers.
     let renewed = change(
         &there,
         Secret::random().unwrap(),
@@ -99,7 +99,7 @@ fn a_node_that_moves_by_itself_is_followed_until_another_address_is_told() {
     assert_eq!(change.new[0].1.endpoint.to_string(), "192.0.2.77:51820");
 }
 
-/// The ways to other nodes, as text, and the interfaces beside the bridge.
+/// Returns the routes to other nodes as text, and the interfaces other than the bridge.
 fn ways(said: &Said, is_able: bool, backend: Backend) -> (Vec<String>, Vec<String>) {
     let config = NetworkConfig {
         bridge: "bulkhead0".to_owned(),

@@ -104,7 +104,7 @@ fn wanted() -> Wanted {
     }
 }
 
-/// The kernel as far as it matters: what goes with what.
+/// A model of the kernel: which objects are removed together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Kernel(Found);
 
@@ -144,7 +144,7 @@ impl Kernel {
         });
     }
 
-    /// Carries a step out as the kernel would, or panics where it would refuse.
+    /// Executes a step as the kernel would, and panics if the kernel would refuse it.
     fn carry_out(&mut self, wanted: &Wanted, step: Step) {
         match step {
             Step::Remove(name) => {
@@ -173,14 +173,14 @@ impl Kernel {
     }
 }
 
-/// What somebody, a crash or a restart of the machine's network does.
+/// Damage by another program, a crash or a restart of the machine's networking.
 #[derive(Clone, Debug)]
 enum Harm {
     Remove(usize),
     TakeDown(usize),
     Open(usize),
     Forget(usize),
-    /// Something of a pod or a node that has gone is left.
+    /// An entry of a deleted pod or node remains.
     Leave(u8, usize),
 }
 
@@ -245,7 +245,7 @@ proptest! {
 fn a_pod_that_was_not_attached_again_yet_keeps_its_way() {
     let mut wanted = wanted();
     let mut found = Kernel::right(&wanted).0;
-    // As a new agent sees it: neither pods nor other nodes are known.
+    // A new agent knows neither its pods nor the other nodes.
     wanted.links.retain(|_, link| link.bridge().is_none());
     found.links = wanted.links.clone();
     for entry in (2..5).flat_map(pod_entries).chain((7..9).flat_map(peer_entries)) {
@@ -253,7 +253,7 @@ fn a_pod_that_was_not_attached_again_yet_keeps_its_way() {
     }
     wanted.peers_known = false;
     assert_eq!(steps(&wanted, &found), []);
-    // One whose port has gone has none.
+    // A pod whose port was removed loses its other entries too.
     let [neighbour, forward, route] = pod_entries(2);
     found.entries.remove(&forward);
     assert_eq!(
@@ -284,7 +284,7 @@ fn routes_to_nodes_move_from_one_interface_to_another_without_a_gap() {
     let moving = steps(&second, &Kernel::right(&first).0);
     let is_add = |step: &Step| matches!(step, Step::Add(Entry::Route { .. }));
     assert!(moving.len() == 2 && moving.iter().all(is_add), "{moving:?}");
-    // From the plain tunnel too: what else belonged to it goes, once no route needs it.
+    // When routes leave the VXLAN tunnel, its other entries are deleted only after the routes were replaced.
     let moving = steps(&first, &Kernel::right(&wanted()).0);
     let is_gap = |step: &Step| matches!(step, Step::Delete(Entry::Route { .. }));
     assert!(!moving.iter().any(is_gap), "{moving:?}");

@@ -61,7 +61,7 @@ fn front(address: &str, protocol: Protocol, port: u16) -> Front {
     }
 }
 
-/// The kernel's sets, as strict as they are.
+/// A model of the kernel's sets that refuses the same operations.
 #[derive(Default)]
 struct Kernel(BTreeMap<(&'static str, Vec<u8>), Data>);
 
@@ -87,7 +87,7 @@ impl Kernel {
         entries.map(|entry| Element::read(&entry).unwrap()).collect()
     }
 
-    /// What counts: which number an endpoint has does not, but that they have no gaps.
+    /// Returns the table's content without endpoint numbers, and asserts that the numbers have no gaps.
     fn meaning(&self) -> BTreeSet<String> {
         let elements = self.elements();
         let has = |front, number| {
@@ -108,7 +108,7 @@ impl Kernel {
                 }
                 (Part::Size(count), _) | (Part::Outside, &Value::Among(count)) => {
                     let first = if part == Part::Outside { NEAR } else { 0 };
-                    // Each number of the lower half is somebody's.
+                    // Every number of the lower half has an endpoint.
                     assert!(has(front, first) && has(front, first + count / 2));
                     assert!(!has(front, first + count));
                     format!("{element:?} {value:?}")
@@ -206,7 +206,7 @@ proptest! {
             followed.want(&wanted);
             for change in followed.changes() {
                 kernel.commit(&change);
-                // Each transaction alone leaves nobody without an endpoint.
+                // The table is consistent after every single transaction.
                 kernel.meaning();
             }
             prop_assert_eq!(followed.changes(), []);
@@ -306,7 +306,7 @@ fn clients_are_led_to_the_nearest_endpoints_that_there_are() {
         };
         table.want(&views([("a", view)]));
         table.changes();
-        // Where nodes are may be heard later than who serves.
+        // The nodes' zones may arrive after the endpoints.
         table.place(&Arc::new(zones.into()));
         table.changes();
         let endpoints = table.endpoints(front("10.96.0.1", Protocol::Tcp, 80)).unwrap();

@@ -309,7 +309,7 @@ mod tests {
         ([number; 32], peer)
     }
 
-    /// What the kernel would read of the messages.
+    /// Returns the messages as the kernel would parse them.
     fn sent(change: &Change) -> Vec<WireguardMessage> {
         let messages = change.messages("bulkhead0-w1").into_iter();
         let bytes = messages.map(|message| {
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn a_kernel_without_the_module_is_told_from_a_failure() {
-        // Asking loads it where there is one.
+        // Opening loads the module if it is available.
         let found = Wireguard::open().unwrap().is_some();
         assert_eq!(found, std::path::Path::new("/sys/module/wireguard").exists());
     }

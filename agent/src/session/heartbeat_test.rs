@@ -1,4 +1,4 @@
-//! Heartbeats against a controller that says what a test wants, while the agent is kept busy.
+//! Tests heartbeats against a mock controller while the agent is busy.
 
 use std::net::SocketAddr;
 use std::sync::mpsc as heard;
@@ -23,15 +23,15 @@ use crate::node_test::Light;
 use crate::objects::Objects;
 use crate::pods::Inventory;
 
-/// On a busy machine.
+/// A timeout that is long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 type Answers = ReceiverStream<Result<ControllerMessage, Status>>;
 
-/// Grants every heartbeat, tells the test of it, wants one pod here, and has a call for the node.
+/// A controller that grants and reports every heartbeat, assigns one pod, and opens one call.
 struct Controller {
     beats: heard::Sender<u64>,
-    /// Whence the session and the call came.
+    /// The source addresses of the session and of the call.
     callers: heard::Sender<SocketAddr>,
 }
 
@@ -122,7 +122,7 @@ fn pod(uid: &str) -> Pod {
     }
 }
 
-/// The identity of a node, and how its controller serves.
+/// Returns a node's identity and its controller's TLS configuration.
 fn certificates() -> (Identity, ServerTlsConfig) {
     let mut of_ca = CertificateParams::default();
     of_ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -147,7 +147,7 @@ fn certificates() -> (Identity, ServerTlsConfig) {
     (identity, tls)
 }
 
-/// An agent's session with such a controller, and what hears its heartbeats.
+/// An agent's session with the mock controller, and the receiver of its heartbeats.
 struct Ground {
     light: Light,
     pods: Arc<Pods>,
@@ -220,10 +220,10 @@ async fn heartbeats_wait_neither_for_pods_nor_for_the_ledger() {
         callers: _callers,
         _controller,
     } = Ground::new(Arc::default()).await;
-    // Whoever writes next waits for this one.
+    // The next write to the ledger blocks on this transaction.
     let writing = light.node.ledger.hold();
     let _session = Apart::start("session", move || session.run()).unwrap();
-    // This thread, on which pods run, does nothing else meanwhile.
+    // This blocks the thread on which pods run.
     for sequence in 1..=10 {
         assert_eq!(beats.recv_timeout(PATIENCE), Ok(sequence));
     }
@@ -243,7 +243,7 @@ async fn heartbeats_wait_neither_for_pods_nor_for_the_ledger() {
     );
 }
 
-/// Who reads a log and pauses would fill a connection.
+/// On a shared connection, a paused reader of a log would block the session.
 #[tokio::test]
 async fn a_call_has_a_connection_of_its_own() {
     let Ground {
@@ -255,7 +255,7 @@ async fn a_call_has_a_connection_of_its_own() {
         ..
     } = Ground::new(Arc::default()).await;
     let _session = Apart::start("session", move || session.run()).unwrap();
-    // Calls are carried out on this thread.
+    // Calls run on this thread, so it must not block.
     let both = tokio::task::spawn_blocking(move || [(); 2].map(|()| callers.recv_timeout(PATIENCE).unwrap()));
     let [session, call] = both.await.unwrap();
     assert_eq!(session.ip(), call.ip());

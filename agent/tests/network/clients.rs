@@ -1,4 +1,4 @@
-//! Clients of Services: who is let in, and who is led to a pod that is gone.
+//! Clients of Services: source ranges, and stale connections to deleted pods.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -39,10 +39,10 @@ fn who_is_not_from_where_a_service_is_for_gets_no_answer_at_its_own_port() {
     assert!(is_let_in());
     agent.serve(&[&only_for(&["198.51.100.0/24"])]);
     assert!(!is_let_in());
-    // Pods have the address inside, and the node itself is no stranger.
+    // The ranges apply neither to the cluster IP nor to the node itself.
     ask(&cluster.c, at(VIP, 80)).expect("from inside");
     ask(&one.netns, to).expect("from the node");
-    // Two that overlap, as people write them.
+    // Users may write overlapping ranges.
     agent.serve(&[&only_for(&["198.51.100.0/24", "192.0.0.0/16", "192.0.2.9/24"])]);
     assert!(is_let_in());
     agent.serve(&[&only_for(&["198.51.100.0/24"])]);
@@ -80,7 +80,7 @@ fn a_client_that_uses_its_port_again_is_not_led_to_a_pod_that_went_at_once() {
     forgets_the_first_pod(before, gone);
 }
 
-/// Nodes are told one after the other, and have forgotten its connections then.
+/// Sends the two states in order, and checks that the nodes have deleted the first pod's conntrack entries.
 fn forgets_the_first_pod(before: Services, gone: Services) {
     let cluster = Cluster::new(Backend::Vxlan);
     let (one, two) = (&cluster.one, &cluster.two);
@@ -102,7 +102,7 @@ fn forgets_the_first_pod(before: Services, gone: Services) {
         });
     };
     wait(1);
-    // Resets each connection: what the client has sent is not read.
+    // The server resets each connection by closing it with unread data.
     cluster.a.run(|| {
         let listener = TcpListener::bind((AT_A, 9000)).unwrap();
         std::thread::spawn(move || {

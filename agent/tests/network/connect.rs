@@ -1,10 +1,10 @@
-//! Connections to programs in pods, from inside of these.
+//! Connections to a pod's ports from inside its network namespace.
 
 use std::net::IpAddr;
 
 use super::*;
 
-/// Says `name` to who connects.
+/// Starts a server that sends `name` to each client.
 fn greet(netns: &Netns, address: IpAddr, port: u16, name: &'static str) {
     netns.run(move || {
         let listener = TcpListener::bind((address, port)).expect("listen");
@@ -30,7 +30,7 @@ fn programs_are_found_wherever_in_their_pod_they_listen() {
         "local of IPv6",
     );
     greet(&netns, address.into(), 8003, "own");
-    // The node has a program at the same port: it is not asked.
+    // A server of the node on the same port must not be reached.
     greet(&one.netns, Ipv4Addr::UNSPECIFIED.into(), 8004, "node");
     let spec = pod(&netns, "uid-a", address);
     let config = one.config.clone();

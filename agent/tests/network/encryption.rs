@@ -1,4 +1,4 @@
-//! What pods of two nodes send each other, encrypted or not at all. Between the nodes somebody counts what is in the clear.
+//! Pod traffic between two nodes is encrypted or dropped. Counters on the link between the nodes detect plaintext.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use super::*;
 const AT_A: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 const AT_B: Ipv4Addr = Ipv4Addr::new(10, 244, 2, 2);
 
-/// Two nodes with a pod each, and who is between them.
+/// Two nodes with one pod each, and the link between them.
 struct Cluster {
     link: Netns,
     nodes: [Node; 2],
     networks: [Arc<Network>; 2],
     pods: [Netns; 2],
-    /// What each node has said.
+    /// The public keys that each node has reported.
     keys: [Vec<[u8; 32]>; 2],
 }
 
@@ -62,7 +62,7 @@ RULES");
         }
     }
 
-    /// Tells a node how to send, and what the other one has said.
+    /// Sends a node the encryption settings and the other node's keys.
     fn tell(&mut self, index: usize, sends: bool, closed: bool, key: usize, is_settled: bool) {
         let other = &self.nodes[1 - index].config;
         let far = Far {
@@ -111,11 +111,11 @@ RULES");
         words[at + 1].parse().unwrap()
     }
 
-    /// Does something while one pod asks the other again and again; returns how many questions had no answer.
+    /// Runs `work` while one pod keeps sending requests to the other. Returns the number of lost requests.
     fn lost_during(&mut self, work: impl FnOnce(&mut Self)) -> u64 {
         let [near, far] = [0, 1].map(|index| {
             let socket = self.pods[index].run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-            // Less than WireGuard waits before it repeats a handshake.
+            // Shorter than WireGuard's handshake retry.
             socket.set_read_timeout(Some(Duration::from_secs(4))).unwrap();
             socket
         });
@@ -158,7 +158,7 @@ fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
     let mut cluster = Cluster::new();
     assert!(cluster.is_joined());
     assert!(cluster.counted("clear") > 0, "nobody looks at the wire");
-    // Without keys of the other node it is as good as without WireGuard.
+    // Without the other node's keys, a node is as isolated as without WireGuard.
     cluster.tell(0, true, true, 0, false);
     assert!(!cluster.is_joined());
     // Its own pods still reach each other.
@@ -181,7 +181,7 @@ fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
         before,
         "the default route has carried it"
     );
-    // Nor does it take what comes as it is, from a node that sends by plain routes.
+    // It also drops plaintext from a node that uses plain routes.
     two.netns.sh("ip route replace 10.244.1.0/24 via 192.0.2.1");
     assert!(ask(&cluster.pods[1], SocketAddrV4::new(AT_A, 80)).is_err());
     let dropped = "nft list chain inet bulkhead guard | grep -c 'ip saddr 10.244.0.0/16 drop'";
@@ -214,7 +214,7 @@ fn pods_are_switched_over_to_encryption_and_to_other_keys_without_a_lost_packet(
 
     let before = cluster.keys.clone();
     let lost = cluster.lost_during(|cluster| {
-        // Each in its own time; then the keys that nobody uses are replaced, and told.
+        // The nodes switch one after the other. Then the idle keys are replaced and distributed.
         for (index, is_settled) in [(0, false), (1, false), (0, true), (1, true), (0, true)] {
             cluster.tell(index, true, true, 1, is_settled);
         }

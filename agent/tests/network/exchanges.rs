@@ -1,4 +1,4 @@
-//! Connections that come while the endpoints of their Service are being exchanged.
+//! Connections that start while the endpoints of their Service are being replaced.
 
 use std::collections::BTreeSet;
 

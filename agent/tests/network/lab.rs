@@ -1,4 +1,4 @@
-//! Nodes and pods that are network namespaces, for the tests and for `tests/bench/tables.rs`.
+//! Nodes and pods as network namespaces, for the tests and for `tests/bench/tables.rs`.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -10,7 +10,7 @@ use agent::network::policy::Identity;
 use agent::network::{Backend, Bandwidth, NetworkConfig, Peer, PodNet};
 use nix::sched::CloneFlags;
 
-/// A network namespace that ends with this value: nothing but its descriptor keeps it.
+/// A network namespace that only this descriptor keeps alive.
 pub(crate) struct Netns(pub(crate) OwnedFd);
 
 impl Netns {
@@ -31,7 +31,7 @@ impl Netns {
         entered.join().expect("thread")
     }
 
-    /// Runs words inside and returns the output.
+    /// Runs a shell command in the namespace and returns its output.
     pub(crate) fn sh(&self, words: &str) -> String {
         let words = words.to_owned();
         self.run(move || {
@@ -45,7 +45,7 @@ impl Netns {
         })
     }
 
-    /// Async work on a runtime whose thread is inside.
+    /// Runs async work on a runtime whose thread is in the namespace.
     pub(crate) fn block_on<T, F>(&self, work: impl FnOnce() -> F + Send + 'static) -> T
     where
         T: Send + 'static,
@@ -84,7 +84,7 @@ pub(crate) fn nodes(backend: Backend) -> (Netns, [Node; 2]) {
         netns.sh(&format!(
             "ip link set lo up; ip addr add 192.0.2.{number}/24 dev eth0; ip link set eth0 up"
         ));
-        // Until the kernel has seen to a new carrier it drops what comes; at the latest it does so within a second.
+        // The kernel drops packets until it has processed a new carrier, which takes up to a second.
         for name in [format!("v{number}"), "br0".to_owned()] {
             link.sh(&format!(
                 "timeout 10 sh -c 'until ip link show {name} | grep -q \"state UP\"; do :; done'"

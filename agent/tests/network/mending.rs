@@ -1,4 +1,4 @@
-//! What others take away comes back, and what has gone is found by nobody.
+//! The agent restores objects that other programs remove, and deleted pods become unreachable.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use agent::network::Mended;
 
 use super::*;
 
-/// A network that a test asks from outside of its node's namespace.
+/// A network that the test controls from outside its node's namespace.
 struct Opened {
     network: Arc<Network>,
 }
@@ -27,7 +27,7 @@ impl Opened {
         Self { network }
     }
 
-    /// A look, which puts right all that it finds wrong.
+    /// Runs one repair pass.
     fn mend(&self, node: &Node) -> Mended {
         let network = self.network.clone();
         let mended = node.netns.block_on(move || async move { network.mend().await });
@@ -37,7 +37,7 @@ impl Opened {
     }
 }
 
-/// The node's end of a pod's pair.
+/// Returns the node's end of a pod's veth pair.
 fn port_to(node: &Node, address: Ipv4Addr) -> String {
     let [_, _, third, fourth] = address.octets();
     let mac = format!("0a:62:0a:f4:{third:02x}:{fourth:02x}");
@@ -159,7 +159,7 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
             "{to}: {refused}"
         );
     }
-    // As after a crash half-way: the way to it stands, its port does not.
+    // Simulates a crash during removal: the pod's route exists, but its port does not.
     gone.sh("ip link delete eth0");
     one.netns.sh(
         "ip route add 10.244.1.4 dev bulkhead0 scope link; ip neigh add 10.244.1.4 lladdr 0a:62:0a:f4:01:04 dev bulkhead0",
@@ -199,7 +199,7 @@ fn an_agent_that_cannot_read_its_rules_leaves_them() {
     serve(&a, 80);
     let config = one.config.clone();
     one.netns.block_on(move || async move {
-        // What this thread starts finds another `nft`, which writes and does not read.
+        // Processes that this thread starts get an `nft` that can write rules but cannot list them.
         let directory = tempfile::tempdir().expect("a directory");
         let (nft, other) = (directory.path().join("nft"), directory.path().join("other"));
         let found = Command::new("sh")

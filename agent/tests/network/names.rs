@@ -1,4 +1,4 @@
-//! Where the cluster's names are served.
+//! Which clients can reach the node's DNS addresses.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Policies in the kernel: packets that arrive, and those that do not, are what counts.
+//! Tests NetworkPolicies in the kernel by checking which packets arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// How long a packet that is not to come is waited for.
+/// How long to wait for a packet that must not arrive.
 const UNDER_WAY: Duration = Duration::from_millis(60);
-/// Likewise one that is to come.
+/// How long to wait for a packet that must arrive.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PORTS: [u16; 3] = [5001, 5002, 5003];
 
-/// An agent's part in policies, until it is dropped.
+/// The policy task of an agent. It stops when this value is dropped.
 pub(super) struct Agent {
     told: Option<watch::Sender<Arc<Services>>>,
     reached: watch::Receiver<u64>,
@@ -30,12 +30,12 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// Of a node whose pods were attached by somebody else, and that has no policies.
+    /// Starts without policies, on a node whose pods are already attached.
     pub(super) fn take_over(node: &Node, peer: Peer) -> Self {
         Self::start(node, peer, Vec::new(), Policies::default())
     }
 
-    /// `pods` were attached by an agent before.
+    /// Starts the task. An earlier agent has attached `pods`.
     fn start(node: &Node, peer: Peer, pods: Vec<(String, Tenant)>, policies: Policies) -> Self {
         let first = Services {
             revision: 1,
@@ -73,7 +73,7 @@ impl Agent {
             .block_on(move || async move { network.attach(&spec).await.expect("attach") });
     }
 
-    /// Tells policies, and waits until the kernel has them.
+    /// Sends policies, and waits until the kernel enforces them.
     fn tell(&mut self, policies: Policies) {
         let sender = self.told.as_ref().unwrap();
         let revision = sender.borrow().revision + 1;
@@ -154,10 +154,10 @@ fn policies(views: Vec<PolicyView>, selected: &BTreeMap<&str, Vec<(Ipv4Addr, u16
     }
 }
 
-/// Packets that have come: from whom, to whom, at which port.
+/// Received packets: source, destination and port.
 type Heard = BTreeSet<(Ipv4Addr, Ipv4Addr, u16)>;
 
-/// Four pods, two on each node; `a` and `c` are called so by their labels too, the others `b`.
+/// Four pods, two on each node. Two have the labels `a` and `c`, and the other two have `b`.
 struct Ground {
     nodes: [Node; 2],
     agents: Vec<Agent>,
@@ -195,7 +195,7 @@ impl Ground {
             .for_each(|agent| agent.tell(policies.clone()));
     }
 
-    /// Each pod sends to each port of each other one by UDP: who has heard whom, and where. Those that are `wanted` are waited for.
+    /// Sends UDP from each pod to every port of every other pod, and returns the received packets. It waits for the `wanted` ones.
     fn heard(&self, wanted: &Heard) -> Heard {
         let bound = self.pods.iter().flat_map(|(address, _, netns)| {
             let address = *address;
@@ -213,7 +213,7 @@ impl Ground {
             netns.run(move || {
                 let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
                 for to in all {
-                    // A reset for an earlier one may be told here.
+                    // The send may report the rejection of an earlier packet.
                     drop(socket.send_to(b"?", to));
                 }
             });
@@ -323,7 +323,7 @@ fn any_view() -> impl Strategy<Value = PolicyView> {
     })
 }
 
-/// A policy under which each pod of a selection decides about some packet; `n` is of ports with names.
+/// Returns a policy for which every pod of a selection affects some packet. The selection `n` has named ports.
 fn naming(id: &str) -> PolicyView {
     let (mut rule, mut view) = (PeerRule::default(), view(if id == "n" { "b" } else { "c" }));
     if id == "n" {
@@ -338,7 +338,7 @@ fn naming(id: &str) -> PolicyView {
 
 type Selected = BTreeMap<&'static str, Vec<(Ipv4Addr, u16)>>;
 
-/// Whether a rule lets a packet by UDP through: plainly, as the schema says it.
+/// The reference model: whether a rule allows a UDP packet, according to the schema.
 fn lets(rule: &PeerRule, from: bool, peer: Ipv4Addr, to: (Ipv4Addr, u16), selected: &Selected) -> bool {
     let in_blocks = rule.blocks.iter().any(|block| in_block(block, peer));
     let is_selected = |id: &String| selected[id.as_str()].iter().any(|(address, _)| *address == peer);
@@ -417,7 +417,7 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
         Ok(())
     };
     agrees(Vec::new()).expect("without policies");
-    // Chance alone may never ask for some element of a selection.
+    // Random cases may miss some element of a selection.
     for id in selected.keys() {
         agrees(vec![naming(id)]).unwrap();
     }
@@ -425,7 +425,7 @@ fn the_kernel_lets_through_what_policies_say_and_nothing_else() {
     tried.unwrap_or_else(|failed| panic!("{failed}"));
 }
 
-/// Nobody reaches pods with this label.
+/// Returns a policy that denies all ingress to pods with this label.
 fn closed(app: &str) -> PolicyView {
     PolicyView {
         ingress: true,
@@ -481,7 +481,7 @@ fn a_pod_sends_as_itself_alone() {
     send(forged).expect_err("nobody hears it");
     heard.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(send(own).expect("its own address"), own);
-    // Its node does not hear it either.
+    // The pod's own node does not receive it either.
     let node = &ground.nodes[0];
     let to = SocketAddrV4::new(node.config.node_address, PORTS[0]);
     let heard = node.netns.run(move || UdpSocket::bind(to).expect("bind"));
@@ -508,7 +508,7 @@ fn nothing_passes_while_the_tables_are_gone_and_they_come_back() {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
             let mut sent = 0;
             while let Err(std::sync::mpsc::TryRecvError::Empty) = stopped.try_recv() {
-                // While there is no way it is refused at once.
+                // The send fails at once while there is no route.
                 sent += u64::from(socket.send_to(b"?", at).is_ok());
             }
             sent
@@ -549,7 +549,7 @@ fn what_holds_goes_on_when_an_agent_is_replaced() {
         .2
         .run(move || TcpStream::connect_timeout(&at.into(), Duration::from_millis(300)));
     refused.expect_err("and closed as before");
-    // The node itself always reaches its pods, and they their node.
+    // Traffic between a node and its own pods is always allowed.
     ask(&ground.nodes[1].netns, at).expect("from its own node");
     drop(agent);
 }

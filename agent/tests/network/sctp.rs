@@ -1,4 +1,4 @@
-//! Sockets of SCTP in the style of TCP (RFC 6458, section 4), which the same calls serve. The kernel of the virtual machines has them.
+//! One-to-one SCTP sockets (RFC 6458, section 4), which use the same calls as TCP. The kernel of the virtual machines supports them.
 
 use std::io;
 
@@ -14,7 +14,7 @@ pub(super) fn is_there() -> bool {
     socket().is_ok()
 }
 
-/// In the namespace of this thread.
+/// Listens in the calling thread's namespace. Returns `None` without SCTP.
 pub(super) fn listen(at: SocketAddrV4) -> Option<TcpListener> {
     let socket = socket().ok()?;
     socket.bind(&at.into()).expect("bind");
@@ -22,10 +22,10 @@ pub(super) fn listen(at: SocketAddrV4) -> Option<TcpListener> {
     Some(socket.into())
 }
 
-/// What the other side says first.
+/// Connects and returns the server's greeting.
 pub(super) fn ask(netns: &Netns, to: SocketAddrV4) -> io::Result<String> {
     netns.run(move || {
-        // From the one address that the route has: an association names all that it is bound to, and no translation looks into that.
+        // Binds only the route's source address. An association advertises all bound addresses, and NAT does not translate them.
         let route = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         route.connect(to)?;
         let mut socket = socket()?;

@@ -1,4 +1,4 @@
-//! Services in the kernels of two nodes: who reaches whom, what the endpoint sees of its caller, and what changes leave alone.
+//! Tests Services in the kernels of two nodes: reachability, the source addresses that endpoints see, and the effects of changes.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -14,10 +14,10 @@ use super::*;
 
 pub(super) const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
 pub(super) const NODE_PORT: u16 = 30080;
-/// Where pods serve.
+/// The pods' port.
 const TARGET: u16 = 8080;
 
-/// What an agent does about services, until it is dropped.
+/// The Service task of an agent. It stops when this value is dropped.
 pub(super) struct Agent {
     services: Option<watch::Sender<Arc<Services>>>,
     reached: watch::Receiver<u64>,
@@ -43,7 +43,7 @@ impl Agent {
         }
     }
 
-    /// Tells which services there are, and waits until the kernel has them.
+    /// Sends the list of Services, and waits until the kernel has them.
     pub(super) fn serve(&mut self, services: &[&ServiceView]) {
         let sender = self.services.as_ref().unwrap();
         let revision = sender.borrow().revision + 1;
@@ -69,7 +69,7 @@ impl Agent {
         });
     }
 
-    /// And what the first is for TCP for SCTP too.
+    /// Serves both Services, and a copy of the TCP Service for SCTP.
     fn serve_both(&mut self, tcp: &ServiceView, udp: &ServiceView) {
         let mut sctp = tcp.clone();
         sctp.name = "SCTP".to_owned();
@@ -90,7 +90,7 @@ fn name_of(node: &Node) -> String {
     node.config.node_address.to_string()
 }
 
-/// A service with one port, at 80 of its address.
+/// Returns a Service with port 80 and a node port.
 pub(super) fn service(protocol: &str, endpoints: &[(Ipv4Addr, &Node)]) -> ServiceView {
     let endpoint = |(address, node): &(Ipv4Addr, &Node)| Endpoint {
         address: address.to_string(),
@@ -112,7 +112,7 @@ pub(super) fn service(protocol: &str, endpoints: &[(Ipv4Addr, &Node)]) -> Servic
     }
 }
 
-/// Tells each caller the server's name and the caller's address, by TCP, UDP and, where the kernel has it, SCTP.
+/// Sends each client the server's name and the client's address, by TCP, UDP and, if the kernel supports it, SCTP.
 fn serve_as(netns: &Netns, name: &str, address: Ipv4Addr) {
     let name = name.to_owned();
     netns.run(move || {
@@ -124,7 +124,7 @@ fn serve_as(netns: &Netns, name: &str, address: Ipv4Addr) {
                 for stream in listener.incoming() {
                     let mut stream = stream.expect("accept");
                     let caller = stream.peer_addr().expect("caller").ip();
-                    // The caller may hang up early. Who sends something keeps the connection.
+                    // The client may disconnect early.
                     drop(stream.write_all(format!("{own} {caller}").as_bytes()));
                 }
             });
@@ -154,7 +154,7 @@ fn ask_again(socket: &UdpSocket) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text[..length]).into_owned())
 }
 
-/// All answers to 40 questions: with two endpoints one misses some in a run of a million million.
+/// Returns the distinct responses to 40 requests. The chance of missing one of two endpoints is about one in 10^12.
 fn answers(netns: &Netns, to: SocketAddrV4) -> BTreeSet<String> {
     let tcp = (0..40).map(|_| ask(netns, to).unwrap_or_else(|error| panic!("TCP to {to}: {error}")));
     let tcp: BTreeSet<String> = tcp.collect();
@@ -187,7 +187,7 @@ pub(super) const AT_A: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 pub(super) const AT_B: Ipv4Addr = Ipv4Addr::new(10, 244, 2, 2);
 pub(super) const AT_C: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 3);
 
-/// Two nodes, the first with the pods a and c, the second with b; all serve.
+/// Two nodes, the first with the pods a and c, the second with b. Every pod and node runs a server.
 pub(super) struct Cluster {
     pub(super) outsider: Netns,
     pub(super) one: Node,
@@ -244,16 +244,16 @@ fn everybody_reaches_all_endpoints(backend: Backend) {
     let endpoints = [(AT_A, &one), (AT_B, &two)];
     let (tcp, udp) = (service("TCP", &endpoints), service("UDP", &endpoints));
     agents.iter_mut().for_each(|agent| agent.serve_both(&tcp, &udp));
-    // Pods are seen as themselves, but for one that is its own endpoint: its node stands between.
+    // Endpoints see the client pod's address, except for hairpin traffic, which comes from the node's bridge.
     assert_eq!(answers(&c, at(VIP, 80)), set(["a 10.244.1.3", "b 10.244.1.3"]));
     assert_eq!(answers(&a, at(VIP, 80)), set(["a 10.244.1.1", "b 10.244.1.2"]));
     assert_eq!(answers(&b, at(VIP, 80)), set(["a 10.244.2.2", "b 10.244.2.1"]));
-    // Nodes come from the address by which all know the way back.
+    // A node's connections come from its bridge address, to which all nodes have a route.
     assert_eq!(
         answers(&one.netns, at(VIP, 80)),
         set(["a 10.244.1.1", "b 10.244.1.1"])
     );
-    // Outsiders are seen as themselves unless another node has the endpoint.
+    // External clients keep their address unless the endpoint is on another node.
     let hop = match backend {
         Backend::Vxlan => "b 10.244.1.0",
         Backend::HostGateway => "b 192.0.2.1",
@@ -262,7 +262,7 @@ fn everybody_reaches_all_endpoints(backend: Backend) {
         answers(&outsider, at(one.config.node_address, NODE_PORT)),
         set(["a 192.0.2.9", hop])
     );
-    // A node's port is at each of its addresses, for pods and for the node too.
+    // A node port is served on every address of the node, also for pods and the node itself.
     for address in [one.config.node_address, Ipv4Addr::new(10, 244, 1, 1)] {
         assert_eq!(
             answers(&c, at(address, NODE_PORT)),
@@ -285,7 +285,7 @@ fn everybody_reaches_all_endpoints_by_routes() {
     everybody_reaches_all_endpoints(Backend::HostGateway);
 }
 
-/// Pods can't answer to it. Were ports drawn from all, one of 17 would be at or below it.
+/// Pods cannot reply to the VXLAN port. If source ports were drawn from the whole range, one in 17 would be at or below it.
 #[test]
 fn no_caller_is_given_the_port_of_the_tunnels() {
     let cluster = Cluster::new(Backend::Vxlan);
@@ -342,7 +342,7 @@ fn whoever_asks_for_what_nobody_serves_is_told_at_once() {
     let node = cluster.one.config.node_address;
     let mut refused = vec![(&cluster.outsider, at(node, NODE_PORT))];
     for netns in [&cluster.a, &cluster.one.netns] {
-        // The second is a port that the service does not have, the third no service's address.
+        // The second target is a port that the Service lacks, and the third is an unassigned cluster IP.
         refused.extend([at(VIP, 80), at(VIP, 81), at(Ipv4Addr::new(10, 96, 9, 9), 80)].map(|to| (netns, to)));
         refused.push((netns, at(node, NODE_PORT)));
     }
@@ -353,13 +353,13 @@ fn whoever_asks_for_what_nobody_serves_is_told_at_once() {
             ErrorKind::ConnectionRefused,
             "{to}"
         );
-        // The node's own programs can't even send.
+        // For the node's own processes, the send itself fails.
         let kind = ask_by_udp(netns, to).expect_err("nobody").kind();
         assert!(
             [ErrorKind::ConnectionRefused, ErrorKind::PermissionDenied].contains(&kind),
             "{to}: {kind}"
         );
-        // Before anybody would ask a second time.
+        // The refusal arrives before the first retransmission.
         assert!(begun.elapsed() < Duration::from_secs(1), "{to}");
     }
     let tcp = service("TCP", &[(AT_A, &cluster.one)]);
@@ -387,7 +387,7 @@ fn traffic_that_has_to_stay_on_its_node_does() {
     ] {
         assert_eq!(answers(outsider, to), set(["a 192.0.2.9", "c 192.0.2.9"]));
     }
-    // From within it is served all the same.
+    // Clients inside the cluster still reach all endpoints.
     assert_eq!(answers(&cluster.b, at(VIP, 80)).len(), 2);
     assert_eq!(
         answers(&cluster.b, at(two.config.node_address, NODE_PORT)).len(),
@@ -439,7 +439,7 @@ fn a_client_stays_with_its_endpoint_while_there_is_one() {
         }
         let first = ask_by_udp(netns, to).unwrap();
         assert!((0..20).all(|_| ask_by_udp(netns, to).unwrap() == first));
-        // Whoever it was has gone.
+        // The chosen endpoint is removed.
         let left: Vec<_> = all
             .into_iter()
             .filter(|(address, _)| {
@@ -540,7 +540,7 @@ fn services_are_back_after_somebody_has_flushed_all_rules() {
     let cluster = Cluster::new(Backend::Vxlan);
     let one = &cluster.one;
     let mut agent = Agent::start(one);
-    // Without its rules pods would stay closed.
+    // Without the policy task, pods would stay isolated after the flush.
     let _policies = policy::Agent::take_over(one, cluster.two.peer());
     agent.serve(&[&service("TCP", &[(AT_A, one)])]);
     for harm in [

@@ -214,13 +214,13 @@ mod tests {
         std::fs::write(&path, line("b")).unwrap();
         let mut files = Files::new(path.clone());
         assert_eq!(read_all(&mut files), ["a", "b"]);
-        // A line that is half written is shown once it is whole.
+        // A partly written line is returned once it is complete.
         let mut file = File::options().append(true).open(&path).unwrap();
         let text = line("c");
         file.write_all(&text.as_bytes()[..20]).unwrap();
         assert!(read_all(&mut files).is_empty());
         file.write_all(&text.as_bytes()[20..]).unwrap();
-        // Two rotations between two looks.
+        // Two rotations between two reads.
         std::fs::rename(&path, top.path().join("0.log.20261124-100000.000000002")).unwrap();
         std::fs::write(top.path().join("0.log.20261124-100000.000000003"), line("d")).unwrap();
         std::fs::write(&path, line("e")).unwrap();
@@ -235,7 +235,7 @@ mod tests {
         std::fs::write(&path, line("a")).unwrap();
         let mut files = Files::new(path.clone());
         assert_eq!(read_all(&mut files), ["a"]);
-        // Between a read that met the end and the look for the next file.
+        // A line is written between the read that reached the end and the search for the next file.
         let mut old = File::options().append(true).open(&path).unwrap();
         old.write_all(line("b").as_bytes()).unwrap();
         std::fs::rename(&path, top.path().join("0.log.20261124-100000.000000001")).unwrap();

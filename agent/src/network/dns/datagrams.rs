@@ -94,7 +94,7 @@ mod tests {
     #[tokio::test]
     async fn more_than_one_call_takes_come_whole_and_in_order_past_those_that_fail() {
         let ((sender, from), (receiver, to)) = (socket().await, socket().await);
-        // The kernel sends nothing to port 0.
+        // The kernel refuses to send to port 0.
         let nowhere = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
         let text = |number: usize| Bytes::from(vec![number as u8; number]);
         let numbers = 0..2 * QUESTIONS_MAX;

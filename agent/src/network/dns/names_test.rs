@@ -1,4 +1,4 @@
-//! What is answered to whom, against the examples of Kubernetes' DNS specification.
+//! Checks DNS responses against the examples of Kubernetes' DNS specification.
 
 use std::sync::Arc;
 
@@ -80,7 +80,7 @@ fn many(count: u32) -> ServiceView {
     }
 }
 
-/// The Services of the specification's examples, and some more.
+/// Returns a zone with the Services of the specification's examples, and a few more.
 fn zone() -> Zone {
     let facts = ZoneFacts {
         domain: "cluster.local".to_owned(),
@@ -225,7 +225,7 @@ fn names_have_the_records_of_the_specification() {
             &["100.0.244.10.in-addr.arpa 5 IN PTR my-pet.headless.default.svc.cluster.local"],
         ),
         ("idle.default.svc.cluster.local", Rtype::A, Rcode::NXDOMAIN, &[]),
-        // 2.6, of pods that there are
+        // 2.6, for existing pods
         (
             "10-244-0-101.default.pod.cluster.local",
             Rtype::A,
@@ -254,7 +254,7 @@ fn names_have_the_records_of_the_specification() {
                 "kubernetes.default.svc.cluster.local 5 IN A 10.3.0.1",
             ],
         ),
-        // Names that have something, but not that; musl gives up at NXDOMAIN, whatever else it has asked.
+        // Names with records of other types only. musl stops at NXDOMAIN, even if its query for another type succeeds.
         (
             "kubernetes.default.svc.cluster.local",
             Rtype::AAAA,
@@ -271,7 +271,7 @@ fn names_have_the_records_of_the_specification() {
         ("default.svc.cluster.local", Rtype::A, Rcode::NOERROR, &[]),
         ("svc.cluster.local", Rtype::A, Rcode::NOERROR, &[]),
         ("cluster.local", Rtype::A, Rcode::NOERROR, &[]),
-        // Names that have nothing
+        // Names that do not exist
         ("none.default.svc.cluster.local", Rtype::A, Rcode::NXDOMAIN, &[]),
         ("example.com.cluster.local", Rtype::A, Rcode::NXDOMAIN, &[]),
         (
@@ -438,7 +438,7 @@ fn what_is_no_question_is_refused_or_ignored() {
 }
 
 proptest::proptest! {
-    /// Whatever comes, it ends in an answer of a size that was allowed, or in none.
+    /// Every input produces either a response within the size limit or no response.
     #[test]
     fn any_bytes_are_answered_within_bounds(
         mut bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200),

@@ -1,4 +1,4 @@
-//! The whole server with real sockets, in network namespaces of the tests' own: nothing leaves them.
+//! Tests the whole DNS server with real sockets, in isolated network namespaces.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -25,14 +25,14 @@ use crate::objects::Services;
 const SERVER: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 244, 1, 1), 53);
 const SHARED: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 96, 0, 10), 53);
 
-/// A node's names, in the thread's network namespace.
+/// A node's DNS server, in the thread's network namespace.
 struct Ground {
     services: watch::Sender<Arc<Services>>,
     reached: watch::Receiver<u64>,
     _resolvers: tempfile::NamedTempFile,
 }
 
-/// Runs a test where it can reach itself alone, on a clock of its own.
+/// Runs a test in a network namespace that has only loopback, with a paused clock.
 fn alone<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + 'static) {
     if !nix::unistd::geteuid().is_root() {
         crate::skip::skip(name, "needs root");
@@ -50,7 +50,7 @@ fn alone<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + '
     thread.join().unwrap();
 }
 
-/// Looks at all sockets many times before the clock goes on: tokio's own goes on while something is under way between two of them.
+/// Polls many times before advancing the clock. Tokio's auto-advance would skip time while a datagram is in flight.
 async fn patiently(work: impl Future<Output = ()>) {
     let mut work = std::pin::pin!(work);
     loop {
@@ -66,13 +66,13 @@ async fn patiently(work: impl Future<Output = ()>) {
 }
 
 impl Ground {
-    /// Asks `resolvers` for what is not the cluster's.
+    /// Starts a server that forwards to `resolvers`.
     async fn new(resolvers: &[Ipv4Addr]) -> Self {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         for address in resolvers {
             writeln!(file, "nameserver {address}").unwrap();
         }
-        // Its own: it would go round in circles.
+        // The server must skip its own address, or queries would loop.
         writeln!(file, "nameserver {}", SERVER.0).unwrap();
         let place = Place::parse("10.244.1.0/24 10.244.0.0/16 10.96.0.0/16 cluster.local").unwrap();
         let web = view("default", "web", "10.96.0.7");
@@ -83,7 +83,7 @@ impl Ground {
             reached: sender,
             sockets: Arc::default(),
         };
-        // Loopback takes what is for any address of the node's.
+        // The server's addresses are assigned to loopback.
         for address in [SERVER.0, SHARED.0] {
             let words = ["addr", "add", &format!("{address}/32"), "dev", "lo"];
             assert!(
@@ -117,7 +117,7 @@ impl Ground {
         socket.connect(SERVER).await.unwrap();
         socket.send(&question(name, Rtype::A, None)).await.unwrap();
         let mut buffer = [0; 2000];
-        // As long as C libraries wait.
+        // The timeout of C libraries.
         let length = timeout(Duration::from_secs(5), socket.recv(&mut buffer))
             .await
             .ok()?
@@ -126,16 +126,16 @@ impl Ground {
     }
 }
 
-/// What a resolver of a test does with a question.
+/// The behaviour of a mock resolver.
 #[derive(Clone, Copy, PartialEq)]
 enum Manner {
     Right,
     Silent,
-    /// It sends answers to other questions first.
+    /// It sends mismatched responses first.
     Lying,
-    /// It can't say.
+    /// It returns SERVFAIL.
     Failing,
-    /// It says by datagram that there is more.
+    /// It truncates its UDP responses.
     Short,
     /// It answers once.
     Dying,
@@ -149,7 +149,7 @@ enum Manner {
     DropsEdns,
 }
 
-/// A resolver that knows one address for every name; counts whom it answered.
+/// Starts a resolver that returns one address for every name. Returns its counter of UDP queries.
 async fn resolver(address: Ipv4Addr, manner: Manner, last: u8) -> Arc<AtomicU32> {
     let count = Arc::new(AtomicU32::new(0));
     let socket = UdpSocket::bind((address, 53)).await.unwrap();
@@ -202,7 +202,7 @@ async fn resolver(address: Ipv4Addr, manner: Manner, last: u8) -> Arc<AtomicU32>
                     .send_to(&reply(asked, false, 66)[..20], from)
                     .await
                     .unwrap();
-                // From another port than was asked.
+                // A response from the wrong source port.
                 let stranger = UdpSocket::bind((address, 0)).await.unwrap();
                 stranger.send_to(&reply(asked, false, 66), from).await.unwrap();
             }
@@ -238,7 +238,7 @@ fn pods_have_the_names_of_services_at_both_addresses_and_both_ways() {
         let asked = question(web, Rtype::A, None);
         for server in [SERVER, SHARED] {
             let mut stream = TcpStream::connect(server).await.unwrap();
-            // Two on one connection.
+            // Two queries on one connection.
             for _ in 0..2 {
                 stream.write_u16(asked.len() as u16).await.unwrap();
                 stream.write_all(&asked).await.unwrap();
@@ -250,7 +250,7 @@ fn pods_have_the_names_of_services_at_both_addresses_and_both_ways() {
         let known = Some((Rcode::NOERROR, vec![format!("{web} 5 IN A 10.96.0.7")]));
         assert_eq!(ground.ask(web).await, known);
 
-        // A change is in the answers once it is said to be.
+        // Responses reflect a change as soon as its revision is reported.
         let mut next = Services::clone(&services([view("default", "other", "10.96.0.8")]));
         next.revision = 9;
         ground.services.send_replace(Arc::new(next));
@@ -278,7 +278,7 @@ fn the_same_question_again_has_endpoints_in_another_order() {
         ground.reached.wait_for(|reached| *reached == 2).await.unwrap();
         let mut lasts = BTreeSet::new();
         for _ in 0..64 {
-            // It ends with the last address.
+            // The last byte of the response belongs to the last address.
             let mut reply = ground.reply("db.default.svc.cluster.local").await.unwrap();
             lasts.extend(reply.pop());
         }

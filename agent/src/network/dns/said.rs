@@ -78,7 +78,7 @@ mod tests {
         said.follow(&first);
         assert_eq!(said.again(b"02shop").as_deref(), Some(&b"02there"[..]));
         assert_eq!((said.again(b"02Shop"), said.again(b"0")), (None, None));
-        // The next one is not taken for it, though the allocator would give it the same place.
+        // The next zone is not mistaken for the first, although the allocator could reuse its address.
         drop(first);
         said.follow(&zone());
         assert_eq!(said.again(b"02shop"), None);
