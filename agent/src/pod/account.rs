@@ -1,7 +1,7 @@
-//! The token of a pod's service account: three files in each container, renewed while the pod is here.
+//! A pod's ServiceAccount token: three files in each container, which are renewed while the pod is on the node.
 //!
-//! They are a volume like that of a Secret (a tmpfs, replaced at once, read-only), whose content comes from a controller when
-//! it is asked for. Like Secrets they are in the ledger of no node.
+//! The files are a volume like that of a Secret: a read-only tmpfs that is updated atomically. The agent requests the contents from a
+//! controller. Like Secrets, they are never written to the ledger.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,27 +18,27 @@ use super::actor::Actor;
 use crate::account::{Accounts, Given, NotGiven};
 use crate::link::random;
 
-/// Its volume; no manifest can have one of this name, which is no DNS label.
+/// The volume's name. It is not a DNS label, so it cannot collide with a volume of a manifest.
 pub(super) const VOLUME: &str = "serviceaccount.token";
-/// Where programs look for it (Kubernetes, "Accessing the Kubernetes API from a Pod").
+/// The mount path that programs expect (Kubernetes, "Accessing the Kubernetes API from a Pod").
 const PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// The time since the machine started is looked at this often: sleep does not count that of a suspended machine.
+/// The interval for reading the boot-time clock. A sleep alone would miss the time that the machine was suspended.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// Between questions that were refused: the first pause and the longest.
+/// The first and the longest pause between rejected requests.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A pod that starts waits so long for the first answer, before it says that it waits.
+/// A starting pod waits this long for its first token before it reports the wait.
 const FIRST_WAIT: Duration = Duration::from_secs(2);
 
-/// What a pod was given, or why there is nothing.
+/// A pod's tokens, or the reason why it has none.
 pub(super) type Content = Result<Arc<Tokens>, String>;
 
-/// What a pod was given.
+/// A pod's tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tokens {
     /// The volume's files, by name.
     pub(super) files: BTreeMap<String, Vec<u8>>,
-    /// Tokens for others than the cluster, by audience.
+    /// Tokens for audiences other than the cluster, by audience.
     pub(super) others: BTreeMap<String, Vec<u8>>,
 }
 
@@ -55,8 +55,8 @@ impl Tokens {
 const TOKEN: &str = "token";
 pub(super) const CA: &str = "ca.crt";
 
-/// How long the tokens of a pod are to be good, in seconds: all are renewed together, and have the shortest life that is asked
-/// for. None where it has none.
+/// The lifetime of a pod's tokens in seconds, or `None` if it has no token. All tokens are renewed together, with the shortest
+/// requested lifetime.
 fn life_seconds(pod: &Pod) -> Option<u32> {
     let usual = u32::try_from(model::default::TOKEN_SECONDS).unwrap_or_default();
     let projected = pod.spec.as_ref().and_then(uses::token_seconds);
@@ -64,14 +64,14 @@ fn life_seconds(pod: &Pod) -> Option<u32> {
     projected.into_iter().chain(mounted).min()
 }
 
-/// Whether a pod gets a token where programs look for it: the controller has decided where the pod does not say it itself.
+/// Whether the token is mounted at the default path. The controller has filled in the field if the pod omits it.
 pub(super) fn is_asked(pod: &Pod) -> bool {
     let spec = pod.spec.as_ref();
     spec.is_some_and(|spec| spec.automount_service_account_token == Some(true))
 }
 
-/// The pod with the volume and its mounts, if it asks for a token. A container that has something of its own there keeps it,
-/// as in Kubernetes.
+/// Adds the token's volume and mounts if the pod requests them. A container that has its own mount at that path keeps it, as in
+/// Kubernetes.
 pub(super) fn with_volume(pod: Arc<Pod>) -> Arc<Pod> {
     if !is_asked(&pod) {
         return pod;
@@ -107,7 +107,7 @@ pub(super) fn with_volume(pod: Arc<Pod>) -> Arc<Pod> {
 }
 
 impl Actor {
-    /// Begins to ask for a token, if the pod wants one.
+    /// Starts requesting tokens if the pod needs them.
     pub(super) fn keep_account(&mut self, pod: &Pod) {
         let Some(life_seconds) = life_seconds(pod).filter(|_| self.account.is_none()) else {
             return;
@@ -123,7 +123,7 @@ impl Actor {
     }
 }
 
-/// Has a token for one pod, and a new one before it ends; until it is dropped.
+/// Obtains one pod's token and renews it before it expires, until this is dropped.
 #[derive(Debug)]
 pub(super) struct Keeper {
     content: watch::Receiver<Option<Content>>,
@@ -131,7 +131,7 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    /// Asks at once; `wake` is told of each new token.
+    /// Sends the first request at once. `wake` is notified of each new token.
     pub(super) fn start(
         accounts: Accounts,
         uid: String,
@@ -147,7 +147,7 @@ impl Keeper {
         }
     }
 
-    /// Whether there is a token that was not looked at yet.
+    /// Whether a new token has arrived since the last call.
     pub(super) fn has_news(&mut self) -> bool {
         match self.content.has_changed() {
             Ok(true) => matches!(&*self.content.borrow_and_update(), Some(Ok(_))),
@@ -155,7 +155,7 @@ impl Keeper {
         }
     }
 
-    /// What there is, after a short while at the beginning.
+    /// Returns the current tokens, after a short wait for the first one.
     pub(super) async fn content(&mut self) -> Content {
         let first = self.content.wait_for(Option::is_some);
         let late = || Err("no controller has given a token yet".to_owned());
@@ -202,7 +202,7 @@ async fn keep(
                     said.clone_from(&reason);
                 }
                 content.send_if_modified(|known| {
-                    // One that it has may be good for a while yet.
+                    // Keep the current token, which may still be valid.
                     let waits = !matches!(known, Some(Ok(_)));
                     if waits {
                         *known = Some(Err(reason));
@@ -219,12 +219,13 @@ async fn keep(
     }
 }
 
-/// From 60 to 75 % of its life: with the next look at the clock before Kubernetes' 80, and not for all pods of a node at once.
+/// Renews at 60 to 75 % of the lifetime. With the next clock check, that is before Kubernetes' 80 %, and the jitter spreads the node's
+/// pods.
 fn due_after(life: Duration, random: u32) -> Duration {
     life * (600 + random % 150) / 1000
 }
 
-/// By a clock that is never set: the token ends in time, whatever the wall's says.
+/// Uses the boot-time clock, so that a change of the wall clock cannot delay the renewal.
 fn is_due(asked_ms: u64, now_ms: u64, due: Duration) -> bool {
     Duration::from_millis(now_ms.saturating_sub(asked_ms)) >= due
 }
@@ -347,7 +348,7 @@ mod tests {
             ("t", "CA", "shop")
         );
         assert_eq!(files.len(), 3);
-        // Another one at once when the cluster changes its CA: this one is good until that is done.
+        // A CA rotation triggers a renewal at once. The current token stays valid until the rotation completes.
         assert!(asked.try_recv().is_err());
         node.send_replace(of_ca("another CA"));
         assert_eq!(asked.recv().await.unwrap().pod_uid, "u");

@@ -1,4 +1,4 @@
-//! The task of one pod: observe, plan, execute, report; and wait until something changes.
+//! The task of one pod. It observes, plans, executes and reports, then waits for a change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,18 +36,19 @@ use crate::image::Image;
 use crate::ledger::Slot;
 use crate::node::Node;
 
-/// Longest wait without a look at the clock, which may have been set.
+/// The longest wait before the wall clock is read again, because the clock may have been changed.
 pub(super) const WAIT_MS_MAX: i64 = 60_000;
-/// How long a look for a change of the pod's state lasts.
+/// The timeout of one long poll for the monitor's state.
 const STATE_WAIT: Duration = Duration::from_secs(240);
-/// Steps that a pod takes without a wait at most, for each of its containers and beside them. A round of its life has half as
-/// many: whoever takes more goes round in circles, and would keep others waiting.
+/// The maximum number of steps without a wait, per container and for the pod itself. A full lifecycle takes half as many, so an actor
+/// that exceeds the limit is looping and would starve the others.
 const STEPS_OF_CONTAINER_MAX: usize = 12;
 const STEPS_OF_POD_MAX: usize = 32;
-/// After a step for one container failed: soon, as its deadline may be near; not at once, as a loop would be hot.
+/// The retry delay after a failed step for one container. It is short because a deadline may be near, and not zero to avoid a busy
+/// loop.
 pub(super) const TEND_AGAIN_MS: i64 = 1_000;
 
-/// Why a step failed, in the words of an event.
+/// The reason and message of the event for a failed step.
 #[derive(Debug)]
 pub(super) struct Trouble {
     pub(super) reason: &'static str,
@@ -58,41 +59,41 @@ pub(super) struct Trouble {
 #[derive(Debug)]
 pub(super) enum Monitor {
     Absent,
-    /// Says when it answers, or why it does not.
+    /// Resolves when the monitor responds or fails to start.
     Starting(oneshot::Receiver<Result<(), MonitorError>>),
     Up {
         state: PodState,
         states: watch::Receiver<Heard>,
-        /// Of a pod that must not run twice.
+        /// Renews the lease of an at-most-once pod.
         keeper: Option<Keeper>,
         _watcher: AbortOnDropHandle<()>,
     },
     Dead,
 }
 
-/// What a monitor last said.
+/// The latest update from a monitor.
 #[derive(Clone, Debug)]
 pub(super) enum Heard {
     State(PodState),
     Gone,
 }
 
-/// What is known of a container beside its record.
+/// The state of a container that is not stored in its record.
 #[derive(Debug, Default)]
 pub(super) struct Live {
     pub(super) image: Fetched,
     pub(super) pull: Backoff,
-    /// It could not be made.
+    /// The reason and message of the last failure to create it.
     pub(super) unmade: Option<(String, String)>,
     pub(super) make: Backoff,
-    /// As its present run was started.
+    /// The specification of its current run.
     pub(super) spec: Option<Arc<ContainerSpec>>,
     pub(super) probes: Option<Probes>,
-    /// Hooks of that run that ask by HTTP.
+    /// The HTTP hooks of that run.
     pub(super) asked: BTreeMap<When, Asked>,
-    /// It was told that its hook after the start takes long.
+    /// A slow postStart hook has been reported.
     pub(super) slow: bool,
-    /// Its layers were refused to be idmapped.
+    /// Idmapped mounts of its layers failed, so it uses copies with shifted owners.
     pub(super) shifted: bool,
 }
 
@@ -103,13 +104,13 @@ pub(super) struct Probes {
     pub(super) _task: Option<AbortOnDropHandle<()>>,
 }
 
-/// An image that came, or did not: for the container of this name, which asked for this reference.
+/// The container's name, the requested image reference, and the result of the pull.
 pub(super) type Arrival = (String, String, Result<Image, ImageFailure>);
 
-/// Pulls of one pod at once: as many as containers are asked for before the first one is taken in.
+/// The capacity of the channel for pull results: one for each container that can request a pull before the first result is read.
 const ARRIVALS_MAX: usize = 64;
 
-/// One pod.
+/// The state of one pod's task.
 #[derive(Debug)]
 pub(super) struct Actor {
     pub(super) node: Arc<Node>,
@@ -118,30 +119,30 @@ pub(super) struct Actor {
     pub(super) report: watch::Sender<PodReport>,
     pub(super) view: Arc<View>,
     pub(super) paths: Paths,
-    /// As last wanted.
+    /// The last desired pod.
     pub(super) pod: Option<Arc<Pod>>,
-    /// Of it, init containers first; none of a pod that is refused.
+    /// Its containers, init containers first. Empty if the pod is refused.
     pub(super) containers: Arc<[(bool, Container)]>,
-    /// Why this agent does not run it.
+    /// The reason why this agent refuses to run the pod.
     pub(super) refused: Option<Refusal>,
     pub(super) configs: Arc<Configs>,
-    /// Of a pod that asks for a token.
+    /// Renews the ServiceAccount token of a pod that has one.
     pub(super) account: Option<account::Keeper>,
     pub(super) record: Record,
-    /// What the ledger has of it.
+    /// The encoded record that the ledger has.
     pub(super) saved: Vec<u8>,
     /// The last contents that were written to the monitor's directory for ledger recovery.
     pub(super) checkpoint: Option<(Arc<Pod>, Checkpoint)>,
     pub(super) slot: Option<Slot>,
     pub(super) sandbox: Option<Arc<SandboxSpec>>,
     pub(super) monitor: Monitor,
-    /// Its network was attached by this agent.
+    /// This agent process has attached the pod's network.
     pub(super) attached: bool,
-    /// Something of it may stand in the node's network.
+    /// The node's network may still have entries for the pod.
     pub(super) traces: bool,
-    /// For the very next step alone: after a wait the pod may be another.
+    /// A container that was prepared in advance. It is valid only for the next step, because the pod may change during a wait.
     pub(super) ahead: Option<Prepared>,
-    /// From the allotment until the sandbox starts.
+    /// Set from the allocation of the slot until the sandbox starts.
     pub(super) groundwork: Option<Groundwork>,
     pub(super) volumes: bool,
     pub(super) files: bool,
@@ -158,7 +159,7 @@ pub(super) struct Actor {
     pub(super) enter: Enter,
 }
 
-/// The time.
+/// The wall-clock time in Unix milliseconds.
 pub(super) fn now() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
@@ -213,16 +214,16 @@ impl Actor {
         }
     }
 
-    /// The pod's whole life on this node, until it is gone, or at rest on a machine that stops, or the agent stops.
+    /// Runs the pod until it is removed, it has stopped for a machine shutdown, or the agent stops.
     pub(super) async fn run(mut self) {
         let mut cluster = self.node.cluster.clone();
         let mut network = self.node.network_changes();
-        // What is there now is no change.
+        // The initial values are not changes.
         cluster.mark_unchanged();
         network.mark_unchanged();
         let wake = Arc::clone(&self.view.wake);
         self.take_desired();
-        // Until the ledger can be read nothing is known of the pod, and nothing is done.
+        // Do nothing until the ledger is readable, because the pod's history is unknown.
         while let Err(trouble) = self.adopt().await {
             self.failed(None, trouble);
             let wait = self.backoff.delay_ms.unsigned_abs();
@@ -237,14 +238,14 @@ impl Actor {
         let mut steps = 0;
         loop {
             self.take_in().await;
-            // Before anything is told of a new generation, and before a container starts in a group that is too small for it.
+            // Resize before a new generation is reported, and before a container starts in a cgroup that is too small.
             self.resize().await;
             let (now_ms, looked) = (now(), Instant::now());
             self.not_after(now_ms);
             let wanted = self.wanted(now_ms);
             let mut observed = self.observe(&wanted, now_ms);
             self.publish(&wanted, &observed, now_ms);
-            // Its address was told by now.
+            // The pod's address has been reported by now.
             let enters = self.waits_to_enter();
             observed.may_start &= enters.is_none();
             let wait = match plan::plan(&wanted, &observed, now_ms) {
@@ -255,12 +256,12 @@ impl Actor {
                         self.failed(Some(&step), trouble);
                     }
                     steps += 1;
-                    // Runs of which the pod knows nothing are ended one by one, too.
+                    // Stray runs are also killed one per step.
                     if steps >= steps_max(self.containers.len() + CONTAINERS_MAX) {
                         self.circles(&step);
                         steps = 0;
                     }
-                    // Also after a step that waited for nothing: others have their turn.
+                    // Yield to other actors, also after a step that did not wait.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -272,15 +273,15 @@ impl Actor {
             };
             steps = 0;
             self.forgo().await;
-            // Its report leaves first: the ledger's worker would take the processor from the session.
+            // Let the report be sent first: the ledger's worker thread would compete with the session for the CPU.
             tokio::task::yield_now().await;
-            // Of a new pod there is nothing to be kept yet, and its monitor answers sooner than a disk.
+            // A new pod has nothing worth saving yet, and its monitor responds faster than a disk.
             let is_new = self.saved.is_empty() && observed.sandbox == Sandbox::Starting;
             if !is_new && let Err(trouble) = self.save().await {
                 self.failed(None, trouble);
             }
             self.write_checkpoint();
-            // Also where the disk is full: the machine must not wait for it.
+            // Exit even if saving failed on a full disk: the shutdown must not wait.
             if self.desired.borrow().halted.is_some() && observed.sandbox == Sandbox::Absent {
                 return;
             }
@@ -296,14 +297,14 @@ impl Actor {
                 biased; // what is wanted comes first
                 changed = self.desired.changed() => match changed {
                     Ok(()) => self.take_desired(),
-                    // The agent stops; its pods go on.
+                    // The agent is stopping; its pods keep running.
                     Err(_) => return,
                 },
                 () = wake.notified() => {}
                 Some(arrival) = self.arrivals.1.recv() => self.arrived(arrival),
                 Ok(()) = cluster.changed() => self.retry_soon(),
                 Ok(()) = network.changed() => {
-                    // A network that is replaced knows nothing of this pod.
+                    // A new network does not know this pod.
                     self.attached = false;
                     self.retry_soon();
                 }
@@ -314,7 +315,7 @@ impl Actor {
         }
     }
 
-    /// Its steps lead nowhere: it waits, as after a failure, and says so.
+    /// Reports that the steps make no progress, and backs off as after a failure.
     fn circles(&mut self, step: &Step) {
         self.tend_at = Some(now().saturating_add(TEND_AGAIN_MS));
         let trouble = Trouble {
@@ -324,7 +325,7 @@ impl Actor {
         self.failed(None, trouble);
     }
 
-    /// Takes in what has happened since the last look.
+    /// Processes the events since the last pass.
     async fn take_in(&mut self) {
         while let Ok(arrival) = self.arrivals.1.try_recv() {
             self.arrived(arrival);
@@ -406,7 +407,7 @@ impl Actor {
         }
     }
 
-    /// Connects to the monitor and follows it.
+    /// Connects to the monitor and watches its state.
     pub(super) async fn connect(&mut self) -> Result<(), MonitorError> {
         let mut client = Client::connect(&self.paths.monitor).await?;
         let state = client.state(None, Duration::ZERO).await?;
@@ -462,7 +463,7 @@ impl Actor {
         Ok(())
     }
 
-    /// A step failed: it is told, and tried again later.
+    /// Reports a failed step and schedules its retry.
     pub(super) fn failed(&mut self, step: Option<&Step>, trouble: Trouble) {
         let now_ms = now();
         let Trouble { reason, message } = &trouble;
@@ -490,7 +491,7 @@ impl Actor {
         }
     }
 
-    /// Puts the record into the ledger when it has changed.
+    /// Writes the record to the ledger if it has changed.
     pub(super) async fn save(&mut self) -> Result<(), Trouble> {
         let ledger = |error: &dyn std::error::Error| Trouble {
             reason: "FailedLedger",
@@ -525,7 +526,7 @@ impl Actor {
         });
     }
 
-    /// Whether a monitor stands, in the plan's words.
+    /// The monitor's state, as input for `plan`.
     pub(super) fn sandbox_state(&self) -> Sandbox {
         match self.monitor {
             Monitor::Absent => Sandbox::Absent,
@@ -540,7 +541,7 @@ impl Actor {
         Arc::clone(&self.containers)
     }
 
-    /// What is there, in the plan's words.
+    /// The observed state, as input for `plan`.
     pub(super) fn observe(&self, wanted: &Wanted, now_ms: i64) -> Observed {
         let containers = self.containers();
         Observed {
@@ -570,7 +571,7 @@ impl Actor {
     }
 }
 
-/// How many steps a pod with so many containers takes at most before it waits.
+/// The maximum number of steps without a wait for a pod with this many containers.
 pub(super) fn steps_max(containers: usize) -> usize {
     STEPS_OF_POD_MAX + STEPS_OF_CONTAINER_MAX * containers
 }

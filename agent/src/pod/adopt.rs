@@ -1,4 +1,4 @@
-//! What an actor finds when it begins, and what it sees of containers later: the record, the monitor, the files.
+//! Adopts an existing pod when its actor starts, and observes its containers through the record, the monitor and the files.
 
 use std::io;
 use std::net::IpAddr;
@@ -27,14 +27,14 @@ use super::volume::Volumes;
 use super::{container, downward, probe, selinux};
 use crate::durable;
 
-/// What is read of a run's specification. None when there is none that can be read.
+/// Reads a JSON specification. Returns `None` if it is missing or invalid.
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let bytes = moment::read(path)?;
     Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
 }
 
 impl Actor {
-    /// Finds what an earlier agent left: the record and the slot, a monitor that answers, or the remains of one.
+    /// Adopts what an earlier agent left: the record, the slot, and a running monitor or its remains.
     pub(super) async fn adopt(&mut self) -> Result<(), Trouble> {
         let trouble = |error: &dyn std::error::Error| Trouble {
             reason: "FailedAdopt",
@@ -87,19 +87,19 @@ impl Actor {
                 );
                 return self.shutdown().await;
             }
-            // An earlier version had not.
+            // An earlier version did not set the memory protection.
             protect(Arc::clone(&self.node), self.uid.clone(), self.pod.clone()).await;
-            // Whoever started a run had prepared them before; an agent that was killed between the two had not.
-            // An older agent had the files of /etc elsewhere: they are made here before a container starts again.
-            // Those that show a ConfigMap, a Secret or the pod itself may be older than what is known by now: they are looked at again.
+            // The volumes are ready if a run was started; an agent may have been killed before that. An older agent kept the files of
+            // /etc elsewhere, so they are created before a container restarts. Volumes with a ConfigMap, a Secret or pod fields may be
+            // outdated and are refreshed.
             self.volumes = self.paths.etc("hosts").exists()
                 && matches!(&self.monitor, Monitor::Up { state, .. } if !state.containers.is_empty())
                 && !self.shows_known();
             return self.adopt_runs().map_err(|error| trouble(&error));
         }
-        // An agent that was killed while it started this monitor: it may be about to answer.
+        // An agent may have been killed while it started this monitor, which could be about to respond.
         let directory = self.paths.monitor.clone();
-        // It reads of every process, one of which may not let itself be read at once.
+        // This reads /proc for every process, and one of those reads can block.
         let processes = blocking(move || monitor::processes(&directory)).await?;
         for pid in processes.map_err(|error| trouble(&error))? {
             tracing::info!(uid = self.uid, pid, "ending a monitor that does not answer");
@@ -113,7 +113,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Whether a volume shows fields of the pod, or a ConfigMap or a Secret that this agent knows.
+    /// Whether a volume contains pod fields, or a ConfigMap or Secret that this agent has.
     fn shows_known(&self) -> bool {
         let Some(pod) = &self.pod else { return false };
         let namespace = pod.metadata.as_ref().map_or("", |meta| &*meta.namespace);
@@ -122,7 +122,7 @@ impl Actor {
         !downward::shown(pod).is_empty() || shown.any(|(_, content)| content.is_some())
     }
 
-    /// A sandbox of which only the name is known: enough to find its cgroup.
+    /// A minimal sandbox specification, which is enough to find the pod's cgroup.
     pub(super) fn remains(&self) -> SandboxSpec {
         SandboxSpec {
             id: self.uid.clone(),
@@ -147,7 +147,7 @@ impl Actor {
         self.checkpoint = None;
     }
 
-    /// Runs that the monitor has: those of the record, or newer ones that an agent started just before its death.
+    /// Adopts the monitor's runs: those in the record, and newer ones that an agent started just before it died.
     fn adopt_runs(&mut self) -> io::Result<()> {
         let Monitor::Up { state, .. } = &self.monitor else {
             return Ok(());
@@ -183,7 +183,7 @@ impl Actor {
             let spec: Option<ContainerSpec> = read_json(&path)?;
             let kept = spec.as_ref().map(container::without_words);
             if let Some(kept) = kept.as_ref().filter(|kept| spec.as_ref() != Some(kept)) {
-                // An older agent had put down all of it.
+                // An older agent stored the arguments and the environment too.
                 durable::replace(&path, &serde_json::to_vec(kept)?, 0o600)?;
             }
             self.live.entry(container.name.clone()).or_default().spec = kept.map(Arc::new);
@@ -195,7 +195,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Where its containers answer.
+    /// The address at which the pod's containers are reachable.
     pub(super) fn address(&self) -> IpAddr {
         let host = self.node.settings.node_address;
         let spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
@@ -205,7 +205,7 @@ impl Actor {
         }
     }
 
-    /// Begins to probe a run.
+    /// Starts the probes of a run.
     pub(super) fn start_probes(
         &mut self,
         container: &Container,
@@ -255,7 +255,7 @@ impl Actor {
         }
     }
 
-    /// Runs in the monitor that are none of the record's.
+    /// The monitor's runs that are not current in the record.
     pub(super) fn strays(&self, containers: &[(bool, Container)]) -> Vec<Stray> {
         let Monitor::Up { state, .. } = &self.monitor else {
             return Vec::new();
@@ -277,7 +277,7 @@ impl Actor {
             .collect()
     }
 
-    /// What was noted by a clock that was set since is waited for about as long as it was meant.
+    /// Adjusts the stored times after a change of the wall clock, so that waits keep about their intended length.
     pub(super) fn not_after(&mut self, now_ms: i64) {
         let skipped_ms = self.record.follow_clock(now_ms);
         for killed in self.strays_killed.values_mut() {
@@ -292,7 +292,7 @@ impl Actor {
         self.tend_at = self.tend_at.map(|at| at.min(latest));
     }
 
-    /// One container, in the plan's words.
+    /// The state of one container, as input for `plan`.
     pub(super) fn observe_one(&self, init: bool, container: &Container, now_ms: i64) -> plan::Container {
         let default = ContainerRecord::default();
         let record = self.record.containers.get(&container.name).unwrap_or(&default);
@@ -308,7 +308,7 @@ impl Actor {
                 let runs = match &self.monitor {
                     Monitor::Up { .. } => self.run_state(&id).is_some_and(|run| run.exit.is_none()),
                     Monitor::Absent => false,
-                    // Not known before the remains are removed.
+                    // Unknown until the monitor's remains are removed.
                     Monitor::Starting(_) | Monitor::Dead => true,
                 };
                 if runs {
@@ -367,7 +367,7 @@ impl Actor {
         all.any(|container| container.name == name)
     }
 
-    /// Tells the status, and shows others what they may see.
+    /// Reports the pod's status and updates its `View`.
     pub(super) fn publish(&mut self, wanted: &Wanted, observed: &Observed, now_ms: i64) {
         let Some(pod) = self.pod.clone() else { return };
         self.show(&pod);
@@ -377,7 +377,7 @@ impl Actor {
             return self.send_report(status);
         }
         let containers = self.containers();
-        // Where the machine alone stops, the pod goes on with its next start.
+        // A machine shutdown does not finish the pod, which continues after the next boot.
         let finished = self.record.evicted.is_some() || plan::outcome(wanted.restart, observed).is_some();
         let initialized = observed
             .containers
@@ -423,7 +423,7 @@ impl Actor {
         }
     }
 
-    /// A container's state, in the status' words.
+    /// The state of a container, as input for `status`.
     fn live_state(
         &self,
         container: &Container,
@@ -484,7 +484,7 @@ impl Actor {
         let mut handles = Vec::new();
         let mut running = Vec::new();
         let containers = self.containers();
-        // The first one is meant where none is named.
+        // The first container is the default for requests that name none.
         let main_first = containers
             .iter()
             .filter(|(init, _)| !init)

@@ -1,26 +1,26 @@
-//! How long to wait before the next try: 1 s, doubled with each failure up to 60 s. Pure.
+//! Exponential back-off: 1 s, doubled after each failure, up to 60 s. Pure.
 
 use serde::{Deserialize, Serialize};
 
 /// Wait after the first failure.
 const FIRST_MS: i64 = 1_000;
-/// Longest wait: a fault that has gone is noticed within a minute.
+/// The longest delay, so that a recovery is noticed within a minute.
 pub(super) const MOST_MS: i64 = 60_000;
-/// A container that ran this long is well again: its next end is a first one.
+/// A container's back-off is reset after it has run for this long.
 pub(super) const WELL_AFTER_MS: i64 = 10 * 60_000;
 
-/// Failures in a row. Times are milliseconds since 1970.
+/// The back-off after consecutive failures. Times are Unix milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Backoff {
-    /// The wait that holds now; 0 for none.
+    /// The current delay, or 0.
     pub(super) delay_ms: i64,
-    /// When the next try comes.
+    /// The time of the next attempt.
     pub(super) retry_at_ms: i64,
 }
 
 impl Backoff {
-    /// Another failure, now.
+    /// Records a failure.
     pub(super) fn failed(&mut self, now_ms: i64) {
         self.delay_ms = match self.delay_ms {
             0 => FIRST_MS,
@@ -29,7 +29,7 @@ impl Backoff {
         self.retry_at_ms = now_ms.saturating_add(self.delay_ms);
     }
 
-    /// A container ended after it ran for `ran_ms`.
+    /// Records the exit of a container that ran for `ran_ms`.
     pub(super) fn ended(&mut self, ran_ms: i64, now_ms: i64) {
         if ran_ms >= WELL_AFTER_MS {
             self.reset();
@@ -37,20 +37,20 @@ impl Backoff {
         self.failed(now_ms);
     }
 
-    /// The clock was set by so much.
+    /// Adjusts the retry time after a change of the wall clock.
     pub(super) fn shift(&mut self, skipped_ms: i64) {
         if self.retry_at_ms != 0 {
             self.retry_at_ms = self.retry_at_ms.saturating_add(skipped_ms);
         }
     }
 
-    /// All is well.
+    /// Clears the back-off after a success.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// When the next try comes, if it is still to be waited for. A clock that was set back ends the wait: how much of it is
-    /// over is not known then.
+    /// Returns the time of the next attempt if it is in the future. A clock that was set back ends the wait, because the elapsed time
+    /// is then unknown.
     pub(super) fn waits_until(&self, now_ms: i64) -> Option<i64> {
         let latest = now_ms.saturating_add(self.delay_ms);
         (self.retry_at_ms > now_ms && self.retry_at_ms <= latest).then_some(self.retry_at_ms)

@@ -1,4 +1,4 @@
-//! One run of a container as the runtime takes it.
+//! Builds the runtime's specification for one run of a container.
 
 use std::collections::HashMap;
 use std::fs;
@@ -33,16 +33,16 @@ use crate::node_status::Room;
 use crate::objects::Services;
 use crate::settings::Settings;
 
-/// Rotate a container's log beyond this; Kubernetes' own default.
+/// The size at which a container's log is rotated. It is Kubernetes' default.
 const LOG_BYTES_MAX: u64 = 10 << 20;
-/// Log files kept of one run, the current one included.
+/// The number of log files kept per run, including the current one.
 const LOG_FILES_MAX: u32 = 5;
-/// Devices of the node that a privileged container gets at most: a table of a container's mounts, not of a data centre.
+/// The maximum number of node devices that a privileged container receives, which bounds its mount table.
 const DEVICES_MAX: usize = 4_096;
-/// SIGTERM, unless the image says otherwise.
+/// The stop signal, unless the image sets one.
 const SIGTERM: i32 = libc::SIGTERM;
 
-/// Why a container cannot be made.
+/// The reason why a container cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BuildError {
     #[error(transparent)]
@@ -60,7 +60,7 @@ pub(super) enum BuildError {
 }
 
 impl BuildError {
-    /// The word that Kubernetes has for it.
+    /// Kubernetes' waiting reason for this error.
     pub(super) fn reason(&self) -> &'static str {
         match self {
             Self::Env(_) | Self::Security(_) | Self::Volume(_) => "CreateContainerConfigError",
@@ -69,11 +69,11 @@ impl BuildError {
     }
 }
 
-/// What a run is made from.
+/// The inputs of a run.
 pub(super) struct Build<'a> {
     pub(super) settings: &'a Settings,
     pub(super) node_name: &'a str,
-    /// The cluster's.
+    /// The cluster's DNS domain.
     pub(super) domain: &'a str,
     pub(super) uid: &'a str,
     pub(super) pod: &'a Pod,
@@ -81,29 +81,29 @@ pub(super) struct Build<'a> {
     pub(super) configs: &'a Configs,
     pub(super) services: &'a Services,
     pub(super) image: &'a Image,
-    /// The image's layers, or the copies of them that belong to the pod's ids.
+    /// The image's layers, or their copies that are owned by the pod's ids.
     pub(super) lowers: Vec<PathBuf>,
     pub(super) slot: Slot,
     pub(super) number: u32,
     pub(super) paths: &'a Paths,
-    /// The first process of the container whose processes it is to see.
+    /// The first process of the container whose PID namespace this one joins.
     pub(super) target: Option<i32>,
 }
 
 /// A run ready to be started.
 pub(super) struct Built {
     pub(super) spec: ContainerSpec,
-    /// To be kept until it has started.
+    /// Descriptors that must stay open until the run has started.
     pub(super) held: Vec<OwnedFd>,
     pub(super) stop_signal: i32,
-    /// Keys of ConfigMaps and Secrets that are no names of variables.
+    /// Keys of ConfigMaps and Secrets that are not valid variable names.
     pub(super) skipped: Vec<String>,
-    /// Services that it has no variables for.
+    /// The number of Services for which it has no variables.
     pub(super) unlinked: usize,
 }
 
 impl Built {
-    /// Puts down what is remembered of it, which has to be there before it runs.
+    /// Stores the specification for later agents. This must happen before the run starts.
     pub(super) fn keep(&self, paths: &Paths) -> Result<ContainerSpec, BuildError> {
         let (kept, path) = (without_words(&self.spec), paths.spec(&self.spec.id));
         fs::write(&path, serde_json::to_vec(&kept)?).map_err(files::failed("write", &path))?;
@@ -111,7 +111,7 @@ impl Built {
     }
 }
 
-/// Whom files of a pod belong to.
+/// The owner of a pod's files.
 pub(super) fn owner(spec: &PodSpec, slot: &Slot) -> Result<Owner, SecurityError> {
     let users = slot.ids.filter(|_| spec::has_users(spec));
     Ok(Owner {
@@ -120,7 +120,7 @@ pub(super) fn owner(spec: &PodSpec, slot: &Slot) -> Result<Owner, SecurityError>
     })
 }
 
-/// Logs of a container.
+/// The directory of a container's logs.
 pub(super) fn log_dir(settings: &Settings, pod: &Pod, uid: &str, container: &str) -> PathBuf {
     let meta = pod.metadata.clone().unwrap_or_default();
     settings
@@ -129,14 +129,14 @@ pub(super) fn log_dir(settings: &Settings, pod: &Pod, uid: &str, container: &str
 }
 
 impl Build<'_> {
-    /// Makes directories and files of the run, and its specification, which is also put down for later agents.
+    /// Creates the run's directories and files, and builds its specification.
     pub(super) fn build(self) -> Result<Built, BuildError> {
         let default = PodSpec::default();
         let pod_spec = self.pod.spec.as_ref().unwrap_or(&default);
         let id = record::run_id(&self.container.name, self.number);
         let owner = owner(pod_spec, &self.slot)?;
         let labels = selinux::labels(pod_spec, self.container, self.slot.categories)?;
-        // Of what is this run's alone.
+        // The owner of the files that belong only to this run.
         let own = Owner {
             label: labels.as_ref().map(|labels| labels.files.clone()),
             ..owner.clone()
@@ -182,7 +182,7 @@ impl Build<'_> {
         let (volume_mounts, held) = volumes.mounts(&settled)?;
 
         let directory = self.paths.run(&id);
-        // Of an attempt that failed: overlayfs wants both empty.
+        // Remove the remains of a failed attempt, because overlayfs needs both directories empty.
         files::remove_tree(&directory)?;
         let (upper, work) = (directory.join("upper"), directory.join("work"));
         files::make_dir(&directory, 0o711)?;
@@ -243,7 +243,7 @@ impl Build<'_> {
         })
     }
 
-    /// What the runtime is told beside the configuration's own fields.
+    /// The annotations that pass settings to the runtime for which OCI has no field.
     fn annotations(&self, config: &Spec, volumes: &Volumes<'_>) -> HashMap<String, String> {
         let lists = [
             (WRITABLE, self.writable(config)),
@@ -260,7 +260,7 @@ impl Build<'_> {
         all
     }
 
-    /// An image's volumes stay writable under a read-only root, as containerd has it, unless a mount covers them.
+    /// As in containerd, an image's volumes stay writable under a read-only root, unless a mount covers them.
     fn writable(&self, config: &Spec) -> Vec<&str> {
         if config.root().as_ref().and_then(Root::readonly) != Some(true) {
             return Vec::new();
@@ -329,7 +329,7 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// What its configuration begins as, and whether the default filter goes with it.
+    /// Returns the initial OCI configuration, and whether the default seccomp filter applies.
     fn filtered(&self, pod_spec: &PodSpec) -> Result<(Spec, bool), SecurityError> {
         let profiles = self.settings.data_dir.join("seccomp");
         Ok(match security::seccomp(pod_spec, self.container, &profiles)? {
@@ -395,8 +395,8 @@ impl Build<'_> {
     }
 }
 
-/// A specification without the program's arguments and environment: values of Secrets stand there, and nobody who reads it later
-/// needs them. Where the directory for volatile files lies on a disk, they would come onto it.
+/// Returns the specification without the arguments and the environment. They can contain values of Secrets, which later readers do not
+/// need and which would reach a disk if the run directory is not a tmpfs.
 pub(super) fn without_words(spec: &ContainerSpec) -> ContainerSpec {
     let mut spec = spec.clone();
     if let Some(process) = spec.config.process_mut() {
@@ -405,7 +405,7 @@ pub(super) fn without_words(spec: &ContainerSpec) -> ContainerSpec {
     spec
 }
 
-/// Puts the SELinux labels, if there are any, where the runtime reads them.
+/// Sets the SELinux labels, if any, in the OCI configuration.
 fn label(config: &mut Spec, labels: Option<Labels>) {
     let Some(labels) = labels else { return };
     let mut process = config.process_mut().take().unwrap_or_default();
@@ -416,7 +416,7 @@ fn label(config: &mut Spec, labels: Option<Labels>) {
     config.set_linux(Some(linux));
 }
 
-/// /etc/hosts and its like, and the file for last words; a manifest's own mounts take their place.
+/// The mounts of /etc/hosts, hostname, resolv.conf and the termination message file. A manifest's own mounts override them.
 fn shared_files(paths: &Paths, container: &Container, message: &Path) -> Vec<Mount> {
     let options = ["bind", "rprivate"];
     let mut mounts: Vec<Mount> = ["hosts", "hostname", "resolv.conf"]
@@ -432,7 +432,7 @@ fn shared_files(paths: &Paths, container: &Container, message: &Path) -> Vec<Mou
     mounts
 }
 
-/// All mounts, those nearer the root first; of two at one place the later one.
+/// Merges the mounts and sorts them by depth. For equal destinations, the later mount wins.
 fn merge(defaults: Vec<Mount>, own: Vec<Mount>) -> Vec<Mount> {
     let mut all: Vec<Mount> = Vec::new();
     for mount in defaults.into_iter().chain(own) {
@@ -444,8 +444,8 @@ fn merge(defaults: Vec<Mount>, own: Vec<Mount>) -> Vec<Mount> {
     all
 }
 
-/// Makes the working directory where the image has none, as other runtimes do. Whatever is no plain directory on the way
-/// is left to the runtime, which walks it with the container's root as its own.
+/// Creates the working directory if the image lacks it, as other runtimes do. A path through anything but plain directories is left to
+/// the runtime, which resolves it inside the container's root.
 fn make_cwd(lowers: &[PathBuf], upper: &Path, cwd: &Path, owner: &Owner) -> Result<(), FileError> {
     let mut path = PathBuf::new();
     let mut missing = Vec::new();
@@ -477,7 +477,7 @@ fn make_cwd(lowers: &[PathBuf], upper: &Path, cwd: &Path, owner: &Owner) -> Resu
         }
     }
     if missing.iter().all(|(_, known)| *known) {
-        // Nothing was missing: the layers show as they are.
+        // The directory exists in the image, so remove the copies from the writable layer.
         if let Some(Component::Normal(first)) = cwd.components().nth(1) {
             files::remove_tree(&upper.join(first))?;
         }
@@ -496,7 +496,7 @@ fn walk_devices(directory: &Path, depth: u32, found: &mut Vec<LinuxDevice>) -> R
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if moment::passes(&error) => return Err(files::failed("list", directory)(error)),
-        // What is gone or not to be read meanwhile is no device that could be passed on.
+        // A directory that has vanished or is unreadable has no devices to pass on.
         Err(_) => return Ok(()),
     };
     for entry in entries.flatten() {
@@ -533,7 +533,7 @@ fn walk_devices(directory: &Path, depth: u32, found: &mut Vec<LinuxDevice>) -> R
     Ok(())
 }
 
-/// The signal of an image, as SIGQUIT, QUIT, SIGRTMIN+3 or 3.
+/// Parses an image's stop signal, such as SIGQUIT, QUIT, SIGRTMIN+3 or 3.
 fn stop_signal(name: Option<&str>) -> i32 {
     name.and_then(signal::parse)
         .filter(|number| *number > 0)
@@ -547,7 +547,7 @@ fn memory_bytes() -> Result<i64, FileError> {
     Ok(kibibytes.unwrap_or(0).saturating_mul(1024))
 }
 
-/// The most that we may have open ourselves: more takes rights that the pod's monitor may lack.
+/// The agent's own hard limit of open files. A higher limit needs a capability that the monitor may lack.
 fn own_open_files() -> u64 {
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     most.unwrap_or(u64::MAX)
@@ -557,7 +557,7 @@ fn own_oom_score_adj() -> Result<i32, FileError> {
     Ok(of_kernel("/proc/self/oom_score_adj")?.trim().parse().unwrap_or(0))
 }
 
-/// A small file of the kernel's; empty where it has none.
+/// Reads a small file of the kernel. A missing file is empty.
 fn of_kernel(path: &str) -> Result<String, FileError> {
     let text = moment::read(path.as_ref()).map_err(files::failed("read", path.as_ref()))?;
     Ok(String::from_utf8_lossy(&text.unwrap_or_default()).into_owned())

@@ -1,7 +1,7 @@
-//! The end of a pod that stays, as one that has failed: its Job has given it up, it breaks a limit of its own, or its node is
-//! short of something (`crate::pressure`).
+//! Fails a pod without removing it: when its Job gives it up, when it exceeds one of its limits, or under node pressure
+//! (`crate::pressure`).
 //!
-//! One limit is `activeDeadlineSeconds`. The others are about the node's disk, and measured (`scratch`).
+//! One limit is `activeDeadlineSeconds`. The others limit disk usage, which is measured (`scratch`).
 
 use std::sync::Arc;
 
@@ -19,11 +19,11 @@ use super::record::{self, Eviction};
 use super::scratch::{Limit, limits, measure};
 use super::status::EVICTED;
 
-/// Between two measurements of a pod's volumes; the kubelet's own interval.
+/// The interval between two measurements of a pod's volumes. It equals the kubelet's.
 const MEASURE_EVERY_MS: i64 = 10_000;
-/// Pods that are measured at the same time; the others wait, so that many large volumes do not keep the disk busy.
+/// The maximum number of pods that are measured concurrently, so that many large volumes do not saturate the disk.
 const MEASURED_AT_ONCE: usize = 2;
-/// Reason and message of a pod that has lasted as long as it may; the kubelet's own.
+/// The kubelet's reason and message for a pod that exceeded `activeDeadlineSeconds`.
 const DEADLINE: (&str, &str) = (
     "DeadlineExceeded",
     "Pod was active on the node longer than the specified deadline",
@@ -34,14 +34,14 @@ static MEASURED: Semaphore = Semaphore::const_new(MEASURED_AT_ONCE);
 /// Measurements of a pod.
 #[derive(Debug, Default)]
 pub(super) struct Measuring {
-    /// The next one begins.
+    /// The time of the next measurement.
     at: i64,
-    /// One is on its way: says why the pod is to be evicted if it is, or why it cannot tell.
+    /// The result of the measurement in progress: an eviction message if a limit is exceeded, or an error.
     answer: Option<oneshot::Receiver<Result<Option<String>, String>>>,
     _task: Option<AbortOnDropHandle<()>>,
 }
 
-/// Reason and message where the pod's Job has given it up.
+/// Returns the reason and message if the pod's Job has given it up.
 fn given_up(pod: &Pod) -> Option<(String, String)> {
     let conditions = &pod.status.as_ref()?.conditions;
     let said = conditions
@@ -51,8 +51,8 @@ fn given_up(pod: &Pod) -> Option<(String, String)> {
 }
 
 impl Actor {
-    /// Ends the pod when its Job gives it up, or when its time is over. Measures its volumes when it is time, and evicts it for what was
-    /// found. Until when to wait.
+    /// Fails the pod if its Job gives it up or its deadline passes. Measures its volumes when due, and evicts it if they exceed a
+    /// limit. Returns the time of the next check.
     pub(super) async fn watch_limits(
         &mut self,
         wanted: &Wanted,
@@ -76,7 +76,7 @@ impl Actor {
             let again = self.backoff.waits_until(now());
             return again.map_or(until, |again| until.min(again));
         }
-        // Who goes or has finished is not evicted any more.
+        // A terminating or finished pod is not evicted.
         if wanted.ending().is_some() || is_over {
             self.measuring = Measuring::default();
             return until;
@@ -135,7 +135,7 @@ impl Actor {
                 },
                 Err(error) => Err(error.to_string()),
             };
-            // The receiver is gone when the pod goes: nobody asks any more.
+            // The receiver is dropped when the pod terminates, and the result is then not needed.
             drop(sender.send(found));
             wake.notify_one();
         });
@@ -161,7 +161,8 @@ impl Actor {
         limits(spec, &self.paths, written)
     }
 
-    /// Holds also where it cannot be kept: that may be for the full disk which its end is to relieve.
+    /// Evicts the pod even if the record cannot be saved, because the cause may be the full disk that the eviction is meant to
+    /// relieve.
     async fn yield_to_pressure(&mut self, message: String) {
         let before = self.record.evicted.take();
         let evicted = before.unwrap_or_else(|| Eviction {
@@ -180,12 +181,12 @@ impl Actor {
         }
     }
 
-    /// A pod that has ended for good gives back its cpu and memory, and its files where the node needs their room.
+    /// Releases the CPU and memory of a finished pod, and its files if the node needs the space.
     async fn let_go(&mut self, is_evicted: bool, now_ms: i64) {
         self.measuring = Measuring::default();
         self.forget_size();
         let is_needed = is_evicted || self.view.lock().is_to_be_cleared;
-        // A ledger that fails for a full disk does not put this off; what has failed itself waits for its turn.
+        // A ledger failure on a full disk does not delay the removal. Only a failed removal waits for its back-off.
         let has_failed = self
             .trouble
             .as_ref()
@@ -201,7 +202,7 @@ impl Actor {
         self.view.cleared.send_replace(!self.files);
     }
 
-    /// Known for good before anything is done or told; when it cannot be kept, the next look finds the same.
+    /// Saves the eviction before it is executed or reported. If saving fails, the next check finds the same cause.
     async fn evict(&mut self, reason: &str, message: String) {
         self.record.evicted = Some(Eviction {
             since_ms: now(),

@@ -1,4 +1,4 @@
-//! Carrying out the plan's steps for the pod as a whole. Each may be repeated, and none trusts an earlier one.
+//! Executes the steps that concern the whole pod. Each step is idempotent and does not assume that an earlier one completed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,14 +26,14 @@ use crate::network::policy::Identity;
 use crate::node::Node;
 use crate::{share, volumes};
 
-/// Kubernetes' words for what failed.
+/// Kubernetes' event reasons.
 pub(super) const SANDBOX: &str = "FailedCreatePodSandBox";
 const MOUNT: &str = "FailedMount";
 pub(super) const KILL: &str = "FailedKillPod";
-/// Longest wait for a controller to note that a volume was made, before people are told that it is waited for.
+/// The longest wait for a controller to record a new volume before the wait is reported.
 const NOTED_MAX: Duration = Duration::from_secs(2);
 
-/// An error as an event tells it.
+/// Converts an error to the reason and message of an event.
 pub(super) fn trouble<E: std::error::Error + ?Sized>(
     reason: &'static str,
     what: &str,
@@ -44,7 +44,7 @@ pub(super) fn trouble<E: std::error::Error + ?Sized>(
     }
 }
 
-/// Work that waits for the disk or the kernel.
+/// Runs work that blocks on the disk or the kernel.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Trouble> {
@@ -54,8 +54,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     })
 }
 
-/// Has cgroup v2 protect what a pod's containers ask for, or, with none, no longer count it. What fails costs the pod nothing but
-/// that.
+/// Sets the cgroup v2 memory protection to the pod's requests, or removes its share if `pod` is `None`. A failure is logged and only
+/// loses the protection.
 pub(super) async fn protect(node: Arc<Node>, uid: String, pod: Option<Arc<Pod>>) {
     if !node.layout.is_v2() {
         return;
@@ -79,7 +79,7 @@ pub(super) async fn protect(node: Arc<Node>, uid: String, pod: Option<Arc<Pod>>)
 }
 
 impl Actor {
-    /// Does one step; afterwards what is observed shows its effect. `then` is what `plan::beside` says.
+    /// Executes one step, whose effect appears in the next observation. `then` is the result of `plan::beside`.
     pub(super) async fn execute(&mut self, step: &Step, then: Option<usize>) -> Result<(), Trouble> {
         if !self.is_prepared(step) {
             self.forgo().await;
@@ -115,7 +115,7 @@ impl Actor {
         }
     }
 
-    /// The pod; a plan without one has no step that needs it.
+    /// Returns the pod. `plan` chooses no step that needs it while it is unknown.
     pub(super) fn pod(&self) -> Result<Arc<Pod>, Trouble> {
         self.pod.clone().ok_or_else(|| Trouble {
             reason: "Failed",
@@ -138,7 +138,7 @@ impl Actor {
             if let Some(index) = then {
                 self.fetch(index);
             }
-            // What fails is done again, and told, by the start of the sandbox.
+            // The start of the sandbox repeats and reports a failure.
             match self.monitor {
                 Monitor::Absent => self.lay_ground(&pod).ok(),
                 _ => None,
@@ -173,7 +173,7 @@ impl Actor {
         let starting = monitor::start(program, &self.paths.monitor, &cache, &sandbox, spare)
             .map_err(|error| trouble(SANDBOX, failed)(&error))?;
         self.set_sandbox(sandbox);
-        // Each sandbox runs its init containers; what ran in an earlier one is no more.
+        // Init containers run again in each new sandbox.
         for (init, container) in self.containers().iter() {
             if *init {
                 let record = self.record.container(&container.name);
@@ -190,7 +190,7 @@ impl Actor {
             if result.is_ok() {
                 protect(node, uid, Some(pod)).await;
             }
-            // The receiver is gone when the agent stops: the next one finds the monitor.
+            // The receiver is dropped when the agent stops. The next agent adopts the monitor.
             drop(sender.send(result));
             wake.notify_one();
         });
@@ -198,8 +198,8 @@ impl Actor {
         Ok(())
     }
 
-    /// Has the volumes of claims ready. Nothing is written into a new one before the cluster knows that it was made: were it lost then,
-    /// another one would be made and taken for it. Whether the pod is still the one that was looked at.
+    /// Prepares the volumes of the pod's claims. No pod writes to a new volume before the cluster has recorded it, because a lost
+    /// volume would otherwise be replaced by an empty one. Returns false if the desired pod changed meanwhile.
     async fn publish_claims(&mut self, pod: &Arc<Pod>) -> Result<bool, Trouble> {
         let Some(spec) = pod
             .spec
@@ -231,7 +231,7 @@ impl Actor {
         if volumes::of_pod(spec).all(|volume| volume.made || !volume.path.is_empty()) {
             return Ok(true);
         }
-        // The pod comes again once that is known.
+        // The controller sends the pod again once it has recorded the volume.
         match tokio::time::timeout(NOTED_MAX, self.desired.changed()).await {
             Ok(Ok(())) => {
                 self.take_desired();
@@ -244,7 +244,7 @@ impl Actor {
         }
     }
 
-    /// Has the pod's shares mounted, and looks whether their servers answer: whatever touches one afterwards would wait for it.
+    /// Mounts the pod's NFS exports and checks that their servers respond, because any later access would block.
     pub(super) async fn mount_shares(&self, pod: &Pod) -> Result<(), Trouble> {
         for volume in pod.spec.iter().flat_map(|spec| &spec.volumes) {
             if let Some(Source::Nfs(source)) = &volume.source {
@@ -268,7 +268,7 @@ impl Actor {
             None => Err("the pod has no token".to_owned()),
         };
         let domain = names::domain(self.node.cluster.borrow().as_ref());
-        // Writable layers of runs that are no more; while some run, the others were removed at their end.
+        // If no container runs, old writable layers are removed. Otherwise each was removed when its run ended.
         let fresh = self
             .record
             .containers
@@ -309,7 +309,8 @@ impl Actor {
         Ok(())
     }
 
-    /// A network takes half as long as a container, so the monitor is set to build that one first.
+    /// Attaches the pod's network. That takes half as long as building a container, so the monitor starts building the container
+    /// first.
     async fn attach(&mut self, then: Option<usize>) -> Result<(), Trouble> {
         let failed = "Failed to create pod sandbox: failed to set up its network";
         let pod = self.pod()?;
@@ -344,7 +345,7 @@ impl Actor {
             identity: Identity::of(&pod),
         };
         self.traces = true;
-        // Who is going to wait for other nodes is prepared after that.
+        // A pod that must wait for other nodes' policies prepares its container after that wait.
         let then = then.filter(|_| self.record.addressed || !self.enter.is_let_in(&pod_net.identity));
         if let Some(index) = then {
             self.hold(index).await?;
@@ -359,7 +360,7 @@ impl Actor {
     }
 
     async fn detach(&mut self) -> Result<(), Trouble> {
-        // Without a network nothing of the pod can stand in it: the interface has gone with its namespace.
+        // Without a node network there is nothing to detach: the interface was removed with its namespace.
         if let Some(network) = self.node.network().await {
             let detached = network.detach(&self.uid).await;
             detached.map_err(|error| trouble(KILL, "failed to take the pod off the network")(&error))?;
@@ -369,7 +370,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Asks the monitor for one thing, over a connection of its own: an answer that came late could be taken for the next.
+    /// Opens a new connection for one request, so that a late response cannot be mistaken for the next one.
     pub(super) async fn client(&mut self) -> Result<Client, MonitorError> {
         match Client::connect(&self.paths.monitor).await {
             Ok(client) => Ok(client),

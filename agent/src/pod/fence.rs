@@ -1,4 +1,4 @@
-//! A pod that must not run twice: its monitor is told until when it may run, each time a controller confirms the node.
+//! Fencing of at-most-once pods. Whenever a controller renews the node's lease, the pod's monitor receives the new deadline.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,33 +12,33 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Desired;
 use super::monitor::{Client, MonitorError};
 
-/// Reason of a container that the fence has ended, or that waits behind it.
+/// The reason of a container that the fence has stopped or is blocking.
 pub(super) use runtime::monitor::FENCED;
 
-/// What is said of a container that waits.
+/// The message of a blocked container.
 pub(super) const WAITS: &str =
     "the pod must not run twice: it starts once a controller has confirmed this node";
-/// What is said of one that was ended.
+/// The message of a stopped container.
 pub(super) const ENDED: &str =
     "no controller confirmed this node in time, so it was ended: the pod must not run twice";
 
-/// Whether a pod asks not to run twice.
+/// Whether a pod is annotated as at-most-once.
 pub(super) fn is_asked(pod: &Pod) -> bool {
     let meta = pod.metadata.as_ref();
     meta.is_some_and(|meta| model::at_most_once::is_asked(&meta.annotations))
 }
 
-/// Passes each lease of the node on to one monitor, as long as the pod is to be here. A task of its own: a monitor must hear
-/// in time, whatever step its actor is at.
+/// Forwards the node's leases to one monitor while the pod is desired. It is a separate task, because the monitor must receive them in
+/// time whatever step the actor is executing.
 #[derive(Debug)]
 pub(super) struct Keeper {
-    /// Until when the monitor was told that the pod may run, in milliseconds since the machine started.
+    /// The last deadline that the monitor received, in milliseconds since boot.
     until_ms: Arc<AtomicU64>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Keeper {
-    /// `directory` is the monitor's; `wake` is notified when containers may be started that could not before.
+    /// `directory` is the monitor's directory. `wake` is notified when blocked containers may start.
     pub(super) fn start(
         directory: PathBuf,
         lease: watch::Receiver<u64>,
@@ -53,7 +53,7 @@ impl Keeper {
         }
     }
 
-    /// Whether the monitor starts containers now, as far as is known here.
+    /// Whether the monitor's lease is valid, as far as the agent knows.
     pub(super) fn may_start(&self) -> bool {
         boottime_ms() < self.until_ms.load(Ordering::Relaxed)
     }
@@ -68,7 +68,7 @@ async fn keep(
 ) {
     let mut client = None;
     loop {
-        // The lease first: whoever wrote it has written before what was decided up to then, also that the pod goes.
+        // Read the lease first: every earlier decision, including the pod's removal, was written before it.
         let until_ms = *lease.borrow_and_update();
         let wanted = desired.borrow().pod.is_some();
         let before = told_ms.load(Ordering::Relaxed);

@@ -20,16 +20,16 @@ use crate::settings::Settings;
 
 /// The extended attribute that SELinux reads.
 const SELINUX: &str = "security.selinux";
-/// Room for what containers of a pod write into files that they share with the node: many times what a resolver's list or last
-/// words need.
+/// The size of the tmpfs for the files that a pod's containers share with the node. It is many times what resolv.conf and termination
+/// messages need.
 const SMALL_BYTES: u64 = 4 << 20;
-/// Largest file of the node's that is copied.
+/// The maximum size of a node's file that is copied into a pod.
 const NODE_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// The pod as last seen, in its monitor's directory.
+/// The file in the monitor's directory that holds the last known pod.
 pub(crate) const SEEN: &str = "pod.pb";
 
-/// Why a file of a pod could not be made or removed.
+/// A failure to create or remove a pod's file.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {action} {}", .path.display())]
 pub(crate) struct FileError {
@@ -43,14 +43,14 @@ pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error
     move |source| FileError { action, path, source }
 }
 
-/// Where what of a pod lies.
+/// The locations of a pod's files.
 #[derive(Clone, Debug)]
 pub(super) struct Paths {
     /// The monitor's directory; volatile.
     pub(super) monitor: PathBuf,
     /// Volumes and writable layers; on disk.
     pub(super) data: PathBuf,
-    /// Volumes of claims, which are not the pod's.
+    /// The volumes of claims, which outlive the pod.
     pub(super) claims: PathBuf,
 }
 
@@ -63,18 +63,19 @@ impl Paths {
         }
     }
 
-    /// The pod as last seen, for an agent that has to end it and is not told of it any more.
+    /// The last known pod, for an agent that must stop it after it is no longer desired.
     pub(super) fn pod(&self) -> PathBuf {
         self.monitor.join(SEEN)
     }
 
-    /// How the pod resolves names, as it was settled with its sandbox: containers can write into the file that they see.
+    /// The pod's resolver configuration as chosen for its sandbox. It is a separate copy, because containers can write to the mounted
+    /// file.
     fn resolver(&self) -> PathBuf {
         self.monitor.join("resolv.conf")
     }
 
-    /// Files of the pod that its containers may write: a tmpfs of their own with a size, as they could fill the node's disk else,
-    /// or /run, and no pod would start any more.
+    /// The pod's files that its containers can write. They are on a size-limited tmpfs, because containers could otherwise fill the
+    /// node's disk or /run and keep other pods from starting.
     fn small(&self) -> PathBuf {
         self.data.join("small")
     }
@@ -84,7 +85,7 @@ impl Paths {
         self.small().join(name)
     }
 
-    /// Where an earlier version had them: containers that it started see those.
+    /// The location that an earlier version used. Containers that it started still mount those files.
     fn old_etc(&self, name: &str) -> PathBuf {
         self.runs().join("etc").join(name)
     }
@@ -94,17 +95,17 @@ impl Paths {
         self.monitor.join("shm")
     }
 
-    /// What a run was started with.
+    /// The specification that a run was started with.
     pub(super) fn spec(&self, run: &str) -> PathBuf {
         self.monitor.join(format!("{run}.json"))
     }
 
-    /// Where a run leaves its last words.
+    /// A run's termination message file.
     pub(super) fn termination(&self, run: &str) -> PathBuf {
         self.small().join(format!("{run}.message"))
     }
 
-    /// The same of a run that an earlier version started.
+    /// The termination message file of a run that an earlier version started.
     pub(super) fn old_termination(&self, run: &str) -> PathBuf {
         self.runs().join(format!("{run}.message"))
     }
@@ -127,27 +128,27 @@ impl Paths {
         self.volumes().join(name)
     }
 
-    /// Whether anything is there that would have to be removed.
+    /// Whether any of the pod's directories exists.
     pub(super) fn exist(&self) -> bool {
         self.monitor.exists() || self.data.exists()
     }
 }
 
-/// Where monitors keep compiled filters. Root's alone: who may write there may weaken every filter.
+/// The monitors' cache of compiled seccomp filters. Only root may write to it, because a writer could weaken every filter.
 pub(super) fn seccomp_cache(settings: &Settings) -> PathBuf {
     settings.data_dir.join("seccomp-cache")
 }
 
-/// Whom files for containers belong to, and their label where SELinux is on.
+/// The owner of files for containers, and their label if SELinux is enabled.
 #[derive(Clone, Debug)]
 pub(super) struct Owner {
-    /// Host id of root inside.
+    /// The host id of the container's root user.
     pub(super) root: u32,
     pub(super) label: Option<String>,
 }
 
 impl Owner {
-    /// Gives a file or directory to an id inside.
+    /// Sets the owner of a file or directory to ids inside the container, and labels it.
     pub(super) fn give(&self, path: &Path, uid: u32, gid: u32) -> Result<(), FileError> {
         let host = |id: u32| self.root.saturating_add(id);
         std::os::unix::fs::lchown(path, Some(host(uid)), Some(host(gid)))
@@ -161,7 +162,7 @@ impl Owner {
             .map_err(failed("label", path))
     }
 
-    /// Labels what is open, by O_PATH too, which fsetxattr(2) does not take.
+    /// Labels an open file. This also works for an O_PATH descriptor, which fsetxattr(2) rejects.
     pub(super) fn mark_open(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
         let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
         self.label_by(|label, flags| rustix::fs::setxattr(path, SELINUX, label, flags))
@@ -170,20 +171,20 @@ impl Owner {
     fn label_by(&self, set: impl FnOnce(&[u8], XattrFlags) -> rustix::io::Result<()>) -> io::Result<()> {
         let Some(label) = &self.label else { return Ok(()) };
         match set(label.as_bytes(), XattrFlags::empty()) {
-            // A file system without labels has one for all of it.
+            // A file system without extended attributes has one label for all its files.
             Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-/// Makes a directory, and those above it; fine when it is there.
+/// Creates a directory and its parents. An existing directory is not an error.
 pub(super) fn make_dir(path: &Path, mode: u32) -> Result<(), FileError> {
     fs::create_dir_all(path).map_err(failed("create", path))?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed("set the mode of", path))
 }
 
-/// Writes a file in place, so that what is bound into containers stays the same file.
+/// Writes a file in place, so that bind mounts in containers keep referring to it.
 fn write(path: &Path, text: &[u8], mode: u32) -> Result<(), FileError> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -197,14 +198,14 @@ fn write(path: &Path, text: &[u8], mode: u32) -> Result<(), FileError> {
         .map_err(failed("write", path))
 }
 
-/// A new empty file of an id inside that anybody inside may write.
+/// Creates an empty file that any user in the container can write.
 pub(super) fn message_file(path: &Path, owner: &Owner, uid: u32, gid: u32) -> Result<(), FileError> {
     write(path, b"", 0o666)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o666)).map_err(failed("set the mode of", path))?;
     owner.give(path, uid, gid)
 }
 
-/// Makes room for the pod's small files; what is there stays, unless no container runs that could have it.
+/// Mounts the tmpfs for the pod's small files. Existing files are kept unless `fresh`, which means that no container runs.
 pub(super) fn prepare_small(paths: &Paths, owner: &Owner, fresh: bool) -> Result<(), FileError> {
     let small = paths.small();
     if fresh {
@@ -216,8 +217,8 @@ pub(super) fn prepare_small(paths: &Paths, owner: &Owner, fresh: bool) -> Result
     mount_memory("tmpfs", &small, &format!("mode=755,size={SMALL_BYTES}"), owner)
 }
 
-/// Settles how a new pod resolves names, for as long as its sandbox lasts. Where the cluster has no names of its own that is left to
-/// `write_etc`, as an earlier version had it: its pods, and those of a cluster that is being upgraded, go on as they began.
+/// Chooses a new pod's resolver configuration for the lifetime of its sandbox. Without cluster DNS, `write_etc` chooses it as an
+/// earlier version did, so that pods keep their configuration during an upgrade.
 pub(super) fn settle_resolver(
     paths: &Paths,
     pod: &Pod,
@@ -235,17 +236,17 @@ fn is_on_node(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| spec.host_network)
 }
 
-/// The node's resolvers, as its pods reach them.
+/// The node's resolv.conf, with name servers that a pod can reach.
 fn node_resolver(on_node: bool) -> Result<String, FileError> {
     let resolver = node_file(Path::new("/etc/resolv.conf"))?.unwrap_or_default();
-    // systemd-resolved listens on the node's loopback, which is not the pod's; its own list is beside it.
+    // systemd-resolved listens on the node's loopback, which pods cannot reach. Use its list of upstream servers.
     Ok(match !on_node && names::names_loopback(&resolver) {
         true => node_file(Path::new("/run/systemd/resolve/resolv.conf"))?.unwrap_or(resolver),
         false => resolver,
     })
 }
 
-/// The pod's hosts, hostname and resolv.conf.
+/// Writes the pod's hosts, hostname and resolv.conf.
 pub(super) fn write_etc(
     paths: &Paths,
     pod: &Pod,
@@ -269,7 +270,7 @@ pub(super) fn write_etc(
         ("resolv.conf", resolver),
     ];
     for (name, text) in &files {
-        // Of all before any is written: a container may have filled the room that they share.
+        // Truncate all files before writing any, because a container may have filled their tmpfs.
         shorten(&paths.etc(name), text.len() as u64)?;
     }
     for (name, text) in &files {
@@ -285,7 +286,7 @@ pub(super) fn write_etc(
     Ok(())
 }
 
-/// Cuts a file that is longer; fine when it is not there.
+/// Truncates a file to at most `bytes`. A missing file is not an error.
 fn shorten(path: &Path, bytes: u64) -> Result<(), FileError> {
     let cut = |file: fs::File| match file.metadata()?.len() > bytes {
         true => file.set_len(bytes),
@@ -297,20 +298,21 @@ fn shorten(path: &Path, bytes: u64) -> Result<(), FileError> {
     }
 }
 
-/// The node's own host name, which pods on its network have too. Empty only where it is no text.
+/// The node's host name, which hostNetwork pods share. It is empty only if the name is not UTF-8.
 pub(super) fn node_name() -> String {
     let name = nix::unistd::gethostname().unwrap_or_default();
     name.into_string().unwrap_or_default()
 }
 
-/// A file of the node's; none when it has none, or one that is no such file. Not when it only can't be read just now: the pod would
-/// be without it for good.
+/// Reads a file of the node. Returns `None` if it is missing or permanently unreadable. A transient error is returned, because the pod
+/// would otherwise lack the contents permanently.
 fn node_file(path: &Path) -> Result<Option<String>, FileError> {
     let text = read_some(path, NODE_FILE_BYTES_MAX).map_err(failed("read", path))?;
     Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// The first bytes of a file. None when it is not there or can't be read at all: only an error of the moment is one.
+/// Reads the first bytes of a file. Returns `None` if it is missing or permanently unreadable, and an error only for a transient
+/// failure.
 pub(super) fn read_some(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     let read = fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes));
@@ -327,7 +329,7 @@ pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     Ok(path.exists() && fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
 }
 
-/// Mounts a tmpfs or a hugetlbfs on a directory, which is made, unless something is mounted there: that stays as its containers have it.
+/// Creates a directory and mounts a tmpfs or a hugetlbfs on it. An existing mount is kept, because containers may be using it.
 pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
     if is_mounted(path).map_err(failed("look at", path))? {
         return Ok(());
@@ -356,7 +358,7 @@ pub(super) fn unmount_below(directory: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Removes a tree; fine when it is not there.
+/// Removes a tree. A missing tree is not an error.
 pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
     let name = path.file_name().unwrap_or_default();
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -366,7 +368,7 @@ pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
         Err(Errno::NOENT) if !path.exists() => return Ok(()),
         Err(_) => {}
     }
-    // Containers can nest deeper than our stack and descriptors go; rm(1) walks with few.
+    // Containers can nest directories deeper than the agent's stack and descriptors allow. rm(1) needs few of either.
     let status = Command::new("rm")
         .args(["-rf", "--one-file-system", "--"])
         .arg(path)
@@ -380,7 +382,7 @@ pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Removes a file; fine when it is not there.
+/// Removes a file. A missing file is not an error.
 pub(super) fn remove_file(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(error)),
@@ -388,7 +390,7 @@ pub(super) fn remove_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Removes everything of a pod but its logs, which `garbage` takes away later.
+/// Removes all of a pod's files except its logs, which `garbage` removes later.
 pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
     for directory in [&paths.monitor, &paths.data] {
         if directory.exists() {
@@ -396,7 +398,7 @@ pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
         }
     }
     super::scratch::give_back(paths);
-    // The monitor's last: it holds the pod as last seen, without which a next try knows less.
+    // Remove the monitor's directory last, because a retry needs the last known pod in it.
     remove_tree(&paths.data)?;
     remove_tree(&paths.monitor)
 }
@@ -449,7 +451,7 @@ mod tests {
         let hosts = fs::read_to_string(paths.etc("hosts")).unwrap();
         assert!(hosts.contains("127.0.0.1\tlocalhost\n") && hosts.contains("10.244.0.2\tweb\n"));
         assert_eq!(fs::read_to_string(paths.etc("hostname")).unwrap(), "web\n");
-        // Containers of an earlier version have theirs elsewhere.
+        // Containers of an earlier version use another location.
         let old = paths.old_etc("hosts");
         make_dir(old.parent().unwrap(), 0o755).unwrap();
         fs::write(&old, "x".repeat(10_000)).unwrap();
@@ -481,7 +483,7 @@ mod tests {
 
     #[test]
     fn a_lack_of_open_files_is_not_taken_for_a_node_without_resolvers() {
-        // The limit holds for all threads, so the test runs once more in a process of its own.
+        // The limit applies to all threads, so the test runs again in its own process.
         const ALONE: &str = "BULKHEAD_TEST_ALONE";
         if std::env::var_os(ALONE).is_none() {
             let mut again = Command::new(std::env::current_exe().unwrap());

@@ -1,6 +1,6 @@
-//! Directories and files of a pod that need none of its ids: they are made while the ledger waits for the disk.
+//! Creates the directories and files of a pod that do not depend on its ids, while the ledger is syncing.
 //!
-//! After a crash they may be there for a pod that the ledger does not know. They are then removed, as all that is left of a pod.
+//! After a crash they may exist for a pod that the ledger does not know. They are then removed like other remains.
 
 use std::fs;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::files::{self, FileError};
 use super::names::ClusterNames;
 use crate::node::ClusterFacts;
 
-/// What they were made of.
+/// The inputs from which the files were created.
 #[derive(Debug, PartialEq)]
 pub(super) struct Groundwork {
     pod: Arc<Pod>,
@@ -21,7 +21,7 @@ pub(super) struct Groundwork {
 }
 
 impl Actor {
-    /// Makes them, unless that was done a moment ago and of the same.
+    /// Creates the files, unless they were just created from the same inputs.
     pub(super) fn lay_ground(&mut self, pod: &Arc<Pod>) -> Result<Groundwork, FileError> {
         let wanted = Groundwork {
             pod: Arc::clone(pod),

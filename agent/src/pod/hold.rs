@@ -1,4 +1,5 @@
-//! A pod's first container, which its monitor builds while the network is attached (`Request::Hold`). Its program runs when the plan says so.
+//! Has the monitor build a pod's first container while the network is being attached (`Request::Hold`). The program runs only after
+//! `plan` chooses to start it.
 
 use runtime::monitor::NOT_RELEASED;
 use runtime::monitor::protocol::{HOLDS, PodState, Request};
@@ -8,24 +9,24 @@ use super::actor::{Actor, Monitor, Trouble};
 use super::monitor::{Client, MonitorError};
 use super::prepare::Prepared;
 
-/// The monitor gives the container up when this is dropped, as it is with an agent that dies.
+/// The monitor discards the container when this is dropped, which includes the agent's death.
 #[derive(Debug)]
 pub(super) struct Hold(Client);
 
 impl Hold {
-    /// What a start would have answered.
+    /// Starts the program, and returns the same response as an ordinary start.
     pub(super) async fn release(mut self) -> Result<PodState, MonitorError> {
         self.0.state_after(&Request::Release).await
     }
 }
 
-/// Whether the monitor gave up by itself, as it does after some seconds: an ordinary start is to follow.
+/// Whether the monitor discarded the container after its timeout of a few seconds. An ordinary start must follow.
 pub(super) fn has_lapsed(answer: &Result<PodState, MonitorError>) -> bool {
     matches!(answer, Err(MonitorError::Failed { reason, .. }) if reason == NOT_RELEASED)
 }
 
 impl Actor {
-    /// Whether its monitor would hold a container.
+    /// Whether the pod's monitor can hold a container.
     fn can_hold(&self) -> bool {
         let Monitor::Up {
             state, keeper: None, ..
@@ -36,7 +37,8 @@ impl Actor {
         state.version >= HOLDS && state.seccomp_edition == DEFAULT_EDITION && state.containers.is_empty()
     }
 
-    /// Prepares a container and has its monitor begin with it, if that can hold one. Where it can't be asked, an ordinary start will tell why.
+    /// Prepares a container and has the monitor build it, if the monitor can hold one. If the request fails, the ordinary start
+    /// reports the cause.
     pub(super) async fn hold(&mut self, index: usize) -> Result<(), Trouble> {
         if !self.can_hold() {
             return Ok(());
@@ -45,8 +47,8 @@ impl Actor {
         let Some(Prepared { made: Ok(made), .. }) = &mut self.ahead else {
             return Ok(());
         };
-        // A monitor opens our descriptors by their numbers. Where a hold is given up it may do so after they were closed, and find
-        // another pod's files under them.
+        // A monitor opens the agent's descriptors by number. After a discarded hold, it could do so when they are already closed, and
+        // get another pod's files.
         if !made.built.held.is_empty() {
             return Ok(());
         }
@@ -62,14 +64,14 @@ impl Actor {
         Ok(())
     }
 
-    /// What was prepared does not start. The next attempt removes its files, so its monitor has to be done with them.
+    /// Discards the prepared container. The next attempt removes its files, so this waits until the monitor has released them.
     pub(super) async fn forgo(&mut self) {
         let Some(hold) = self.ahead.take().and_then(|ahead| ahead.made.ok()?.hold) else {
             return;
         };
-        // The answer comes when nothing of the container is left in the kernel.
+        // The monitor responds after it has removed the container from the kernel.
         if let Err(error) = hold.0.leave().await {
-            // Its watcher tells of a monitor that is gone.
+            // The watcher reports a monitor that has died.
             tracing::warn!(uid = self.uid, %error, "a monitor did not say that it gave a container up");
         }
     }

@@ -1,4 +1,4 @@
-//! What really isolates a pod's containers, read back from the kernel.
+//! Reads the actual isolation of a pod's containers from the kernel.
 
 use std::sync::Arc;
 
@@ -13,35 +13,35 @@ use super::view::{Limited, RunningContainer, Verdict, View};
 use crate::network::{Bandwidth, NetworkError};
 use crate::node::Node;
 
-/// How often it is read back.
+/// The interval between two checks.
 const INSPECT_EVERY_MS: i64 = 60_000;
-/// From a container's start to the first time: its program, and the word that it runs, have the processor before that.
+/// The delay from a container's start to the first check, so that its program and its status report get the CPU first.
 pub(super) const AFTER_START_MS: i64 = 5;
 
-/// Why nothing was read.
+/// The reason why the isolation could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum IsolationError {
-    /// There is nothing to look at.
+    /// No container is running.
     #[error("no container of the pod runs")]
     NothingRuns,
-    /// A file of the kernel's.
+    /// A file of the kernel could not be read.
     #[error("failed to look at container {container}")]
     Inspect {
-        /// Which.
+        /// The container's name.
         container: String,
-        /// Why.
+        /// The cause.
         source: InspectError,
     },
-    /// The network's limits.
+    /// The bandwidth limits could not be read.
     #[error("failed to look at the pod's network")]
     Network(#[from] NetworkError),
-    /// The task that read it died.
+    /// The reading task panicked or was cancelled.
     #[error("the readback was interrupted")]
     Interrupted,
 }
 
 impl Actor {
-    /// Reads isolation back when it is time; until when to wait.
+    /// Starts a check if one is due. Returns the time until which the actor may wait.
     pub(super) fn inspect(&mut self, wait: Option<i64>, now_ms: i64) -> i64 {
         let latest = now_ms.saturating_add(WAIT_MS_MAX);
         if self.view.lock().running.is_empty() {
@@ -61,7 +61,7 @@ impl Actor {
     }
 }
 
-/// Reads back what every running container has; the verdict goes into the pod's status.
+/// Reads the isolation of every running container. The verdict becomes part of the pod's status.
 pub(super) async fn inspect(node: &Node, view: &Arc<View>) -> Result<InspectResponse, IsolationError> {
     let (layout, sandbox, running, limited) = {
         let seen = view.lock();
@@ -81,7 +81,7 @@ pub(super) async fn inspect(node: &Node, view: &Arc<View>) -> Result<InspectResp
         for container in running {
             let rows = match read_one(&container, &layout, sandbox.as_deref()) {
                 Ok(rows) => rows,
-                // It ended since: no longer something to be isolated.
+                // The container has exited meanwhile.
                 Err(InspectError::Gone { .. }) => continue,
                 Err(source) => {
                     return Err(IsolationError::Inspect {
@@ -156,7 +156,7 @@ fn now() -> Timestamp {
     crate::events::now()
 }
 
-/// The limits of the pod's traffic, one row for each that it has or should have.
+/// One row for each bandwidth limit of the pod.
 async fn network_rows(node: &Node, limited: Option<Limited>) -> Result<Vec<IsolationRow>, IsolationError> {
     let Some(Limited { uid, bandwidth }) =
         limited.filter(|limited| limited.bandwidth != Bandwidth::default())
@@ -178,7 +178,7 @@ fn compare(wanted: Bandwidth, observed: Bandwidth) -> Vec<IsolationRow> {
             layer: layer.to_owned(),
             expected: text(Some(wanted)),
             observed: text(observed),
-            // The kernel keeps bytes a second.
+            // The kernel stores bytes per second.
             isolated: observed.is_some_and(|observed| observed / 8 == wanted / 8),
         })
     };

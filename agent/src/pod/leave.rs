@@ -1,6 +1,6 @@
-//! A pod that ends and that clients reach by a Service: first no node leads to it any more, then it is stopped.
+//! Delays the termination of a pod behind a Service until no node routes to it.
 //!
-//! Else what is connected meanwhile would find nobody: a program that was told to stop takes no connections.
+//! Otherwise new connections would fail, because a program that received its stop signal no longer accepts them.
 
 use std::time::{Duration, Instant};
 
@@ -8,21 +8,21 @@ use tokio::sync::watch;
 
 use super::actor::Actor;
 
-/// Longest that nodes are waited for: one that hangs loses its lease a little later.
+/// The longest wait for other nodes. A node that hangs loses its lease slightly later.
 const NODES_MAX: Duration = Duration::from_secs(5);
-/// What was connected in the last instant is to be accepted by the program.
+/// The time for the program to accept the last connections.
 const LAST_MOMENT: Duration = Duration::from_millis(300);
 
-/// No node leads to the pod once all have reached this revision.
+/// No node routes to the pod once all nodes have reached this revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Leaving {
     pub(crate) revision: u64,
-    /// When this node heard that the pod is to go.
+    /// When this node learned of the pod's deletion.
     pub(crate) since: Instant,
 }
 
 impl Leaving {
-    /// When the pod is to be stopped; `left_at` is when all nodes had reached the revision.
+    /// Returns when to stop the pod. `left_at` is when all nodes had reached the revision.
     fn stops_at(&self, left_at: Option<Instant>) -> Instant {
         let latest = self.since + NODES_MAX;
         left_at.map_or(latest, |left_at| latest.min(left_at + LAST_MOMENT))
@@ -44,14 +44,14 @@ impl Leave {
         }
     }
 
-    /// Resolves when nodes have reached something else since the last look.
+    /// Resolves when the revision that all nodes have reached changes.
     pub(super) async fn nodes(&mut self) {
         if self.settled.changed().await.is_err() {
             std::future::pending().await // the agent ends
         }
     }
 
-    /// How much longer the pod is to go on; none: not at all.
+    /// Returns how much longer the pod keeps running, or `None` if it can be stopped now.
     fn remains(&mut self, leaving: Option<Leaving>, now: Instant) -> Option<Duration> {
         let Some(leaving) = leaving else {
             self.left_at = None;
@@ -66,7 +66,7 @@ impl Leave {
 }
 
 impl Actor {
-    /// How much longer the pod is to go on although it is to go.
+    /// Returns how much longer a deleted pod keeps running.
     pub(super) fn lingers(&mut self) -> Option<Duration> {
         let leaving = self.desired.borrow().leaving;
         self.leave.remains(leaving, Instant::now())

@@ -1,13 +1,13 @@
-//! Pods: one task each.
+//! Runs each pod in its own task, the actor.
 //!
-//! `actor` is the task: it observes, asks `plan` for the next step, carries it out (`execute`), and reports (`status`).
-//! `plan` and `status` are pure, as are `env`, `resources`, `backoff` and the counting part of `probe`. `spec` turns a pod
-//! into what the runtime builds; `volume`, `files` and `image` prepare what it needs on disk. `monitor` talks to the process
-//! that owns the pod's containers, which goes on when the agent ends and is found again by the next one. `evict` measures
-//! volumes that have a limit. `resize` gives containers that run another `size`.
+//! `actor` observes the pod, gets the next step from `plan`, executes it (`execute`), and reports the result (`status`). `plan`,
+//! `status`, `env`, `resources`, `backoff` and the counting part of `probe` are pure. `spec` converts a pod to the runtime's input;
+//! `volume`, `files` and `image` prepare its files. `monitor` is the client of the process that owns the pod's containers, which
+//! survives the agent and is adopted by the next one. `evict` measures volumes that have a limit. `resize` changes the `size` of
+//! running containers.
 //!
-//! Always: no step relies on the one before having finished; what a crash leaves is adopted or removed; a pod is reported
-//! gone only when nothing of it but its logs is on the node.
+//! Invariants: no step assumes that the previous one completed; the remains of a crash are adopted or removed; a pod is reported gone
+//! only when its logs are all that is left on the node.
 
 mod account;
 mod actor;
@@ -99,7 +99,7 @@ pub(crate) use size::{Allotments, requested};
 pub use view::ContainerHandle;
 pub(crate) use volume::usage::{Taken, bytes_in, taken_by};
 
-/// Mounts that a container has besides its volumes: those of every container, devices, cgroups by controller, files of the pod.
+/// The mounts of a container other than its volumes: the default mounts, devices, one per cgroup controller, and the pod's files.
 const OWN_MOUNTS_MAX: usize = 64;
 const _: () = {
     use model::validate::limits as accepted;
@@ -110,21 +110,21 @@ const _: () = {
     assert!(accepted::DEPTH_MAX <= possible::DEPTH_MAX);
 };
 
-/// Desired state of one pod, as the ledger has it.
+/// The desired state of one pod, as stored in the ledger.
 #[derive(Clone, Debug, Default)]
 pub struct Desired {
-    /// None: it is to go, and its end is reported with `gone`.
+    /// `None` if the pod is to be removed. Its removal is reported with `gone`.
     pub pod: Option<Arc<Pod>>,
     /// ConfigMaps and Secrets of the node's pods.
     pub(crate) configs: Arc<Configs>,
-    /// Since when the machine stops, by a clock that nobody sets: the pod's containers end, with its grace, and its actor after
-    /// them. All else stays for the next start of the machine.
+    /// The monotonic time at which the machine's shutdown began. The containers are stopped with the pod's grace period, and then the
+    /// actor exits. Everything else is kept for the next boot.
     pub(crate) halted: Option<Instant>,
-    /// It is to go, and other nodes may still lead to it.
+    /// Set if the pod is terminating and other nodes may still route to it.
     pub(crate) leaving: Option<Leaving>,
 }
 
-/// A pod on this node. Clones are the same.
+/// A handle to a pod on this node. Clones refer to the same pod.
 #[derive(Clone, Debug)]
 pub struct Handle {
     node: Arc<Node>,
@@ -133,8 +133,8 @@ pub struct Handle {
     ended: watch::Receiver<bool>,
 }
 
-/// Starts the actor of a pod; it adopts a monitor that is there, or cleans up what a crash left. It ends when the pod is
-/// gone, at rest on a machine that stops, or, leaving the pod alone, when the sender of `desired` is dropped.
+/// Starts the actor of a pod, which adopts an existing monitor or cleans up after a crash. The actor exits when the pod is removed or
+/// has stopped for a machine shutdown. It also exits, without touching the pod, when the sender of `desired` is dropped.
 pub fn spawn(node: Arc<Node>, uid: String, desired: watch::Receiver<Desired>) -> Handle {
     let (report_sender, report) = watch::channel(PodReport {
         uid: uid.clone(),
@@ -143,7 +143,7 @@ pub fn spawn(node: Arc<Node>, uid: String, desired: watch::Receiver<Desired>) ->
     });
     let (ended_sender, ended) = watch::channel(false);
     let view = Arc::new(view::View::default());
-    // Before any actor runs: one that is to grow asks what all others have.
+    // Register the size before any actor runs, because a resize checks the allocations of all other pods.
     if let Some(spec) = desired.borrow().pod.as_ref().and_then(|pod| pod.spec.as_ref()) {
         node.allotments.set(&uid, size::room(spec));
     }
@@ -169,51 +169,51 @@ pub fn spawn(node: Arc<Node>, uid: String, desired: watch::Receiver<Desired>) ->
     }
 }
 
-/// How long the pod's containers have from being asked to end until they are killed.
+/// The pod's termination grace period.
 pub(crate) fn grace_seconds(spec: &PodSpec) -> u64 {
     spec::grace_ms(spec).unsigned_abs() / 1_000
 }
 
 impl Handle {
-    /// The pod's status, and at last that it is gone. No status: nothing is known yet.
+    /// The pod's status, and finally its removal. The status is `None` until the actor has observed the pod.
     pub fn report(&self) -> watch::Receiver<PodReport> {
         self.report.clone()
     }
 
-    /// A container, init containers included; the first one when `name` is empty.
+    /// Returns a container or init container by name, or the first container if `name` is empty.
     pub fn container(&self, name: &str) -> Option<ContainerHandle> {
         self.view.container(name)
     }
 
-    /// Reads back from the kernel what isolates the containers that run; the pod's condition says the same afterwards.
+    /// Reads the isolation of the running containers from the kernel, and updates the pod's `Isolated` condition.
     pub async fn inspect(&self) -> Result<InspectResponse, IsolationError> {
         isolation::inspect(&self.node, &self.view).await
     }
 
-    /// The last words of containers that ended, the oldest first.
+    /// The final stderr output of terminated containers, the oldest first.
     pub fn ends(&self) -> Vec<ContainerEnd> {
         self.view.ends()
     }
 
-    /// Has the pod end at once and fail, as its node is short of something; its files go too.
+    /// Evicts the pod because of node pressure: it terminates at once and fails, and its files are removed.
     pub(crate) fn evict(&self, message: String) {
         self.view.lock().eviction = Some(message);
         self.view.wake.notify_one();
     }
 
-    /// Whether that was asked for.
+    /// Whether `evict` was called.
     pub(crate) fn is_evicted(&self) -> bool {
         self.view.lock().eviction.is_some()
     }
 
-    /// Has the files of a pod that has ended removed; they else stay until it is deleted.
+    /// Requests the removal of a finished pod's files.
     pub(crate) fn clear(&self) {
         if !std::mem::replace(&mut self.view.lock().is_to_be_cleared, true) {
             self.view.wake.notify_one();
         }
     }
 
-    /// Returns when the pod has ended, and has nothing on the node but its logs.
+    /// Returns when the pod has terminated and only its logs are left on the node.
     pub(crate) async fn cleared(&self) {
         let mut cleared = self.view.cleared.subscribe();
         let waited = cleared.wait_for(|is_cleared| *is_cleared).await.is_ok();
@@ -227,9 +227,9 @@ impl Handle {
         assert!(waited, "the view has the sender");
     }
 
-    /// Returns when the actor has ended.
+    /// Returns when the actor has exited.
     pub async fn join(mut self) {
-        // An error says that the sender is gone, with the task: the same.
+        // An error means that the task dropped the sender, so it has exited too.
         drop(self.ended.wait_for(|ended| *ended).await);
     }
 }

@@ -1,7 +1,7 @@
-//! What a pod needs next: pure, from what is wanted, what is there, and the time.
+//! Chooses a pod's next step from its desired state, its observed state and the time. Pure.
 //!
-//! Every step's effect shows in what is observed next, so no step is done twice and none relies on another having been
-//! done. `execute` carries steps out; a property test walks random histories.
+//! The effect of each step appears in the next observation, so no step is repeated and none depends on an earlier one having run.
+//! `execute` executes the steps, and a property test checks random histories.
 
 mod tend;
 
@@ -13,13 +13,13 @@ use super::hook::When;
 /// Milliseconds since 1970.
 pub(super) type Millis = i64;
 
-/// How long after SIGKILL to send it again: a process in the kernel's hands goes later, but the signal must not be lost.
+/// The interval for repeating SIGKILL. A process in an uninterruptible wait exits later, but the signal must not be lost.
 const KILL_AGAIN_MS: Millis = 10_000;
-/// What a container has at least from its signal to SIGKILL where something else came before the signal and used the grace period up
-/// (Kubernetes, pkg/kubelet/kuberuntime, minimumGracePeriodInSeconds).
+/// The minimum time from the stop signal to SIGKILL if a hook or another wait has used up the grace period (Kubernetes,
+/// pkg/kubelet/kuberuntime, minimumGracePeriodInSeconds).
 const LAST_WORDS_MS: Millis = 2_000;
 
-/// When a container that ended is started again.
+/// The pod's restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Restart {
     Always,
@@ -27,55 +27,55 @@ pub(super) enum Restart {
     Never,
 }
 
-/// What is to be.
+/// The desired state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted {
     pub(super) restart: Restart,
-    /// A network of its own.
+    /// The pod has its own network namespace.
     pub(super) network: bool,
-    /// It is to go.
+    /// Set if the pod is being removed.
     pub(super) stop: Option<Stop>,
-    /// Its containers end and none begins: it broke a limit of its own, or the machine stops.
+    /// Set if the containers must stop and none may start: the pod was evicted, or the machine is shutting down.
     pub(super) rest: Option<Stop>,
-    /// What its containers have to end where nobody says otherwise.
+    /// The default grace period of its containers.
     pub(super) grace: Millis,
 }
 
 impl Wanted {
-    /// All containers are to end: by what is sooner, when there are two reasons.
+    /// The request to stop all containers. If there are two, the one with the earlier deadline applies.
     pub(super) fn ending(&self) -> Option<Stop> {
         let reasons = self.stop.into_iter().chain(self.rest);
         reasons.min_by_key(|stop| stop.since.saturating_add(stop.grace))
     }
 }
 
-/// An end that was asked for.
+/// A request to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stop {
     pub(super) since: Millis,
     pub(super) grace: Millis,
 }
 
-/// What is.
+/// The observed state.
 #[derive(Clone, Debug)]
 pub(super) struct Observed {
-    /// Ids and addresses are allotted, or something of the pod is on the disk.
+    /// Ids and an address are allocated, or the ledger has a record to remove.
     pub(super) slot: bool,
     pub(super) sandbox: Sandbox,
     pub(super) network: bool,
-    /// Volumes and files of the pod are there as wanted.
+    /// The pod's volumes and files are up to date.
     pub(super) volumes: bool,
     /// Files of the pod are, or may be, on the disk.
     pub(super) files: bool,
-    /// A step of the pod as a whole failed: not again before.
+    /// The earliest retry after a failed step for the whole pod.
     pub(super) retry_at: Option<Millis>,
-    /// A step for one container or stray failed: none of these before.
+    /// The earliest retry after a failed step for a container or a stray run.
     pub(super) tend_at: Option<Millis>,
-    /// The pod may run twice, or its monitor has been told that it may run now.
+    /// The pod is not at-most-once, or its monitor has a valid lease.
     pub(super) may_start: bool,
-    /// It was ended for good, whatever its containers' policy says.
+    /// The pod was failed permanently, regardless of its restart policy.
     pub(super) evicted: bool,
-    /// Runs in the monitor that belong to no container as it is known.
+    /// Runs in the monitor that are not the current run of any container.
     pub(super) strays: Vec<Stray>,
     /// Init containers in their order, then the others.
     pub(super) containers: Vec<Container>,
@@ -87,16 +87,16 @@ pub(super) enum Sandbox {
     Absent,
     Starting,
     Up,
-    /// The monitor has died; what it left is to be removed.
+    /// The monitor has died, and its remains must be removed.
     Dead,
 }
 
-/// A run that nobody knows.
+/// A run that is not in the record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Stray {
     pub(super) id: String,
     pub(super) running: bool,
-    /// SIGKILL was sent, last.
+    /// When SIGKILL was last sent.
     pub(super) killed: Option<Millis>,
 }
 
@@ -106,35 +106,35 @@ pub(super) struct Container {
     pub(super) role: Role,
     pub(super) image: Image,
     pub(super) state: State,
-    /// It should end although the pod goes on: its image changed, or it is not alive. The grace that it has.
+    /// The grace period, if the container must stop while its pod continues: its image changed, or its liveness probe failed.
     pub(super) must_stop: Option<Millis>,
-    /// Of a sidecar: it has started, once since its pod began here.
+    /// For a sidecar: it has started at least once in this sandbox.
     pub(super) has_started: bool,
-    /// Of its present run.
+    /// The hook of its current run.
     pub(super) post_start: Hook,
     pub(super) pre_stop: Hook,
 }
 
-/// What a container is to its pod.
+/// The role of a container in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Runs to its end, before those behind it begin.
+    /// Runs to completion before the following containers start.
     Init,
-    /// Stands among the init containers and goes on beside all that come after it.
+    /// An init container that keeps running beside all later containers.
     Sidecar,
     Main,
-    /// Was added to look into the pod: runs once, waits for no other and counts for nothing.
+    /// A debug container. It runs once, waits for no other container, and does not affect the pod's phase.
     Ephemeral,
 }
 
 /// A hook of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hook {
-    /// There is none, or nothing more is to come of it.
+    /// The hook does not exist or is finished.
     Over,
-    /// It is to be begun, or to be taken up again.
+    /// The hook must be started or resumed.
     Due,
-    /// It is under way; until this time, if it is a wait.
+    /// The hook is running. A sleep hook has an end time.
     Runs { until: Option<Millis> },
 }
 
@@ -143,7 +143,7 @@ impl Container {
         matches!(self.role, Role::Init | Role::Sidecar)
     }
 
-    /// Whether it is started again after such an end.
+    /// Whether the container restarts after a successful (`ok`) or failed exit.
     pub(super) fn again(&self, restart: Restart, ok: bool) -> bool {
         match (self.role, restart) {
             (Role::Sidecar, _) => true,
@@ -153,13 +153,13 @@ impl Container {
         }
     }
 
-    /// Whether those behind it may start.
+    /// Whether the following containers may start.
     pub(super) fn lets_on(&self) -> bool {
         match self.role {
             Role::Init => matches!(self.state, State::Finished { ok: true, .. }),
             Role::Sidecar => self.has_started,
-            // Kubernetes starts them one by one, and each start ends with its hook (pkg/kubelet/kuberuntime, startContainer): meshes hold
-            // a program back by it until their proxy serves.
+            // Kubernetes starts containers one at a time, and each start includes the postStart hook (pkg/kubelet/kuberuntime,
+            // startContainer). Service meshes use this to delay a program until their proxy is ready.
             Role::Main => self.post_start == Hook::Over,
             Role::Ephemeral => true,
         }
@@ -173,7 +173,7 @@ impl Container {
 /// A container's image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Image {
-    /// Not asked for yet, or to be asked for again.
+    /// Not requested yet, or to be requested again.
     Wanted,
     Pulling,
     Here,
@@ -182,26 +182,26 @@ pub(super) enum Image {
     },
 }
 
-/// Where a container is.
+/// The lifecycle state of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// Has not run, in this sandbox if it is an init container.
+    /// It has not run. An init container has not run in this sandbox.
     New {
         retry_at: Option<Millis>,
     },
     Running {
         stop: Option<Stopping>,
     },
-    /// Has ended; its end is to be recorded and its remains removed.
+    /// It has exited. The termination must be recorded and the run's remains removed.
     Ended,
-    /// Has ended, and all of that is done.
+    /// It has exited, and the termination is recorded.
     Finished {
         ok: bool,
         retry_at: Option<Millis>,
     },
 }
 
-/// A running container that was asked to end.
+/// A running container whose termination was requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stopping {
     pub(super) since: Millis,
@@ -210,16 +210,16 @@ pub(super) struct Stopping {
     pub(super) killed: Option<Millis>,
 }
 
-/// The signal that asks a container to end.
+/// The state of a container's stop signal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Signal {
-    /// It went out when the end began.
+    /// It was sent when the termination began.
     #[default]
     AtOnce,
-    /// It waits for a hook, or for others that end first.
+    /// It is delayed by a hook, or by containers that must stop first.
     Waits,
-    /// It went out then, after a wait.
+    /// It was sent at this time, after a delay.
     Late(Millis),
 }
 
@@ -230,50 +230,50 @@ pub(super) enum Step {
     StartSandbox,
     PrepareVolumes,
     AttachNetwork,
-    /// Looks for a container's image, here or in its registry; by its place in `containers`, as all below.
+    /// Finds a container's image on the node or pulls it. Here and below, the number is an index into `containers`.
     FetchImage(usize),
     Start(usize),
-    /// Begins a container's end: by SIGTERM, or the image's own stop signal, unless that has to wait.
+    /// Starts a container's termination. Sends SIGTERM or the image's stop signal, unless the signal is delayed.
     Stop {
         container: usize,
         grace: Millis,
         replaced: bool,
         signal: Signal,
     },
-    /// That signal, after its wait.
+    /// Sends a delayed stop signal.
     Signal(usize),
-    /// Begins a hook, or takes it up again.
+    /// Starts or resumes a hook.
     Hook {
         container: usize,
         when: When,
     },
     Kill(usize),
-    /// Records a container's end and removes what is left of the run.
+    /// Records a container's termination and removes the run's remains.
     Collect(usize),
     KillStray(String),
     RemoveStray(String),
     DetachNetwork,
-    /// Ends the monitor, which removes namespaces and groups.
+    /// Stops the monitor, which removes the namespaces and cgroups.
     Shutdown,
-    /// Removes what a dead monitor left.
+    /// Removes the remains of a dead monitor.
     CleanUp,
     RemoveFiles,
-    /// Gives back ids and address of a pod that stays.
+    /// Releases the ids and the address of a finished pod that is not deleted.
     Vacate,
     Release,
 }
 
-/// What to do.
+/// The result of planning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Do(Step),
-    /// Nothing before this time, unless something changes.
+    /// Wait until this time, or until something changes.
     Wait(Option<Millis>),
     /// Nothing of the pod is left.
     Gone,
 }
 
-/// The next step.
+/// Returns the next step that moves `observed` towards `wanted`, or the time to check again.
 pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
     let mut wait = Wait::default();
     if let Some(next) = tend(wanted, observed, now, &mut wait) {
@@ -282,7 +282,7 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
     if let Some(step) = revive(wanted, observed, now, &mut wait) {
         return Next::Do(step);
     }
-    // The rest is for the pod as a whole; when it failed, it waits.
+    // The remaining steps concern the whole pod, and back off after a failure.
     if let Some(at) = observed.retry_at.filter(|at| *at > now) {
         wait.until(at);
         return wait.next();
@@ -299,8 +299,8 @@ pub(super) fn plan(wanted: &Wanted, observed: &Observed, now: Millis) -> Next {
     bring_up(wanted, observed, now, wait)
 }
 
-/// The container that can be seen to while this step waits, since that would follow unless something changes meanwhile: its image is
-/// looked for beside `Allot`, it is built beside `AttachNetwork`.
+/// Returns the container that the following step will concern, so that the work can overlap with this step. Its image is fetched
+/// during `Allot`, and it is built during `AttachNetwork`.
 pub(super) fn beside(step: &Step, wanted: &Wanted, mut observed: Observed, now: Millis) -> Option<usize> {
     match step {
         Step::Allot => (observed.slot, observed.sandbox) = (true, Sandbox::Starting),
@@ -314,7 +314,7 @@ pub(super) fn beside(step: &Step, wanted: &Wanted, mut observed: Observed, now: 
     }
 }
 
-/// How a pod ended: all containers for good. None while something may still run.
+/// Returns whether a finished pod has succeeded, or `None` while a container may still run.
 pub(super) fn outcome(restart: Restart, observed: &Observed) -> Option<bool> {
     let of = |role| {
         observed
@@ -368,8 +368,8 @@ fn runs(observed: &Observed) -> bool {
     containers || !observed.strays.is_empty()
 }
 
-/// The reverse of how a pod came; none when that is done. Also of one that has finished and stays: a node has ids and addresses for the
-/// pods that run, and a Job leaves thousands.
+/// Returns the next teardown step, or `None` when the teardown is complete. It also applies to finished pods that are not deleted: a
+/// node has ids and addresses only for running pods, and a Job leaves thousands.
 fn clear(observed: &Observed, wait: Wait, last: Step) -> Option<Next> {
     take_down(observed, wait).or(match observed.files {
         true => Some(Next::Do(Step::RemoveFiles)),
@@ -377,7 +377,7 @@ fn clear(observed: &Observed, wait: Wait, last: Step) -> Option<Next> {
     })
 }
 
-/// None when neither monitor nor network are left.
+/// Returns `None` once the monitor and the network are removed.
 fn take_down(observed: &Observed, wait: Wait) -> Option<Next> {
     match observed.sandbox {
         Sandbox::Starting => return Some(wait.next()),
@@ -399,13 +399,13 @@ fn bring_up(wanted: &Wanted, observed: &Observed, now: Millis, mut wait: Wait) -
         return Next::Do(Step::Allot);
     }
     if observed.sandbox == Sandbox::Absent {
-        // What stood in the network of the sandbox before.
+        // Remove the previous sandbox's network first.
         if observed.network {
             return Next::Do(Step::DetachNetwork);
         }
         return Next::Do(Step::StartSandbox);
     }
-    // While the monitor makes its namespaces: images and volumes.
+    // Fetch images and prepare volumes while the monitor creates the namespaces.
     for (index, container) in observed.containers.iter().enumerate() {
         if !is_due(wanted.restart, container) {
             continue;
@@ -426,7 +426,7 @@ fn bring_up(wanted: &Wanted, observed: &Observed, now: Millis, mut wait: Wait) -
     if wanted.network && !observed.network {
         return Next::Do(Step::AttachNetwork);
     }
-    // Those that look into the pod first: it may be stuck.
+    // Start ephemeral containers first, because the pod may be stuck.
     let all = || observed.containers.iter().enumerate();
     let is_ephemeral = |(_, container): &(usize, &Container)| container.role == Role::Ephemeral;
     let first = all().filter(is_ephemeral);
@@ -438,7 +438,7 @@ fn bring_up(wanted: &Wanted, observed: &Observed, now: Millis, mut wait: Wait) -
             };
             match retry_at {
                 Some(at) if at > now => wait.until(at),
-                // Who waits for the monitor to be told is woken then.
+                // The actor is woken when the monitor receives a lease.
                 _ if container.image == Image::Here && observed.may_start => {
                     return Next::Do(Step::Start(index));
                 }
@@ -452,7 +452,7 @@ fn bring_up(wanted: &Wanted, observed: &Observed, now: Millis, mut wait: Wait) -
     wait.next()
 }
 
-/// Whether a container is to be started, now or later.
+/// Whether a container must be started, now or after a back-off.
 fn is_due(restart: Restart, container: &Container) -> bool {
     match container.state {
         State::New { .. } => true,

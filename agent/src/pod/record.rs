@@ -1,4 +1,4 @@
-//! What a pod's actor must not forget: runs, ends and waits of its containers. Put into the ledger as JSON.
+//! The durable state of a pod's actor: the runs, terminations and back-offs of its containers. It is stored in the ledger as JSON.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -15,55 +15,55 @@ use super::plan::Signal;
 use super::size::Sizes;
 use super::view::ContainerHandle;
 
-/// Ends kept of each container: the last one and the one before, as status shows them.
+/// The number of terminations kept per container. The status shows the last two.
 const ENDS_MAX: usize = 2;
-/// A clock that is off by less was not set: two clocks are never read at the same moment.
+/// A smaller difference between the two clocks is not a clock change, because they are never read at the same instant.
 const SKIPPED_MS_MIN: i64 = 1_000;
 
-/// A pod's.
+/// The record of one pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Record {
     /// When the pod was first seen here.
     pub(super) seen_ms: i64,
-    /// When its end was first asked for here; the grace period counts from it.
+    /// When its termination was first requested on this node. The grace period starts then.
     pub(super) stop_ms: Option<i64>,
-    /// It broke a limit of its own: it ends, and stays so until it is deleted.
+    /// Set if the pod was evicted. It stays failed until it is deleted.
     pub(super) evicted: Option<Eviction>,
-    /// It has, or had, its network: its address is told.
+    /// Its network is or was attached, so its address is reported.
     pub(super) addressed: bool,
-    /// The address that it gave back when it had finished.
+    /// The address that it released when it finished.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) last_address: Option<Ipv4Addr>,
     /// By name.
     pub(super) containers: BTreeMap<String, ContainerRecord>,
-    /// By type: the status of each condition, and since when.
+    /// The status of each condition and its transition time, by type.
     pub(super) conditions: BTreeMap<String, Since>,
-    /// The cpu and memory that this node has given its containers, which may not be what they are to have.
+    /// The CPU and memory that this node has allocated to the containers. They may differ from the desired amounts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) allotted: Option<Sizes>,
-    /// It was to have another size than at first.
+    /// A resize has been requested at least once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) resized: bool,
-    /// The time at the last look, and the same moment by a clock that nobody sets.
+    /// The wall-clock and monotonic times of the last pass.
     #[serde(skip)]
     pub(super) looked: Option<(i64, Instant)>,
 }
 
-/// Since when a pod is evicted, and why.
+/// The time and cause of an eviction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Eviction {
     pub(super) since_ms: i64,
-    /// Empty: Evicted.
+    /// An empty reason means `Evicted`.
     pub(super) reason: String,
     pub(super) message: String,
-    /// Not for a limit of its own: its node was short of something.
+    /// The cause was node pressure, not one of the pod's own limits.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) by_pressure: bool,
 }
 
-/// A status and when it began.
+/// A condition's status and its transition time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Since {
@@ -71,21 +71,21 @@ pub(super) struct Since {
     pub(super) since_ms: i64,
 }
 
-/// A container's.
+/// The record of one container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct ContainerRecord {
     /// Number of the next run; runs are counted from 0.
     pub(super) next: u32,
-    /// The run that was started and whose end is not here yet.
+    /// The run that was started and whose termination is not recorded yet.
     pub(super) current: Option<Run>,
-    /// The newest last.
+    /// Its terminations, the newest last.
     pub(super) ends: Vec<End>,
-    /// The last end belongs to the sandbox that stands now (init containers run once in each).
+    /// The last termination happened in the current sandbox. Init containers run once per sandbox.
     pub(super) in_sandbox: bool,
-    /// Of a sidecar: it has started in that sandbox, once at least.
+    /// For a sidecar: it has started at least once in the current sandbox.
     pub(super) has_started: bool,
-    /// Before the next start.
+    /// The delay before the next start.
     pub(super) backoff: Backoff,
 }
 
@@ -97,20 +97,20 @@ pub(super) struct Run {
     pub(super) started_ms: i64,
     /// `NAME@sha256:...`
     pub(super) image_id: String,
-    /// As the pod names it: another one means another run.
+    /// The image reference from the pod's spec. A different reference causes a new run.
     pub(super) image: String,
-    /// What asks it to end.
+    /// The signal that requests its termination.
     pub(super) stop_signal: i32,
     /// Its startup probe has succeeded, or there is none.
     pub(super) started: bool,
     pub(super) ready: bool,
     pub(super) post_start: Progress,
     pub(super) pre_stop: Progress,
-    /// Its end was asked for.
+    /// Set once its termination was requested.
     pub(super) stop: Option<Stopping>,
 }
 
-/// A container on its way to its end.
+/// The progress of a container's termination.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Stopping {
@@ -118,9 +118,9 @@ pub(super) struct Stopping {
     pub(super) grace_ms: i64,
     #[serde(default)]
     pub(super) signal: Signal,
-    /// SIGKILL was sent, last.
+    /// When SIGKILL was last sent.
     pub(super) killed_ms: Option<i64>,
-    /// Not a fault of its own: it starts again without a wait.
+    /// The container is stopped for a spec change, so it restarts without back-off.
     pub(super) replaced: bool,
 }
 
@@ -164,8 +164,8 @@ impl Record {
         ends.collect()
     }
 
-    /// Periods of grace and pauses outlive a clock that is set, as it often is soon after the machine has started. By how much it
-    /// was, for others that keep times.
+    /// Keeps grace periods and back-offs correct across a change of the wall clock, which is common soon after boot. Returns the size
+    /// of the change, for other stored times.
     pub(super) fn follow_clock(&mut self, now_ms: i64) -> i64 {
         let before = self.looked.replace((now_ms, Instant::now()));
         let skipped_ms = before.map(|(before_ms, at)| {
@@ -178,8 +178,7 @@ impl Record {
         skipped_ms
     }
 
-    /// Periods of grace and pauses count from these times: a clock that was set forward must not cut them short, nor one that was
-    /// set back stretch them.
+    /// Shifts the times from which grace periods and back-offs count, so that a clock change neither shortens nor extends them.
     fn shift(&mut self, skipped_ms: i64, now_ms: i64) {
         let mut times: Vec<&mut i64> = self.stop_ms.iter_mut().collect();
         times.extend(self.evicted.iter_mut().map(|evicted| &mut evicted.since_ms));
@@ -208,13 +207,13 @@ impl Record {
         }
     }
 
-    /// The machine was off: that is no failure in a row of the containers that ran.
+    /// Resets the back-off of containers that a reboot stopped.
     pub(super) fn forgive_runs(&mut self) {
         let ran = self.containers.values_mut().filter(|one| one.current.is_some());
         ran.for_each(|container| container.backoff.reset());
     }
 
-    /// Since when the pod as a whole is to end, by a word or by itself.
+    /// When the termination of the whole pod began, by deletion or by eviction.
     pub(super) fn ends_since(&self) -> Option<i64> {
         let evicted = self.evicted.as_ref().map(|evicted| evicted.since_ms);
         self.stop_ms.into_iter().chain(evicted).min()
@@ -222,12 +221,12 @@ impl Record {
 }
 
 impl ContainerRecord {
-    /// The run has ended.
+    /// Records the termination of the current run.
     pub(super) fn end(&mut self, end: End, now_ms: i64) {
         let stop = self.current.take().and_then(|run| run.stop);
         self.next = self.next.max(end.number.saturating_add(1));
         self.in_sandbox = true;
-        // Not a fault of its own.
+        // The container did not fail by itself.
         if stop.is_some_and(|stop| stop.replaced) || end.reason == fence::FENCED {
             self.backoff.reset();
         } else {
@@ -240,7 +239,7 @@ impl ContainerRecord {
         self.ends.drain(..surplus);
     }
 
-    /// How often it was started again.
+    /// The restart count.
     pub(super) fn restarts(&self) -> u32 {
         self.next.saturating_sub(1)
     }
@@ -250,12 +249,12 @@ impl ContainerRecord {
     }
 }
 
-/// `NAME-N`: unique in its pod, as names have no dash and number in common with a longer name's run.
+/// Returns `NAME-N`. It is unique within the pod, because the last dash always separates the name from the number.
 pub(super) fn run_id(name: &str, number: u32) -> String {
     format!("{name}-{number}")
 }
 
-/// The container and the number of a run's id.
+/// Splits a run id into the container's name and the run's number.
 pub(super) fn parse_run_id(id: &str) -> Option<(&str, u32)> {
     let (name, number) = id.rsplit_once('-')?;
     Some((name, number.parse().ok()?))

@@ -1,20 +1,20 @@
-//! Pods that this agent does not run, whoever says that they are to be here: it says why, ends what runs of them, and goes on with
-//! the others. Pure.
+//! Decides which desired pods this agent refuses to run. The agent reports the reason, stops their containers, and continues with the
+//! other pods. Pure.
 
 use proto::v1::Pod;
 use runtime::monitor::CONTAINERS_MAX;
 
-/// Containers with init containers, which run one after the other: a pass over a pod looks at all of them.
+/// The maximum number of containers including init containers. Those run one at a time, but each pass iterates over all of them.
 const ALL_MAX: usize = 4 * CONTAINERS_MAX;
 
-/// Why a pod is not run.
+/// The reason why a pod is not run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
 
-/// None for a pod that can be run.
+/// Returns `None` if the pod can run.
 pub(super) fn of(pod: &Pod) -> Option<Refusal> {
     let Some(spec) = &pod.spec else {
         return Some(Refusal {

@@ -1,4 +1,4 @@
-//! Carrying out the plan's steps for single containers.
+//! Executes the steps that start containers and collect their terminations.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use super::prepare::{Made, Prepared, Unmade};
 use super::record::{self, End, Run};
 use crate::image::Image;
 
-/// Exit code of a program that could not be started; Kubernetes' own.
+/// Kubernetes' exit code for a program that could not be started.
 const START_ERROR: i32 = 128;
-/// Exit code of one that ended well, but before its time: as by SIGTERM.
+/// The exit code that replaces 0 for a container that was stopped before it had finished, as if SIGTERM had killed it.
 const ENDED_EARLY: i32 = 128 + libc::SIGTERM;
-/// What is said of it, unless the fence ended it.
+/// The message for such a container, unless the fence stopped it.
 const EARLY: &str = "it was asked to end before its work was done, and ended with exit code 0";
-/// Exit code of a container whose end nobody saw.
+/// The exit code of a container whose exit was not observed.
 const UNKNOWN: i32 = 137;
 
 impl Actor {
@@ -52,7 +52,7 @@ impl Actor {
         }
     }
 
-    /// Looks for a container's image; pulls it in the background.
+    /// Finds a container's image on the node, or starts pulling it in the background.
     pub(super) fn fetch(&mut self, index: usize) {
         let (Some(pod), Ok(container)) = (self.pod.clone(), self.one(index)) else {
             return;
@@ -86,7 +86,7 @@ impl Actor {
                 let (name, reference) = (container.name.clone(), container.image.clone());
                 let task = tokio::spawn(async move {
                     let result = image::pull(&node, &pod, &reference, &credentials).await;
-                    // The receiver is gone when the pod is: nobody asks any more.
+                    // The receiver is dropped when the actor exits, and the result is then not needed.
                     drop(arrivals.send((name, reference, result)).await);
                 });
                 let _task = AbortOnDropHandle::new(task);
@@ -130,7 +130,7 @@ impl Actor {
             );
             self.event("Warning", "TooManyServices", message);
         }
-        // A monitor outlives upgrades, and what starts after one has the profile of now.
+        // A monitor outlives upgrades, but a container that starts afterwards must get the current seccomp profile.
         if !matches!(&self.monitor, Monitor::Up { state, .. } if state.seccomp_edition == DEFAULT_EDITION) {
             built.spec.spell_out_seccomp();
         }
@@ -165,7 +165,7 @@ impl Actor {
         }
     }
 
-    /// Takes over what the monitor has answered.
+    /// Takes over the state from a monitor's response if it is newer.
     pub(super) fn hear(&mut self, state: PodState) {
         if let Monitor::Up { state: known, .. } = &mut self.monitor
             && state.revision > known.revision
@@ -213,7 +213,7 @@ impl Actor {
         self.event("Normal", "Started", format!("Started container {name}"));
     }
 
-    /// The monitor could not start a run; nothing of it is left there.
+    /// Handles a run that the monitor could not start. The monitor has already cleaned up.
     async fn refused(
         &mut self,
         container: &Container,
@@ -230,7 +230,7 @@ impl Actor {
             return self.remove_run(&id).await;
         }
         if reason == fence::FENCED {
-            // Its time was over meanwhile, or the others of the pod still end. No fault of the container.
+            // The lease has expired, or the pod's other containers are still stopping. The container is not at fault.
             live.make.failed(now());
             live.unmade = Some((reason.to_owned(), fence::WAITS.to_owned()));
             return self.remove_run(&id).await;
@@ -243,7 +243,7 @@ impl Actor {
             self.unmade(container, reason, message);
             return self.remove_run(&id).await;
         }
-        // The program: as if it had run and ended at once.
+        // The program could not be executed, which counts as a run that exited at once.
         self.event("Warning", "Failed", format!("Error: {message}"));
         live_reset(live_of(self, container));
         let end = End {
@@ -262,13 +262,13 @@ impl Actor {
         self.remove_run(&id).await
     }
 
-    /// A container could not be made: it is tried again, whatever its restart policy.
+    /// Records a failure to create a container. Creation is retried regardless of the restart policy.
     fn unmade(&mut self, container: &Container, reason: &str, message: String) {
         self.event("Warning", "Failed", format!("Error: {message}"));
         let live = self.live.entry(container.name.clone()).or_default();
         live.make.failed(now());
         live.unmade = Some((reason.to_owned(), message));
-        // Its layers may have been collected since it was looked up.
+        // Garbage collection may have removed the image's layers since the lookup.
         live.image = Fetched::Wanted;
     }
 
@@ -278,7 +278,7 @@ impl Actor {
         self.remove_run(id).await
     }
 
-    /// Takes an ended run out of the monitor.
+    /// Removes a terminated run from the monitor.
     async fn forget_run(&mut self, id: &str) -> Result<(), Trouble> {
         if !matches!(self.monitor, Monitor::Up { .. }) {
             return Ok(());
@@ -294,7 +294,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Records how a run ended, then removes what is left of it.
+    /// Records a run's termination, then removes its remains.
     pub(super) async fn collect(&mut self, index: usize) -> Result<(), Trouble> {
         let container = self.one(index)?;
         let name = container.name.clone();
@@ -331,7 +331,7 @@ impl Actor {
             },
         };
         let spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
-        // Else it would count as done although its pod goes on, or although it was never called running.
+        // Otherwise it would count as succeeded, although its pod continues or it was never reported as running.
         let is_tried_again = spec.is_some_and(|spec| spec.restart_policy == "OnFailure");
         if run.stop.is_some()
             && self.record.stop_ms.is_none()
@@ -344,16 +344,16 @@ impl Actor {
             end.message = reason;
         }
         self.record.container(&name).end(end, now());
-        // First: when the record cannot be kept, this step does not come again.
+        // Reset first, because this step is not repeated if saving the record fails.
         live_reset(live_of(self, &container));
-        // Known for good before the monitor forgets it.
+        // Save the termination before the monitor discards it.
         self.save().await?;
         self.told_of_end(&container);
         self.forget_run(&id).await?;
         self.remove_run(&id).await
     }
 
-    /// The log of a run whose end it is to tell, where the run left no words of its own.
+    /// Returns the log to use as the termination message of a failed run with `FallbackToLogsOnError`.
     fn log_to_tell(&self, container: &Container, number: u32) -> Option<PathBuf> {
         let run = self.run_state(&record::run_id(&container.name, number))?;
         let failed = run.exit.as_ref().is_some_and(|exit| exit.code != 0);
@@ -384,7 +384,7 @@ impl Actor {
         }
     }
 
-    /// Removes a run's files, and logs older than those of the run before.
+    /// Removes a run's files, and the logs that are older than the previous run.
     async fn remove_run(&mut self, id: &str) -> Result<(), Trouble> {
         let (layer, spec) = (self.paths.run(id), self.paths.spec(id));
         let messages = [self.paths.termination(id), self.paths.old_termination(id)];
@@ -432,7 +432,7 @@ fn live_of<'a>(actor: &'a mut Actor, container: &Container) -> (&'a mut super::a
     (actor.live.entry(container.name.clone()).or_default(), always)
 }
 
-/// What belonged to the run that ended; an image that is always to be pulled is, before the next.
+/// Clears the state of a terminated run. With `imagePullPolicy: Always`, the image is pulled again before the next run.
 fn live_reset((live, always): (&mut super::actor::Live, bool)) {
     live.spec = None;
     live.probes = None;
@@ -452,12 +452,12 @@ fn ended(run: &Run, exit: &Exit, words: Option<String>) -> End {
         (None, _) => "Error",
     };
     let words = exit.fenced.then(|| fence::ENDED.to_owned()).or(words);
-    // Ended before its time, it has not done its work, whatever it says.
+    // A container that the fence stopped has not finished its work, whatever its exit code.
     let code = match exit.code {
         0 if exit.fenced => ENDED_EARLY,
         code => code,
     };
-    // A good end needs no words but its own.
+    // The last output line is used as the message only after a failure.
     let line = Some(exit.last_line.clone()).filter(|line| exit.code != 0 && !line.is_empty());
     End {
         number: run.number,
@@ -474,7 +474,7 @@ fn ended(run: &Run, exit: &Exit, words: Option<String>) -> End {
     }
 }
 
-/// The end of a run that the agent asked for while its pod is to go on: a good one is none.
+/// Turns exit code 0 into a failure, for a run that the agent stopped while its pod continues.
 fn cut_short(end: End) -> End {
     match end.code {
         0 => End {

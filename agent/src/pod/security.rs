@@ -1,4 +1,4 @@
-//! Who a container runs as and what it may do.
+//! A container's user, capabilities, seccomp filter and AppArmor profile.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,10 +10,10 @@ use runtime::capability;
 
 use crate::image::{User, UserError};
 
-/// Largest seccomp profile of a file.
+/// The maximum size of a seccomp profile file.
 const PROFILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Why a container cannot have the security that it asks for.
+/// The reason why a container's security context cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SecurityError {
     #[error("container has runAsNonRoot and image will run as root")]
@@ -44,7 +44,7 @@ pub(super) enum SecurityError {
     Domain { label: String },
 }
 
-/// Ids inside.
+/// User and group ids inside the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ids {
     pub(super) uid: u32,
@@ -52,7 +52,7 @@ pub(super) struct Ids {
     pub(super) groups: Vec<u32>,
 }
 
-/// Who the container runs as. `lookup` finds `USER[:GROUP]` in the image.
+/// Resolves the container's user and groups. `lookup` finds `USER[:GROUP]` in the image.
 pub(super) fn ids(
     spec: &PodSpec,
     container: &Container,
@@ -103,10 +103,10 @@ pub(super) fn ids(
     Ok(ids)
 }
 
-/// Ids of a pod with a user namespace of its own.
+/// The number of ids in a pod's user namespace.
 pub(super) const ID_RANGE: u32 = 65_536;
 
-/// Whether the container asks for all rights over the host.
+/// Whether the container is privileged.
 pub(super) fn is_privileged(container: &Container) -> bool {
     container
         .security_context
@@ -114,7 +114,7 @@ pub(super) fn is_privileged(container: &Container) -> bool {
         .is_some_and(|context| context.privileged == Some(true))
 }
 
-/// What the container may do beyond an ordinary process.
+/// The container's capabilities.
 pub(super) fn capabilities(container: &Container) -> Result<Vec<Capability>, SecurityError> {
     if is_privileged(container) {
         return Ok(capability::ALL.iter().map(|(one, _)| *one).collect());
@@ -128,7 +128,7 @@ pub(super) fn capabilities(container: &Container) -> Result<Vec<Capability>, Sec
     let parse = |name: &String| {
         capability::parse(name).ok_or_else(|| SecurityError::Capability { name: name.clone() })
     };
-    // As containerd and CRI-O: who adds ALL and drops ALL has none, but for those that are added by name.
+    // As in containerd and CRI-O, dropping ALL overrides adding ALL, and only capabilities that are added by name remain.
     let mut held: Vec<Capability> = if sets.drop.iter().any(is_all) {
         Vec::new()
     } else if sets.add.iter().any(is_all) {
@@ -149,16 +149,16 @@ pub(super) fn capabilities(container: &Container) -> Result<Vec<Capability>, Sec
     Ok(held)
 }
 
-/// What a container's system calls pass.
+/// A container's seccomp filter.
 #[derive(Debug, PartialEq)]
 pub(super) enum Filter {
     None,
-    /// The runtime's, for the container's capabilities.
+    /// The runtime's default filter, adjusted to the container's capabilities.
     Default,
     Own(LinuxSeccomp),
 }
 
-/// The filter of system calls; none for Unconfined. Profiles of files lie in `directory`.
+/// Chooses the seccomp filter. `directory` contains the Localhost profiles.
 pub(super) fn seccomp(
     spec: &PodSpec,
     container: &Container,
@@ -199,7 +199,7 @@ pub(super) fn seccomp(
     }
 }
 
-/// Name of the AppArmor profile; none leaves the container unconfined by it. `enabled` says whether the kernel has it.
+/// Returns the AppArmor profile's name, or `None` for no confinement. `enabled` is whether the kernel has AppArmor.
 pub(super) fn app_armor(
     spec: &PodSpec,
     container: &Container,
@@ -218,7 +218,7 @@ pub(super) fn app_armor(
             true => Ok(Some(profile.localhost_profile.clone())),
             false => Err(SecurityError::NoAppArmor),
         },
-        // No profile of ours is loaded into kernels: what isolates is the user namespace, seccomp and SELinux.
+        // Bulkhead loads no profile of its own. It isolates with the user namespace, seccomp and SELinux.
         _ => Ok(None),
     }
 }

@@ -8,13 +8,13 @@ use proto::v1::{Container, PodSpec, SeLinuxOptions};
 
 use super::security::{SecurityError, is_privileged};
 
-/// There while the kernel has SELinux on.
+/// This file exists while SELinux is enabled.
 const ENFORCE: &str = "/sys/fs/selinux/enforce";
-/// Takes a context and refuses one that the policy does not know (security_check_context(3)).
+/// Writing a context to this file fails if the policy does not know it (security_check_context(3)).
 const CONTEXT: &str = "/sys/fs/selinux/context";
-/// Takes two contexts and a class, and answers what the policy allows (security_compute_av(3)).
+/// Takes two contexts and a class, and returns the permissions that the policy allows (security_compute_av(3)).
 const ACCESS: &str = "/sys/fs/selinux/access";
-/// Longest answer of it: six numbers.
+/// The maximum size of that response, which has six numbers.
 const ACCESS_BYTES_MAX: u64 = 128;
 
 /// Labels of a container's process and of its files.
@@ -72,8 +72,8 @@ pub(super) fn shared(
     Ok(Some(label))
 }
 
-/// What all containers have when they agree, though each says it for itself, or else what the pod says. Privileged ones are
-/// held back by no label.
+/// Returns the containers' label if they all have the same one, and the pod's label otherwise. Privileged containers are ignored,
+/// because no label restricts them.
 fn shared_of(spec: &PodSpec, categories: Option<(u16, u16)>) -> String {
     let mut own = spec
         .containers
@@ -97,12 +97,12 @@ fn check(label: &str) -> Result<(), SecurityError> {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Err(SecurityError::Label {
             label: label.to_owned(),
         }),
-        // Where we may not ask, the kernel tells when the label is used.
+        // If the check is not permitted, the kernel rejects an invalid label when it is used.
         _ => Ok(()),
     }
 }
 
-/// Whether the policy lets us start a process with a label; at the exec itself nobody could tell why not.
+/// Whether the policy allows starting a process with this label. A failed exec would not reveal the cause.
 fn may_enter(label: &str) -> io::Result<bool> {
     let number = |path: &str| -> io::Result<u32> {
         let text = fs::read_to_string(path)?;
@@ -131,7 +131,7 @@ fn allows(answer: &str, permission: u32) -> Option<bool> {
     Some(allowed & bit != 0 || flags & 1 != 0)
 }
 
-/// What the manifest says: the container's word as a whole goes before the pod's.
+/// The manifest's options. A container's options replace the pod's as a whole.
 fn asked<'a>(spec: &'a PodSpec, container: Option<&'a Container>) -> Option<&'a SeLinuxOptions> {
     let of_pod = spec
         .security_context
@@ -143,7 +143,7 @@ fn asked<'a>(spec: &'a PodSpec, container: Option<&'a Container>) -> Option<&'a 
     of_container.or(of_pod)
 }
 
-/// `container_t` with the pod's own pair of categories, unless asked for otherwise.
+/// Builds the labels. The default is `container_t` with the pod's own pair of categories.
 fn of(spec: &PodSpec, container: Option<&Container>, categories: Option<(u16, u16)>) -> Labels {
     let given = asked(spec, container);
     let or = |field: fn(&SeLinuxOptions) -> &String, default: &str| {

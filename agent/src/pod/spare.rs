@@ -1,7 +1,7 @@
-//! The node's spare: a monitor with warm namespaces, which waits for the next pod (`runtime::monitor::spare`).
+//! The node's spare: a monitor with prepared namespaces that waits for the next pod (`runtime::monitor::spare`).
 //!
-//! There is one, and the next is made when starts have come to rest: while pods wait, making spares would take from them what it saves.
-//! Its user ids are held by nobody, as nothing runs under them; the next pod is allotted these if they are still free.
+//! There is one spare. The next is created only after pod starts have paused, because creating it would slow waiting pods by as much
+//! as it saves. Its user ids are not allocated, since nothing runs under them; the next pod gets them if they are still free.
 
 use std::fs;
 use std::io::{self, Write};
@@ -20,10 +20,10 @@ use super::{files, monitor, spec};
 use crate::node::Node;
 use crate::settings::Settings;
 
-/// From the last start of a sandbox until a spare is made: its pod is running by then.
+/// The delay from the last sandbox start until a spare is created. That pod is running by then.
 const QUIET: Duration = Duration::from_millis(50);
 
-/// Where the spare is kept.
+/// Holds the spare.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
     kept: Mutex<Option<Spare>>,
@@ -31,13 +31,13 @@ pub(crate) struct Spares {
     asked: Notify,
 }
 
-/// Ends when it is dropped, or the agent dies.
+/// The process exits when this is dropped or the agent dies.
 #[derive(Debug)]
 pub(super) struct Spare {
     spec: WarmSpec,
     child: Child,
     input: io::PipeWriter,
-    /// Device and inode of the program: one that was upgraded since is another file.
+    /// The device and inode of the runtime's executable, to detect an upgrade.
     program: (u64, u64),
 }
 
@@ -46,7 +46,7 @@ impl Spares {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Those with which a pod can have the spare.
+    /// The user ids that a pod needs in order to use the spare.
     pub(super) fn ids(&self) -> Option<IdRange> {
         self.kept().as_ref().map(|spare| spare.spec.users)
     }
@@ -56,7 +56,7 @@ impl Spares {
         self.kept().as_ref()?.child.id()?.try_into().ok()
     }
 
-    /// The spare, if it can be this sandbox.
+    /// Takes the spare if it matches this sandbox.
     pub(super) fn take(&self, program: &Path, sandbox: &SandboxSpec) -> Option<Spare> {
         self.asked.notify_one();
         let spare = self
@@ -85,7 +85,7 @@ impl Spare {
         })
     }
 
-    /// Has it be the monitor of a pod, whose directory is ready. None where it has died.
+    /// Makes the spare the monitor of a pod whose directory is ready. Returns `None` if the spare has died.
     pub(super) fn assign(mut self, uid: &str) -> Option<Child> {
         if let Err(error) = self.input.write_all(uid.as_bytes()) {
             tracing::warn!(uid, %error, "the spare monitor has ended: the pod gets a new one");
@@ -99,7 +99,8 @@ fn file(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
-/// Sees to it that there is a spare whose ids are free, and groups for it. Without them pods start as well, and it is tried again after the next.
+/// Ensures that a spare with free ids and its cgroups exist. After a failure, pods start without a spare, and the next start triggers
+/// a retry.
 pub(super) fn renew(node: &Node) -> Result<(), Box<dyn std::error::Error>> {
     let had = node.spares.ids();
     let ids = node.ledger.next_ids(had)?;
@@ -110,7 +111,7 @@ pub(super) fn renew(node: &Node) -> Result<(), Box<dyn std::error::Error>> {
     Ok(Cgroup::open(&node.layout, &node.settings.cgroup_parent)?.make_ahead()?)
 }
 
-/// Keeps a spare. It does not return.
+/// Maintains a spare. Never returns.
 pub(crate) async fn keep(node: Arc<Node>) {
     loop {
         while tokio::time::timeout(QUIET, node.spares.asked.notified())

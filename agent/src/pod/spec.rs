@@ -1,4 +1,4 @@
-//! A pod as the runtime's sandbox. Pure.
+//! Converts a pod to the runtime's sandbox specification. Pure.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -14,11 +14,11 @@ use super::resources::{self, ResourceError};
 use crate::ledger::{Slot, Want};
 use crate::network::{Bandwidth, HostPort, Protocol};
 
-/// Bandwidth limits of a pod, in bits a second.
+/// The annotations for a pod's bandwidth limits, in bits per second.
 const INGRESS: &str = "kubernetes.io/ingress-bandwidth";
 const EGRESS: &str = "kubernetes.io/egress-bandwidth";
 
-/// What the pod needs of the node's ids and addresses.
+/// The ids, address and categories that the pod needs from the node.
 pub(super) fn want(spec: &PodSpec, selinux: bool) -> Want {
     Want {
         ids: has_users(spec),
@@ -45,15 +45,15 @@ pub(super) fn restart(spec: &PodSpec) -> Restart {
     }
 }
 
-/// The time that the pod's containers have from being asked to end until they are killed, when nobody says otherwise.
+/// The pod's default termination grace period.
 pub(super) fn grace_ms(spec: &PodSpec) -> i64 {
     let seconds = spec.termination_grace_period_seconds;
     i64::from(seconds.unwrap_or(model::default::GRACE_SECONDS)).max(0) * 1_000
 }
 
-/// What engines give each network namespace that is the pod's own (containerd, internal/cri/server/podsandbox, and
-/// dockerd): ports below 1024 for any user, and `ping` without a capability, here for every group that the pod has. Its own
-/// sysctls go over these.
+/// The sysctls that container engines set in a pod's network namespace (containerd, internal/cri/server/podsandbox, and dockerd). They
+/// allow ports below 1024 for any user, and `ping` without a capability for all of the pod's groups. The pod's own sysctls override
+/// them.
 fn sysctls(spec: &PodSpec, groups: u32) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     if !spec.host_network {
@@ -66,16 +66,17 @@ fn sysctls(spec: &PodSpec, groups: u32) -> BTreeMap<String, String> {
     all
 }
 
-/// Groups of a pod without a user namespace: the kernel takes no more (Documentation/networking/ip-sysctl.rst, ping_group_range).
+/// The number of groups of a pod without a user namespace. It is the kernel's maximum (Documentation/networking/ip-sysctl.rst,
+/// ping_group_range).
 const GROUPS_MAX: u32 = 1 << 31;
 
-/// The namespaces of a pod that asks for nothing.
+/// The namespaces of a pod with default settings.
 pub(super) fn warm(users: IdRange) -> WarmSpec {
     let sysctls = sysctls(&PodSpec::default(), users.count);
     WarmSpec { users, sysctls }
 }
 
-/// The pod's shared parts.
+/// The specification of the namespaces and the cgroup that the pod's containers share.
 pub(super) fn sandbox(
     uid: &str,
     pod: &Pod,
@@ -108,7 +109,7 @@ pub(super) fn sandbox(
     })
 }
 
-/// Ports of the node that lead to the pod.
+/// The pod's host ports.
 pub(super) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let ports = sidecar::lasting(spec).flat_map(|container| &container.ports);
     ports
@@ -117,7 +118,7 @@ pub(super) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
             Some(HostPort {
                 host_ip: match port.host_ip.as_str() {
                     "" => None,
-                    // One that is no IPv4 address, taken by an earlier version, is not to mean all addresses.
+                    // An earlier version accepted values that are not IPv4 addresses. They must not mean all addresses.
                     text => Some(text.parse::<Ipv4Addr>().ok()?).filter(|address| !address.is_unspecified()),
                 },
                 host_port,
@@ -132,7 +133,7 @@ pub(super) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
         .collect()
 }
 
-/// Bits a second to and from the pod.
+/// The pod's ingress and egress limits, in bits per second.
 pub(super) fn bandwidth(pod: &Pod) -> Bandwidth {
     let annotations = pod.metadata.as_ref().map(|meta| &meta.annotations);
     let rate = |key: &str| {

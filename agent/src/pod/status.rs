@@ -1,4 +1,4 @@
-//! A pod's status, from what its actor knows. Pure.
+//! Builds a pod's status from its actor's state. Pure.
 
 use proto::Timestamp;
 use proto::v1::{
@@ -12,23 +12,23 @@ use super::record::{self, ContainerRecord, End, Record, Run, Since};
 use super::refusal::Refusal;
 use super::view::Verdict;
 
-/// Longest message of a container or condition: status is replicated.
+/// The longest message of a container or condition. The status is replicated, so it must stay small.
 const MESSAGE_BYTES_MAX: usize = 4_096;
-/// Reason of a pod that was ended for what it used; Kubernetes' own.
+/// Kubernetes' reason for an evicted pod.
 pub(super) const EVICTED: &str = "Evicted";
 
-/// A container, now.
+/// The current state of a container.
 #[derive(Clone, Debug)]
 pub(super) struct Fact {
     pub(super) role: Role,
-    /// Those behind it may start: of an init container, its part in bringing up the pod is done.
+    /// The following containers may start. For an init container, this means that its part of the initialization is complete.
     pub(super) passed: bool,
     pub(super) live: Live,
-    /// Of the image that is here for it.
+    /// The id of its image, if the image is on the node.
     pub(super) image_id: Option<String>,
 }
 
-/// Where it is.
+/// Whether a container is waiting, running or terminated.
 #[derive(Clone, Debug)]
 pub(super) enum Live {
     Waiting {
@@ -37,11 +37,11 @@ pub(super) enum Live {
         next_try: Option<i64>,
     },
     Running(Run),
-    /// For good.
+    /// It will not be restarted.
     Ended(End),
 }
 
-/// What a status is made from.
+/// The inputs of a status.
 pub(super) struct Facts<'a> {
     pub(super) uid: &'a str,
     pub(super) pod: &'a Pod,
@@ -61,7 +61,7 @@ pub(super) fn timestamp(ms: i64) -> Timestamp {
     }
 }
 
-/// The status. Keeps in the record since when each condition is what it is.
+/// Builds the status, and stores the transition time of each condition in the record.
 pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
     let default = Default::default();
     let spec = facts.pod.spec.as_ref().unwrap_or(&default);
@@ -81,7 +81,7 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
         init: init.iter().zip(facts.containers).collect(),
         main: &main,
     };
-    // As the kubelet: a pod has failed when nothing of it runs any more.
+    // As in the kubelet, an evicted pod is Failed only when none of its containers runs.
     let gone = !init.iter().chain(&main).chain(&ephemeral).any(runs);
     let evicted = record.evicted.clone().filter(|_| gone);
     let phase = match evicted {
@@ -89,7 +89,7 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
         None => phase(&all, facts.restart),
     };
     let mut conditions = conditions(facts, &phase, &all);
-    // By it a Job tells a pod that was not at fault.
+    // A Job uses this condition to recognize a pod that was not at fault.
     let disrupted = record.evicted.as_ref().filter(|evicted| evicted.by_pressure);
     conditions
         .extend(disrupted.map(|evicted| holds("DisruptionTarget", "TerminationByKubelet", &evicted.message)));
@@ -121,13 +121,13 @@ pub(super) fn status(facts: &Facts<'_>, record: &mut Record) -> PodStatus {
         container_statuses: main,
         ephemeral_container_statuses: ephemeral,
         nominated_node_name: String::new(),
-        // The controller's: it knows it from the spec.
+        // The controller derives it from the spec.
         qos_class: String::new(),
         observed_generation: facts.pod.metadata.as_ref().map_or(0, |meta| meta.generation),
     }
 }
 
-/// The status of a pod that this node does not run: it waits, and says why. Its containers are left out: there may be any number.
+/// The Pending status of a pod that this node refuses, with the reason. It lists no containers, because there may be any number.
 pub(super) fn refused(
     pod: &Pod,
     refusal: &Refusal,
@@ -196,7 +196,7 @@ fn one(uid: &str, container: &Container, fact: &Fact, record: Option<&ContainerR
             status.state = Some(terminated(uid, &container.name, end));
             status.container_id = container_id(uid, &container.name, end.number);
             status.image_id.clone_from(&end.image_id);
-            // An init container that has done its work is ready; the others are while they run.
+            // An init container is ready after it has succeeded. Other containers are ready only while they run.
             status.ready = fact.role == Role::Init && end.code == 0;
             record.ends.iter().rev().find(|other| other.number < end.number)
         }
@@ -236,7 +236,7 @@ fn terminated(uid: &str, name: &str, end: &End) -> ContainerState {
     }
 }
 
-/// Cuts at a character's border.
+/// Truncates a message at a character boundary.
 fn cut(text: &str) -> String {
     let mut end = text.len().min(MESSAGE_BYTES_MAX);
     while !text.is_char_boundary(end) {
@@ -254,7 +254,7 @@ fn runs(status: &ContainerStatus) -> bool {
     status.state.as_ref().is_some_and(|state| state.running.is_some())
 }
 
-/// Containers whose end is waited for: what a pod that is to go is doing meanwhile.
+/// The status message of a terminating pod, which names the containers whose preStop hook is running.
 fn ending(spec: &PodSpec, facts: &Facts<'_>) -> String {
     let names = spec.init_containers.iter().chain(&spec.containers);
     let hooked = names.zip(facts.containers).filter(
@@ -269,7 +269,7 @@ fn ending(spec: &PodSpec, facts: &Facts<'_>) -> String {
 
 /// Containers of a pod.
 struct All<'a> {
-    /// Sidecars among them.
+    /// Includes the sidecars.
     init: Vec<(&'a ContainerStatus, &'a Fact)>,
     main: &'a [ContainerStatus],
 }
@@ -281,8 +281,8 @@ impl<'a> All<'a> {
     }
 }
 
-/// Kubernetes' rule ("Pod Lifecycle", getPhase of the kubelet). A sidecar says nothing by how it ends; but while one runs its pod has
-/// not ended, and its room is not free.
+/// Computes the phase as Kubernetes does ("Pod Lifecycle", getPhase of the kubelet). A sidecar's exit code is ignored, but while a
+/// sidecar runs, its pod has not terminated and keeps its resources.
 fn phase(all: &All<'_>, restart: Restart) -> String {
     let main = all.main;
     let serves = all.of(Role::Sidecar).any(runs);
@@ -318,7 +318,7 @@ fn condition(kind: &str, holds: bool, reason: &str, message: String) -> Conditio
     }
 }
 
-/// A condition that is true, and says why.
+/// A true condition with a reason and a message.
 pub(super) fn holds(kind: &str, reason: &str, message: &str) -> Condition {
     Condition {
         status: "True".to_owned(),
@@ -365,7 +365,7 @@ fn conditions(facts: &Facts<'_>, phase: &str, all: &All<'_>) -> Vec<Condition> {
     conditions
 }
 
-/// Since when a condition is what it is.
+/// Sets a condition's transition time from the record, and updates the record if the status has changed.
 pub(super) fn since(record: &mut Record, mut condition: Condition, now_ms: i64) -> Condition {
     let known = record.conditions.entry(condition.r#type.clone()).or_default();
     if known.status != condition.status {

@@ -1,4 +1,4 @@
-//! Carrying out the plan's steps by which single containers end.
+//! Executes the steps that stop single containers.
 
 use proto::v1::Container;
 
@@ -9,12 +9,12 @@ use super::plan::Signal;
 use super::record::{self, Run, Stopping};
 
 impl Actor {
-    /// Whether a run is not what its container is to be, and cannot become that.
+    /// Whether a run differs from its container's spec in a way that needs a restart.
     fn is_outdated(&self, container: &Container, run: &Run) -> bool {
         run.image != container.image || self.restarts_for_size(container)
     }
 
-    /// The grace of a container that is to end while its pod goes on.
+    /// Returns the grace period if a container must stop while its pod continues.
     pub(super) fn must_stop(&self, container: &Container, run: &Run, live: Option<&Live>) -> Option<i64> {
         let default = Default::default();
         let pod_spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
@@ -26,7 +26,7 @@ impl Actor {
         let dead = probes.and_then(|probes| probes.results.borrow().dead.clone());
         match dead {
             Some(dead) => Some(dead.grace_ms.unwrap_or(own)),
-            // Asked to end by an earlier agent, whose probes are forgotten: it must not ignore that for ever.
+            // An earlier agent requested the stop, and its probe results are lost. The request must still be completed.
             None => run.stop.as_ref().map(|stop| stop.grace_ms),
         }
     }
@@ -85,7 +85,7 @@ impl Actor {
         self.unless_gone(sent)
     }
 
-    /// The signal that had to wait.
+    /// Sends a delayed stop signal.
     pub(super) async fn signal(&mut self, index: usize) -> Result<(), Trouble> {
         let container = self.one(index)?;
         self.cut_hook(&container);
@@ -100,7 +100,7 @@ impl Actor {
         Ok(())
     }
 
-    /// A monitor that has gone, and a run that it has not, need no signal any more.
+    /// Ignores the error of a signal if the monitor or the run no longer exists.
     pub(super) fn unless_gone(&mut self, result: Result<(), MonitorError>) -> Result<(), Trouble> {
         match result {
             Ok(()) => Ok(()),

@@ -1,4 +1,4 @@
-//! What others may see of a pod without asking its actor.
+//! The state of a pod that other tasks can read without contacting its actor.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,35 +10,35 @@ use tokio::sync::{Notify, watch};
 
 use crate::network::Bandwidth;
 
-/// A container, for those who read its logs or enter it.
+/// A container, as `logs` and `exec` need it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerHandle {
     /// Its name.
     pub name: String,
-    /// Where its pod's monitor answers.
+    /// The directory of its pod's monitor.
     pub monitor_dir: PathBuf,
     /// The newest run's id in the monitor; none before the first.
     pub id: Option<String>,
     /// The newest run's number; its log is `N.log` in `log_dir`.
     pub run: Option<u32>,
-    /// Whether that run goes on.
+    /// Whether that run is still running.
     pub running: bool,
-    /// The run before.
+    /// The number of the previous run.
     pub previous: Option<u32>,
-    /// Where the logs of its runs are.
+    /// The directory with the logs of its runs.
     pub log_dir: PathBuf,
-    /// Its input ends with the first client that brings some.
+    /// Its stdin is closed after the first client that attaches to it.
     pub stdin_once: bool,
 }
 
 impl ContainerHandle {
-    /// The log of a run.
+    /// The path of a run's log.
     pub fn log(&self, run: u32) -> PathBuf {
         self.log_dir.join(format!("{run}.log"))
     }
 }
 
-/// A container that runs, as it was started.
+/// A running container and the specification that it was started with.
 #[derive(Clone, Debug)]
 pub(super) struct RunningContainer {
     pub(super) name: String,
@@ -48,17 +48,17 @@ pub(super) struct RunningContainer {
     pub(super) unenforced_label: Option<String>,
 }
 
-/// What a pod's network is to be limited to.
+/// The bandwidth limits of a pod's network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Limited {
     pub(super) uid: String,
     pub(super) bandwidth: Bandwidth,
 }
 
-/// What the last readback found.
+/// The result of the last isolation check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Verdict {
-    /// `CONTAINER: LAYER: expected X, observed Y`; empty when all is as it should be.
+    /// One `CONTAINER: LAYER: expected X, observed Y` for each layer that is weaker than specified.
     pub(super) weak: Vec<String>,
 }
 
@@ -69,22 +69,22 @@ pub(super) struct Seen {
     pub(super) layout: Option<Arc<Layout>>,
     pub(super) sandbox: Option<Arc<SandboxSpec>>,
     pub(super) running: Vec<RunningContainer>,
-    /// Limits of its network, when it has one of its own.
+    /// Its bandwidth limits, if it has its own network.
     pub(super) limited: Option<Limited>,
     pub(super) verdict: Option<Verdict>,
-    /// Why the node wants it to end.
+    /// The message of a requested node-pressure eviction.
     pub(super) eviction: Option<String>,
-    /// The node needs the room that its files take, once it has ended.
+    /// The node needs the space of the pod's files once the pod has finished.
     pub(super) is_to_be_cleared: bool,
 }
 
-/// One for the pod, shared by its actor and its handles.
+/// Shared by a pod's actor and its handles.
 #[derive(Debug, Default)]
 pub(super) struct View {
     seen: Mutex<Seen>,
     /// Wakes the actor.
     pub(super) wake: Arc<Notify>,
-    /// It has ended, and its files are gone.
+    /// The pod has terminated, and its files are removed.
     pub(super) cleared: watch::Sender<bool>,
     /// The pod has finished, and its actor has no work left.
     pub(super) finished: watch::Sender<bool>,
@@ -92,7 +92,7 @@ pub(super) struct View {
 
 impl View {
     pub(super) fn lock(&self) -> MutexGuard<'_, Seen> {
-        // A panic elsewhere leaves it whole: each change is an assignment.
+        // A panic leaves the state consistent, because each change is one assignment.
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,4 +1,4 @@
-//! What is wanted of a pod, as its actor takes it over and as the plan hears it.
+//! Takes over a pod's desired state and converts it to the input of `plan`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use super::{account, downward, refusal, spec};
 use crate::network::policy::Identity;
 use crate::volumes;
 
-/// Grace of a pod that is to go without a word about how: what follows it elsewhere waits for nobody.
+/// The grace period of a pod that was removed without a graceful deletion. It is short because its replacement does not wait.
 const REMOVED_GRACE_MS: i64 = 2_000;
-/// Grace of a pod whose node is short of something: time to say goodbye, and none to fill the rest.
+/// The grace period under node pressure: long enough to exit cleanly, too short to use up the remaining resources.
 const PRESSURE_GRACE_MS: i64 = 2_000;
 
 impl Actor {
-    /// Takes over the pod, with what is looked up in it at each pass. Its size is the one that this node has given it.
+    /// Sets the pod and caches the data that each pass needs. The pod gets the size that this node has allocated to it.
     pub(super) fn set_pod(&mut self, pod: Arc<Pod>) {
         self.refused = refusal::of(&pod);
         let pod = self.with_allotted(pod);
@@ -33,12 +33,12 @@ impl Actor {
         self.pod = Some(pod);
     }
 
-    /// Takes over what is wanted; what failed before may go well now.
+    /// Takes over the desired state, and retries failed steps because they may succeed now.
     pub(super) fn take_desired(&mut self) {
         let desired = self.desired.borrow_and_update().clone();
         let configs_before = std::mem::replace(&mut self.configs, desired.configs);
         let before = self.pod.clone();
-        // What the ledger can't tell any more is as it was last seen, until a controller has told it again.
+        // If the ledger's entry is damaged, keep the last known pod until a controller sends it again.
         let told = desired.pod.filter(|pod| pod.spec.is_some() || before.is_none());
         if let Some(pod) = told.map(with_absolute_mounts).map(account::with_volume) {
             self.set_pod(Arc::clone(&pod));
@@ -49,7 +49,7 @@ impl Actor {
                     .and_then(|before| find(before, &container.name))
                     .is_some_and(|before| before.image != container.image);
                 let live = self.live.entry(container.name.clone()).or_default();
-                // A container that could not be made may be made of what has changed.
+                // The change may fix a container that could not be created.
                 live.make.retry_at_ms = 0;
                 if changed {
                     live.image = Fetched::Wanted;
@@ -63,7 +63,7 @@ impl Actor {
             let shown = |configs| Volumes::shown(&spec, &namespace, configs);
             let said = before.as_ref().map(|before| downward::shown(before));
             let is_said_anew = said.is_some_and(|said| said != downward::shown(&pod));
-            // Volumes of claims may be larger now.
+            // A claim may have been expanded.
             let sizes = |pod: &Pod| -> Vec<i64> {
                 let volumes = pod.spec.iter().flat_map(volumes::of_pod);
                 volumes.map(|volume| volume.size).collect()
@@ -73,7 +73,7 @@ impl Actor {
                 self.volumes = false;
             }
             self.keep_account(&pod);
-            // What the network knows of it.
+            // The pod's properties that the network depends on.
             let known = |pod: &Pod| (spec::bandwidth(pod), Identity::of(pod));
             if before.is_some_and(|before| known(&before) != known(&pod)) {
                 self.attached = false;
@@ -86,7 +86,7 @@ impl Actor {
         self.backoff.retry_at_ms = 0;
     }
 
-    /// The pod is to go: it is being deleted, or no longer wanted at all.
+    /// Builds the input of `plan`. `stop` is set if the pod is being deleted or is no longer desired.
     pub(super) fn wanted(&mut self, now_ms: i64) -> Wanted {
         let default = Default::default();
         let pod = self.pod.clone();
@@ -162,7 +162,7 @@ fn with_absolute_mounts(mut pod: Arc<Pod>) -> Arc<Pod> {
     pod
 }
 
-/// When something began that has lasted so long by a clock that nobody sets, by the one of the wall as it is now.
+/// Converts a monotonic duration to its start time on the current wall clock.
 fn since_ms(lasts: Duration, now_ms: i64) -> i64 {
     now_ms.saturating_sub(i64::try_from(lasts.as_millis()).unwrap_or(i64::MAX))
 }

@@ -1,4 +1,5 @@
-//! What single containers need, whatever becomes of their pod: hooks, signals, and a new start of a sidecar that others still need.
+//! Plans the steps for single containers, independently of the pod's progress: hooks, signals, and restarts of sidecars that are still
+//! needed.
 
 use super::{
     Container, Hook, Image, KILL_AGAIN_MS, LAST_WORDS_MS, Millis, Next, Observed, Role, Sandbox, Signal,
@@ -6,7 +7,8 @@ use super::{
 };
 use crate::pod::hook::When;
 
-/// What runs and should not, and what has ended: needs no step of the pod to have gone well.
+/// Stops containers that must not run, and collects those that have exited. This does not depend on the success of any step for the
+/// whole pod.
 pub(super) fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> Option<Next> {
     if let Some(at) = observed.tend_at.filter(|at| *at > now) {
         wait.until(at);
@@ -17,7 +19,7 @@ pub(super) fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut
     for (index, container) in observed.containers.iter().enumerate() {
         match container.state {
             State::Running { stop } if up => {
-                // Sidecars end when those have that they were there for.
+                // Sidecars stop when the containers that they serve have finished.
                 let ends_with_pod = is_over && matches!(container.role, Role::Sidecar | Role::Ephemeral);
                 let pod = wanted.ending().map(|stop| stop.grace);
                 let pod = pod.or(ends_with_pod.then_some(wanted.grace));
@@ -43,7 +45,7 @@ pub(super) fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut
                     return Some(Next::Do(next));
                 }
             }
-            // Only a monitor that answers, or that there is none, tells that it has ended.
+            // Only a responding or an absent monitor proves that the container has exited.
             State::Ended if matches!(observed.sandbox, Sandbox::Up | Sandbox::Absent) => {
                 return Some(Next::Do(Step::Collect(index)));
             }
@@ -66,7 +68,7 @@ pub(super) fn tend(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut
     None
 }
 
-/// A sidecar that crashes while its pod is being deleted is started again until its turn has come: those behind it may need it to end well.
+/// Restarts a sidecar that crashes during its pod's deletion, because later containers may need it to shut down cleanly.
 pub(super) fn revive(wanted: &Wanted, observed: &Observed, now: Millis, wait: &mut Wait) -> Option<Step> {
     let stop = wanted.stop.filter(|_| wanted.rest.is_none())?;
     if now >= stop.since.saturating_add(stop.grace) || observed.sandbox != Sandbox::Up || !observed.may_start
@@ -91,27 +93,27 @@ pub(super) fn revive(wanted: &Wanted, observed: &Observed, now: Millis, wait: &m
     None
 }
 
-/// When SIGKILL is to be sent again; none for now.
+/// Returns when to repeat SIGKILL, or `None` to send it now.
 fn again_at(killed: Option<Millis>, now: Millis) -> Option<Millis> {
     killed
         .map(|killed| killed.saturating_add(KILL_AGAIN_MS))
         .filter(|at| *at > now)
 }
 
-/// A container that runs.
+/// A running container.
 struct Run<'a> {
     index: usize,
     container: &'a Container,
-    /// The end of all of them, if it was asked for.
+    /// The request to stop the whole pod, if any.
     pod: Option<Stop>,
-    /// It is to end although its pod goes on.
+    /// The container stops while its pod continues.
     replaced: bool,
-    /// Others that were started after it have not ended.
+    /// Containers that started after this sidecar are still running.
     is_needed: bool,
 }
 
 impl Run<'_> {
-    /// The next step of a hook that is not over.
+    /// The next step of an unfinished hook.
     fn hook(&self, when: When, hook: Hook, wait: &mut Wait) -> Option<Step> {
         match hook {
             Hook::Due => {
@@ -126,7 +128,7 @@ impl Run<'_> {
         None
     }
 
-    /// The next step on its way to its end: its hook, the signal, SIGKILL.
+    /// The next step of the termination: the preStop hook, the stop signal, then SIGKILL.
     fn end(&self, stop: Option<Stopping>, grace: Millis, now: Millis, wait: &mut Wait) -> Option<Step> {
         let waits = self.is_needed || self.container.pre_stop != Hook::Over;
         let Some(stopping) = stop else {
@@ -142,7 +144,7 @@ impl Run<'_> {
                 signal,
             });
         };
-        // A pod's end counts from when it was asked for; its grace may have been shortened since, never stretched.
+        // The grace period counts from the request to stop the pod. A later request can shorten it but never extend it.
         let mut deadline = match self.pod {
             Some(pod) => {
                 let own = stopping.since.saturating_add(stopping.grace);
