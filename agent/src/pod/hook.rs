@@ -1,7 +1,7 @@
-//! Hooks of containers: what is done after one has started, and before it is asked to end. When, says the plan.
+//! Executes the postStart and preStop hooks of containers. `plan` decides when.
 //!
-//! A program is the monitor's (`runtime::monitor::protocol::Request::Hook`), which runs it once, whatever becomes of the agent. A
-//! question by HTTP is asked here, and anew by an agent that takes over from one that was asking; a wait is a time in the record.
+//! The monitor runs an exec hook (`runtime::monitor::protocol::Request::Hook`) exactly once, even if the agent restarts. The agent
+//! sends an HTTP hook, and a new agent repeats one that was in progress. A sleep hook is only a time in the record.
 
 use std::fmt::{self, Display, Formatter};
 use std::net::IpAddr;
@@ -23,18 +23,18 @@ use super::plan::{self, Millis};
 use super::probe;
 use super::record::{self, Run};
 
-/// After which time somebody should look why a container does not get ready.
+/// A postStart hook that runs for this long causes a warning event.
 const SLOW_MS: Millis = 60_000;
-/// How long a server may take after its start until it listens: a hook by HTTP begins some milliseconds after it.
+/// The time that a server has to start listening. An HTTP hook begins a few milliseconds after the container's start.
 const LISTENS_WITHIN: Duration = Duration::from_secs(10);
-/// Until it is asked again.
+/// The pause between two attempts of an HTTP hook.
 const AGAIN: Duration = Duration::from_millis(100);
-/// Longest that an answer is waited for.
+/// The timeout of an HTTP hook that no grace period limits.
 const ANSWER_MAX: Duration = Duration::from_secs(300);
-/// Longest reason that is kept.
+/// The maximum length of a stored failure reason.
 const REASON_CHARS_MAX: usize = 512;
 
-/// Which hook.
+/// The kind of a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum When {
     PostStart,
@@ -44,7 +44,7 @@ pub(super) enum When {
 impl When {
     pub(super) const ALL: [Self; 2] = [Self::PostStart, Self::PreStop];
 
-    /// In a container's `lifecycle`, and to the monitor.
+    /// The hook's name in a container's `lifecycle` and in requests to the monitor.
     fn name(self) -> &'static str {
         match self {
             Self::PostStart => "postStart",
@@ -76,11 +76,11 @@ impl Display for When {
     }
 }
 
-/// How far a run's hook is.
+/// The progress of a run's hook.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum Progress {
-    /// Not begun, if there is one.
+    /// The hook has not started, or does not exist.
     #[default]
     Ahead,
     Runs {
@@ -92,7 +92,7 @@ pub(super) enum Progress {
     },
 }
 
-/// A question by HTTP that is under way.
+/// An HTTP hook in progress.
 #[derive(Debug)]
 pub(super) struct Asked {
     answer: oneshot::Receiver<Result<(), String>>,
@@ -114,12 +114,12 @@ impl Run {
         }
     }
 
-    /// Whether the hook after its start is over, or there is none: before that it is not asked whether it is ready.
+    /// Whether the postStart hook has succeeded or does not exist. Probes start only afterwards.
     pub(super) fn has_begun(&self, container: &Container) -> bool {
         When::PostStart.of(container).is_none() || self.post_start == Progress::Done
     }
 
-    /// Why the hook after its start has failed.
+    /// The message of a failed postStart hook.
     pub(super) fn failure(&self) -> Option<String> {
         match &self.post_start {
             Progress::Failed { reason } => Some(format!("its postStart hook failed: {reason}")),
@@ -128,7 +128,7 @@ impl Run {
     }
 }
 
-/// What keeps a container that runs from being called so: its hook after the start.
+/// The waiting reason and message of a running container whose postStart hook has not succeeded.
 pub(super) fn waiting(container: &Container, run: &Run) -> Option<(&'static str, String)> {
     if run.has_begun(container) {
         return None;
@@ -142,7 +142,7 @@ pub(super) fn waiting(container: &Container, run: &Run) -> Option<(&'static str,
     }
 }
 
-/// How a program has ended.
+/// The result of an exec hook, or `None` while it runs.
 fn outcome(hook: &protocol::Hook) -> Option<Result<(), String>> {
     let ended = hook.ended.as_ref()?;
     Some(match (&ended.error, ended.code) {
@@ -154,7 +154,7 @@ fn outcome(hook: &protocol::Hook) -> Option<Result<(), String>> {
     })
 }
 
-/// Asks until somebody answers or the time is over. `patience`: for how long nobody need answer.
+/// Sends an HTTP hook's request, with the timeout `within`. Failures are retried until `patience` has elapsed.
 async fn ask(
     get: HttpGetAction,
     container: Container,
@@ -173,7 +173,7 @@ async fn ask(
 }
 
 impl Actor {
-    /// A run's hook, in the plan's words.
+    /// The state of a run's hook, as input for `plan`.
     pub(super) fn see_hook(&self, when: When, container: &Container, run: &Run) -> plan::Hook {
         let Some(handler) = when.of(container) else {
             return plan::Hook::Over;
@@ -204,7 +204,7 @@ impl Actor {
         }
     }
 
-    /// Begins a hook. One that the monitor has run already is not run again.
+    /// Starts a hook. The monitor does not repeat an exec hook that it has already run.
     pub(super) async fn begin_hook(&mut self, index: usize, when: When) -> Result<(), Trouble> {
         let container = self.one(index)?;
         let name = container.name.clone();
@@ -217,7 +217,7 @@ impl Actor {
             Progress::Runs { since_ms } => *since_ms,
             _ => now_ms,
         };
-        // What comes before the end has a part of the time for it; what comes after the start has no limit in Kubernetes either.
+        // A preStop hook is limited by the grace period. A postStart hook has no limit, as in Kubernetes.
         let ends = run.stop.as_ref().filter(|_| when == When::PreStop);
         let left_ms = ends.map(|stop| (stop.since_ms + stop.grace_ms - now_ms).max(0).unsigned_abs());
         match handler {
@@ -238,7 +238,7 @@ impl Actor {
                 let (sender, answer) = oneshot::channel();
                 let wake = Arc::clone(&self.view.wake);
                 let task = tokio::spawn(async move {
-                    // The receiver is gone when the run is: nobody wants to know any more.
+                    // The receiver is dropped when the run terminates, and the result is then not needed.
                     drop(sender.send(asking.await));
                     wake.notify_one();
                 });
@@ -260,7 +260,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Has the monitor run a program; what has come of it already, if nothing more will.
+    /// Has the monitor run an exec hook. Returns the result if it is already final.
     async fn run_hook(
         &mut self,
         id: &str,
@@ -273,7 +273,7 @@ impl Actor {
                 "the pod's monitor is of a version that has no hooks: delete the pod to have it made anew";
             return Ok(Some(Err(reason.to_owned())));
         }
-        // Kubernetes puts no variables into it, as it does with probes (pkg/kubelet/lifecycle/handlers.go).
+        // Kubernetes expands variables in probes, but not in hooks (pkg/kubelet/lifecycle/handlers.go).
         let asked = match self.client().await {
             Ok(mut client) => client.hook(id, when.name(), command, timeout_ms).await,
             Err(error) => Err(error),
@@ -288,7 +288,7 @@ impl Actor {
                 Ok(None)
             }
             Err(MonitorError::Failed { reason, message }) => Ok(Some(match reason.as_str() {
-                // It ended meanwhile, which the monitor is about to say.
+                // The container has exited meanwhile, which the monitor is about to report.
                 "ContainerNotRunning" | "NoSuchContainer" => Ok(()),
                 _ => Err(message),
             })),
@@ -296,7 +296,7 @@ impl Actor {
         }
     }
 
-    /// Takes in which hooks are over.
+    /// Processes the hooks that have finished.
     pub(super) fn take_in_hooks(&mut self) {
         let now_ms = now();
         for (_, container) in self.containers().iter() {
@@ -315,7 +315,7 @@ impl Actor {
                 let result = match handler {
                     Handler::Exec(_) => {
                         let state = self.run_state(&id);
-                        // With the container its hook is ended too, which is no failure of it.
+                        // A hook that is killed together with its container has not failed.
                         let runs = state.filter(|state| state.pid != 0);
                         runs.and_then(|state| outcome(of(state, when)?))
                     }
@@ -341,14 +341,14 @@ impl Actor {
         let answer = match asked.get_mut(&when)?.answer.try_recv() {
             Ok(answer) => Some(answer),
             Err(TryRecvError::Empty) => return None,
-            // Its task has died: it is asked again.
+            // The task has died, so the request is sent again.
             Err(TryRecvError::Closed) => None,
         };
         asked.remove(&when);
         answer
     }
 
-    /// Once for each run.
+    /// Reports a slow postStart hook, once per run.
     fn tell_slow(&mut self, name: &str) {
         let live = self.live.entry(name.to_owned()).or_default();
         if !std::mem::replace(&mut live.slow, true) {
@@ -361,7 +361,7 @@ impl Actor {
         }
     }
 
-    /// A hook has come to an end: it is noted, and what waited for it goes on.
+    /// Records a hook's result, and starts the probes after a successful postStart hook.
     pub(super) fn hook_over(&mut self, container: &Container, when: When, result: Result<(), String>) {
         let name = &container.name;
         let progress = match &result {
@@ -384,7 +384,7 @@ impl Actor {
         }
     }
 
-    /// The time for it is over: what still runs of it ends with the container.
+    /// Fails a preStop hook whose grace period has expired. Its process is killed with the container.
     pub(super) fn cut_hook(&mut self, container: &Container) {
         let current = self.record.container(&container.name).current.as_ref();
         let Some(run) = current.filter(|run| matches!(run.pre_stop, Progress::Runs { .. })) else {

@@ -1,4 +1,4 @@
-//! A pod's monitor as the agent sees it: starting one, and asking it, without blocking.
+//! Starts a pod's monitor and sends it requests, without blocking.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
@@ -20,60 +20,60 @@ use tokio::time::timeout;
 
 use super::spare::Spare;
 
-/// How long a monitor may take to answer a request that does not wait: it starts and removes containers meanwhile, and
-/// removal waits for processes up to ten seconds each.
+/// The timeout of a request that is not a long poll. The monitor may be starting or removing containers meanwhile, and each removal
+/// waits up to ten seconds for processes.
 const ANSWER_WAIT: Duration = Duration::from_secs(120);
-/// How long a fresh monitor may take until it answers: namespaces and groups on a loaded machine.
+/// The timeout for a new monitor to become ready, which includes creating namespaces and cgroups on a loaded machine.
 const START_WAIT: Duration = Duration::from_secs(30);
-/// Between tries to reach a monitor that may be there.
+/// The pause between attempts to reconnect to a monitor.
 const CONNECT_PAUSE: Duration = Duration::from_secs(1);
-/// How much of a monitor's own log explains why it did not start.
+/// The number of bytes at the end of a monitor's log that are read to explain a failed start.
 const WORDS_BYTES_MAX: u64 = 1024;
-/// Longest directory that a socket's name fits behind (unix(7): 108 bytes).
+/// The longest directory path that leaves room for the socket's name (unix(7): 108 bytes).
 const DIRECTORY_BYTES_MAX: usize = 80;
-/// One read of a stream: a frame of output and a bit.
+/// The size of one read from a stream: slightly more than one frame of output.
 const READ_BYTES: usize = 20 << 10;
 
-/// Why a monitor did not do what it was asked.
+/// A failed request to a monitor.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
-    /// The connection; when it cannot be made, there is no monitor.
+    /// The connection failed. If it cannot be established, there is no monitor.
     #[error("failed to talk to the pod's monitor")]
     Io(#[from] io::Error),
-    /// The answer was no message.
+    /// The response is not a valid message.
     #[error("the answer of the pod's monitor is malformed")]
     Frame(#[from] FrameError),
-    /// It could not be done.
+    /// The monitor rejected the request or failed to execute it.
     #[error("{message}")]
     Failed {
-        /// A word in CamelCase.
+        /// A reason in CamelCase.
         reason: String,
-        /// The causes.
+        /// The chain of causes.
         message: String,
     },
-    /// An answer to another question.
+    /// The response does not match the request.
     #[error("the pod's monitor answered something else")]
     Unexpected,
-    /// No answer in time.
+    /// The request timed out.
     #[error("the pod's monitor does not answer")]
     Silent,
-    /// A new monitor ended instead of answering.
+    /// A new monitor exited before it was ready.
     #[error("the pod's monitor did not start: {words}")]
     NotStarted {
-        /// Its last words.
+        /// The last line of its log.
         words: String,
     },
-    /// Its directory.
+    /// An operation on a file in the monitor's directory failed.
     #[error("failed to {action} {}", .path.display())]
     File {
-        /// What was tried.
+        /// The operation.
         action: &'static str,
-        /// With which file.
+        /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The cause.
         source: io::Error,
     },
-    /// The specification could not be written down.
+    /// The specification could not be serialized.
     #[error("failed to write the pod's specification")]
     Json(#[source] serde_json::Error),
 }
@@ -84,7 +84,7 @@ impl MonitorError {
         move |source| Self::File { action, path, source }
     }
 
-    /// Whether it says that nobody listens: the monitor has ended.
+    /// Whether the error shows that the monitor has exited.
     pub fn is_gone(&self) -> bool {
         match self {
             Self::Io(error) => matches!(
@@ -120,8 +120,8 @@ impl Client {
         Ok(Client { stream })
     }
 
-    /// A new connection after one that ended; none when nobody listens any more. What else is in the way (too many open files,
-    /// a monitor with many callers) says nothing of the pod, which must not be ended for it.
+    /// Reconnects after a connection was closed. Returns `None` if the monitor has exited. Other errors, such as too many open files
+    /// or a busy monitor, are retried: they do not concern the pod, which must not be stopped for them.
     pub(super) async fn connect_again(directory: &Path) -> Option<Self> {
         loop {
             match Self::connect(directory).await.map_err(MonitorError::from) {
@@ -154,20 +154,20 @@ impl Client {
         Ok(frame::decode_json(&payload)?)
     }
 
-    /// Sends a request whose answer comes with that of the next: `Request::Hold`.
+    /// Sends `Request::Hold`, whose response arrives with that of the next request.
     pub(super) async fn tell(&mut self, request: &Request) -> Result<(), MonitorError> {
         let written = timeout(ANSWER_WAIT, self.write(request)).await;
         written.unwrap_or(Err(MonitorError::Silent))
     }
 
-    /// Says that no next request comes, and waits for the answer to what was told.
+    /// Closes the sending side, and waits for the response to the request that `tell` sent.
     pub(super) async fn leave(mut self) -> Result<Reply, MonitorError> {
         self.stream.shutdown().await?;
         let answer = timeout(ANSWER_WAIT, self.read()).await;
         answer.unwrap_or(Err(MonitorError::Silent))
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends a request and waits for the response.
     pub async fn ask(&mut self, request: &Request) -> Result<Reply, MonitorError> {
         self.ask_within(request, ANSWER_WAIT).await
     }
@@ -186,7 +186,7 @@ impl Client {
         }
     }
 
-    /// The pod's state, when it differs from `seen` or after `wait`.
+    /// Returns the pod's state once its revision differs from `seen`, or after `wait`.
     pub async fn state(&mut self, seen: Option<u64>, wait: Duration) -> Result<PodState, MonitorError> {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let request = Request::State { seen, wait_ms };
@@ -215,7 +215,7 @@ impl Client {
         self.done(&Request::Kill { id: id.to_owned() }).await
     }
 
-    /// Runs a process in a container, once for each name.
+    /// Runs a hook's process in a container, at most once for each name.
     pub async fn hook(
         &mut self,
         id: &str,
@@ -232,22 +232,22 @@ impl Client {
         self.state_after(&request).await
     }
 
-    /// Removes an ended container.
+    /// Removes a terminated container.
     pub async fn remove(&mut self, id: &str) -> Result<(), MonitorError> {
         self.done(&Request::Remove { id: id.to_owned() }).await
     }
 
-    /// Containers of a pod with a fence may run until then, in milliseconds since the machine started.
+    /// Lets the containers of a fenced pod run until this time, in milliseconds since boot.
     pub async fn renew(&mut self, until_ms: u64) -> Result<(), MonitorError> {
         self.done(&Request::Renew { until_ms }).await
     }
 
-    /// Ends the monitor and all that it has.
+    /// Stops the monitor, which removes all its resources.
     pub async fn shutdown(&mut self) -> Result<(), MonitorError> {
         self.done(&Request::Shutdown).await
     }
 
-    /// Makes this connection the stream of an exec'd process or of a container (`Request::Exec`, `Request::Attach`).
+    /// Turns this connection into the stream of an exec'd process or of a container (`Request::Exec`, `Request::Attach`).
     pub async fn stream(mut self, request: &Request) -> Result<Session, MonitorError> {
         match self.ask(request).await? {
             Reply::Streaming => {
@@ -280,17 +280,17 @@ pub struct Session {
 }
 
 impl Session {
-    /// Sends input, a new size, or (empty input) the end of input.
+    /// Sends input or a new terminal size. Empty input closes stdin.
     pub async fn send(&mut self, frame: &Stream) -> Result<(), MonitorError> {
         self.sender.send(frame).await
     }
 
-    /// The next frame; `Stream::Exit` is the last. May be dropped while it waits: nothing is lost.
+    /// Receives the next frame; `Stream::Exit` is the last. This is cancellation safe.
     pub async fn receive(&mut self) -> Result<Stream, MonitorError> {
         self.receiver.receive().await
     }
 
-    /// Both directions for themselves.
+    /// Splits the stream into its two directions.
     pub fn split(self) -> (SessionSender, SessionReceiver) {
         (self.sender, self.receiver)
     }
@@ -303,7 +303,7 @@ pub struct SessionSender {
 }
 
 impl SessionSender {
-    /// Sends input, a new size, or (empty input) the end of input.
+    /// Sends input or a new terminal size. Empty input closes stdin.
     pub async fn send(&mut self, frame: &Stream) -> Result<(), MonitorError> {
         let mut bytes = Vec::new();
         frame.encode(&mut bytes)?;
@@ -319,7 +319,7 @@ pub struct SessionReceiver {
 }
 
 impl SessionReceiver {
-    /// The next frame; `Stream::Exit` is the last. May be dropped while it waits: nothing is lost.
+    /// Receives the next frame; `Stream::Exit` is the last. This is cancellation safe.
     pub async fn receive(&mut self) -> Result<Stream, MonitorError> {
         loop {
             if let Some(payload) = self.decoder.next()? {
@@ -334,17 +334,17 @@ impl SessionReceiver {
     }
 }
 
-/// A monitor on its way.
+/// A monitor that is starting.
 #[derive(Debug)]
 pub(super) struct Starting {
     directory: PathBuf,
     child: Child,
-    /// Says when it answers, and ends with it. (A look-out for its socket by inotify would do, but to close one takes the
-    /// kernel 10 to 20 ms.)
+    /// The monitor writes to this pipe when it is ready, and closes it when it exits. Watching for its socket with inotify would work
+    /// too, but closing an inotify descriptor takes the kernel 10 to 20 ms.
     told: ChildStdout,
 }
 
-/// What monitors and spares are started with. `cache` is where they keep compiled seccomp filters.
+/// The command that starts monitors and spares. `cache` is their directory for compiled seccomp filters.
 pub(super) fn command(program: &Path, cache: &Path) -> Command {
     let mut command = Command::new(program);
     command
@@ -356,7 +356,7 @@ pub(super) fn command(program: &Path, cache: &Path) -> Command {
     command
 }
 
-/// Starts a monitor, or makes one of the spare. It goes on when the agent ends.
+/// Starts a monitor, or turns the spare into one. The monitor keeps running when the agent exits.
 pub(super) fn start(
     program: &Path,
     directory: &Path,
@@ -397,7 +397,7 @@ pub(super) fn start(
 }
 
 impl Starting {
-    /// Returns once it answers. A monitor that ended instead has removed what it made; one that takes too long is ended.
+    /// Returns once the monitor is ready. A monitor that exited instead has cleaned up. One that takes too long is killed.
     pub(super) async fn ready(self) -> Result<(), MonitorError> {
         self.ready_within(START_WAIT).await
     }
@@ -415,10 +415,10 @@ impl Starting {
             Err(MonitorError::NotStarted { words })
         };
         match timeout(time, wait).await {
-            // The child is dropped and not killed; tokio reaps it when it ends.
+            // The child is dropped, not killed. tokio reaps it when it exits.
             Ok(result) => result,
             Err(_) => {
-                // Else it could make its groups and namespaces after what is there of them was removed.
+                // Otherwise it could create its cgroups and namespaces after the cleanup has run.
                 self.child.kill().await?;
                 Err(MonitorError::Silent)
             }
@@ -426,7 +426,7 @@ impl Starting {
     }
 }
 
-/// The last line of a monitor's log, without its name for itself.
+/// The last line of a monitor's log, without the program's name.
 fn last_words(log: &Path) -> String {
     use std::io::{Read, Seek, SeekFrom};
     let read = || -> io::Result<String> {
@@ -447,8 +447,8 @@ fn last_words(log: &Path) -> String {
     }
 }
 
-/// Processes that run as the monitor of a directory but do not answer yet, left by an agent that was killed while it
-/// started one.
+/// Finds the monitor processes of a directory. An agent that was killed while starting one may have left a process that does not
+/// respond yet.
 pub(super) fn processes(directory: &Path) -> io::Result<Vec<i32>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -456,7 +456,7 @@ pub(super) fn processes(directory: &Path) -> io::Result<Vec<i32>> {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        // Gone since it was listed, or a kernel thread: not ours.
+        // Skip kernel threads and processes that have exited since the listing.
         let Ok(line) = fs::read(entry.path().join("cmdline")) else {
             continue;
         };
