@@ -1,5 +1,5 @@
-//! A pod that policies let in elsewhere: its programs start once other nodes know its address. Else what they connect to first would
-//! turn them away.
+//! Delays the start of a pod that NetworkPolicies allow as a source, until other nodes know its address. Otherwise they would reject
+//! its first connections.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::actor::Actor;
 use crate::network::policy::Identity;
 use crate::objects::{Policies, Services};
 
-/// Longest that nodes are waited for.
+/// The longest wait for other nodes.
 const NODES_MAX: Duration = Duration::from_secs(1);
 
 /// Waits until other nodes know a pod.
@@ -21,9 +21,9 @@ const NODES_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Enter {
     told: watch::Receiver<Arc<Services>>,
     settled: watch::Receiver<u64>,
-    /// Since when the pod has its address; none where nobody is waited for.
+    /// When the pod got its address. `None` if it is not waiting.
     since: Option<Instant>,
-    /// The revision with which nodes hear of it.
+    /// The revision that announces the address to other nodes.
     known_at: Option<u64>,
 }
 
@@ -37,19 +37,19 @@ impl Enter {
         }
     }
 
-    /// The pod has an address for the first time.
+    /// Starts the wait when the pod first gets an address.
     pub(super) fn begin(&mut self, now: Instant) {
         (self.since, self.known_at) = (Some(now), None);
     }
 
-    /// Whether a pod would wait.
+    /// Whether any policy allows this pod as a source, in which case it must wait.
     pub(super) fn is_let_in(&self, pod: &Identity) -> bool {
         let told = self.told.borrow();
         let mut selections = told.policies.selections.values();
         selections.any(|selection| lets_in(selection, pod))
     }
 
-    /// Resolves when there is news since the last look.
+    /// Resolves when the policies or the revision that all nodes have reached change.
     pub(super) async fn news(&mut self) {
         let heard = tokio::select! {
             told = self.told.changed() => told,
@@ -60,7 +60,7 @@ impl Enter {
         }
     }
 
-    /// How much longer the pod's programs are to wait; none: not at all.
+    /// Returns how much longer the pod's containers must wait, or `None` if they may start.
     fn remains(&mut self, node: &str, pod: &Identity, address: Ipv4Addr, now: Instant) -> Option<Duration> {
         let since = self.since?;
         let told = self.told.borrow_and_update().clone();
@@ -82,7 +82,7 @@ impl Enter {
     }
 }
 
-/// Whether some policy lets the pod in by this selection.
+/// Whether this selection allows the pod as a source.
 fn lets_in(selection: &Selection, pod: &Identity) -> bool {
     let is_there = selection.everywhere || selection.namespaces.contains(&pod.namespace);
     let all = Default::default();
@@ -98,7 +98,7 @@ fn has(policies: &Policies, selection: &Selection, node: &str, address: Ipv4Addr
 }
 
 impl Actor {
-    /// How much longer the pod's programs are to wait for other nodes.
+    /// Returns how much longer the pod's containers must wait for other nodes.
     pub(super) fn waits_to_enter(&mut self) -> Option<Duration> {
         self.enter.since?;
         let pod = self.pod.as_ref()?;

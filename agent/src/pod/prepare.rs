@@ -1,5 +1,5 @@
-//! All that a container's start needs of the agent: layers, directories, the specification. Nothing of it needs the pod's
-//! network, and what was prepared and never started is prepared anew.
+//! Prepares a container's start: its layers, directories and specification. None of this needs the pod's network. A prepared run that
+//! was never started is prepared again.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::image::Image;
 
 /// The next run of a container.
 pub(super) struct Prepared {
-    /// The container's place in the plan.
+    /// The container's index in the plan.
     index: usize,
     pod: Arc<Pod>,
     pub(super) number: u32,
@@ -30,33 +30,33 @@ pub(super) struct Prepared {
 /// A run that can be started.
 pub(super) struct Made {
     pub(super) built: Built,
-    /// What is remembered of it, here and on disk.
+    /// The specification that is kept in memory and on disk.
     pub(super) kept: ContainerSpec,
-    /// Its monitor has it already.
+    /// Set if the monitor is already building the container.
     pub(super) hold: Option<Hold>,
 }
 
-/// Without its variables, which may hold Secrets.
+/// Omits the environment, which may contain Secrets.
 impl fmt::Debug for Prepared {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "run {} of container {}", self.number, self.index)
     }
 }
 
-/// Why a container can't be made, as its status tells it.
+/// The waiting reason and message of a container that cannot be created.
 pub(super) struct Unmade {
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
 
 impl Actor {
-    /// Whether this step starts what was prepared, and the pod has not been resized since.
+    /// Whether this step starts the prepared container, and the pod has not been resized since.
     pub(super) fn is_prepared(&self, step: &Step) -> bool {
         let both = self.ahead.as_ref().zip(self.pod.as_ref());
         both.is_some_and(|(ahead, pod)| *step == Step::Start(ahead.index) && Arc::ptr_eq(&ahead.pod, pod))
     }
 
-    /// None where its image is not here.
+    /// Returns `None` if the container's image is not on the node.
     pub(super) async fn prepare(&self, index: usize) -> Result<Option<Prepared>, Trouble> {
         let container = self.one(index)?;
         let known = self.record.containers.get(&container.name);
@@ -107,7 +107,7 @@ impl Actor {
         }
     }
 
-    /// The image's layers, or copies with the pod's own ids where the kernel cannot map them.
+    /// The image's layers, or copies owned by the pod's ids if the kernel cannot idmap them.
     async fn lowers(
         &self,
         container: &Container,
@@ -174,7 +174,7 @@ impl Actor {
         .await
     }
 
-    /// The first process of the container whose processes another one is to see; none where that does not run.
+    /// The first process of the container that `targetContainerName` names, or `None` if it is not running.
     fn target(&self, container: &Container) -> Option<i32> {
         let name = Some(container.target_container_name.as_str()).filter(|name| !name.is_empty())?;
         let run = self.record.containers.get(name)?.current.as_ref()?;

@@ -1,4 +1,4 @@
-//! Probes of a run: whether it has started, is alive, is ready. `Tally` counts, `Watch` asks.
+//! The startup, liveness and readiness probes of a run. `Watch` executes them, and `Tally` counts their results.
 
 mod ask;
 mod grpc;
@@ -17,31 +17,31 @@ pub(super) use ask::{Target, call};
 
 use crate::node::Node;
 
-/// How soon after a start a probe is first repeated while it fails: a program opens its port some milliseconds after it
-/// began. The wait doubles up to the probe's period. Such failures are not counted (Kubernetes, "Configure Liveness,
-/// Readiness and Startup Probes": a readiness probe may run at other times than its period to make a pod ready faster).
+/// The first retry delay of a probe that fails right after the start, because a program opens its port a few milliseconds late. The
+/// delay doubles up to the probe's period. These failures are not counted (Kubernetes, "Configure Liveness, Readiness and Startup
+/// Probes": a readiness probe may run outside its period to make a pod ready faster).
 const FIRST_AGAIN: Duration = Duration::from_millis(10);
 
-/// What probes have found.
+/// The results of a run's probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Results {
     /// The startup probe has succeeded, or there is none.
     pub(super) started: bool,
     pub(super) ready: bool,
-    /// The container is to be ended: the probe that says so.
+    /// The failed probe, if the container must be stopped.
     pub(super) dead: Option<Dead>,
 }
 
-/// A probe that failed too often.
+/// A probe that reached its failure threshold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Dead {
     /// Liveness or Startup.
     pub(super) kind: &'static str,
-    /// Its own grace period.
+    /// The probe's own termination grace period.
     pub(super) grace_ms: Option<i64>,
 }
 
-/// Counts outcomes in a row.
+/// Counts consecutive results.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     successes: i32,
@@ -49,7 +49,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// Another outcome; what the probe says now, if these were enough.
+    /// Counts a result. Returns the probe's verdict if a threshold is reached.
     fn count(&mut self, probe: &Probe, success: bool) -> Option<bool> {
         if success {
             *self = Tally {
@@ -67,32 +67,32 @@ impl Tally {
     }
 }
 
-/// What a run is before its probes have spoken. `before` is what is known of it from an earlier agent.
+/// The results before any probe has run. `before` is the started and ready state that an earlier agent recorded.
 pub(super) fn at_start(container: &Container, before: Option<(bool, bool)>) -> Results {
     let (started, ready) = before.unwrap_or((container.startup_probe.is_none(), false));
     Results {
         started,
-        // Nothing will ever say that it is ready when nothing asks: also for a run that was started just before an agent's
-        // death, of which no more is known than that it runs.
+        // A container without a readiness probe is ready at once. This also covers a run that was started just before an agent died
+        // and has no recorded state.
         ready: started && (ready || container.readiness_probe.is_none()),
         dead: None,
     }
 }
 
-/// Whether there is anything to ask.
+/// Whether the container has any probe.
 pub(super) fn has_probes(container: &Container) -> bool {
     container.startup_probe.is_some()
         || container.liveness_probe.is_some()
         || container.readiness_probe.is_some()
 }
 
-/// Whether a failure is one of the first, which do not count. Attempts that take long use the first period up, too: a
-/// container that hangs must not outlive its startup probe's limit.
+/// Whether a failure is early and therefore not counted. Slow attempts also use up the first period, so that a hanging container
+/// cannot outlive its startup probe's limit.
 fn is_early(again: Duration, since_first: Duration, period: Duration) -> bool {
     again < period && since_first < period
 }
 
-/// Asks the probes of one run until it is dropped.
+/// Executes the probes of one run until it is dropped.
 pub(super) struct Watch {
     pub(super) node: Arc<Node>,
     pub(super) pod: Arc<Pod>,
@@ -135,7 +135,7 @@ impl Watch {
         tokio::join!(liveness, readiness);
     }
 
-    /// In Kubernetes' words (pkg/kubelet/prober/prober.go).
+    /// Records an event with Kubernetes' wording (pkg/kubelet/prober/prober.go).
     fn tell(&self, kind: &str, answer: &Answer) {
         let (reason, message) = match answer {
             Answer::Well => return,
@@ -146,7 +146,7 @@ impl Watch {
         self.node.events.record(&self.pod, "Warning", reason, message);
     }
 
-    /// Asks one probe again and again; ends when a startup probe has spoken, or the container is to end.
+    /// Executes one probe periodically. Returns when a startup probe has a verdict or the container must be stopped.
     async fn follow(
         &self,
         kind: &'static str,

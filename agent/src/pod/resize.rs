@@ -1,8 +1,7 @@
-//! A pod gets another size while it runs (Kubernetes, KEP-1287).
+//! In-place resize of a running pod (Kubernetes, KEP-1287).
 //!
-//! There are three sizes: the one that the pod is to have; the one that this node has allotted to it, which stands in its record; and
-//! the one that the kernel holds it to. All of the actor but this module sees a pod with the allotted one, so that a container which
-//! starts meanwhile has that.
+//! A pod has three sizes: the desired size, the size that this node has allocated and stored in the record, and the size that the
+//! kernel enforces. The rest of the actor sees only the allocated size, so a container that starts meanwhile gets that one.
 
 mod groups;
 
@@ -21,34 +20,34 @@ use super::{record, resources, status};
 use crate::node_status::Room;
 use groups::{Hindrance, Run};
 
-/// After this time a resize that waits is tried again: for room, for less memory in use, or for a container's end.
+/// The retry interval of a resize that waits for capacity, for lower memory usage, or for a container to exit.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// How far a pod is with its size.
+/// The progress of a resize.
 #[derive(Debug, Default)]
 pub(super) struct Resizing {
-    /// The pod with the size that it is to have.
+    /// The pod with its desired size.
     told: Option<Arc<Pod>>,
-    /// Something has changed: the next pass looks.
+    /// Something has changed, so the next pass reconciles the size.
     pub(super) is_due: bool,
-    /// When it is looked at although nothing has.
+    /// The time of the next retry.
     again: Option<Instant>,
     pending: Option<Pending>,
-    /// Why the kernel has not got the allotted size yet.
+    /// The reason why the kernel does not enforce the allocated size yet.
     hindrance: Option<Hindrance>,
-    /// What containers that run have, by their names.
+    /// The actual resources of the running containers, by name.
     seen: BTreeMap<String, ResourceRequirements>,
 }
 
 impl Resizing {
-    /// How long until it is tried again.
+    /// The time until the next retry.
     pub(super) fn waits(&self) -> Option<Duration> {
         self.again.map(|at| at.saturating_duration_since(Instant::now()))
     }
 }
 
 impl Actor {
-    /// A pod that was told, with the size that it has here: at first sight the one that it says.
+    /// Returns a desired pod with its allocated size. A new pod is allocated the size in its spec.
     pub(super) fn with_allotted(&mut self, told: Arc<Pod>) -> Arc<Pod> {
         let Some(spec) = &told.spec else { return told };
         let wished = size::of(spec);
@@ -66,20 +65,20 @@ impl Actor {
         pod
     }
 
-    /// Takes the pod over again, as its record says something else of its size now.
+    /// Sets the pod again after the allocated size in its record has changed.
     pub(super) fn recall_size(&mut self) {
         if let Some(told) = self.resizing.told.clone() {
             self.set_pod(told);
         }
     }
 
-    /// The pod has ended for good.
+    /// Releases the allocation of a finished pod.
     pub(super) fn forget_size(&mut self) {
         self.node.allotments.release(&self.uid);
         self.resizing = Resizing::default();
     }
 
-    /// Takes the next steps toward the size that the pod is to have, if there are any.
+    /// Executes the next steps towards the desired size, if any.
     pub(super) async fn resize(&mut self) {
         if !self.resizing.is_due && self.resizing.waits() != Some(Duration::ZERO) {
             return;
@@ -88,7 +87,7 @@ impl Actor {
         self.resizing.is_due = false;
         let hindrance = match self.monitor {
             Monitor::Up { .. } => self.hold_to_size().await.err(),
-            // The next one is made with it.
+            // The next sandbox is created with the allocated size.
             Monitor::Absent => None,
             Monitor::Starting(_) | Monitor::Dead => {
                 self.resizing.is_due = true;
@@ -114,7 +113,7 @@ impl Actor {
         self.resizing.again = waits.then(|| Instant::now() + AGAIN);
     }
 
-    /// Gives the pod the size that it is to have, where the node has room; whether it has got another one.
+    /// Allocates the desired size if the node has the capacity. Returns whether the allocation changed.
     async fn allot_size(&mut self) -> bool {
         let told = self.resizing.told.clone();
         let Some(spec) = told.as_ref().and_then(|pod| pod.spec.as_ref()) else {
@@ -142,7 +141,7 @@ impl Actor {
         }
         self.record.allotted = Some(wished);
         self.recall_size();
-        // Files that show its size follow; and a container that died of too little need not wait any longer.
+        // Refresh the volumes that expose the size. A container that crashed for lack of resources can restart at once.
         self.volumes = false;
         for container in self.record.containers.values_mut() {
             container.backoff.reset();
@@ -153,7 +152,7 @@ impl Actor {
         true
     }
 
-    /// Has the kernel hold the pod and its containers to the allotted size, and reads back what they have.
+    /// Applies the allocated size to the cgroups of the pod and its containers, and reads the result back.
     async fn hold_to_size(&mut self) -> Result<(), Hindrance> {
         let Some(pod) = self.pod.clone() else {
             return Ok(());
@@ -194,7 +193,7 @@ impl Actor {
         done
     }
 
-    /// Whether a container runs with another amount than is allotted to it, of something for which it wants to start again.
+    /// Whether a container must restart because a resource changed whose resize policy is `RestartContainer`.
     pub(super) fn restarts_for_size(&self, container: &Container) -> bool {
         if !self.record.resized || container.resize_policy.is_empty() {
             return false;
@@ -208,8 +207,8 @@ impl Actor {
             || (restarts_for(container, "memory") && has.memory() != wanted.memory())
     }
 
-    /// Adds to the status of a pod that was resized what its containers have, and what is waited for. Other pods have what their
-    /// spec says, and their status is none the larger.
+    /// Adds the containers' resources and the resize conditions to the status of a resized pod. Other pods have the resources of their
+    /// spec, so their status omits them.
     pub(super) fn tell_size(&mut self, status: &mut PodStatus, now_ms: i64) {
         let Some(pod) = self.pod.as_ref().filter(|_| self.record.resized) else {
             return;

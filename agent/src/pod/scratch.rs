@@ -1,8 +1,9 @@
-//! What a pod may have on its node's disk: `sizeLimit` of its volumes there, and `ephemeral-storage` of its containers (Kubernetes, "Local
-//! ephemeral storage"; `localStorageEviction` of the kubelet).
+//! Enforces a pod's limits on the node's disk: the `sizeLimit` of its volumes and the `ephemeral-storage` of its containers
+//! (Kubernetes, "Local ephemeral storage"; `localStorageEviction` of the kubelet).
 //!
-//! Who has more is evicted. Where the disk has quotas, the pod's directory and each volume with a limit are projects: the kernel counts
-//! them, files that are deleted but open too, and refuses a write long before the next look. Elsewhere their files are walked.
+//! A pod that exceeds a limit is evicted. On a disk with quotas, the pod's directory and each limited volume are quota projects. The
+//! kernel then counts their usage, including deleted files that are still open, and rejects writes long before the next measurement.
+//! On other disks the files are walked.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,29 +18,29 @@ use super::spec;
 use super::volume::usage::{self, Usage};
 use crate::volumes::quota::{self, Disk};
 
-/// The kernel lets a tenth more be written than a limit says, so that a pod gets above it and is evicted, as in Kubernetes. And at least
-/// so much more: a container takes some blocks to be made at all.
+/// A quota is a tenth above its limit, so that a pod can exceed the limit and is evicted, as in Kubernetes. This is the minimum
+/// margin, because creating a container already takes a few blocks.
 const LEEWAY_BYTES_MIN: u64 = 256 << 10;
-/// More than any disk has, and less than the most that a quota can say.
+/// Larger than any disk, and smaller than the largest quota.
 const BYTES_MAX: u64 = 1 << 60;
 
-/// Directories on disk that may hold so much together.
+/// A limit on the total size of some directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Limit {
     paths: Vec<PathBuf>,
     bytes: u64,
-    /// Why its pod is evicted when they hold more; the kubelet's own words.
+    /// The eviction message, with the kubelet's wording.
     message: String,
-    /// What they are, for people.
+    /// A description of the directories for messages.
     what: String,
-    /// Their project is that of others too.
+    /// Their quota project also covers other directories.
     shares: bool,
 }
 
 impl Limit {
-    /// None where there is no limit: one of nothing is none, as with the kubelet.
+    /// Returns `None` if there is no limit. As in the kubelet, a limit of zero means none.
     fn new(paths: Vec<PathBuf>, quantity: Option<&Quantity>, what: String, message: String) -> Option<Limit> {
-        // What cannot be read was refused when the pod was written.
+        // Validation has already rejected invalid quantities.
         let bytes = u64::try_from(model::quantity::of(quantity?).ok()?.bytes()).ok()?;
         (bytes > 0).then_some(Limit {
             paths,
@@ -53,7 +54,7 @@ impl Limit {
     fn usage(&self) -> io::Result<Usage> {
         let (mut projects, mut counted, mut others) = (BTreeSet::new(), 0, Vec::new());
         for path in &self.paths {
-            // A disk that is mounted without quotas by now has projects, and counts nothing.
+            // A disk that was remounted without quotas still has projects, but counts nothing.
             let held = quota::project(path).and_then(|project| Some((project, quota::held(path).ok()??)));
             match held {
                 Some((project, bytes)) if projects.insert(project) => counted += bytes,
@@ -72,7 +73,7 @@ impl Limit {
     }
 }
 
-/// Volumes on disk, with their limits.
+/// The pod's emptyDir volumes on disk, with their limits.
 fn volumes<'a>(spec: &'a PodSpec, paths: &'a Paths) -> impl Iterator<Item = (PathBuf, Option<Limit>)> + 'a {
     spec.volumes.iter().filter_map(move |volume| {
         let none = EmptyDirVolumeSource::default();
@@ -102,12 +103,12 @@ fn volumes<'a>(spec: &'a PodSpec, paths: &'a Paths) -> impl Iterator<Item = (Pat
     })
 }
 
-/// What a container writes and logs: its own limit, and what counts for that of its pod.
+/// A container's limit for its writable layer and logs. It also counts towards its pod's limit.
 fn storage_limit(container: &Container) -> Option<&Quantity> {
     container.resources.as_ref()?.limits.get("ephemeral-storage")
 }
 
-/// As much as a pod's containers may have together, whichever of them has it.
+/// The limit for all of a pod's containers together.
 fn pod_bytes(spec: &PodSpec) -> Option<i64> {
     let sums = sidecar::together(spec).into_iter().map(|together| {
         let limits = together.into_iter().filter_map(storage_limit);
@@ -117,7 +118,7 @@ fn pod_bytes(spec: &PodSpec) -> Option<i64> {
     sums.max().filter(|sum| *sum > 0)
 }
 
-/// All limits of a pod. `written`: where a container writes and logs, by its name.
+/// Returns all limits of a pod. `written` maps a container's name to its writable layer and its log directory.
 pub(super) fn limits(spec: &PodSpec, paths: &Paths, written: impl Fn(&str) -> Vec<PathBuf>) -> Vec<Limit> {
     let (all, mut limits): (Vec<PathBuf>, Vec<Option<Limit>>) = volumes(spec, paths).unzip();
     let containers = spec.init_containers.iter().chain(&spec.containers);
@@ -143,12 +144,12 @@ pub(super) fn limits(spec: &PodSpec, paths: &Paths, written: impl Fn(&str) -> Ve
     limits.into_iter().flatten().collect()
 }
 
-/// Why a pod is evicted that has these.
+/// The eviction message for this usage, if any.
 fn verdict(limit: &Limit, usage: Usage) -> Option<String> {
     match usage {
         Usage::Within => None,
         Usage::Above => Some(limit.message.clone()),
-        // Deviation: the kubelet counts for as long as it takes. A limit that cannot be checked would be none.
+        // The kubelet differs: it counts for as long as it takes. A limit that cannot be checked would not be enforced.
         Usage::Uncounted => Some(format!(
             "{} has more files than can be counted against its limit of {} bytes.",
             limit.what, limit.bytes
@@ -156,7 +157,7 @@ fn verdict(limit: &Limit, usage: Usage) -> Option<String> {
     }
 }
 
-/// The first limit that is broken.
+/// Returns the eviction message of the first limit that is exceeded.
 pub(super) fn measure(limits: &[Limit]) -> Result<Option<String>, String> {
     for limit in limits {
         let usage = limit
@@ -169,24 +170,25 @@ pub(super) fn measure(limits: &[Limit]) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Has the kernel hold the pod's directory to the pod's limit. While it is empty.
+/// Sets the quota of the pod's directory, which must still be empty.
 pub(super) fn hold_pod(disk: &Disk, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
     pod_bytes(spec).map_or(Ok(()), |bytes| {
         hold(disk, spec, &paths.data, bytes.unsigned_abs())
     })
 }
 
-/// The same of each volume with a limit, which is then no longer of the pod's project.
+/// Sets the quota of each limited volume, which thereby leaves the pod's project.
 pub(super) fn hold_volumes(disk: &Disk, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
     let most = pod_bytes(spec).map_or(u64::MAX, i64::unsigned_abs);
     let mut limited = volumes(spec, paths).filter_map(|(path, limit)| Some((path, limit?.bytes)));
     limited.try_for_each(|(path, bytes)| hold(disk, spec, &path, bytes.min(most)))
 }
 
-/// Not of a pod in the host's user namespace: there the owner of a file may give it to another project (Linux, `fileattr_set_prepare`).
+/// Sets a quota, except for a pod in the host's user namespace, where a file's owner can move it to another project (Linux,
+/// `fileattr_set_prepare`).
 fn hold(disk: &Disk, spec: &PodSpec, directory: &Path, bytes: u64) -> Result<(), FileError> {
     let held = || {
-        // One that has files has its project from an earlier start, or stays without.
+        // A directory with files either has its project from an earlier start or gets none.
         if spec::has_users(spec) && fs::read_dir(directory)?.next().is_none() && disk.has_projects(directory)
         {
             let most = bytes.saturating_add(LEEWAY_BYTES_MIN.max(bytes / 10));
@@ -197,7 +199,7 @@ fn hold(disk: &Disk, spec: &PodSpec, directory: &Path, bytes: u64) -> Result<(),
     held().map_err(files::failed("set the quota of", directory))
 }
 
-/// Takes the limits off the pod's projects, so that they are nobody's once its files are gone. Those go in any case.
+/// Clears the limits of the pod's projects, so that they are free once its files are removed. A failure does not prevent that removal.
 pub(super) fn give_back(paths: &Paths) {
     let volumes = fs::read_dir(paths.volumes()).into_iter().flatten().flatten();
     let directories = volumes.map(|volume| volume.path()).chain([paths.data.clone()]);

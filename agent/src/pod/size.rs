@@ -1,4 +1,4 @@
-//! The cpu and memory of a pod: what it is to have, what its node has given it, and whether there is room for more.
+//! A pod's desired and allocated CPU and memory, and the node's capacity for a resize.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::node_status::Room;
 
-/// Of the containers and sidecars that say any, by their names.
+/// The sizes of the containers and sidecars that specify any, by name.
 pub(super) type Sizes = BTreeMap<String, Size>;
 
-/// The cpu and memory of a container, as they are written.
+/// A container's CPU and memory quantities, as written in the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Size {
@@ -38,14 +38,14 @@ impl Size {
     }
 }
 
-/// What a spec says.
+/// The sizes in a spec.
 pub(super) fn of(spec: &PodSpec) -> Sizes {
     let all = sidecar::lasting(spec).map(|container| (&container.name, Size::of(container)));
     let some = all.filter(|(_, size)| *size != Size::default());
     some.map(|(name, size)| (name.clone(), size)).collect()
 }
 
-/// Has a spec say these.
+/// Writes the sizes into a spec.
 pub(super) fn put(spec: &mut PodSpec, sizes: &Sizes) {
     let sidecars = spec.init_containers.iter_mut().filter(|one| sidecar::is_one(one));
     for container in sidecars.chain(&mut spec.containers) {
@@ -61,11 +61,11 @@ pub(super) fn put(spec: &mut PodSpec, sizes: &Sizes) {
     }
 }
 
-/// What a pod requests of a resource, as it is counted when the pod is placed.
+/// A pod's effective request for a resource, as the scheduler computes it.
 pub(crate) fn requested(spec: &PodSpec, name: &str) -> Amount {
     let one = |container: &Container| {
         let resources = container.resources.as_ref()?;
-        // What is no quantity was refused when the pod was written.
+        // Validation has already rejected invalid quantities.
         quantity::of(resources.requests.get(name).or(resources.limits.get(name))?).ok()
     };
     let sums = sidecar::together(spec).into_iter().map(|containers| {
@@ -75,7 +75,7 @@ pub(crate) fn requested(spec: &PodSpec, name: &str) -> Amount {
     sums.max().unwrap_or_default()
 }
 
-/// What a pod takes of its node.
+/// The CPU and memory that a pod requests from its node.
 pub(super) fn room(spec: &PodSpec) -> Room {
     Room {
         cpu_millis: requested(spec, "cpu").cpu_millis(),
@@ -84,15 +84,15 @@ pub(super) fn room(spec: &PodSpec) -> Room {
     }
 }
 
-/// Why a pod does not get the size that it is to have.
+/// The reason why a pod's desired size is not allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
-    /// Deferred, or Infeasible where it would not fit on the empty node.
+    /// `Deferred`, or `Infeasible` if the pod would not fit even on the empty node.
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
 
-/// What each pod of a node takes of it, by its uid.
+/// The allocation of each pod on the node, by uid.
 #[derive(Debug, Default)]
 pub(crate) struct Allotments(Mutex<BTreeMap<String, Room>>);
 
@@ -101,7 +101,7 @@ impl Allotments {
         self.lock().get(uid).copied().unwrap_or_default()
     }
 
-    /// Without a question: the pod was placed here with that.
+    /// Sets an allocation without checking capacity, because the scheduler has already done that.
     pub(super) fn set(&self, uid: &str, room: Room) {
         self.lock().insert(uid.to_owned(), room);
     }
@@ -110,7 +110,7 @@ impl Allotments {
         self.lock().remove(uid);
     }
 
-    /// Gives a pod another size, if what grows of it fits beside the others on a node that has so much in all.
+    /// Changes a pod's allocation if each growing resource fits beside the other pods. `node` is the node's total capacity.
     pub(super) fn change(&self, uid: &str, wanted: Room, node: Room) -> Result<(), Pending> {
         type Part = (&'static str, fn(&Room) -> i64, fn(i64) -> String);
         const PARTS: [Part; 2] = [
@@ -151,7 +151,7 @@ impl Allotments {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Room>> {
-        // A panic elsewhere leaves it whole: each change is one insertion or removal.
+        // A panic leaves the map consistent, because each change is one insertion or removal.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,5 +1,5 @@
-//! Files of a claim, which belong to whichever pod has it: before its containers start they get the pod's `fsGroup` and a label that
-//! every pod may read. Ids are those inside, as the mount maps them.
+//! Sets the ownership of a claim's files. Before a pod's containers start, the files get its `fsGroup` and a label that every pod can
+//! read. The ids are in-container ids, because the mount is idmapped.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -11,14 +11,15 @@ use rustix::process::Gid;
 
 use crate::pod::files::Owner;
 
-/// Deepest directory whose files are looked at: each takes descriptors of the agent's, and containers can nest without end.
+/// The maximum directory depth. Each level uses descriptors of the agent, and containers can nest directories without limit.
 const DEPTH_MAX: usize = 200;
-/// What the group may do with files, and with directories, whose new files are the group's too (Kubernetes, SetVolumeOwnership).
+/// The permissions that are added to files and directories. Directories are setgid, so that new files belong to the group (Kubernetes,
+/// SetVolumeOwnership).
 const FILE: u32 = 0o660;
 const DIRECTORY: u32 = 0o2770;
 
-/// Gives all of a volume to a group, and a label to it where SELinux is on. What is so already is not written. `trusts_root`: where the
-/// volume's own directory is the group's, all in it is (`OnRootMismatch`).
+/// Assigns a whole volume to a group, and labels it if SELinux is enabled. Ownership and modes that are already correct are not
+/// rewritten. With `trusts_root` (`OnRootMismatch`), a correct root directory skips the whole volume.
 pub(super) fn give(data: &Path, group: Option<u32>, owner: &Owner, trusts_root: bool) -> io::Result<()> {
     if group.is_none() && owner.label.is_none() {
         return Ok(());
@@ -33,12 +34,12 @@ pub(super) fn give(data: &Path, group: Option<u32>, owner: &Owner, trusts_root: 
     {
         return Ok(());
     }
-    // Its own directory last: one that was stopped is begun again.
+    // Change the root last, so that an interrupted walk is repeated.
     walk(&top, group, owner, 0)?;
     give_one(top.as_fd(), group, owner).map(drop)
 }
 
-/// By descriptors alone: other pods may put links into the way meanwhile.
+/// Walks by descriptor only, because other pods may replace entries with symbolic links meanwhile.
 fn walk(directory: &OwnedFd, group: Option<u32>, owner: &Owner, depth: usize) -> io::Result<()> {
     if depth >= DEPTH_MAX {
         let message = format!("its directories are nested deeper than {DEPTH_MAX}");
@@ -79,7 +80,7 @@ fn give_one(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Resu
         } else {
             FILE
         };
-        // After the owner, which takes set-id bits away.
+        // Set the mode after the owner, because chown(2) clears set-id bits.
         let mode = found.st_mode & 0o7777;
         if found.st_gid != group || mode & more != more {
             let name = format!("/proc/self/fd/{}", file.as_raw_fd());

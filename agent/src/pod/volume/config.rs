@@ -1,5 +1,5 @@
-//! A ConfigMap or a Secret as files. As in Kubernetes, a volume's visible names are links through `..data`, which is replaced at once:
-//! a reader sees all of the old content or all of the new.
+//! Writes a ConfigMap or a Secret as files. As in Kubernetes, the visible names are symbolic links through `..data`, which is replaced
+//! atomically, so a reader sees either the old or the new contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,14 +14,14 @@ use super::VolumeError;
 use crate::configs::{Configs, Content};
 use crate::pod::files::{self, FileError, Owner};
 
-/// The link to what holds now.
+/// The link to the directory with the current contents.
 const DATA: &str = "..data";
 const DATA_NEW: &str = "..data_new";
 
 /// Content and mode by path.
 pub(super) type Payload = BTreeMap<PathBuf, (Vec<u8>, u32)>;
 
-/// Which keys a volume shows, and how.
+/// The object and the keys that a volume contains.
 pub(super) struct Source<'a> {
     pub(super) kind: Kind,
     pub(super) name: &'a str,
@@ -30,7 +30,7 @@ pub(super) struct Source<'a> {
     pub(super) optional: bool,
 }
 
-/// Of a volume that shows a ConfigMap or a Secret.
+/// Returns the source of a ConfigMap or Secret volume.
 pub(super) fn source(volume: &Volume) -> Option<Source<'_>> {
     match volume.source.as_ref()? {
         volume::Source::ConfigMap(map) => Some(Source {
@@ -58,7 +58,7 @@ pub(super) fn source(volume: &Volume) -> Option<Source<'_>> {
 }
 
 impl Source<'_> {
-    /// A pod waits also for an optional Secret until it is known whether there is one.
+    /// Treats an optional object as required until the agent knows whether it exists.
     pub(super) fn known_by(mut self, configs: &Configs) -> Self {
         self.optional &= configs.knows(self.kind);
         self
@@ -69,13 +69,13 @@ impl Source<'_> {
     }
 }
 
-/// Whether a volume shows something already.
+/// Whether a volume has been populated.
 pub(super) fn has_content(path: &Path) -> bool {
     path.join(DATA).exists()
 }
 
-/// Makes the volume or brings it up to date. What has gone leaves a volume as it is. `places`: where something else is mounted in
-/// it.
+/// Creates or updates the volume. If a required object was deleted, the volume stays unchanged. `places` are the mount points inside
+/// the volume.
 pub(super) fn prepare(
     path: &Path,
     source: &Source<'_>,
@@ -98,13 +98,13 @@ pub(super) fn prepare(
     Ok(write(path, &payload, places, owner, group)?)
 }
 
-/// Permissions of a file as they are written. Kubernetes: a group that owns a volume's files may read them.
+/// The mode of a file. As in Kubernetes, the group that owns a volume's files can always read them.
 pub(super) fn mode(written: Option<i32>, group: Option<u32>) -> u32 {
     let mode = u32::try_from(written.unwrap_or(model::default::FILE_MODE)).unwrap_or(0o644) & 0o777;
     if group.is_some() { mode | 0o440 } else { mode }
 }
 
-/// What the volume shows: all keys, or the items chosen.
+/// The volume's files: all keys, or the selected items.
 pub(super) fn payload(
     source: &Source<'_>,
     content: Content<'_>,
@@ -157,7 +157,7 @@ pub(super) fn write(
         Some(target) if holds(&path.join(&target), payload, places) => target,
         _ => replace(path, payload, owner, group)?,
     };
-    // Names that show; deeper ones come with their first part.
+    // The visible names are the first components of the paths.
     let names: BTreeSet<PathBuf> = payload
         .keys()
         .filter_map(|path| {
@@ -186,12 +186,12 @@ pub(super) fn write(
         } else if name.as_os_str().as_encoded_bytes().starts_with(b"..") {
             files::remove_tree(&entry.path())?;
         }
-        // All else is a place that the runtime has made for another mount, which would go with it.
+        // Any other entry is a mount point that the runtime created. Removing it would detach the mount.
     }
     Ok(())
 }
 
-/// Writes a new directory and makes it the one that shows.
+/// Writes a new directory and points `..data` to it.
 fn replace(path: &Path, payload: &Payload, owner: &Owner, group: Option<u32>) -> Result<PathBuf, FileError> {
     let mut number = 0u64;
     let name = loop {
@@ -228,7 +228,7 @@ fn replace(path: &Path, payload: &Payload, owner: &Owner, group: Option<u32>) ->
     Ok(name)
 }
 
-/// Whether a directory has this content already, beside places for other mounts; what cannot be read is written anew.
+/// Whether a directory already has these contents, ignoring mount points. An unreadable directory is rewritten.
 fn holds(directory: &Path, payload: &Payload, places: &[PathBuf]) -> bool {
     let Ok(count) = count_files(directory) else {
         return false;
@@ -243,7 +243,7 @@ fn holds(directory: &Path, payload: &Payload, places: &[PathBuf]) -> bool {
         })
 }
 
-/// The agent alone writes there: as deep as a manifest's paths.
+/// Only the agent writes to the directory, so the manifest's paths bound the recursion.
 fn count_files(directory: &Path) -> io::Result<usize> {
     let mut count = 0;
     for entry in fs::read_dir(directory)? {

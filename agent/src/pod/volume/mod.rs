@@ -27,7 +27,7 @@ use super::security::SecurityError;
 use super::selinux;
 use crate::configs::{Configs, Content};
 
-/// Why a volume or a mount of it cannot be had.
+/// A failure to prepare or mount a volume.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum VolumeError {
     #[error(transparent)]
@@ -73,14 +73,14 @@ pub(super) enum VolumeError {
     SizeLimit(#[source] model::quantity::QuantityError),
 }
 
-/// Whose the files of a volume are.
+/// The owner of a volume's files.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Whose {
     Node,
-    /// Of a ConfigMap, a Secret or the pod itself: no container writes them.
+    /// The files come from a ConfigMap, a Secret or the pod's fields, and are read-only for containers.
     Manifest,
     Pod,
-    /// Of whichever pod has the claim: with the ids that it has inside.
+    /// The files belong to the pod that currently uses the claim, with its in-container ids.
     Claim,
 }
 
@@ -97,20 +97,20 @@ impl Whose {
     }
 }
 
-/// What volumes are made from.
+/// The inputs for preparing a pod's volumes.
 pub(super) struct Volumes<'a> {
     pub(super) pod: &'a Pod,
-    /// That of the pod.
+    /// The pod's spec.
     pub(super) spec: &'a PodSpec,
     pub(super) namespace: &'a str,
     pub(super) configs: &'a Configs,
     pub(super) paths: &'a Paths,
     pub(super) owner: &'a Owner,
-    /// The pod has ids of its own: what belongs to the node is idmapped.
+    /// The pod has a user namespace, so mounts of the node's files are idmapped.
     pub(super) users: bool,
 }
 
-/// A volume that failed, by name.
+/// A failure to prepare the named volume.
 #[derive(Debug, thiserror::Error)]
 #[error("MountVolume.SetUp failed for volume \"{volume}\"")]
 pub(super) struct PrepareError {
@@ -119,8 +119,8 @@ pub(super) struct PrepareError {
 }
 
 impl Volumes<'_> {
-    /// Makes every volume, or brings it up to date; a second time changes nothing. `account`: of the pod's service account. `fresh`:
-    /// nothing of the pod runs. Files of claims get its group then, and are its own business afterwards.
+    /// Creates or updates every volume. This is idempotent. `account` has the ServiceAccount's tokens. `fresh` means that no container
+    /// runs; only then are the files of claims assigned to the pod's `fsGroup`.
     pub(super) fn prepare(&self, account: &account::Content, fresh: bool) -> Result<(), PrepareError> {
         for volume in &self.spec.volumes {
             if Whose::of(volume) == Whose::Claim && !fresh {
@@ -160,7 +160,7 @@ impl Volumes<'_> {
         }
     }
 
-    /// Its directory is there: it was published before.
+    /// The claim's directory exists, because it was published earlier.
     fn prepare_claim(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<(), VolumeError> {
         let data = self.data_of(source)?;
         if source.read_only {
@@ -182,7 +182,7 @@ impl Volumes<'_> {
         Ok(crate::volumes::data_of(&self.paths.claims, volume))
     }
 
-    /// Without the pod's own ids and categories, which the next one does not have.
+    /// The owner of a claim's files has neither the pod's ids nor its categories, because the next pod has different ones.
     fn owner_of_claims(&self) -> Result<Owner, VolumeError> {
         Ok(Owner {
             root: 0,
@@ -198,12 +198,12 @@ impl Volumes<'_> {
         let path = self.paths.volume(&volume.name);
         let places = self.places_in(&volume.name);
         if source.kind == Kind::Secret {
-            // Never on a disk.
+            // Secrets are never written to a disk.
             self.tmpfs(&path, None, 0o755, self.fs_group())?;
         }
         let content = match (volume.name.as_str(), account) {
             (account::VOLUME, Ok(tokens)) => Some(Content::of(&tokens.files)),
-            // What is there stays, as of a Secret that has gone.
+            // Keep the existing files, as for a deleted Secret.
             (account::VOLUME, Err(_)) if config::has_content(&path) => None,
             (account::VOLUME, Err(reason)) => {
                 let reason = reason.clone();
@@ -228,20 +228,20 @@ impl Volumes<'_> {
         if path.is_dir() {
             return Ok(());
         }
-        // Under its name only once it is complete: what an agent left half-made is not taken for the volume. No volume's name
-        // begins with a dot.
+        // Build the directory under a temporary name, so that an incomplete one is never used as the volume. Volume names never start
+        // with a dot.
         let new = self.paths.volume(&format!(".{name}"));
         files::make_dir(&new, 0o777)?;
         self.own(&new, 0o777, self.fs_group())?;
         Ok(fs::rename(&new, &path).map_err(files::failed("put in place", &path))?)
     }
 
-    /// Owner and mode of a volume's root; with `fsGroup`, its files belong to the group (Kubernetes, "Configure a Security
+    /// Sets the owner and mode of a volume's root. With `fsGroup`, its files belong to that group (Kubernetes, "Configure a Security
     /// Context").
     fn own(&self, path: &Path, mode: u32, group: Option<u32>) -> Result<(), VolumeError> {
         self.owner.give(path, 0, group.unwrap_or(0))?;
         let mode = if group.is_some() { mode | 0o2000 } else { mode };
-        // After the owner: chown(2) takes set-id bits away.
+        // Set the mode after the owner, because chown(2) clears set-id bits.
         fs::set_permissions(path, fs::Permissions::from_mode(mode))
             .map_err(files::failed("set the mode of", path))?;
         Ok(())
@@ -263,7 +263,7 @@ impl Volumes<'_> {
     }
 
     fn hugetlbfs(&self, path: &Path, size: Size, bytes: Option<i64>) -> Result<(), VolumeError> {
-        // The kernel rounds down, to nothing too.
+        // Round up, because the kernel rounds down, even to zero.
         let bytes = bytes.map(|bytes| bytes.saturating_add(size.bytes - 1));
         let options = format!(
             "pagesize={},{}",
@@ -271,7 +271,7 @@ impl Volumes<'_> {
             self.options(bytes, 0o777, self.fs_group())
         );
         files::mount_memory("hugetlbfs", path, &options, self.owner)?;
-        // Its `mode` takes no set-id bits (Linux, fs/hugetlbfs/inode.c, hugetlbfs_parse_param).
+        // The `mode` option ignores set-id bits (Linux, fs/hugetlbfs/inode.c, hugetlbfs_parse_param).
         match self.fs_group() {
             Some(_) => Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o2777))
                 .map_err(files::failed("set the mode of", path))?),
@@ -279,7 +279,7 @@ impl Volumes<'_> {
         }
     }
 
-    /// Those that both know.
+    /// The mount options that tmpfs and hugetlbfs have in common.
     fn options(&self, bytes: Option<i64>, mode: u32, group: Option<u32>) -> String {
         let root = self.owner.root;
         let mode = if group.is_some() { mode | 0o2000 } else { mode };
@@ -288,7 +288,7 @@ impl Volumes<'_> {
         format!("mode={mode:o},uid={root},gid={gid}{size}")
     }
 
-    /// Whether containers see one /dev/shm: POSIX shared memory goes with the IPC namespace, which is the pod's.
+    /// Whether the containers share one /dev/shm. POSIX shared memory accompanies the IPC namespace, which belongs to the pod.
     fn shares_memory(&self) -> bool {
         self.spec.containers.len() > 1 && !self.spec.host_ipc
     }
@@ -297,8 +297,8 @@ impl Volumes<'_> {
         self.tmpfs(&self.paths.shm(), Some(SHM_BYTES), 0o1777, None)
     }
 
-    /// A container's mounts of volumes, and of what it shares with its pod. The descriptors are to be kept open until the
-    /// container has started: sources name them.
+    /// Returns a container's volume mounts and its /dev/shm mount. The descriptors must stay open until the container has started,
+    /// because the mount sources refer to them.
     pub(super) fn mounts(&self, container: &Container) -> Result<(Vec<Mount>, Vec<OwnedFd>), VolumeError> {
         let mut mounts = Vec::new();
         let mut held = Vec::new();
@@ -332,7 +332,7 @@ impl Volumes<'_> {
         match &volume.source {
             Some(Source::HostPath(host)) => {
                 if host.r#type.is_empty() {
-                    // Each time, as engines do.
+                    // Check at every start, as container engines do.
                     host_path::prepare(host)?;
                 }
                 source = PathBuf::from(&host.path);
@@ -341,7 +341,7 @@ impl Volumes<'_> {
                 }
             }
             Some(Source::Nfs(share)) => {
-                // The kernel maps no ids of it: files would belong to ids that the next pod has not got.
+                // The kernel cannot idmap NFS, so the files would belong to ids that the next pod does not have.
                 if self.users {
                     return Err(VolumeError::Users);
                 }
@@ -391,8 +391,8 @@ impl Volumes<'_> {
         Ok(bind(&mount.mount_path, &source, &options))
     }
 
-    /// Places of a container's read-only mounts in which places for further ones may be made: volumes of the pod's own. What
-    /// is the node's stays as it is.
+    /// The read-only mounts in which the runtime may create mount points for nested mounts. The node's own directories are excluded
+    /// and never modified.
     pub(super) fn nesting<'b>(&self, container: &'b Container) -> Vec<&'b str> {
         let own = |mount: &&VolumeMount| {
             let mut volumes = self.spec.volumes.iter();
@@ -407,7 +407,7 @@ impl Volumes<'_> {
         mounts.map(|mount| mount.mount_path.as_str()).collect()
     }
 
-    /// Where something else is mounted in a volume, as paths in it.
+    /// The paths inside a volume at which other volumes are mounted.
     fn places_in(&self, volume: &str) -> Vec<PathBuf> {
         let mut places = Vec::new();
         for container in self.spec.init_containers.iter().chain(&self.spec.containers) {
@@ -423,8 +423,8 @@ impl Volumes<'_> {
         places
     }
 
-    /// What of ConfigMaps and Secrets the volumes show, as it is now, and whether what is not there is known not to exist: when
-    /// it changes, volumes are brought up to date.
+    /// The current contents of the ConfigMaps and Secrets in the volumes, each with whether a missing object is known not to exist.
+    /// The volumes are updated when this changes.
     pub(super) fn shown<'b>(
         spec: &PodSpec,
         namespace: &str,
@@ -439,14 +439,14 @@ impl Volumes<'_> {
     }
 }
 
-/// Of a claim that is made with the pod a node is told by the claim's name.
+/// The error for an unresolved ephemeral volume. A controller normally replaces it with the name of its claim.
 fn unnamed(volume: &Volume) -> VolumeError {
     VolumeError::NoVolume {
         claim: volume.name.clone(),
     }
 }
 
-/// Size of a pod's /dev/shm, as of a lone container's.
+/// The size of a pod's /dev/shm, the same as for a single container.
 const SHM_BYTES: i64 = 64 << 20;
 
 /// A bind mount.

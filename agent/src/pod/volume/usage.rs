@@ -1,7 +1,7 @@
-//! What a volume holds on its disk. Its files are the container's, which may change them while they are counted: every
-//! directory is opened below the volume's root, without links and on the root's own file system, and only there looked into.
+//! Measures the disk usage of a volume. A container may change the files meanwhile, so every directory is opened beneath the volume's
+//! root, without following links and without leaving its file system.
 //!
-//! A file that is deleted but open is not seen, as with the kubelet's own walk.
+//! As in the kubelet's walk, a file that is deleted but still open is not counted.
 
 use std::collections::HashSet;
 use std::ffi::CString;
@@ -13,19 +13,19 @@ use std::path::Path;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat, openat2, statat};
 use rustix::io::Errno;
 
-/// Bytes of a block of stat(2), whatever the file system's own.
+/// The unit of `st_blocks` (stat(2)), regardless of the file system's block size.
 const BLOCK_BYTES: u64 = 512;
-/// Files that are looked at, so that a walk takes seconds at most; a volume with more cannot be measured.
+/// The maximum number of files in one walk, which keeps it within seconds. A larger volume cannot be measured.
 const FILES_MAX: usize = 2_000_000;
-/// Bytes of the paths of directories that wait to be looked into: the memory of a walk.
+/// The maximum total length of the queued directory paths, which bounds the memory of a walk.
 const PENDING_BYTES_MAX: usize = 8 << 20;
 
-/// What was found.
+/// The usage relative to a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pod) enum Usage {
     Within,
     Above,
-    /// More files, or deeper ones, than a walk looks at; as far as it went they are within the limit.
+    /// The files are too many or too deep to count. The counted ones are within the limit.
     Uncounted,
 }
 
@@ -41,7 +41,7 @@ const BOUNDS: Bounds = Bounds {
     pending_bytes: PENDING_BYTES_MAX,
 };
 
-/// Whether directories hold more than `limit` bytes together; one that is not there holds none.
+/// Checks whether the directories together use more than `limit` bytes. A missing directory counts as empty.
 pub(in crate::pod) fn measure(directories: &[impl AsRef<Path>], limit: u64) -> io::Result<Usage> {
     let mut left = limit;
     for directory in directories {
@@ -57,13 +57,13 @@ pub(in crate::pod) fn measure(directories: &[impl AsRef<Path>], limit: u64) -> i
     Ok(Usage::Within)
 }
 
-/// How many bytes a volume holds; none where it has more files than are looked at.
+/// The bytes that a volume uses, or `None` if it has too many files to count.
 pub(crate) fn bytes_in(volume: &Path) -> io::Result<Option<u64>> {
     let (usage, taken) = walk(File::open(volume)?.as_fd(), u64::MAX, BOUNDS)?;
     Ok((usage != Usage::Uncounted).then_some(taken.bytes))
 }
 
-/// What files take of their disk.
+/// The disk usage of files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Taken {
     pub(crate) bytes: u64,
@@ -71,7 +71,7 @@ pub(crate) struct Taken {
     pub(crate) files: u64,
 }
 
-/// What directories take together, as far as a walk goes; one that is not there takes nothing.
+/// The total usage of the directories, within the bounds of a walk. A missing directory counts as empty.
 pub(crate) fn taken_by(directories: &[impl AsRef<Path>]) -> io::Result<Taken> {
     let mut all = Taken::default();
     for directory in directories {
@@ -86,7 +86,7 @@ pub(crate) fn taken_by(directories: &[impl AsRef<Path>]) -> io::Result<Taken> {
     Ok(all)
 }
 
-/// A file with several names counts once.
+/// Accumulates usage. A file with several hard links counts once.
 #[derive(Debug)]
 struct Count {
     device: u64,
@@ -109,7 +109,7 @@ impl Count {
     }
 }
 
-/// Also what it has found.
+/// Returns the comparison with `limit` and the usage that was counted.
 fn walk(root: BorrowedFd<'_>, limit: u64, bounds: Bounds) -> Result<(Usage, Taken), Errno> {
     let top = fstat(root)?;
     let mut count = Count {
@@ -127,7 +127,7 @@ fn walk(root: BorrowedFd<'_>, limit: u64, bounds: Bounds) -> Result<(Usage, Take
         let mut directory = match open(root, &path) {
             Ok(directory) => directory,
             Err(error) if is_changed(error) => continue,
-            // Nested deeper than a path can say (PATH_MAX).
+            // The path is longer than PATH_MAX.
             Err(Errno::NAMETOOLONG) => {
                 uncounted = true;
                 continue;
@@ -184,7 +184,7 @@ fn open(root: BorrowedFd<'_>, path: &CString) -> Result<Dir, Errno> {
     Dir::new(openat2(root, path, flags, Mode::empty(), below)?)
 }
 
-/// What was there a moment ago is gone, or is something else; the next walk sees it.
+/// Whether an error means that the entry was removed or replaced during the walk. The next walk sees the change.
 fn is_changed(error: Errno) -> bool {
     matches!(
         error,
