@@ -1,4 +1,4 @@
-//! One command of the log: everything or nothing, the same on every member.
+//! Applies one Raft command, atomically and identically on every member.
 
 mod check;
 mod daemon_set;
@@ -40,25 +40,25 @@ use crate::record::{PodRecord, Record, Status};
 use crate::store::State;
 use crate::{ACTOR_BYTES_MAX, LEASES_MS, SCHEMA_LEVEL, identity, namespaces};
 
-/// What a command did.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome {
-    /// For whoever proposed it.
+    /// The reply to the proposer.
     pub reply: CommandReply,
-    /// For watches, in the order of their revisions; empty when it was refused, a dry run or a repetition.
+    /// The changes for watches, in revision order. Empty for a rejected command, a dry run or a duplicate.
     pub changes: Vec<Change>,
-    /// Another state took the place of the whole: watches list again.
+    /// The whole state was replaced, so watchers must list again.
     pub replaced: bool,
 }
 
 impl Outcome {
-    /// Whether it was carried out (now or, for a repetition, then).
+    /// Whether the command was applied; for a duplicate, whether the original was.
     pub fn applied(&self) -> bool {
         matches!(self.reply.reply, Some(Reply::Applied(_)))
     }
 }
 
-/// Why a command is refused; each is a `reason` of `Refused`.
+/// The values of `Refused.reason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     NotFound,
@@ -82,7 +82,7 @@ impl Reason {
     }
 }
 
-/// A refusal of one operation.
+/// The rejection of one operation.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     reason: Reason,
@@ -105,27 +105,26 @@ fn refuse<T>(reason: Reason, message: impl Into<String>) -> Result<T, Refusal> {
     })
 }
 
-/// A state in which a command is being carried out.
+/// The context in which one command is applied.
 struct Trial {
     state: State,
-    /// None for a command that is refused before it changes anything.
+    /// `None` for a command that can only be rejected before its first change.
     savepoint: Option<Savepoint>,
     changes: Vec<Change>,
-    /// What the reply shows.
+    /// The objects for the reply.
     objects: Vec<Arc<Object>>,
-    /// Likewise.
+    /// The deleted keys for the reply.
     deleted: Vec<Key>,
-    /// The state was replaced by another one.
+    /// The whole state was replaced.
     replaced: bool,
     time: Timestamp,
-    /// The status of the pod that was bound last, before and after: that of the next is mostly the same.
+    /// Caches the last bound pod's status before and after binding, because the next pod usually has the same.
     bound: Option<(Status, Status)>,
 }
 
 impl State {
-    /// Carries a command out, or refuses it and changes nothing. Deterministic: the same commands make the same state. It
-    /// takes any command, also a senseless one; only a `level` above [`SCHEMA_LEVEL`] the caller has to stop at, since other
-    /// members may understand it.
+    /// Applies a command, or rejects it without any change. It is deterministic and accepts any input, including invalid commands. The
+    /// caller must stop at a command whose `level` exceeds [`SCHEMA_LEVEL`], because other members may be able to apply it.
     pub fn apply(&mut self, command: &Command) -> Outcome {
         let (mut outcome, shown) = self.take_in(command);
         if let Some(Reply::Applied(applied)) = &mut outcome.reply.reply {
@@ -136,12 +135,12 @@ impl State {
         outcome
     }
 
-    /// The same where nobody reads the reply's objects, as on all members but one: it may lack them, as they would be copied for it.
+    /// Like [`State::apply`], but may omit the reply's objects, which saves copying them. Only one member has a client for the reply.
     pub fn apply_unanswered(&mut self, command: &Command) -> Outcome {
         self.take_in(command).0
     }
 
-    /// With the objects that belong into its reply.
+    /// Applies a command and returns the reply's objects separately.
     fn take_in(&mut self, command: &Command) -> (Outcome, Vec<Arc<Object>>) {
         if !command.request_id.is_empty()
             && let Some(reply) = self.replies.get(&command.request_id)
@@ -191,7 +190,7 @@ impl State {
             outcome.changes.clear();
             outcome.replaced = false;
         }
-        // For a retry.
+        // Cache the reply for a retry of the request.
         if !command.request_id.is_empty() && !is_dry_run(command) {
             self.replies
                 .push(&command.request_id, &outcome.reply, &trial.objects);
@@ -199,13 +198,13 @@ impl State {
         (outcome, trial.objects)
     }
 
-    /// Whether a command that is refused is so before it changes anything. Most are: one object is written.
+    /// Whether a command can only be rejected before its first change. This is true of most commands, which write one object.
     fn never_half_done(&self, command: &Command) -> bool {
         match &command.kind {
             Some(Body::Transaction(transaction)) => {
                 self.stage.is_none() && !transaction.dry_run && self.is_one_step(transaction)
             }
-            // Of what it reports, what does not fit is passed over.
+            // A status batch skips outdated reports and is never rejected.
             Some(Body::Status(_)) => true,
             _ => false,
         }
@@ -266,7 +265,7 @@ impl Trial {
             Some(Body::Revocation(revocation)) => self.revoke(revocation),
             Some(Body::CaStep(step)) => self.change_ca(step),
             Some(Body::RaiseLevel(raise)) => {
-                // Two leaders in turn may do it: it never falls.
+                // Successive leaders may both propose this; the level never decreases.
                 let before = self.state.level();
                 self.state.level = self.state.level.max(raise.level.min(SCHEMA_LEVEL));
                 if before < UNDO_OF_APPLIES && self.state.level() >= UNDO_OF_APPLIES {
@@ -280,7 +279,7 @@ impl Trial {
         }
     }
 
-    /// Fixes the settings and makes the namespaces that every cluster has.
+    /// Stores the immutable cluster settings and creates the default namespaces.
     fn settle(&mut self, settings: &ClusterSettings) -> Result<(), Refusal> {
         if let Some(there) = self.state.settings() {
             return match there == settings {
@@ -321,20 +320,20 @@ impl Trial {
         Ok(())
     }
 
-    /// Stores an object that changed: one step of the revision.
+    /// Stores a changed object under a new revision.
     fn store(&mut self, key: ObjectKey, mut object: Object) {
         self.state.revision += 1;
         object::meta_mut(&mut object).resource_version = self.state.revision.to_string();
         self.put_record(key, Record::Whole(Arc::new(object)));
     }
 
-    /// Stores a pod that changed in what its node is to do: one step of the revision.
+    /// Stores a pod under a new revision and marks it for delivery to its node.
     fn store_pod(&mut self, key: ObjectKey, mut pod: PodRecord) {
         pod.desired_revision = self.state.revision + 1;
         self.store_pod_status(key, pod);
     }
 
-    /// Stores a pod of which only the status changed: one step of the revision.
+    /// Stores a pod under a new revision after a change of only its status.
     fn store_pod_status(&mut self, key: ObjectKey, mut pod: PodRecord) {
         self.state.revision += 1;
         pod.resource_version = self.state.revision;
@@ -357,7 +356,7 @@ impl Trial {
         }
     }
 
-    /// Takes an object away: one step of the revision.
+    /// Removes an object under a new revision.
     fn erase(&mut self, key: &ObjectKey) {
         let Some(record) = self.state.remove(key) else {
             return;
@@ -379,7 +378,7 @@ impl Trial {
         }
     }
 
-    /// The record under a key, with the uid that is meant (any when empty).
+    /// Returns the record under a key. Its uid must match, unless `uid` is empty.
     fn find(&self, key: &ObjectKey, uid: &str) -> Result<Record, Refusal> {
         let Some(record) = self.state.records.get(key) else {
             return refuse(Reason::NotFound, format!("{key} does not exist"));

@@ -1,7 +1,7 @@
-//! A map by uids or names, in their order.
+//! An ordered map keyed by uids or names.
 //!
-//! A search among texts follows a pointer at each step, and among 150,000 that is a dozen lines of memory that no cache has. So each key
-//! has its first bytes in the tree itself, and the text is read where those are the same.
+//! A search among strings follows a pointer at each step, which costs about a dozen cache misses among 150,000 keys. So the tree stores
+//! the first bytes of each key inline, and reads the string only when those are equal.
 
 use std::cmp::Ordering;
 use std::ops::Deref;
@@ -11,11 +11,11 @@ use equivalent::{Comparable, Equivalent};
 use imbl::OrdMap;
 use smol_str::SmolStr;
 
-/// `T` is how a text is kept.
+/// `T` is the string type of the keys.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ByText<V, T: Ord + Clone = Arc<str>>(OrdMap<Stored<T>, V>);
 
-/// Names of nodes begin alike, and most are short enough to stand in the tree whole.
+/// Node names share prefixes, and most are short enough to be stored inline.
 pub(crate) type ByNode<V> = ByText<V, SmolStr>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +23,7 @@ struct Stored<T>(u64, T);
 
 struct Sought<'a>(u64, &'a str);
 
-/// Eight bytes as a number, which is in the order of the texts.
+/// Returns the first eight bytes as a number that sorts like the string.
 fn head(text: &str) -> u64 {
     let (mut bytes, len) = ([0; 8], text.len().min(8));
     bytes[..len].copy_from_slice(&text.as_bytes()[..len]);
@@ -57,7 +57,7 @@ impl<V: Clone, T: Ord + Clone + Deref<Target = str>> ByText<V, T> {
         self.0.get(&sought(text))
     }
 
-    /// The key as it was stored.
+    /// Returns the stored key.
     pub(crate) fn key(&self, text: &str) -> Option<&T> {
         self.0.get_key_value(&sought(text)).map(|(key, _)| &key.1)
     }
@@ -74,7 +74,7 @@ impl<V: Clone, T: Ord + Clone + Deref<Target = str>> ByText<V, T> {
         self.0.insert(Stored(head(&text), text), value);
     }
 
-    /// The key as it was stored.
+    /// Removes an entry and returns its stored key.
     pub(crate) fn remove(&mut self, text: &str) -> Option<T> {
         self.0.remove_with_key(&sought(text)).map(|(key, _)| key.1)
     }

@@ -1,17 +1,17 @@
-//! Conditions: the time of a transition is that of the status, not of the last word about it.
+//! Merges conditions. `lastTransitionTime` changes only when a condition's status does.
 
 use proto::Timestamp;
 use proto::v1::Condition;
 
-/// Of a pod that somebody wants off its node: it ends through no fault of its own (KEP-3329).
+/// The condition of a pod that is terminated through no fault of its own (KEP-3329).
 pub(crate) const DISRUPTED: &str = "DisruptionTarget";
 
-/// `new` as a whole list: `lastTransitionTime` stays where the status did not change.
+/// Returns `new` as the whole list, keeping `lastTransitionTime` where the status is unchanged.
 pub(crate) fn replaced(old: &[Condition], new: &[Condition], time: &Timestamp) -> Vec<Condition> {
     new.iter().map(|condition| timed(old, condition, time)).collect()
 }
 
-/// `old` with those of `new` put in place or added.
+/// Returns `old` with the conditions of `new` replaced or added.
 pub(crate) fn with(old: &[Condition], new: &[Condition], time: &Timestamp) -> Vec<Condition> {
     let mut merged = old.to_vec();
     for condition in new {
@@ -24,7 +24,7 @@ pub(crate) fn with(old: &[Condition], new: &[Condition], time: &Timestamp) -> Ve
     merged
 }
 
-/// One of these conditions.
+/// Returns the condition of this type.
 pub(crate) fn get<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition> {
     conditions.iter().find(|condition| condition.r#type == kind)
 }

@@ -1,6 +1,5 @@
-//! Where objects are found beside their keys, and what they come to together: all of it follows from the records. Most
-//! changes are of a kind that no index speaks of, and an index that is touched is copied where somebody reads the state
-//! meanwhile: so a change touches those alone in which the object now stands elsewhere.
+//! Secondary indices and aggregates, all derived from the records. Changing an index copies part of it while a reader holds a snapshot, so
+//! a change touches only the indices in which the object moves.
 
 mod finished;
 
@@ -35,31 +34,30 @@ pub(crate) struct Tenants {
     pub(crate) pods: KeysByPhase,
     /// The desired revision of each finished pod, by uid.
     finished_versions: OrdMap<Arc<str>, u64>,
-    /// What they ask of it.
+    /// Their total requests.
     pub(crate) load: Load,
 }
 
-/// Indices that single kinds have of their own. **A new one** has its field here and its line in `exchange`, where the compiler
-/// asks for it; a restore, what is taken back and the invariants have it then.
+/// Indices of individual kinds. **To add one**, add its field here and its line in `exchange`, which the compiler enforces. Restores,
+/// rollbacks and the invariants then cover it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Indices {
-    /// What Services have and select.
+    /// The addresses, ports and selectors of Services.
     pub(crate) services: Services,
     /// Unbound pods by the node in their spec.
     pub(crate) requested_nodes: RequestedNodes,
-    /// What budgets count.
+    /// The counts of PodDisruptionBudgets.
     pub(crate) budgets: Budgets,
-    /// What quotas count, and where there are bounds.
+    /// The usage of ResourceQuotas, and the LimitRanges.
     pub(crate) quotas: Quotas,
-    /// Kinds that programs have brought along.
+    /// CustomResourceDefinitions.
     pub(crate) definitions: Definitions,
-    /// What nodes have for pods.
+    /// The capacity of each node.
     pub(crate) slots: Slots,
 }
 
 impl Indices {
-    /// An object came, went or is another one.
-    /// `records` have it as it is now.
+    /// Updates the indices after an object was created, changed or removed. `records` already has the change.
     fn exchange(
         &mut self,
         records: &OrdMap<ObjectKey, Record>,
@@ -85,23 +83,23 @@ impl Indices {
 }
 
 impl State {
-    /// Stores a record; what was there before.
+    /// Stores a record and returns the previous one.
     pub(crate) fn insert(&mut self, key: ObjectKey, record: Record) -> Option<Record> {
         self.exchange(&key, Some(record))
     }
 
-    /// Takes a record away, with what was said of it.
+    /// Removes a record with its last applied configurations.
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Record> {
         let old = self.exchange(key, None)?;
         let said = self.said.forget(key);
-        // Nobody notes what the cluster itself removes, and it can come back all the same.
+        // The history does not record removals by the cluster itself, but such an object can still be restored.
         if self.level() >= level::UNDO_OF_APPLIES {
             self.history.left(key, said);
         }
         Some(old)
     }
 
-    /// Puts a record, or none, into the place of another and keeps every index true.
+    /// Replaces or removes a record and updates every index.
     pub(crate) fn exchange(&mut self, key: &ObjectKey, new: Option<Record>) -> Option<Record> {
         let old = match &new {
             Some(record) => self.records.insert(key.clone(), record.clone()),
@@ -113,9 +111,9 @@ impl State {
         old
     }
 
-    /// Gives another state the objects with all that is found of them, and takes its own.
+    /// Swaps the objects and their indices with another state.
     pub(crate) fn exchange_objects(&mut self, other: &mut State) {
-        // Each field is named, so that nobody forgets a new one: it goes along, or it has nothing to do with objects.
+        // The pattern names every field, so a new field must be classified as swapped or not.
         let State {
             records,
             templates,
@@ -150,7 +148,7 @@ impl State {
         swap(indices, &mut other.indices);
     }
 
-    /// Moves a key to where its record is found now.
+    /// Updates the generic indices for one key.
     fn index(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         let (old_pod, new_pod) = (old.and_then(Record::pod), new.and_then(Record::pod));
         self.index_uid(key, old, new);
@@ -166,7 +164,7 @@ impl State {
         if let (Some(old), Some(new)) = (old_template, new_template)
             && Arc::ptr_eq(old, new)
         {
-            return; // and so it has the same owners
+            return; // the same template has the same owners
         }
         self.index_template(old_template, new_template);
         let unmanaged = |record: Option<&Record>| {
@@ -228,7 +226,7 @@ impl State {
         }
     }
 
-    /// Counts who uses each template.
+    /// Counts the pods that use each template.
     fn index_template(&mut self, old: Option<&Arc<Template>>, new: Option<&Arc<Template>>) {
         if let Some(old) = old
             && let Some(same) = self.templates.get_mut(&old.hash)
@@ -268,7 +266,7 @@ impl State {
         }
     }
 
-    /// Where a pod is, and what it takes there.
+    /// Updates the pods and total requests of the pod's node.
     fn index_pod(&mut self, key: &ObjectKey, old: Option<&Arc<PodRecord>>, new: Option<&Arc<PodRecord>>) {
         let (old, new) = (old.filter(|pod| pod.bound()), new.filter(|pod| pod.bound()));
         if let (Some(old), Some(new)) = (old, new)
@@ -314,7 +312,7 @@ impl State {
     }
 }
 
-/// Whether owners take objects of this kind that nobody manages: pods, and what the cluster alone makes.
+/// Whether controllers adopt orphans of this kind: pods, and kinds that only the cluster creates.
 pub(crate) fn is_taken(kind: Kind) -> bool {
     kind == Kind::Pod || !kind.applicable()
 }
@@ -323,7 +321,7 @@ fn owners(record: Option<&Record>) -> &[OwnerReference] {
     record.map_or(&[], Record::owners)
 }
 
-/// Puts a key into a set or takes it out, where that is news.
+/// Inserts or removes a key if its membership has changed.
 fn mark(set: &mut OrdSet<ObjectKey>, key: &ObjectKey, was: bool, is: bool) {
     match (was, is) {
         (false, true) => drop(set.insert(key.clone())),

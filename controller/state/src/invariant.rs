@@ -1,5 +1,4 @@
-//! What holds of every state, checked against the objects themselves. For tests and for whoever suspects a state: it costs a
-//! walk over everything.
+//! Checks the invariants of a state against its objects. It visits every object, so it is for tests and diagnosis.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +10,13 @@ use crate::key::ObjectKey;
 use crate::record::{Record, controller};
 use crate::store::State;
 
-/// Something that should never be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{about}: {problem}")]
 pub struct Violation {
     /// The object, index or setting.
     pub about: String,
-    /// What is wrong with it.
+    /// The description of the violation.
     pub problem: &'static str,
 }
 
@@ -28,7 +27,7 @@ fn fail<T>(about: impl ToString, problem: &'static str) -> Result<T, Violation> 
     })
 }
 
-/// Checks everything that always holds; the first thing that does not is told.
+/// Checks all invariants and returns the first violation.
 pub fn check(state: &State) -> Result<(), Violation> {
     let mut ranges = BTreeMap::new();
     for (key, record) in &state.records {
@@ -101,7 +100,7 @@ fn check_object(state: &State, key: &ObjectKey, record: &Record) -> Result<(), V
     Ok(())
 }
 
-/// Builds every index anew and compares.
+/// Rebuilds every index and compares it with the stored one.
 fn check_indices(state: &State) -> Result<(), Violation> {
     let mut fresh = State::new();
     for (key, record) in &state.records {

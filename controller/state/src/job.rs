@@ -1,4 +1,4 @@
-//! What a Job comes to by itself: how many pods it may have, which are next, and when they may come.
+//! Rules that depend only on a Job itself: how many pods it may have, which come next, and when.
 
 mod count;
 mod index;
@@ -15,15 +15,15 @@ use proto::v1::{Job, JobSpec, JobStatus, PodTemplateSpec};
 use crate::conditions;
 use crate::record::{PodRecord, millis};
 
-/// Wait after a pod that failed, doubled for each further one (Kubernetes, pkg/controller/job, DefaultJobPodFailureBackOff).
+/// Backoff after a failed pod; it doubles with each further one (Kubernetes, pkg/controller/job, DefaultJobPodFailureBackOff).
 const RETRY_MS: i64 = 10_000;
-/// Longest such wait.
+/// Longest backoff.
 const RETRY_MS_MAX: i64 = 600_000;
 
-/// Conditions of which one is True once it is decided how a Job ends.
+/// One of these conditions is True once a Job's outcome is decided.
 pub(crate) const DECIDED: [&str; 4] = ["SuccessCriteriaMet", "FailureTarget", "Complete", "Failed"];
 
-/// How many pods it is to have at once, where it has so many now.
+/// Returns how many pods a Job should run at once, given its number of active pods.
 pub(crate) fn wanted(job: &Job, active: i32) -> i32 {
     let Some(spec) = &job.spec else { return 0 };
     let none = JobStatus::default();
@@ -40,39 +40,39 @@ pub(crate) fn wanted(job: &Job, active: i32) -> i32 {
             completions - ended(&status.completed_indexes) - ended(&status.failed_indexes)
         }
         Some(completions) => completions.saturating_sub(status.succeeded),
-        // One that has succeeded knows that no work is left to begin.
+        // In a work queue, one success means that no work is left for new pods.
         None if status.succeeded > 0 => active,
         None => i32::MAX,
     };
     needed.min(spec.parallelism.unwrap_or(1)).max(0)
 }
 
-/// Whether a pod stands in the way of another one: one that is to go does as long as it runs where podReplacementPolicy says so.
+/// Whether a pod blocks the creation of another. Depending on `podReplacementPolicy`, a terminating pod does until it has finished.
 pub(crate) fn has_its_place(spec: Option<&JobSpec>, pod: &PodRecord) -> bool {
     let waits = spec.is_some_and(replaces_ended) && !pod.status.finished;
     pod.active() || pod.holds_its_place() || waits
 }
 
-/// How many pods may fail.
+/// Returns how many pods may fail.
 pub(crate) fn backoff_limit(spec: &JobSpec) -> i32 {
     spec.backoff_limit.unwrap_or(BACKOFF_LIMIT)
 }
 
-/// Until when pods that failed make the next one wait, in milliseconds since 1970.
+/// Returns the end of the backoff after failed pods, in milliseconds since 1970.
 pub fn next_try(status: &JobStatus, now: i64) -> Option<i64> {
     let last = millis(status.last_failure_time.as_ref());
     wait_after(status.failed_in_a_row, last, now)
 }
 
-/// The same after so many failures, the last of them at a time.
+/// Returns the end of the backoff after `failures` failures, the last one at `last`.
 fn wait_after(failures: i32, last: i64, now: i64) -> Option<i64> {
     let doubled = failures.checked_sub(1).filter(|more| *more >= 0)?;
     let wait = RETRY_MS.saturating_mul(1 << doubled.min(16)).min(RETRY_MS_MAX);
-    // One that is still to come: the clock was set back since, and nothing waits for it.
+    // A failure in the future means that the clock was set back, and causes no backoff.
     (last <= now && now < last.saturating_add(wait)).then(|| last.saturating_add(wait))
 }
 
-/// What its pods are made of: they say whose they are.
+/// Returns the template of a Job's pods, with the labels that name the Job.
 pub(crate) fn template(job: &Job) -> PodTemplateSpec {
     let template = job.spec.as_ref().and_then(|spec| spec.template.clone());
     let mut template = template.unwrap_or_default();
@@ -80,13 +80,13 @@ pub(crate) fn template(job: &Job) -> PodTemplateSpec {
     if spec.is_some_and(is_indexed) {
         index::tell(&mut template);
     }
-    // Who chooses the pods chooses their labels.
+    // With a manual selector, the user chooses the labels.
     let is_chosen = spec.is_some_and(|spec| spec.manual_selector);
     if let Some(meta) = job.metadata.as_ref().filter(|_| !is_chosen) {
         let labels: BTreeMap<String, String> = [
             (CONTROLLER_UID, &meta.uid),
             ("batch.kubernetes.io/job-name", &meta.name),
-            // As they were called before.
+            // The legacy labels.
             ("controller-uid", &meta.uid),
             ("job-name", &meta.name),
         ]

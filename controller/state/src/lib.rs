@@ -1,13 +1,12 @@
-//! The replicated state: what the cluster is to be and what was reported of it.
+//! The replicated state machine: the cluster's desired state and reported status.
 //!
-//! Pure: no I/O, no clock, no randomness; whoever replays the same commands gets the same state, and one seed replays a
-//! whole cluster. It does not replicate, store or send anything; `controller` does.
+//! The crate is pure: it has no I/O, clock or randomness. The same commands always produce the same state, so one seed replays a whole
+//! cluster. Replication, storage and networking are in `controller`.
 //!
-//! Start at [`State::apply`]: one command of the log, carried out whole or refused. [`Board::next`] says
-//! what the leader is to propose so that reality comes nearer to what is desired: from `loops` what follows for one object, from
-//! [`place`] where pods go.
+//! Start at [`State::apply`], which applies one Raft command atomically or rejects it. [`Board::next`] computes the leader's next
+//! proposals: `loops` has the reconcilers and [`place`] the scheduler.
 //!
-//! What always holds after every command, whatever its bytes, is written down as code: [`invariant::check`].
+//! [`invariant::check`] verifies the invariants that hold after every command, even a malformed one.
 
 pub mod advice;
 mod apply;
@@ -72,25 +71,23 @@ pub use snapshot::{CHUNK_BYTES_MAX, DecodeError};
 pub use store::{Revocations, State};
 
 pub use proto::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
-/// Largest object: etcd's, and so Kubernetes', order of magnitude; a watch sends each change whole.
+/// Largest object, of the same order as the limits of etcd and Kubernetes. A watch sends the whole object for each change.
 pub const OBJECT_BYTES_MAX: usize = model::validate::limits::OBJECT_BYTES_MAX;
-/// Largest number of operations, and of preconditions, of one transaction: applying it stays well below an election time.
+/// Most operations, and most preconditions, in one transaction. Applying it must take far less than an election timeout.
 pub const OPERATIONS_MAX: usize = 10_000;
-/// Largest status that is stored: a line for each container, not its output.
+/// Largest stored status. It needs a line per container, not the containers' output.
 pub const STATUS_BYTES_MAX: usize = 64 << 10;
-/// Longest request id: a UUID, with room for a client's own prefix.
+/// Longest request id: a UUID plus a client's prefix.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
-/// Longest name of who acts, and of what they did: what a certificate can hold, with room.
+/// Longest user name or verb of a command; longer than any name in a certificate.
 pub const ACTOR_BYTES_MAX: usize = 256;
 /// How long a node's revocation is kept, in seconds: the lifetime of its certificate plus the longest renewal window.
 pub const NODE_REVOCATION_SECONDS: u32 = 365 * 24 * 60 * 60;
-/// How long a node counts as there after its last heartbeat when nothing else was said, in milliseconds.
+/// Default lifetime of a node's lease after its last heartbeat, in milliseconds.
 pub const LEASE_MS: u32 = 6_000;
-/// How short and how long that may be: an agent lets no more than a minute pass between its heartbeats, of which three go into
-/// a lease.
+/// Allowed lease lengths. A lease spans three heartbeats, and an agent sends at least one per minute.
 pub const LEASES_MS: std::ops::RangeInclusive<u32> = 3_000..=180_000;
-/// Conditions of a node that the leader decides from leases; an agent's report leaves them alone.
+/// Node conditions that the leader derives from leases. An agent's report does not change them.
 pub const NODE_OWN_CONDITIONS: [&str; 2] = ["Ready", "ReplacementPaused"];
-/// Which revision of a Deployment a ReplicaSet is; on the Deployment, which one is current. A manifest that does not name it
-/// leaves it alone.
+/// The annotation with a ReplicaSet's revision and a Deployment's current revision. A manifest that omits it does not remove it.
 pub const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";

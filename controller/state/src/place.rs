@@ -1,11 +1,11 @@
-//! Where pods go: rules say which nodes may have a pod, and of those the one is taken that has fewest pods of the same manager,
-//! then most room; one that has the pod's images counts as having somewhat more.
+//! The scheduler. Rules filter the nodes. Among the rest it prefers the fewest pods of the same controller, then the most free capacity,
+//! with a bonus for nodes that have the pod's images.
 //!
-//! Pods of one template are placed together: one look at the emptiest nodes finds as many as there are pods, since a node that was
-//! taken only gets worse.
+//! Pods of one template are scheduled together. A chosen node only ranks lower afterwards, so one pass over the emptiest nodes serves all
+//! pods.
 //!
-//! **To add a rule:** a file with `fn misfit(node: &Slot, template: &Template) -> Option<Misfit>`, its line in [`RULES`], and a case
-//! of [`Misfit`] with what people are told. One that hangs on the pods that are there is a case in `bonds.rs`.
+//! **To add a rule:** write a file with `fn misfit(node: &Slot, template: &Template) -> Option<Misfit>`, add it to [`RULES`], and add a
+//! case of [`Misfit`] with its message. A rule that depends on other pods belongs in `bonds.rs`.
 
 mod affinity;
 mod bonds;
@@ -46,7 +46,7 @@ use crate::storage::{Reach, listed};
 use crate::store::State;
 use reason::{Misfit, Reasons};
 
-/// Why a node does not take a pod: the first that applies.
+/// The node filters. The first that fails gives the reason.
 const RULES: [fn(&Slot, &Template) -> Option<Misfit>; 6] = [
     usable::misfit,
     selector::misfit,
@@ -56,16 +56,16 @@ const RULES: [fn(&Slot, &Template) -> Option<Misfit>; 6] = [
     room::misfit,
 ];
 
-/// Why some nodes do not take a pod.
+/// The reason why a group of nodes rejects a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeReason {
-    /// Their names, in order; empty when it is about the cluster as a whole.
+    /// The nodes' names, sorted; empty if the reason concerns the whole cluster.
     pub nodes: Vec<String>,
-    /// The reason, as `lack memory (need 2Gi, most free 1Gi)`.
+    /// The reason, for example `lack memory (need 2Gi, most free 1Gi)`.
     pub message: String,
 }
 
-/// Why each group of nodes does not take this pod. Empty when it is bound, ended or gone, or when a node takes it.
+/// Explains why each group of nodes rejects a pod. Empty if the pod is bound, finished or deleted, or if a node fits.
 pub fn explain(state: &State, pod: &Key) -> Vec<NodeReason> {
     let Some(key) = ObjectKey::from_proto(pod).filter(|key| key.kind == Kind::Pod) else {
         return Vec::new();
@@ -77,7 +77,7 @@ pub fn explain(state: &State, pod: &Key) -> Vec<NodeReason> {
         return Vec::new();
     }
     let mut fleet = Fleet::of(state);
-    // Few clusters have pods that look at others, and all pods have to be counted for that.
+    // Inter-pod constraints need a count of all pods, so skip it if no pod has any.
     let has_wishes = |(template, _): &(Arc<Template>, usize)| template.wishes.is_some();
     let classes = match state.templates.values().flatten().any(has_wishes) {
         true => Classes::count(state),
@@ -94,7 +94,7 @@ pub fn explain(state: &State, pod: &Key) -> Vec<NodeReason> {
     told_of_claims(&reach, nodes, &record.template, &bonds, pinned).unwrap_or_default()
 }
 
-/// Why no node takes a pod of this template whose claims let it go there. `None` when one does. `pinned`: the only node that it may go to.
+/// Explains why no node that the claims allow fits a template; `None` if one fits. `pinned`: the only node that the pod may use.
 pub(crate) fn told_of_claims<'a>(
     reach: &Result<Reach, String>,
     nodes: impl Iterator<Item = (&'a str, &'a Slot)>,
@@ -139,7 +139,7 @@ pub(crate) fn told_of_claims<'a>(
     Some(told)
 }
 
-/// Why a node that is there does not take this pod now, whatever pods are beside it.
+/// Explains why a node rejects a pod now, ignoring inter-pod constraints.
 pub(crate) fn misfit(node: &Slot, pod: &PodRecord) -> Option<String> {
     let misfit = node.misfit(&pod.template, pod.pinned.as_deref())?;
     Some(reason::tell(&misfit, &[node], &pod.template, &Bonds::default()))

@@ -1,4 +1,4 @@
-//! How objects are kept: a pod as its template's reference and what is its own, everything else whole.
+//! The stored form of objects. A pod is a reference to a shared template plus its own fields; other kinds are stored whole.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,38 +20,38 @@ use crate::place::Wishes;
 use crate::quantity::Requests;
 use crate::{SCHEMA_LEVEL_MIN, conditions, job, level};
 
-/// Longest that a pod which is ready waits until all nodes lead to it, in milliseconds.
+/// Longest time that a ready pod waits for all nodes to route to it, in milliseconds.
 pub(crate) const SETTLED_MS_MAX: i64 = 5_000;
 
-/// Whether a pod has been ready for less than so many milliseconds. It is ready since a time of its node, whose clock may be ahead:
-/// where nothing is to be waited for, no clock is asked.
+/// Whether a pod has been ready for less than `wait` milliseconds. `ready_since` comes from the node's clock, which may be ahead, so no
+/// times are compared when `wait` is 0.
 pub(crate) fn is_new(ready_since: i64, wait: i64, now: i64) -> bool {
     wait > 0 && ready_since.saturating_add(wait) > now
 }
 
-/// Whether it became ready so lately that some node may not lead to it yet. What lies far ahead is no time of ours.
+/// Whether a pod became ready so recently that some node may not route to it yet. A time far in the future comes from a wrong clock.
 pub(crate) fn may_be_unknown(ready_since: i64, now: i64) -> bool {
     ready_since.abs_diff(now) < SETTLED_MS_MAX.unsigned_abs()
 }
 
-/// What pods of one origin share: labels, annotations, owners, finalizers and spec.
+/// The parts that pods of one origin share: labels, annotations, owners, finalizers and spec.
 #[derive(Debug)]
 pub(crate) struct Template {
-    /// Of the content; only finds the template, never decides anything.
+    /// A hash of the content, used only for lookups.
     pub(crate) hash: u64,
-    /// Only labels, annotations, owner references and finalizers of the metadata are used.
+    /// Of the metadata, only labels, annotations, owner references and finalizers are used.
     pub(crate) content: PodTemplateSpec,
-    /// The uid of the owner that manages its pods.
+    /// The uid of the pods' controller.
     pub(crate) manager: Option<Arc<str>>,
-    /// What the scheduler counts.
+    /// The resource requests for scheduling.
     pub(crate) requests: Requests,
-    /// Least schema level of an agent that runs its pods as they say.
+    /// The lowest schema level of an agent that can run these pods.
     pub(crate) level: u32,
-    /// Its pods must not run twice: one is followed by another only once it is known to have ended.
+    /// The pods are at-most-once: one is replaced only after it is known to have stopped.
     pub(crate) fenced: bool,
-    /// What it asks of where its pods go, if it does.
+    /// Affinity and spread constraints, if any.
     pub(crate) wishes: Option<Box<Wishes>>,
-    /// What the content takes, encoded.
+    /// The encoded size of the content.
     bytes: usize,
 }
 
@@ -101,12 +101,12 @@ impl Template {
             .map_or(&[], |meta| &meta.finalizers)
     }
 
-    /// Its containers are started again until they succeed: who made the pods may give them up.
+    /// Whether containers restart until they succeed, so that the owner has to count their restarts.
     pub(crate) fn is_tried_again(&self) -> bool {
         self.spec().is_some_and(|spec| spec.restart_policy == "OnFailure")
     }
 
-    /// How important its pods are.
+    /// Returns the pods' priority.
     pub(crate) fn priority(&self) -> i32 {
         self.spec().map_or(0, |spec| spec.priority)
     }
@@ -120,48 +120,47 @@ impl Template {
     }
 }
 
-/// A pod without what its template says. Its key holds namespace and name.
+/// The fields of a pod that are not in its template. Namespace and name are in its key.
 #[derive(Clone, Debug)]
 pub(crate) struct PodRecord {
     pub(crate) template: Arc<Template>,
     pub(crate) uid: Arc<str>,
     pub(crate) resource_version: u64,
-    /// The revision at its last change that its node has to know of: any but of its status.
+    /// The revision of the last change that its node must receive, which excludes status changes.
     pub(crate) desired_revision: u64,
-    /// The revision at which it last became ready, ceased to be, or was to go: nodes that have reached it lead to the pod, or no
-    /// longer.
+    /// The revision at which its readiness last changed or its deletion began. Nodes that have reached it route accordingly.
     pub(crate) turned_revision: u64,
     pub(crate) generation: i32,
     pub(crate) created: Option<Timestamp>,
     pub(crate) deleted: Option<Timestamp>,
     pub(crate) grace: Option<i32>,
-    /// The node it is bound to; empty before. Most names are so short that they stand in here, and in the maps that they are keys of.
+    /// The node that it is bound to, or empty. Most names are short enough to be stored inline, here and as map keys.
     pub(crate) node: SmolStr,
-    /// Its place in a StatefulSet, from which its host name and some of its labels follow.
+    /// Its ordinal in a StatefulSet, which determines its hostname and some labels.
     pub(crate) ordinal: Option<i32>,
-    /// Its part of an Indexed Job, likewise.
+    /// Its index in an Indexed Job, which does the same.
     pub(crate) index: Option<i32>,
-    /// The only node that it may go to, also while there is no room for it there: that of a DaemonSet's pod.
+    /// The only node that a DaemonSet's pod may run on, even while that node has no capacity.
     pub(crate) pinned: Option<Arc<str>>,
     pub(crate) status: Status,
 }
 
-/// A pod's status, encoded: a tenth of the size of the decoded form; with what plans look at beside it.
+/// A pod's status in encoded form, a tenth of the decoded size, plus the fields that reconcilers read.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Status {
     bytes: Arc<[u8]>,
     pub(crate) finished: bool,
     /// The Ready condition is True.
     pub(crate) ready: bool,
-    /// Since when, in milliseconds.
+    /// When the pod became ready, in milliseconds since 1970.
     pub(crate) ready_since: i64,
-    /// How often its containers were started again.
+    /// The sum of the containers' restart counts.
     pub(crate) restarts: i32,
-    /// Its node is to end it and keep its logs.
+    /// Its node must terminate it and keep its logs.
     pub(crate) given_up: bool,
-    /// The pod's own, or its node's.
+    /// The pod's IP address, which may be its node's.
     pub(crate) address: Option<Ipv4Addr>,
-    /// Others end on a node to make room for it.
+    /// The pod has a nominated node, where victims are being preempted.
     is_nominated: bool,
 }
 
@@ -187,7 +186,7 @@ impl Status {
         }
     }
 
-    /// Whether it is this one: all else follows from the bytes.
+    /// Whether it equals `status`. The other fields derive from the bytes.
     pub(crate) fn says(&self, status: &PodStatus) -> bool {
         status.encode_to_vec() == *self.bytes
     }
@@ -197,7 +196,7 @@ impl Status {
     }
 }
 
-/// Whether a pod in this phase has nothing left to run.
+/// Whether a phase is terminal.
 pub(crate) fn is_finished(phase: &str) -> bool {
     phase == "Succeeded" || phase == "Failed"
 }
@@ -211,7 +210,7 @@ pub(crate) fn millis(time: Option<&Timestamp>) -> i64 {
     })
 }
 
-/// The time of so many milliseconds since 1970.
+/// Converts milliseconds since 1970 to a timestamp.
 pub(crate) fn timestamp(millis: i64) -> Timestamp {
     let nanos = i32::try_from(millis.rem_euclid(1000) * 1_000_000).expect("below a thousand million");
     Timestamp {
@@ -225,44 +224,45 @@ impl PodRecord {
         !self.node.is_empty()
     }
 
-    /// The node on which others end to make room for it, as long as it waits for that.
+    /// Returns the nominated node while the pod waits for preemption.
     pub(crate) fn nominated(&self) -> Option<SmolStr> {
         let waits = self.status.is_nominated && self.active() && !self.bound();
         waits.then(|| self.status.decoded().nominated_node_name.into())
     }
 
-    /// What it takes of its node: nothing once it has finished, and on its way out as much as before.
+    /// Returns the requests that it holds on its node. A terminating pod keeps them, and a finished pod has none.
     pub(crate) fn requests(&self) -> Option<&Requests> {
         (!self.status.finished).then_some(&self.template.requests)
     }
 
-    /// Counts for its owner: not finished and not on its way out.
+    /// Whether it is neither finished nor terminating.
     pub(crate) fn active(&self) -> bool {
         !self.status.finished && self.deleted.is_none()
     }
 
-    /// It must not run twice, and something of it may run: nothing may take its place yet.
+    /// Whether it is at-most-once and may still be running, so that it must not be replaced yet.
     pub(crate) fn holds_its_place(&self) -> bool {
         self.template.fenced && self.bound() && !self.status.finished
     }
 
-    /// Nobody has to be waited for that it ends, but for its finalizers.
+    /// Whether a deletion only has to wait for finalizers.
     pub(crate) fn goes_at_once(&self, grace: i32) -> bool {
-        // Without grace a pod goes before its node has ended it; what must not run twice is killed at once, but goes only then.
+        // Without a grace period a pod is removed before its node stops it. An at-most-once pod is killed at once, but removed only
+        // afterwards.
         (grace == 0 && !self.holds_its_place()) || !self.bound() || self.status.finished
     }
 
-    /// It is to go and nothing of it runs: only its finalizers keep it.
+    /// Whether it is deleted and finished, and only finalizers keep it.
     pub(crate) fn is_kept(&self) -> bool {
         self.deleted.is_some() && self.status.finished && !self.template.finalizers().is_empty()
     }
 
-    /// What it takes put together, encoded; but for its names.
+    /// Returns the encoded size of the whole pod, without its names.
     pub(crate) fn bytes(&self) -> usize {
         self.template.bytes + self.status.bytes.len()
     }
 
-    /// All that a selector may ask for.
+    /// Returns all labels, including the per-pod ones.
     pub(crate) fn labels(&self, key: &ObjectKey) -> Cow<'_, BTreeMap<String, String>> {
         let shared = self.template.labels();
         if !self.is_one_of_many() {
@@ -278,7 +278,7 @@ impl PodRecord {
         Cow::Owned(labels)
     }
 
-    /// Whether labels and host name are its own, and not all of its template.
+    /// Whether it has labels and a hostname in addition to its template's.
     pub(crate) fn is_one_of_many(&self) -> bool {
         self.ordinal.is_some() || self.index.is_some()
     }
@@ -329,11 +329,11 @@ impl PodRecord {
     }
 }
 
-/// What is stored under a key.
+/// A stored object.
 #[derive(Clone, Debug)]
 pub(crate) enum Record {
     Pod(Arc<PodRecord>),
-    /// Any other kind; never an empty `Object`, always with metadata, apiVersion and kind.
+    /// Any other kind. The `Object` is never empty and always has metadata, apiVersion and kind.
     Whole(Arc<Object>),
 }
 
@@ -390,7 +390,7 @@ impl Record {
     }
 }
 
-/// The owner that manages an object.
+/// Returns the owner reference that is marked as the controller.
 pub(crate) fn controller(owners: &[OwnerReference]) -> Option<&OwnerReference> {
     owners.iter().find(|owner| owner.controller == Some(true))
 }

@@ -1,4 +1,4 @@
-//! The maps and their indices, and what readers ask of them.
+//! The state's maps and indices, and the queries on them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,17 +26,17 @@ use crate::record::{PodRecord, Record, Template};
 use crate::replies::Replies;
 use crate::said::Said;
 
-/// What an undo is called in the history.
+/// The verb of an undo in the history.
 const UNDO: &str = "undo";
 
-/// Certificates that are refused, by identity.
+/// Certificate revocations, by identity.
 pub type Revocations = OrdMap<String, Arc<Revocation>>;
 
-/// The whole replicated state. A clone is a snapshot: it shares everything with the original until one of them changes.
+/// The whole replicated state. A clone is a cheap snapshot that shares all data with the original until either changes.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub(crate) revision: u64,
-    /// See `level`; 0 where nobody ever raised it.
+    /// See `level`; 0 if it was never raised.
     pub(crate) level: u32,
     pub(crate) settings: Option<Arc<ClusterSettings>>,
     pub(crate) records: OrdMap<ObjectKey, Record>,
@@ -49,43 +49,43 @@ pub struct State {
     pub(crate) ownerless: OrdSet<Arc<str>>,
     /// Pods that are bound, by node.
     pub(crate) by_node: ByNode<Tenants>,
-    /// Objects whose deletion was asked for.
+    /// Objects with a deletion timestamp.
     pub(crate) deleting: OrdSet<ObjectKey>,
-    /// Pods and ReplicaSets that no owner manages.
+    /// Pods and ReplicaSets without a controller.
     pub(crate) unmanaged: OrdSet<ObjectKey>,
-    /// Where the address ranges of nodes begin.
+    /// The first address of each node's pod CIDR.
     pub(crate) ranges: OrdSet<(u32, ObjectKey)>,
-    /// What single kinds have of their own.
+    /// Indices of individual kinds.
     pub(crate) indices: Indices,
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
     pub(crate) revocations: Revocations,
-    /// The last change to a new CA.
+    /// The last CA rotation.
     pub(crate) rotation: Option<Arc<CaRotation>>,
     pub(crate) replies: Replies,
     pub(crate) said: Said,
     pub(crate) history: History,
-    /// A restore that is under way.
+    /// A restore in progress.
     pub(crate) stage: Option<Arc<Stage>>,
 }
 
 impl State {
-    /// A cluster without settings: it takes nothing but `ClusterSettings` that would need them.
+    /// Creates an empty state. Commands that need settings are rejected until `ClusterSettings` is applied.
     pub fn new() -> State {
         State::default()
     }
 
-    /// The counter at the last change of an object.
+    /// Returns the revision of the last change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// What was fixed when the cluster was made; `None` before that.
+    /// Returns the immutable cluster settings; `None` before the cluster is initialized.
     pub fn settings(&self) -> Option<&ClusterSettings> {
         self.settings.as_deref()
     }
 
-    /// How long a node counts as there after its last heartbeat, in milliseconds. Fixed when the cluster was made: controllers
-    /// that differed in it could let run twice what must not.
+    /// Returns the length of a node's lease in milliseconds. It is fixed at cluster creation, because controllers with different values
+    /// could run an at-most-once pod twice.
     pub fn lease_ms(&self) -> u32 {
         match self.settings().map_or(0, |settings| settings.lease_ms) {
             0 => LEASE_MS,
@@ -93,7 +93,7 @@ impl State {
         }
     }
 
-    /// The object under this key; `None` also for a kind that is none of ours.
+    /// Returns the object under a key; `None` also for an unknown kind.
     pub fn get(&self, key: &Key) -> Option<Object> {
         let key = ObjectKey::from_proto(key)?;
         Some(self.records.get(&key)?.object(&key))
@@ -115,8 +115,7 @@ impl State {
         self.by_uid.get(uid).map(ObjectKey::to_proto)
     }
 
-    /// Objects of one kind, of one namespace or of all, by namespace and name; only those behind `after`, to go on with a
-    /// list that was cut there.
+    /// Lists the objects of a kind in one or all namespaces, ordered by namespace and name. `after` continues a paged list.
     pub fn list<'a>(
         &'a self,
         kind: Kind,
@@ -138,14 +137,13 @@ impl State {
             .filter_map(|(_, record)| record.node())
     }
 
-    /// Whether a node is there and is not called lost. A lease is worth something to a node only as long as this holds: what
-    /// must not run twice is replaced only on nodes of which it does not.
+    /// Whether a node exists and is not marked lost. A lease is valid only while this is true, because at-most-once pods are replaced only
+    /// on other nodes.
     pub fn is_heard(&self, node: &str) -> bool {
         self.node(node).is_some_and(|node| !loops::is_lost(node))
     }
 
-    /// A pod that must not run twice and may still run on a node that was deleted: until it is gone, no machine may take the
-    /// node's name.
+    /// Returns an at-most-once pod that may still run on a deleted node. No machine may take the node's name until the pod is removed.
     pub fn may_still_run_on(&self, node: &str) -> Option<Key> {
         if self.node(node).is_some() {
             return None;
@@ -155,19 +153,19 @@ impl State {
         found.map(|(key, _)| key.to_proto())
     }
 
-    /// Whether a pod has no node. It costs a look at all of them.
+    /// Whether any pod is unscheduled. This scans all pods.
     pub fn has_unbound_pods(&self) -> bool {
         let mut pods = self.entries(Kind::Pod, None, None);
         pods.any(|(_, record)| record.pod().is_some_and(|pod| !pod.bound()))
     }
 
-    /// Pods that are bound to a node, as they are to be there.
+    /// Returns the pods that are bound to a node.
     pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = Pod> + 'a {
         self.pod_records_on(node).map(|(key, pod)| pod.assemble(key))
     }
 
-    /// Pods that are bound to a node and whose desired form changed after a revision: what an agent that was told
-    /// everything up to there has to hear. A change of the status alone, which the agent reported itself, is none.
+    /// Returns the pods of a node whose desired state changed after a revision. Status changes, which the agent reported itself, do not
+    /// count.
     pub fn pods_changed_on<'a>(&'a self, node: &str, after: u64) -> impl Iterator<Item = Pod> + 'a {
         let pods = self
             .pod_records_on(node)
@@ -175,8 +173,7 @@ impl State {
         pods.map(|(key, pod)| pod.assemble(key))
     }
 
-    /// Uids of the pods that are bound to a node, with the revision of the last change that the node has to know of: what
-    /// it holds with that resourceVersion or a later one is up to date.
+    /// Returns the uid and desired revision of each pod on a node. An agent's copy with that resourceVersion or a later one is up to date.
     pub fn pod_versions_on<'a>(&'a self, node: &str) -> impl Iterator<Item = (&'a str, u64)> + 'a {
         self.pod_records_on(node)
             .map(|(_, pod)| (pod.uid.as_ref(), pod.desired_revision))
@@ -197,22 +194,22 @@ impl State {
         self.tokens.get(id).map(AsRef::as_ref)
     }
 
-    /// Certificates that are refused, by identity.
+    /// Returns the certificate revocations, by identity.
     pub fn revocations(&self) -> &Revocations {
         &self.revocations
     }
 
-    /// How far the last change to a new CA is; none: the cluster has its first one.
+    /// Returns the progress of the last CA rotation; `None` if the cluster still has its first CA.
     pub fn ca_rotation(&self) -> Option<&Arc<CaRotation>> {
         self.rotation.as_ref()
     }
 
-    /// The answer to a request that was carried out or refused lately, by its request id.
+    /// Returns the cached reply to a recent request.
     pub fn reply(&self, request_id: &str) -> Option<CommandReply> {
         self.replies.get(request_id)
     }
 
-    /// What each manager's last apply of an object said, as `model::merge::said` has it.
+    /// Returns each field manager's last applied configuration of an object, in the form of `model::merge::said`.
     pub fn said(&self, key: &Key) -> Vec<(String, Object)> {
         let Some(key) = ObjectKey::from_proto(key) else {
             return Vec::new();
@@ -221,19 +218,19 @@ impl State {
         said.map(|(manager, said)| (manager.to_owned(), said)).collect()
     }
 
-    /// What somebody made of an object, oldest first, as far as it is kept; also of one that is gone.
+    /// Returns the retained history of an object, oldest first. The object may be deleted.
     pub fn history(&self, key: &Key) -> Vec<Past> {
         let key = ObjectKey::from_proto(key);
         key.map_or_else(Vec::new, |key| self.history.of(&key).collect())
     }
 
-    /// The change that has this revision, if it is kept.
+    /// Returns the history entry with this revision, if it is retained.
     pub fn past(&self, revision: u64) -> Option<Past> {
         self.history.at(revision)
     }
 
-    /// Forgets what belonged to namespaces that were deleted and whose names are other ones' now: versions below
-    /// [`UNDO_OF_APPLIES`](crate::level::UNDO_OF_APPLIES) kept it.
+    /// Drops the history of deleted namespaces whose names were reused. Versions below [`UNDO_OF_APPLIES`](crate::level::UNDO_OF_APPLIES)
+    /// kept it.
     pub(crate) fn forget_former_namespaces(&mut self) {
         let namespaces = self.entries(Kind::Namespace, None, None);
         let made = namespaces.filter_map(|(key, _)| {
@@ -277,7 +274,7 @@ impl State {
         &'a self,
         keys: impl Iterator<Item = &'a ObjectKey> + 'a,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
-        // The pods of one owner have names that begin alike: mostly the next one is the next record, and needs no search.
+        // The pods of one owner share a name prefix, so the next key is usually the next record and needs no search.
         let mut behind = None;
         keys.filter_map(move |key| {
             if key.kind != Kind::Pod {
@@ -306,7 +303,7 @@ impl State {
         keys.filter_map(|key| Some((key, self.records.get(key)?.pod()?)))
     }
 
-    /// What the pods that are bound to a node ask of it together.
+    /// Returns the total requests of the pods on a node.
     pub(crate) fn load_of(&self, node: &str) -> &Load {
         self.by_node.get(node).map_or(&load::NONE, |there| &there.load)
     }
@@ -325,7 +322,7 @@ impl State {
             .namespace()
     }
 
-    /// The shared template of this content: the one that is there, or a new one.
+    /// Returns the existing shared template with this content, or a new one.
     pub(crate) fn intern(&self, content: PodTemplateSpec) -> Arc<Template> {
         let template = Template::new(content);
         let same = self.templates.get(&template.hash).into_iter().flatten();
@@ -386,13 +383,13 @@ impl Record {
         }
     }
 
-    /// Which pods are its own, of what makes pods by itself and takes those that nobody manages.
+    /// Returns the selector by which a workload adopts pods.
     pub(crate) fn selector(&self) -> Option<Cow<'_, LabelSelector>> {
         let selector = match self.whole()? {
             Any::ReplicaSet(set) => set.spec.as_ref()?.selector.as_ref(),
             Any::StatefulSet(set) => set.spec.as_ref()?.selector.as_ref(),
             Any::DaemonSet(set) => set.spec.as_ref()?.selector.as_ref(),
-            // The others have made theirs themselves.
+            // A generated selector is not stored.
             Any::Job(job) => job
                 .spec
                 .as_ref()
@@ -409,7 +406,7 @@ impl Record {
         selector.map(Cow::Borrowed)
     }
 
-    /// How many pods there are to be of what makes them, where it says so.
+    /// Returns the desired number of pods, for workload kinds that have one.
     pub(crate) fn replicas(&self) -> Option<i32> {
         match self.whole()? {
             Any::Deployment(it) => Some(it.spec.as_ref()?.replicas.unwrap_or(1)),
@@ -421,7 +418,7 @@ impl Record {
         }
     }
 
-    /// An object of another kind than a pod.
+    /// Returns the object if it has this type; always `None` for a pod.
     pub(crate) fn typed<T: Typed>(&self) -> Option<&T> {
         match self {
             Record::Pod(_) => None,

@@ -1,4 +1,4 @@
-//! What holds for every object that is written, whoever sends it.
+//! Checks that apply to every written object.
 
 use model::custom;
 use proto::Message;
@@ -11,7 +11,7 @@ use crate::{MANAGER_BYTES_MAX, OBJECT_BYTES_MAX};
 /// Longest name of any kind (RFC 1123 subdomain, as Kubernetes').
 const NAME_BYTES_MAX: usize = 253;
 
-/// What holds for every word of a manager.
+/// Checks a field manager's name and its applied configuration.
 pub(super) fn check_said(key: &ObjectKey, manager: &str, said: Option<&Object>) -> Result<(), Refusal> {
     if manager.is_empty() || manager.len() > MANAGER_BYTES_MAX {
         let message = format!("the manager's name has from 1 to {MANAGER_BYTES_MAX} bytes");
@@ -32,12 +32,12 @@ pub(super) fn check_said(key: &ObjectKey, manager: &str, said: Option<&Object>) 
     Ok(())
 }
 
-/// What holds for every put object, whoever sends it.
+/// Checks the kind, name and size of an object.
 pub(super) fn check(key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
     if !key.kind.about().stored {
         return refuse(Reason::Invalid, transaction::not_stored(key.kind));
     }
-    // That of an object of a program's kind has the name of its definition before it.
+    // The key of a custom resource is prefixed with the name of its CRD.
     let own = match key.kind.is_custom() {
         true => custom::split(key.name()).1,
         false => key.name(),

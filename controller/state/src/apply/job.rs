@@ -1,8 +1,7 @@
-//! Jobs: each of their pods counts once, in the step in which it ends. So no list says which pods have been counted, and none is
-//! kept until it is.
+//! Counts each pod of a Job once, in the command that finishes it. So no list of counted pods and no finalizer is needed.
 //!
-//! Most Jobs count a pod that is to go when its deletion is asked for ([`Trial::count_end`]). Those with `podReplacementPolicy: Failed` do it
-//! when the pod has ended or is gone ([`Trial::count_ended`]): how it failed is known only then.
+//! Most Jobs count a terminating pod when its deletion is requested ([`Trial::count_end`]). With `podReplacementPolicy: Failed` the pod
+//! counts when it has finished or is removed ([`Trial::count_ended`]), because only then is the cause of its failure known.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record, Status, controller};
 
 impl Trial {
-    /// A pod that was active is so no more: it has succeeded, or has failed, is to go or is gone.
+    /// Counts a pod that stops being active: it has succeeded or failed, or is being deleted or removed.
     pub(super) fn count_end(&mut self, pod: &PodRecord, succeeded: bool) {
         let end = End {
             index: pod.index,
@@ -30,7 +29,7 @@ impl Trial {
         self.count_in_job(pod, &end, |spec| !replaces_ended(spec));
     }
 
-    /// A pod was changed or is gone; whether it has ended by that is seen here.
+    /// Counts a changed or removed pod if this change finishes it.
     pub(super) fn count_ended(&mut self, key: &ObjectKey, before: &Record, after: Option<&Record>) {
         let (Some(before), after) = (before.pod(), after.and_then(Record::pod)) else {
             return;
@@ -55,7 +54,7 @@ impl Trial {
         self.count_in_job(before, &end, |_| true);
     }
 
-    /// Notes why a pod is to go, where its Job looks at that when it has ended.
+    /// Records the reason for a pod's termination, if its Job evaluates that when the pod finishes.
     pub(super) fn target(&mut self, key: &ObjectKey, pod: &Arc<PodRecord>, reason: &str) -> Arc<PodRecord> {
         if pod.status.finished || !self.is_of_job(pod, replaces_ended) {
             return pod.clone();
@@ -67,14 +66,14 @@ impl Trial {
         stored.unwrap_or(pod).clone()
     }
 
-    /// Has a pod end on its node and stay, so that people can read what it said. It counts when it has ended.
+    /// Terminates a pod but keeps it, so that its logs stay readable. It counts when it has finished.
     pub(super) fn give_up(&mut self, give_up: &GiveUp) -> Result<(), Refusal> {
         let key = transaction::key(give_up.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &give_up.uid)? else {
             return refuse(Reason::Invalid, format!("{key} is no pod"));
         };
         if !pod.active() {
-            return Ok(()); // it was faster
+            return Ok(()); // it has finished or is terminating already
         }
         let mut status = pod.status.decoded();
         let condition = Condition {
@@ -121,7 +120,8 @@ impl Trial {
         self.store(key, object);
     }
 
-    /// Of an Indexed Job each pod has an index that is still to be done and that no other pod has, whatever a leader of before decided.
+    /// Requires that each new pod of an Indexed Job has an unfinished index that no other pod has, even in a late command of an old
+    /// leader.
     pub(super) fn require_indexes(
         &self,
         key: &ObjectKey,
@@ -158,7 +158,7 @@ impl Trial {
     }
 }
 
-/// The status of a pod with the reason why it is to go.
+/// Returns a pod's status with a DisruptionTarget condition.
 pub(super) fn targeted(status: &PodStatus, reason: &str, message: &str, time: &proto::Timestamp) -> Status {
     let target = Condition {
         r#type: DISRUPTED.to_owned(),
@@ -176,7 +176,7 @@ fn spec_of(object: &Object) -> Option<&JobSpec> {
     model::object::of::<Job>(object)?.spec.as_ref()
 }
 
-/// Who sets the status of a Job may have seen fewer of its pods end.
+/// Keeps the counts that apply maintains, because the writer of a Job's status may have seen fewer finished pods.
 pub(super) fn keep_counts(new: &mut Object, old: &Object) {
     let (Some(Any::Job(new)), Some(Any::Job(old))) = (&mut new.object, &old.object) else {
         return;
@@ -201,7 +201,7 @@ pub(super) fn keep_counts(new: &mut Object, old: &Object) {
         status.index_failures.clone_from(&counted.index_failures);
         trim(spec, status);
     }
-    // Decided here, where the pod has failed.
+    // Apply set this condition when the pod failed.
     let target = conditions::get(&counted.conditions, "FailureTarget").filter(|it| it.reason == POLICY);
     if let Some(target) = target
         && conditions::get(&status.conditions, "FailureTarget").is_none()

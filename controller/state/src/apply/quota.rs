@@ -1,5 +1,5 @@
-//! Quotas are decided on where a transaction ends, so that an apply of many objects is taken or refused as a whole; and each command
-//! leaves them with what is taken then.
+//! Enforces ResourceQuotas at the end of a transaction, so that an apply of several objects is accepted or rejected as a whole. Each
+//! command also updates `status.used`.
 
 use proto::v1::object::Object as Any;
 
@@ -7,13 +7,13 @@ use super::{Reason, Refusal, Trial, refuse};
 use crate::record::Record;
 
 impl Trial {
-    /// Refuses what takes more than there may be. `ends`: how many changes there were after each operation.
+    /// Rejects a transaction that exceeds a quota. `ends`: the number of changes after each operation.
     pub(super) fn require_quotas(&self, ends: &[usize]) -> Result<(), Refusal> {
         for (quota, _) in self.quotas_behind() {
             let Some(message) = self.state.exceeded(&quota) else {
                 continue;
             };
-            // Of several the last is one too many.
+            // Blame the last change that adds to the usage.
             let found = self.changes.iter().enumerate().rev().find_map(|(index, change)| {
                 let (key, old, new) = change.records()?;
                 let adds = self.state.adds_to(&quota, &key, old.as_ref(), new.as_ref());
@@ -27,7 +27,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Has quotas say what is taken now.
+    /// Writes the current usage to the quotas' status.
     pub(super) fn settle_quotas(&mut self) {
         for (key, status) in self.quotas_behind() {
             let Some(Record::Whole(object)) = self.state.records.get(&key) else {
@@ -41,7 +41,7 @@ impl Trial {
         }
     }
 
-    /// Those where this command has changed something.
+    /// Returns the quotas whose usage this command has changed.
     fn quotas_behind(&self) -> Vec<(crate::key::ObjectKey, proto::v1::ResourceQuotaStatus)> {
         if !self.state.has_quotas() {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! Status: what agents observed, and what controllers know.
+//! Applies status updates from agents and controllers.
 
 use std::sync::Arc;
 
@@ -16,19 +16,19 @@ use crate::{NODE_OWN_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX, conditions}
 use model::kinds::job::GIVEN_UP;
 use model::{Kind, object};
 
-/// The phases that there are.
+/// The valid pod phases.
 const PHASES: [&str; 5] = ["Pending", "Running", "Succeeded", "Failed", "Unknown"];
 
-/// What an agent's report says of a pod.
+/// The meaning of an agent's report about a pod.
 enum Report {
-    /// It is to go, and nothing of it is left on its node.
+    /// The pod is terminating, and its node has cleaned it up.
     Gone,
-    /// All that is known of it then.
+    /// The pod's complete new status.
     Status(Box<PodStatus>),
 }
 
 impl State {
-    /// Whether a report changes anything: agents repeat all of theirs again and again. `time`: when it would be written.
+    /// Whether a report changes anything; agents repeat all reports periodically. `time`: when it would be written.
     pub fn is_news(&self, update: &PodStatusUpdate, time: Timestamp) -> bool {
         match self.reported(update, &time) {
             None => false,
@@ -37,7 +37,7 @@ impl State {
         }
     }
 
-    /// The pod that a report is about, and what it says of it. None: the pod is gone or bound elsewhere, or there is nothing to tell.
+    /// Returns the reported pod and the report's meaning. `None` if the pod is deleted or on another node, or if the report is unusable.
     fn reported(
         &self,
         update: &PodStatusUpdate,
@@ -51,7 +51,7 @@ impl State {
         if update.gone && pod.deleted.is_some() {
             return Some((key, pod, Report::Gone));
         }
-        // The session bounds it too; a status that is larger would make the log grow without use.
+        // The session checks this limit too. A larger status would only bloat the log.
         let status = update.status.as_ref();
         let mut new = status
             .filter(|status| status.encoded_len() <= STATUS_BYTES_MAX)?
@@ -64,7 +64,7 @@ impl State {
         if new.qos_class.is_empty() {
             new.qos_class.clone_from(&old.qos_class);
         }
-        // What the leader decided is not the agent's.
+        // An agent cannot change the conditions that the leader sets.
         let kept = ["PodScheduled", DISRUPTED, GIVEN_UP].into_iter();
         let kept: Vec<Condition> = kept
             .filter_map(|name| conditions::get(&old.conditions, name).cloned())
@@ -80,7 +80,7 @@ impl State {
 }
 
 impl Trial {
-    /// Nothing in a batch is refused: what no longer fits (the pod is gone, or bound elsewhere) is out of date and skipped.
+    /// A batch is never rejected. Outdated reports, about deleted pods or pods on other nodes, are skipped.
     pub(super) fn status_batch(&mut self, batch: &StatusBatch) {
         for update in &batch.pods {
             self.pod_status(update);
@@ -134,7 +134,7 @@ impl Trial {
         };
         let old = node.status.take().unwrap_or_default();
         let mut new = status.clone();
-        // Those that the leader decides by leases are not the agent's.
+        // An agent cannot set the conditions that the leader derives from leases.
         let own = |condition: &Condition| NODE_OWN_CONDITIONS.contains(&condition.r#type.as_str());
         new.conditions.retain(|condition| !own(condition));
         let mut merged: Vec<Condition> = old
@@ -165,7 +165,7 @@ impl Trial {
             return refuse(Reason::Invalid, "the object is empty");
         };
         let bytes = given.encoded_len();
-        // A program says there what it likes, as in the rest of its objects.
+        // The status of a custom resource has the same limit as the rest of the object.
         let most = match key.kind.is_custom() {
             true => OBJECT_BYTES_MAX,
             false => STATUS_BYTES_MAX,
@@ -176,7 +176,7 @@ impl Trial {
         }
         let record = self.find(&key, &object::meta(given).uid)?;
         let time = self.time;
-        // What stays and what was given, by condition; `removed` are taken away.
+        // Merges the conditions by type and drops those in `remove_conditions`.
         let merge = |old: &[Condition], new: &[Condition]| {
             let mut merged = conditions::with(old, new, &time);
             merged.retain(|condition| !set.remove_conditions.contains(&condition.r#type));
@@ -204,7 +204,7 @@ impl Trial {
         }
         let before = object::conditions(&old);
         let mut new = old.as_ref().clone();
-        // Of these, each condition has somebody of its own who sets it; the status of the others is decided as a whole.
+        // For these kinds each condition has its own writer. Other kinds replace their status as a whole.
         let one_by_one = matches!(key.kind, Kind::Node | Kind::Namespace);
         if !one_by_one {
             object::take_status(&mut new, given);

@@ -1,4 +1,4 @@
-//! What makes pods by itself, and what they are made from.
+//! Builds the templates of the pods that workloads create.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::record::{Record, Template, controller};
 use crate::store::State;
 
 impl State {
-    /// The owner of the pods that this would make, and what they would share; none where they would be refused for it.
+    /// Returns the owner and the shared template of the pods that an operation would create; `None` if the template would be rejected.
     pub(crate) fn foresee(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
         let owner = ObjectKey::from_proto(create.owner.as_ref()?)?;
         let record = self.records.get(&owner)?;
@@ -27,7 +27,7 @@ impl State {
         Some((owner, shared))
     }
 
-    /// What pods share that are made from this: with their owner, and what their namespace adds.
+    /// Returns the shared template for this content, with the owner reference and the namespace's defaults.
     pub(super) fn shared(
         &self,
         owner: &ObjectKey,
@@ -49,7 +49,7 @@ impl State {
         Ok(self.intern(template(meta, Some(spec))))
     }
 
-    /// What an owner's new pods are made from.
+    /// Returns the template of an owner's new pods.
     pub(super) fn template_of(
         &self,
         owner: &ObjectKey,
@@ -81,14 +81,14 @@ impl State {
         if let Some(spec) = record.typed::<StatefulSet>().and_then(|set| set.spec.as_ref()) {
             let pods = template.spec.get_or_insert_default();
             spec.service_name.clone_into(&mut pods.subdomain);
-            // Each pod has claims of its own: their names are open here.
+            // Each pod has its own claims, so the claim names stay empty in the template.
             mount_claims(pods, &spec.volume_claim_templates, |_| String::new());
         }
         Ok(template)
     }
 }
 
-/// What the pods of an owner are made of; none where it makes none.
+/// Returns the template of a Job, ReplicationController or ReplicaSet; `None` for other kinds.
 fn made_of(owner: &Record) -> Option<PodTemplateSpec> {
     if let Some(job) = owner.job() {
         return Some(job::template(job));

@@ -1,7 +1,7 @@
-//! Pods that get their node as they are made: one write for each, and one entry of the log less until a node hears of them.
+//! Schedules pods in the command that creates them. This saves one write per pod and one log entry before the node receives it.
 //!
-//! It is a short cut, taken where the next turn of placing would decide by the same facts. A pod that gets no node here waits for that turn,
-//! which also says why one fits nowhere, and ends others for it.
+//! The shortcut applies only if the next scheduling turn would decide on the same facts. A pod that gets no node here waits for that turn,
+//! which also reports the reason and preempts.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -23,17 +23,17 @@ use crate::record::Template;
 use crate::storage::{Reach, has_claims};
 use crate::store::State;
 
-/// Pods that one operation makes.
+/// The pods that one operation creates.
 struct Birth<'a> {
     create: &'a mut CreatePods,
     owner: ObjectKey,
     template: Arc<Template>,
-    /// Which step of the turn has it.
+    /// The index of its step in the turn.
     step: usize,
 }
 
 impl Board {
-    /// Gives nodes to pods that the steps of one turn make.
+    /// Assigns nodes to the pods that the steps of one turn create.
     pub(super) fn place_new(&mut self, state: &State, steps: &mut [(&ObjectKey, Step)]) {
         let Some(mut births) = births(state, steps).filter(|births| !births.is_empty()) else {
             return;
@@ -43,14 +43,14 @@ impl Board {
         }
         births.sort_by_key(|birth| Reverse(birth.template.priority()));
         let (mut placed, mut events) = (Vec::new(), Vec::new());
-        // Of the most important pod that has to wait: less important ones take no room ahead of it.
+        // The highest priority among pods that must wait. Pods of lower priority must not take capacity before them.
         let mut least = i32::MIN;
         for mut birth in births {
             let priority = birth.template.priority();
             if priority < least {
                 break;
             }
-            // After a refusal the pods are made in any case: it may have been for a node.
+            // After a rejection the pods are created without nodes, because a node may have been the cause.
             if !self.refused.contains(&birth.owner) && !birth.template.spec().is_some_and(has_claims) {
                 self.place_birth(state, &mut birth, &mut placed);
             }
@@ -65,7 +65,7 @@ impl Board {
         for (step, event) in events {
             steps[step].1.events.push(event);
         }
-        // What was taken is given back: only changes count, so a refusal needs no repair.
+        // Undo the tentative counts. Only applied changes count, so a rejection needs no repair.
         for (key, nodes) in placed {
             self.classes.close(&key, |class| {
                 nodes.iter().for_each(|node| class.place(node, -1, true))
@@ -105,7 +105,7 @@ impl Board {
     }
 }
 
-/// All that these steps make. None where they also change what pods are placed by, or where it is not known what some pods will be.
+/// Returns the pods that these steps create. `None` if the steps also change inputs of scheduling, or if a template is unknown.
 fn births<'a>(state: &State, steps: &'a mut [(&ObjectKey, Step)]) -> Option<Vec<Birth<'a>>> {
     let mut operations = steps.iter().flat_map(|(_, step)| &step.operations);
     if state.level() < BORN_BOUND || operations.any(moves_the_ground) {
@@ -128,7 +128,7 @@ fn births<'a>(state: &State, steps: &'a mut [(&ObjectKey, Step)]) -> Option<Vec<
     Some(births)
 }
 
-/// Whether an operation may change nodes, namespaces or pods that are there.
+/// Whether an operation may change nodes, namespaces or existing pods.
 fn moves_the_ground(operation: &Op) -> bool {
     let is_ground = |object: &Option<Object>| {
         matches!(

@@ -1,4 +1,4 @@
-//! Whom a change concerns.
+//! Triggers: the objects to reconcile after each kind of change.
 //!
 //! | change | who is looked at |
 //! |---|---|
@@ -48,49 +48,49 @@ use crate::record::{PodRecord, controller};
 use crate::storage;
 use crate::store::State;
 
-/// What changes told, until the state is at hand to say whom it concerns.
+/// Recorded changes, kept until the state is available to resolve them to objects.
 #[derive(Clone, Debug, Default)]
 pub(super) struct News {
-    /// Objects to look at.
+    /// Objects to reconcile.
     pub(super) keys: BTreeSet<ObjectKey>,
-    /// Nodes that are to be read again.
+    /// Nodes to read again.
     pub(super) nodes: BTreeSet<SmolStr>,
-    /// Nodes of which only what their pods ask for is, in no order and some more than once.
+    /// Nodes whose pods' total requests have changed; unordered, with duplicates.
     loads: Vec<SmolStr>,
-    /// Nodes on which the last turn took room. It is not given back before the next, as mostly the pods have come by then.
+    /// Nodes on which the last turn reserved capacity. It is released in the next turn, when the pods have usually been bound.
     pub(super) taken: Vec<SmolStr>,
-    /// A node has come or gone.
+    /// A node was added or deleted.
     pub(super) is_node_new: bool,
-    /// Other nodes may be meant by who wants a pod on each.
+    /// The nodes that match a DaemonSet may have changed.
     is_fleet_changed: bool,
-    /// Lost nodes are to be judged together.
+    /// The check for mass node loss is due.
     pub(super) is_verdict_due: bool,
     /// There may be more finished pods than the threshold allows.
     pub(super) is_pod_gc_due: bool,
-    /// Uids of what manages others that count otherwise now; whether that can't wait.
+    /// Uids of controllers whose dependents have changed, and whether the reconcile is urgent.
     managers: HashMap<Arc<str>, bool, Fixed>,
-    /// Uids of what is gone or new.
+    /// Uids of created or deleted objects.
     uids: Vec<Arc<str>>,
-    /// Classes that have got pods.
+    /// Classes with new pods.
     grown: ClassSet,
-    /// Classes of pods that nobody manages, with new ones.
+    /// Classes with new pods that have no controller.
     free: ClassSet,
-    /// Namespaces with something new or gone.
+    /// Namespaces with created or deleted objects.
     populated: BTreeSet<SmolStr>,
-    /// Namespaces where workloads may find something else.
+    /// Namespaces whose workloads must be reconciled.
     changed: BTreeSet<SmolStr>,
-    /// Namespaces whose budgets may count otherwise.
+    /// Namespaces whose PodDisruptionBudgets must be counted again.
     counted: BTreeSet<SmolStr>,
-    /// Namespaces whose quotas have another room.
+    /// Namespaces whose free quota has changed.
     metered: BTreeSet<SmolStr>,
-    /// Something is to go, or belongs to others.
+    /// An object's deletion has begun, or its owners have changed.
     is_kin_changed: bool,
     is_role_changed: bool,
-    /// Anywhere pods can be made now that could not, or no longer.
+    /// A cluster-wide condition for creating pods has changed.
     is_leave_changed: bool,
-    /// LoadBalancers and Ingresses may be reached at other addresses.
+    /// The addresses of LoadBalancers and Ingresses may have changed.
     is_entrance_changed: bool,
-    /// Claims may get volumes that got none.
+    /// Unbound claims may get volumes now.
     is_storage_new: bool,
 }
 
@@ -113,7 +113,7 @@ impl News {
             && !self.is_pod_gc_due
     }
 
-    /// Takes out who is to be looked at at once.
+    /// Returns the objects to reconcile at once.
     fn due(&mut self, state: &State) -> BTreeSet<ObjectKey> {
         let mut due = std::mem::take(&mut self.keys);
         if self.is_role_changed {
@@ -171,7 +171,7 @@ impl News {
         due
     }
 
-    /// `sides`: what a node was, and what it is.
+    /// `sides`: the node before and after the change.
     fn node(&mut self, key: &ObjectKey, sides: [Option<&Object>; 2], is_new: bool, is_any_lost: bool) {
         self.nodes.insert(key.name().into());
         self.is_node_new |= is_new;
@@ -202,7 +202,7 @@ impl News {
 }
 
 impl Board {
-    /// Takes in one change of the state, each in its turn.
+    /// Records one change of the state. Changes must arrive in order.
     pub fn follow(&mut self, change: &Change) {
         self.revision = change.revision;
         match change.sides() {
@@ -256,7 +256,7 @@ impl Board {
             after.into_iter().for_each(|pod| loads.enter(pod));
         }
         let sides = || before.into_iter().chain(after);
-        // A node alone makes no difference, but where a pod must not run twice.
+        // Binding a pod affects its controller only if the pod is at-most-once.
         if !is_course_same || !is_ready_same || !are_tries_same || sides().any(|pod| pod.template.fenced) {
             for pod in sides() {
                 self.news.manager(pod, !is_course_same);
@@ -355,7 +355,7 @@ impl Board {
                 news.keys.insert(ObjectKey::new(Kind::Namespace, "", &place));
                 news.changed.insert(place);
             }
-            // Whether ready pods wait until all nodes lead to them is another question now.
+            // This changes whether ready pods wait for all nodes to route to them.
             Kind::Service => {
                 let mut sides = before.into_iter().chain(after).filter_map(object::of::<Service>);
                 news.is_leave_changed |= sides.any(|side| side.spec.as_ref().is_some_and(is_at_nodes));
@@ -403,7 +403,7 @@ impl Board {
         }
     }
 
-    /// Says of everything that was told whom it concerns.
+    /// Resolves the recorded changes and queues the affected objects.
     pub(super) fn take_news(&mut self, state: &State) {
         let is_node_new = self.news.is_node_new;
         let mut news = std::mem::take(&mut self.news);
@@ -469,7 +469,7 @@ impl Board {
         }
     }
 
-    /// What has this uid, what manages that, and so on.
+    /// Queues the object with this uid and its chain of controllers.
     fn wake_managers(&mut self, state: &State, uid: &str, at_once: bool) {
         let mut seen = BTreeSet::new();
         let mut next = state.by_uid.get(uid);
@@ -497,7 +497,7 @@ impl Board {
         self.nodes.insert(name, slot);
     }
 
-    /// Half of the nodes at once are another thing than one after the other.
+    /// Updates the verdict on mass node loss: losing most nodes at once differs from losing them one by one.
     fn judge(&mut self, state: &State) {
         let lost = || {
             let leases = self.leases.iter();
@@ -516,7 +516,7 @@ impl Board {
     }
 }
 
-/// Who may take pods which nobody manages: DaemonSets those that are pinned to their node, others the rest.
+/// Returns the workloads that may adopt the orphans of a class: DaemonSets for pinned pods, and the other kinds for the rest.
 fn takers(state: &State, class: &ClassKey) -> Vec<ObjectKey> {
     let Manager::Nobody(namespace) = &class.manager else {
         return Vec::new();

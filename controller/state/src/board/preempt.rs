@@ -1,7 +1,7 @@
-//! Room for important pods that no node has: others end for them, and what becomes free is kept until they have it.
+//! Preemption: pods of lower priority are terminated for a pod that fits no node, and the freed capacity is reserved for it.
 //!
-//! Which node that is stands in the pod's status (`nominatedNodeName`): so a new leader keeps the room too, and ends nobody again. Pods end
-//! for more important ones alone, and their successors can't take the room that is kept: so two never end each other in turn.
+//! The node is stored in the pod's `nominatedNodeName`, so a new leader keeps the reservation and picks no further victims. Victims always
+//! have a lower priority and their replacements cannot take reserved capacity, so two pods never preempt each other in turn.
 
 use std::cmp::Reverse;
 
@@ -22,10 +22,10 @@ use crate::record::PodRecord;
 use crate::storage::Reach;
 use crate::store::State;
 
-/// Pods of one class for which others end in one turn: the rest has the next ones.
+/// Pods of one class that may preempt in one turn. The rest waits for later turns.
 const PODS_MAX: usize = 50;
 
-/// Room that is kept for a pod.
+/// Capacity that is reserved for a nominated pod.
 pub(super) struct Hold {
     priority: i32,
     class: ClassKey,
@@ -33,7 +33,7 @@ pub(super) struct Hold {
 }
 
 impl Board {
-    /// Notes whether room is kept for a pod.
+    /// Tracks whether a pod has a nominated node.
     pub(super) fn note_nominated(
         &mut self,
         key: &ObjectKey,
@@ -51,11 +51,11 @@ impl Board {
             Some(_) => self.nominated.insert(key.clone()),
             None => self.nominated.remove(key),
         };
-        // Others may have what was kept there.
+        // Other pods may use the released capacity.
         self.places.moved(was);
     }
 
-    /// Room that is kept, for the most important pods first. Where a pod can't go any more nothing is.
+    /// Returns the reservations, highest priority first. A pod that no longer fits its nominated node has none.
     pub(super) fn holds(&self, state: &State) -> Vec<Hold> {
         let holds = self.nominated.iter().filter_map(|key| {
             let pod = state.records.get(key)?.pod()?;
@@ -73,7 +73,7 @@ impl Board {
         holds
     }
 
-    /// Takes room for pods that are at least as important as those that are placed now, but for these themselves; or gives it back.
+    /// Applies or releases the reservations of other classes whose priority is at least that of `class`.
     pub(super) fn hold(&mut self, holds: &[Hold], class: &ClassKey, is_held: bool) {
         let least = class.shape.template.priority();
         let others = holds.iter().take_while(|hold| hold.priority >= least);
@@ -83,7 +83,7 @@ impl Board {
         }
     }
 
-    /// Has less important pods end for some of a class that no node takes.
+    /// Preempts pods of lower priority for some unschedulable pods of a class.
     pub(super) fn preempt(
         &mut self,
         turn: &mut Turn,
@@ -111,7 +111,7 @@ impl Board {
             let loads = self.loads.get_or_insert_with(|| Loads::of(&self.classes));
             Market::open(state, &self.nodes, loads, &bonds, &ask)
         });
-        // Whose room is on its way comes first: nobody else is to count on it.
+        // Pods with a nominated node come first, so that no other pod counts on their capacity.
         let has_room = |(_, pod): &&(ObjectKey, &PodRecord)| pod.nominated().is_some();
         let others = pods.iter().filter(|pod| !has_room(pod));
         for (pod_key, pod) in pods.iter().filter(has_room).chain(others).take(PODS_MAX) {
@@ -123,7 +123,7 @@ impl Board {
                     let next = market.as_mut();
                     let offer = next.and_then(|market| market.next(&self.nodes, &bonds, &turn.ending));
                     let Some(offer) = offer else {
-                        market = None; // the others are like it
+                        market = None; // the remaining pods would get the same result
                         if nominated.is_some() {
                             turn.give_up(first, pod_key, pod);
                         }
@@ -169,7 +169,7 @@ impl Turn<'_> {
         self.propose(first, preempt, events);
     }
 
-    /// No room is kept any more.
+    /// Clears a pod's nomination.
     fn give_up(&mut self, first: &ObjectKey, key: &ObjectKey, pod: &PodRecord) {
         let preempt = Preempt {
             pod: Some(key.to_proto()),

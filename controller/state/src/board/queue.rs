@@ -1,11 +1,11 @@
-//! What is to be looked at, and when.
+//! The work queue.
 
 use std::collections::{BTreeSet, HashMap};
 
 use super::classes::Fixed;
 use crate::key::ObjectKey;
 
-/// Keys with the time at which each is due, in milliseconds since 1970. Of two times for one key the earlier counts.
+/// Keys with their due times, in milliseconds since 1970. If a key is added twice, the earlier time wins.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     times: HashMap<ObjectKey, i64, Fixed>,
@@ -27,7 +27,7 @@ impl Queue {
         self.order.insert((due, key));
     }
 
-    /// Takes out what is due by now, in the order of the keys.
+    /// Removes and returns the due keys, sorted.
     pub(super) fn take(&mut self, now: i64) -> Vec<ObjectKey> {
         let mut due = Vec::new();
         while self.order.first().is_some_and(|(time, _)| *time <= now)
@@ -40,12 +40,12 @@ impl Queue {
         due
     }
 
-    /// When the next one is due.
+    /// Returns the earliest due time.
     pub(super) fn next(&self) -> Option<i64> {
         self.order.first().map(|(due, _)| *due)
     }
 
-    /// Everything is due at this time at the latest: what it was to wait for may never come.
+    /// Makes every key due at `now` at the latest, because the clock was set back.
     pub(super) fn hasten(&mut self, now: i64) {
         for key in self.times.keys().cloned().collect::<Vec<_>>() {
             self.add(key, now);

@@ -1,4 +1,4 @@
-//! Which classes an affinity means, and which keep others away: found by a label that they have to have, not by a look at all.
+//! Label indices for inter-pod affinity. They find matching classes by a required label, without a scan of all classes.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::BuildHasher;
@@ -11,27 +11,27 @@ use super::classes::{ClassKey, Fixed};
 use crate::place::Pods;
 
 type Keys = HashSet<Arc<ClassKey>, Fixed>;
-/// By the hash of a namespace and a label: who is found by one has to be asked whether it is meant.
+/// Keyed by a hash of namespace and label, so each hit must still be matched against the selector.
 type Index = HashMap<u64, Keys, Fixed>;
 type Label<'a> = (&'a str, &'a str);
 
-/// See the module.
+/// The indices for affinity and anti-affinity.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Relations {
-    /// All classes of a namespace, and those with each label.
+    /// Classes by namespace, and by each of their labels.
     labelled: Index,
-    /// Classes that keep others away, by a label that those others have.
+    /// Classes with anti-affinity, by a label that their selector requires.
     wary: Index,
 }
 
-/// Of no namespace: what may be meant is in any.
+/// The namespace key of terms that may select pods in any namespace.
 const ANYWHERE: &str = "";
 
 fn mark(namespace: &str, label: Option<Label>) -> u64 {
     Fixed::default().hash_one((namespace, label))
 }
 
-/// Where a class stands for its own labels.
+/// Returns a class's keys in `labelled`.
 fn labels_of(key: &ClassKey) -> impl Iterator<Item = u64> {
     let namespace = key.shape.namespace.as_ref();
     let labels = key.shape.template.labels().iter();
@@ -39,7 +39,7 @@ fn labels_of(key: &ClassKey) -> impl Iterator<Item = u64> {
     labels.chain([mark(namespace, None)])
 }
 
-/// Where it stands for those that it keeps away.
+/// Returns a class's keys in `wary`.
 fn wary_of(key: &ClassKey) -> impl Iterator<Item = u64> {
     let wishes = key.shape.template.wishes.iter();
     let terms = wishes.flat_map(|wishes| &wishes.apart);
@@ -68,7 +68,7 @@ impl Relations {
         wary_of(key).for_each(|mark| remove(&mut self.wary, mark, key));
     }
 
-    /// Classes of a namespace that a selector means, in no order.
+    /// Returns the classes of a namespace that match a selector, unordered.
     pub(crate) fn meant<'a>(
         &'a self,
         namespace: &str,
@@ -76,7 +76,7 @@ impl Relations {
     ) -> impl Iterator<Item = &'a ClassKey> + use<'a> {
         let labels = selector.certain().map(Some).chain([None]);
         let found = labels.map(|label| self.labelled.get(&mark(namespace, label)));
-        // Where a label is with nobody, nobody is meant.
+        // If no class has a required label, no class matches.
         let least = found.min_by_key(|keys| keys.map_or(0, HashSet::len)).flatten();
         let near = least.into_iter().flatten().map(|key| &**key);
         let namespace: SmolStr = namespace.into();
@@ -85,7 +85,7 @@ impl Relations {
         })
     }
 
-    /// Classes that may keep pods with these labels away, each once and in no order.
+    /// Returns the classes whose anti-affinity may select pods with these labels, unordered and without duplicates.
     pub(crate) fn wary_of(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&ClassKey> {
         if self.wary.is_empty() {
             return Vec::new();

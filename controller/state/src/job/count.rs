@@ -1,4 +1,4 @@
-//! What becomes of a Job's counts when one of its pods has ended.
+//! Updates a Job's counts for one finished pod.
 
 use model::indexes::Indexes;
 use proto::Timestamp;
@@ -10,31 +10,31 @@ use proto::v1::{
 use super::is_indexed;
 use crate::conditions;
 
-/// Why a Job has failed that a rule has ended (Kubernetes, JobReasonPodFailurePolicy).
+/// The reason of a Job that a pod failure policy has failed (Kubernetes, JobReasonPodFailurePolicy).
 pub(crate) const POLICY: &str = "PodFailurePolicy";
-/// Reason of a pod's DisruptionTarget: its Job wants it no longer, and however it ends it counts for nothing.
+/// The DisruptionTarget reason of a surplus pod that its Job deletes. Such a pod is not counted.
 pub(crate) const DISCARDED: &str = "DiscardedByJob";
 
-/// A pod that has ended.
+/// A finished pod.
 pub(crate) struct End<'a> {
-    /// Its part of an Indexed Job.
+    /// Its index in an Indexed Job.
     pub(crate) index: Option<i32>,
     pub(crate) succeeded: bool,
-    /// Where rules ask for it: its name with its namespace, and what is known of it.
+    /// Its namespaced name and status, if a pod failure policy needs them.
     pub(crate) told: Option<(String, &'a PodStatus)>,
     pub(crate) time: Timestamp,
 }
 
-/// What follows when a pod has failed.
+/// The consequence of a failed pod.
 enum Action {
     Count,
     Ignore,
     FailIndex,
-    /// With what people are told.
+    /// With the message for the Job's condition.
     FailJob(String),
 }
 
-/// Takes one pod into the counts.
+/// Adds one pod to the counts.
 pub(crate) fn count(spec: &JobSpec, status: &mut JobStatus, end: &End) {
     let index = end.index.filter(|_| is_indexed(spec));
     if end.succeeded {
@@ -80,7 +80,7 @@ fn succeed(status: &mut JobStatus, index: Option<i32>) {
         Some(index) => {
             let mut done = Indexes::of(&status.completed_indexes);
             if Indexes::of(&status.failed_indexes).contains(index) || !done.insert(index) {
-                return; // another pod of it was first
+                return; // another pod has decided this index
             }
             status.completed_indexes = done.to_string();
             status.succeeded = done.count();
@@ -91,7 +91,7 @@ fn succeed(status: &mut JobStatus, index: Option<i32>) {
     status.last_failure_time = None;
 }
 
-/// One try more of an index, or its last.
+/// Counts a failure of an index, and fails the index after its last attempt.
 fn fail(status: &mut JobStatus, index: i32, limit: i32, is_last: bool, time: Timestamp) {
     let mut failures = match status.index_failures.iter().position(|it| it.index == index) {
         Some(place) => status.index_failures.remove(place),
@@ -113,7 +113,7 @@ fn fail(status: &mut JobStatus, index: i32, limit: i32, is_last: bool, time: Tim
     }
 }
 
-/// The first rule that fits decides (Kubernetes, pkg/controller/job/pod_failure_policy.go).
+/// The first matching rule applies (Kubernetes, pkg/controller/job/pod_failure_policy.go).
 fn action(spec: &JobSpec, pod: &str, told: &PodStatus) -> Action {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     for (number, rule) in rules.enumerate() {
@@ -146,7 +146,7 @@ fn exit_code<'a>(
     let meant = containers.filter(|one| codes.container_name.is_empty() || codes.container_name == one.name);
     let mut ended = meant.filter_map(|one| {
         let ended = one.state.as_ref()?.terminated.as_ref()?;
-        // A signal is what shells and Kubernetes' runtimes make of it.
+        // Map a signal to an exit code, as shells and Kubernetes' runtimes do.
         let code = match ended.signal {
             0 => ended.exit_code,
             signal => 128 + signal,

@@ -1,4 +1,4 @@
-//! Indexed Jobs: each pod has a part of the work, and one has to succeed for each part.
+//! Indexed Jobs: each pod has an index, and one pod must succeed for each index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +10,19 @@ use proto::v1::{EnvVar, EnvVarSource, JobSpec, JobStatus, ObjectFieldSelector, O
 use super::{next_try, wait_after};
 use crate::record::millis;
 
-/// The variable by which a container knows its part.
+/// The environment variable with a container's index.
 const VARIABLE: &str = "JOB_COMPLETION_INDEX";
 
 pub(crate) fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode == INDEXED
 }
 
-/// Has each container know its part: the same words for all pods, so that they share their template.
+/// Adds the index variable to each container. It is a field reference, so that all pods share one template.
 pub(super) fn tell(template: &mut PodTemplateSpec) {
     let spec = template.spec.get_or_insert_default();
     for container in spec.init_containers.iter_mut().chain(&mut spec.containers) {
         if container.env.iter().any(|variable| variable.name == VARIABLE) {
-            continue; // as in Kubernetes: whoever says it himself knows better
+            continue; // as in Kubernetes, the user's value wins
         }
         container.env.push(EnvVar {
             name: VARIABLE.to_owned(),
@@ -37,25 +37,25 @@ pub(super) fn tell(template: &mut PodTemplateSpec) {
     }
 }
 
-/// Puts in what a pod has of its own.
+/// Adds a pod's index label and annotation.
 pub(crate) fn identify(meta: &mut ObjectMeta, index: i32) {
     for map in [&mut meta.labels, &mut meta.annotations] {
         map.insert(COMPLETION_INDEX.to_owned(), index.to_string());
     }
 }
 
-/// Takes it out.
+/// Removes them again.
 pub(crate) fn strip(meta: &mut ObjectMeta) {
     meta.labels.remove(COMPLETION_INDEX);
     meta.annotations.remove(COMPLETION_INDEX);
 }
 
-/// JOB-INDEX, of a pod that is called JOB-INDEX-xxxxx.
+/// Returns the hostname JOB-INDEX of a pod named JOB-INDEX-xxxxx.
 pub(crate) fn hostname(pod: &str) -> &str {
     pod.rsplit_once('-').map_or(pod, |(name, _)| name)
 }
 
-/// Of a Job that has shrunk only the indexes count that it still has.
+/// Drops the indexes that a scaled-down Job no longer has.
 pub(crate) fn trim(spec: &JobSpec, status: &mut JobStatus) {
     let end = spec.completions.unwrap_or(0);
     let done = Indexes::of(&status.completed_indexes).below(end);
@@ -65,14 +65,14 @@ pub(crate) fn trim(spec: &JobSpec, status: &mut JobStatus) {
     status.index_failures.retain(|it| it.index < end);
 }
 
-/// Says of an index whether a pod may still come for it.
+/// Returns a predicate for the indexes that still need a pod.
 pub(crate) fn pending(spec: &JobSpec, status: &JobStatus) -> impl Fn(i32) -> bool + use<> {
     let end = spec.completions.unwrap_or(0);
     let ended = [&status.completed_indexes, &status.failed_indexes].map(|text| Indexes::of(text));
     move |index| (0..end).contains(&index) && ended.iter().all(|ended| !ended.contains(index))
 }
 
-/// The lowest indexes that may have a pod now, at most so many, and when others may that failed before. `taken`: those that have one.
+/// Returns up to `most` of the lowest indexes that may get a pod now, and when the next backoff expires. `taken`: indexes with a pod.
 pub(crate) fn due(
     spec: &JobSpec,
     status: &JobStatus,
@@ -106,7 +106,7 @@ pub(crate) fn due(
     (due, again)
 }
 
-/// What of a success policy holds, in Kubernetes' words (pkg/controller/job/success_policy.go).
+/// Returns the message for the first success policy rule that is met, as in Kubernetes (pkg/controller/job/success_policy.go).
 pub(crate) fn succeeded_by_policy(spec: &JobSpec, status: &JobStatus) -> Option<String> {
     let policy = spec.success_policy.as_ref()?;
     let end = spec.completions.unwrap_or(0);
@@ -123,7 +123,7 @@ pub(crate) fn succeeded_by_policy(spec: &JobSpec, status: &JobStatus) -> Option<
         };
         count >= rule.succeeded_count.unwrap_or(all)
     });
-    // Without a single success there is none, whatever count was asked for.
+    // No rule is met without at least one success, whatever its count.
     let holds = holds.filter(|_| done.count() > 0)?;
     Some(format!("Matched rules at index {holds}"))
 }

@@ -1,4 +1,4 @@
-//! What owners leave behind, and owners that wait for what they own (foreground deletion).
+//! The garbage collector: it deletes objects whose owners are deleted, and implements foreground deletion.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-/// One whose owners are gone goes too; one owner that lives is enough to stay.
+/// Deletes an object whose owners are all deleted. One existing owner keeps it.
 fn left_behind(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
     let lives = |owner: &OwnerReference| state.by_uid.contains_key(owner.uid.as_str());
     let living = record.owners().iter().filter(|owner| lives(owner)).count();
@@ -42,7 +42,7 @@ fn left_behind(look: &mut Look, state: &State, key: &ObjectKey, record: &Record)
         look.alone(delete(key, record.uid(), "Background"), Vec::new());
         return;
     }
-    // As Kubernetes' garbage collector: those that are gone are no owners any more.
+    // Like Kubernetes' garbage collector, drop the references to deleted owners.
     let mut object = record.object(key);
     let meta = object::meta_mut(&mut object);
     meta.owner_references.retain(lives);
@@ -50,7 +50,7 @@ fn left_behind(look: &mut Look, state: &State, key: &ObjectKey, record: &Record)
     look.put(key, &seen, object);
 }
 
-/// Of these another loop says when they go.
+/// Whether another reconciler decides when objects of this kind are removed.
 fn waits_for_others(kind: Kind) -> bool {
     matches!(
         kind,
@@ -64,17 +64,17 @@ fn waits_for_others(kind: Kind) -> bool {
 
 fn is_foreground(record: &Record) -> bool {
     let finalizers = record.finalizers();
-    // Below level 5 nothing else keeps what is to go.
+    // Below level 5, only foreground deletion keeps a deleted object.
     finalizers.is_empty() || finalizers.iter().any(|finalizer| finalizer == FOREGROUND)
 }
 
-/// What is to go in the foreground does so after what it owns.
+/// Foreground deletion: deletes the dependents, then removes the object.
 fn owned_first(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
     let dependents = state
         .owned(record.uid())
         .filter(|(key, owned)| !stays(state, key) && !is_kept(state, owned));
     let (ending, staying): (Vec<_>, Vec<_>) = dependents.partition(|(_, owned)| owned.deleting());
-    // Owners in a circle would wait for each other.
+    // Owners in a cycle would wait for each other.
     let above = LazyCell::new(|| owners_above(state, record));
     if !staying.is_empty() {
         for (key, owned) in staying.into_iter().take(OPERATIONS_MAX) {
@@ -90,12 +90,12 @@ fn owned_first(look: &mut Look, state: &State, key: &ObjectKey, record: &Record)
     }
 }
 
-/// No cluster is without it: a request to delete it is refused.
+/// Whether this is a namespace that cannot be deleted.
 fn stays(state: &State, key: &ObjectKey) -> bool {
     key.kind == Kind::Namespace && namespaces::stays(state.level(), key.name())
 }
 
-/// Whether an owner lives that is not to go: one is enough to stay.
+/// Whether an object has an owner that exists and is not being deleted.
 fn is_kept(state: &State, record: &Record) -> bool {
     record.owners().iter().any(|owner| {
         let key = state.by_uid.get(owner.uid.as_str());
@@ -104,7 +104,7 @@ fn is_kept(state: &State, record: &Record) -> bool {
     })
 }
 
-/// Uids of an object's owners, of theirs, and so on.
+/// Returns the uids of an object's direct and indirect owners.
 fn owners_above<'a>(state: &'a State, record: &'a Record) -> BTreeSet<&'a str> {
     let mut above = BTreeSet::new();
     let mut next = vec![record];

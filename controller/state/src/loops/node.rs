@@ -1,4 +1,4 @@
-//! Nodes: readiness from leases, what becomes of the pods of a lost one, and of those that do not bear a node's taints.
+//! The node controller: readiness from leases, the pods of lost nodes, and eviction by taints.
 
 use std::collections::BTreeMap;
 
@@ -15,31 +15,31 @@ use crate::key::ObjectKey;
 use crate::level::BUDGETS;
 use crate::record::{PodRecord, controller, millis};
 
-/// Nodes that are lost within this time are lost at once: one cause, such as a switch or this controller's own network.
+/// Nodes lost within this time count as lost together, probably by one cause such as a switch or the leader's own network.
 const AT_ONCE_MS: i64 = 60_000;
 
-/// Reason of a pod that is not ready since its node is lost.
+/// The reason of a pod that is unready because its node is lost.
 const LOST: &str = "NodeLost";
-/// Reason of a node that is not ready since its agent is silent.
+/// The reason of a node that is unready because its agent sends no heartbeats.
 pub(crate) const SILENT: &str = "NodeStatusUnknown";
 
-/// The verdict over all lost nodes.
+/// Whether the pods of lost nodes are replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Replacement {
-    /// Pods of lost nodes are started elsewhere.
+    /// Pods of lost nodes are replaced on other nodes.
     #[default]
     Goes,
-    /// Over half of the nodes went at once: more likely the network than the nodes, so nothing is moved.
+    /// More than half of the nodes were lost together. A network failure is the likelier cause, so no pod is replaced.
     Paused { message: String },
 }
 
-/// A node, or one that was deleted and has pods left.
+/// Reconciles a node, which may be deleted and still have pods.
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();
     let name = key.name();
     let lease = view.leases.get(name);
     let Some(node) = view.state.node(name) else {
-        // No agent will ever say that its pods are gone. Nobody joins under the name meanwhile.
+        // No agent will confirm that these pods have stopped. No machine can join under this name meanwhile.
         let past_ms = match lease {
             Some(Lease::Lost { past_ms, .. }) => *past_ms,
             Some(Lease::Live) | None => 0,
@@ -58,8 +58,8 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     }
     if let Lease::Lost { past_ms, since } = *lease {
         let since = lost_since(node).unwrap_or(since);
-        // What must not run twice goes only while the node is called lost: before it is granted a lease again, it is called
-        // ready, and a decision that comes late finds another node than this.
+        // An at-most-once pod is removed only while the node is marked lost. The node is marked ready before it gets a new lease, so a
+        // late removal fails its precondition.
         let past_ms = if is_lost(node) { past_ms } else { 0 };
         let (sure, rest) = ended(view, &mut look, name, past_ms);
         for (key, pod) in rest {
@@ -78,8 +78,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
 
 type Pods<'a> = Vec<(&'a ObjectKey, &'a PodRecord)>;
 
-/// Of the pods of a node whose lease ended so long ago: those that must not run twice and have ended for certain, and the
-/// others.
+/// Splits the pods of a node whose lease expired `past_ms` ago into at-most-once pods that have certainly stopped, and the rest.
 fn ended<'a>(view: &View<'a>, look: &mut Look, node: &str, past_ms: i64) -> (Pods<'a>, Pods<'a>) {
     let lease_ms = view.state.lease_ms();
     let pods = view.state.pod_records_on(node);
@@ -109,10 +108,10 @@ pub(crate) fn replacement<'a>(
         }
     }
     lost.sort_unstable();
-    // Around each loss: a later one of a single node does not end what a mass loss began.
+    // Check the window before each loss, so that a later single loss does not end the pause after a mass loss.
     let losses = lost.iter().filter_map(|last| {
         let from = last.saturating_sub(AT_ONCE_MS);
-        // Those that were lost long before no longer count among the nodes.
+        // Nodes that were lost long before do not count towards the total.
         let long_ago = lost.partition_point(|since| *since < from);
         let at_once = lost.partition_point(|since| since <= last) - long_ago;
         let before = count - long_ago;
@@ -127,14 +126,15 @@ pub(crate) fn replacement<'a>(
     Replacement::Paused { message }
 }
 
-/// Since when it is committed that a node is lost: a new leader misses all silent nodes at the same time, and this knows better.
+/// Returns the committed time of a node's loss. A new leader sees the leases of all silent nodes expire together, so this is more
+/// accurate.
 fn lost_since(node: &Node) -> Option<i64> {
     let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let ready = conditions::get(conditions, "Ready").filter(|ready| ready.reason == SILENT)?;
     Some(millis(ready.last_transition_time.as_ref()))
 }
 
-/// Deletes pods that do not bear the node's taints, or have borne them for as long as they say.
+/// Deletes pods that do not tolerate the node's NoExecute taints, or whose `tolerationSeconds` have passed.
 fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
     let taints = node.spec.as_ref().map_or(&[][..], |spec| &spec.taints);
     let ending: Vec<&Taint> = taints.iter().filter(|taint| taint.effect == NO_EXECUTE).collect();
@@ -148,7 +148,7 @@ fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
         .filter(|(_, pod)| pod.active())
     {
         let until = ending.iter().filter_map(|taint| {
-            // A pod that came later has its time from then on.
+            // For a pod that is newer than the taint, the time counts from its creation.
             let since = millis(taint.time_added.as_ref()).max(millis(pod.created.as_ref()));
             stays_until(taint, pod, since)
         });
@@ -166,7 +166,7 @@ fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
         look.changed.push(key.clone());
         let mut operations = Vec::new();
         if view.state.level() >= BUDGETS {
-            // In Kubernetes' words (pkg/controller/tainteviction).
+            // Reason and message as in Kubernetes (pkg/controller/tainteviction).
             operations.push(tell(
                 key,
                 pod,
@@ -184,7 +184,7 @@ fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
     }
 }
 
-/// Adds a condition to what is known of a pod.
+/// Returns the operation that adds a condition to a pod's status.
 fn tell(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
     let status = Pod {
         metadata: Some(ObjectMeta {
@@ -202,7 +202,7 @@ fn tell(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
     set_status(object::from(status), Vec::new())
 }
 
-/// Until when a pod stays in spite of a taint that is there since then. None: as long as it likes.
+/// Returns until when a pod tolerates a taint that was added at `since`; `None`: forever.
 fn stays_until(taint: &Taint, pod: &PodRecord, since: i64) -> Option<i64> {
     match taint::stay(taint, pod.template.tolerations()) {
         Stay::No => Some(since),
@@ -211,7 +211,7 @@ fn stays_until(taint: &Taint, pod: &PodRecord, since: i64) -> Option<i64> {
     }
 }
 
-/// What of a node's conditions has to change.
+/// Updates the node's conditions.
 fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: Lease) {
     let there = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let condition = |kind: &str, status: &str, reason: &str, message: &str| Condition {
@@ -224,7 +224,7 @@ fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: 
     let mut wanted = vec![match lease {
         Lease::Live => condition("Ready", "True", "AgentReady", "the agent answers"),
         Lease::Lost { .. } => {
-            // Of a node that never joined it is said already why it is silent.
+            // A node that never joined already has a message with the cause.
             let told = conditions::get(there, "Ready").filter(|ready| ready.reason == SILENT);
             let message = told.map_or("the agent stopped sending heartbeats", |ready| &ready.message);
             condition("Ready", "Unknown", SILENT, message)
@@ -281,15 +281,15 @@ fn told(node: Subject, condition: &Condition) -> Notice {
     }
 }
 
-/// Whether it is committed that a node is lost.
+/// Whether the node is marked lost in the committed state.
 pub(crate) fn is_lost(node: &Node) -> bool {
     let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
     conditions::get(conditions, "Ready").is_some_and(|ready| ready.reason == SILENT)
 }
 
-/// Whether a pod on a node that is lost since then goes: one that something replaces does, unless its data are there alone, and so does
-/// one that was to go anyway. One with an ordinal stays while it may run, since the next would be a second one of the same name; and one
-/// that tolerates it, for as long as it says.
+/// Whether to remove a pod from a node that was lost at `since`. Terminating pods are removed, and so are pods that a controller replaces,
+/// unless their data is only on that node. A StatefulSet's pod stays while it may run, because its replacement has the same name. A pod
+/// that tolerates the loss stays as long as its toleration specifies.
 fn goes(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i64) -> bool {
     if pod.ordinal.is_some() && !pod.template.fenced && !pod.status.finished {
         return false;
@@ -321,8 +321,8 @@ fn goes(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i
     false
 }
 
-/// A pod on a node that is lost goes at once, or stays and is not ready: a bare one, since nobody would start it again, and one
-/// that must not run twice, until it has ended for certain.
+/// Removes a pod from a lost node, or marks it unready. A bare pod stays because nothing would replace it, and an at-most-once pod stays
+/// until it has certainly stopped.
 fn lost_pod(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i64) {
     if goes(look, view, key, pod, since) && !pod.holds_its_place() {
         remove(look, Vec::new(), key, pod, view.now);
@@ -353,7 +353,7 @@ fn lost_pod(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, sinc
     look.alone(tell(key, pod, lost), vec![event]);
 }
 
-/// Nobody can end it any more: its node is lost or was deleted.
+/// Removes a pod without waiting for its node, which is lost or deleted.
 fn remove(look: &mut Look, preconditions: Vec<Precondition>, key: &ObjectKey, pod: &PodRecord, now: i64) {
     let message = format!("Removed the pod: its node {} is lost or was deleted", pod.node);
     let event = event::of_pod(key, pod, now, |pod| pod.warning("NodeLost", message));

@@ -1,4 +1,4 @@
-//! Which pods go when a ReplicaSet has too many.
+//! Chooses the pods to delete when a workload scales down.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,17 +12,17 @@ use crate::board::classes::Manager;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, controller, millis};
 
-/// What is looked at of a pod.
+/// The facts about a pod that decide its rank.
 #[derive(Clone, Copy, Debug)]
 struct Candidate<'a> {
     bound: bool,
     phase: u8,
     ready: bool,
-    /// What its annotation says that its end costs.
+    /// The value of its deletion cost annotation.
     cost: i32,
-    /// Pods on its node that serve the same.
+    /// Pods of the same workload on its node.
     neighbours: u32,
-    /// Since when, in milliseconds; 0: never.
+    /// Milliseconds since 1970; 0 if it is not ready.
     ready_since: i64,
     restarts: i32,
     created: i64,
@@ -60,12 +60,11 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    /// The smallest goes first, as in Kubernetes (pkg/controller/controller_utils.go, ActivePodsWithRanks): on no node, pending,
-    /// not ready, cheap to delete, many on one node, ready for a short time, often restarted, new. Times count by their
-    /// magnitude, so that a second more does not outweigh what follows.
+    /// The smallest rank is deleted first, as in Kubernetes (pkg/controller/controller_utils.go, ActivePodsWithRanks): unscheduled,
+    /// pending, unready, low deletion cost, many on one node, recently ready, often restarted, new. Ages are compared by magnitude, so one
+    /// second does not outweigh the later criteria.
     ///
-    /// Deviation: Kubernetes leaves it to chance who goes of pods that are alike in all of that. Here the newest do, so that
-    /// whoever plans over the same state comes to the same.
+    /// Kubernetes breaks remaining ties at random. Here the newest pod is deleted, so that the result is deterministic.
     fn order(self, now: i64) -> impl Ord + use<'a> {
         let state = (
             self.bound,
@@ -89,7 +88,7 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// The logarithm of how long ago a time was, in nanoseconds as in Kubernetes; below all others when it never was.
+/// Returns the binary logarithm of an age in nanoseconds, as in Kubernetes. An unset time ranks lowest.
 fn magnitude(time: i64, now: i64) -> i64 {
     if time == 0 {
         return -2;
@@ -98,7 +97,7 @@ fn magnitude(time: i64, now: i64) -> i64 {
     age.checked_ilog2().map_or(-1, i64::from)
 }
 
-/// The first `count` to go.
+/// Returns the first `count` pods to delete.
 pub(super) fn of<'a>(
     view: &View<'a>,
     set: &'a ObjectMeta,
@@ -117,7 +116,7 @@ pub(super) fn of<'a>(
     active
 }
 
-/// How many pods each node has of this ReplicaSet and of those that belong to the same Deployment.
+/// Counts, per node, the pods of this ReplicaSet and of its Deployment's other ReplicaSets.
 fn neighbours<'a>(view: &View<'a>, set: &'a ObjectMeta) -> BTreeMap<&'a str, u32> {
     let owner = controller(&set.owner_references);
     let siblings = owner.into_iter().flat_map(|owner| view.state.owned(&owner.uid));

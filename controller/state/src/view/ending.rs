@@ -1,5 +1,5 @@
-//! Pods that are to go: once they are gone, nodes forget what clients had with them. Of one that went at once (`--force`) nobody had
-//! told them before: then it is told that it is gone.
+//! Notifies nodes of terminating pods, so that they drop the connection state for a pod once it is deleted. A force-deleted pod was never
+//! announced as terminating, so nodes receive a separate item for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
@@ -14,27 +14,27 @@ use crate::key::ObjectKey;
 use crate::record::PodRecord;
 use crate::store::State;
 
-/// Pods that went at once and are told of. A node that has not heard of one while so many others went has no connections of it any more.
+/// Force-deleted pods that are announced. A node that missed one during this many later deletions has no connections to it any more.
 const GONE_MAX: usize = 1_000;
 
-/// Follows the state.
+/// Tracks terminating and force-deleted pods.
 #[derive(Debug, Default)]
 pub(super) struct Ending {
     all: BTreeSet<ObjectKey>,
-    /// Pods to be looked at: some are gone.
+    /// Pods whose items must be updated; some are deleted.
     due: BTreeSet<ObjectKey>,
-    /// Pods that went at once, and have not been looked at.
+    /// Force-deleted pods that have not been processed.
     went: Vec<(ObjectKey, PodRecord)>,
     gone: Gone,
 }
 
-/// Addresses of pods that went at once, which nobody else has had since.
+/// Addresses of force-deleted pods that no other pod has reused.
 #[derive(Debug, Default)]
 struct Gone {
     all: BTreeSet<Ipv4Addr>,
-    /// In the order in which they went.
+    /// In order of deletion.
     order: VecDeque<Ipv4Addr>,
-    /// Somebody has them again.
+    /// Addresses that another pod has reused.
     again: BTreeSet<Ipv4Addr>,
 }
 
@@ -47,7 +47,7 @@ fn has_network(pod: &PodRecord) -> bool {
 }
 
 impl Ending {
-    /// Those that there are.
+    /// Collects the terminating pods of a state.
     pub(super) fn of(state: &State) -> Self {
         let pods = state.entries(Kind::Pod, None, None);
         let all = pods.filter(|(_, record)| record.pod().is_some_and(|pod| ends(pod)));
@@ -93,7 +93,7 @@ impl Ending {
         }
     }
 
-    /// Items that may be others now.
+    /// Returns the items that may have changed.
     pub(super) fn renew(&mut self, state: &State) -> Vec<(String, Option<Item>)> {
         let due = std::mem::take(&mut self.due).into_iter();
         let ending = due.map(|pod| {
@@ -125,7 +125,7 @@ impl Gone {
         self.again.insert(address);
     }
 
-    /// Returns one that went long ago, and is told of no longer.
+    /// Adds an address. Returns the oldest one if the limit evicts it.
     fn add(&mut self, address: Ipv4Addr) -> Option<Ipv4Addr> {
         if self.all.insert(address) {
             self.order.push_back(address);
@@ -155,8 +155,8 @@ fn gone(address: Ipv4Addr, pod: &PodRecord) -> Item {
     }
 }
 
-/// What nodes are told of a pod that is to go; none where no client can have reached it by a Service, or it is gone. One in its
-/// node's own network has no connections of its own.
+/// Returns the item for a terminating pod; `None` if it is deleted or no Service routed to it. A host-network pod has no connections of
+/// its own.
 fn ending(state: &State, key: &ObjectKey, name: &str) -> Option<Item> {
     let pod = state.records.get(key)?.pod()?;
     if !ends(pod) || !has_network(pod) || !is_served(state, key, pod) {
