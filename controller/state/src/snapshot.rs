@@ -1,4 +1,4 @@
-//! A state as bytes and back: records with their lengths, in chunks of bounded size.
+//! Encodes and decodes a state as length-prefixed records in chunks of bounded size.
 
 use std::sync::Arc;
 
@@ -14,36 +14,36 @@ use crate::record::{PodRecord, Record, Status, Template};
 use crate::store::State;
 use model::{Kind, object};
 
-/// Size at which a chunk is closed. One record may stand above it: [`CHUNK_BYTES_MAX`].
+/// The size at which a chunk is closed. Its last record may exceed it: see [`CHUNK_BYTES_MAX`].
 const CHUNK_BYTES: usize = 256 << 10;
-/// No chunk is larger: the largest record is a kept answer, and answers are bounded by what one command can say.
+/// The largest chunk. The largest record is a cached reply, which the size of one command bounds.
 pub const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + RECORD_BYTES_MAX;
 /// Largest record.
 const RECORD_BYTES_MAX: usize = 64 << 20;
-/// No revision that ever was: one step a nanosecond for 292 years.
+/// An upper bound for revisions: one per nanosecond would take 292 years to reach it.
 pub(crate) const REVISION_MAX: u64 = i64::MAX as u64;
 
-/// Why bytes are no snapshot.
+/// Why a snapshot cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Damage, or not a snapshot.
+    /// The data is damaged or is not a snapshot.
     #[error("the snapshot's record {record} cannot be read")]
     Record {
-        /// Its place, from 0.
+        /// The index of the record, from 0.
         record: u64,
-        /// What the decoder says.
+        /// The decoder's error.
         source: proto::DecodeError,
     },
-    /// It was made by a newer version.
+    /// A newer version wrote it.
     #[error("the snapshot has schema level {found}; this version reads up to {SCHEMA_LEVEL}")]
     Level {
         /// The snapshot's level.
         found: u32,
     },
-    /// The parts do not fit together.
+    /// The records are inconsistent.
     #[error("the snapshot is not whole: {problem}")]
     Broken {
-        /// What does not fit.
+        /// The description of the inconsistency.
         problem: &'static str,
     },
 }
@@ -53,9 +53,9 @@ fn broken<T>(problem: &'static str) -> Result<T, DecodeError> {
 }
 
 impl State {
-    /// The state as chunks of bytes, none above [`CHUNK_BYTES_MAX`]. Equal states give equal chunks.
+    /// Encodes the state as chunks of at most [`CHUNK_BYTES_MAX`]. Equal states give equal chunks.
     pub fn encode(&self) -> impl Iterator<Item = Vec<u8>> + Send + use<> {
-        // A snapshot that shares everything: the chunks can be made while the original goes on.
+        // The clone shares all data, and the original can keep changing meanwhile.
         Chunks {
             parts: Box::new(parts(self.clone())),
             records: 0,
@@ -63,7 +63,7 @@ impl State {
         }
     }
 
-    /// The state that was encoded into these chunks; they may be cut elsewhere than they were made.
+    /// Decodes a state. The chunk boundaries may differ from those of the encoding.
     pub fn decode<B: AsRef<[u8]>>(chunks: impl IntoIterator<Item = B>) -> Result<State, DecodeError> {
         let mut decoder = Decoder::new();
         for chunk in chunks {
@@ -104,15 +104,15 @@ impl Iterator for Chunks {
     }
 }
 
-/// Everything but the end, in an order that a reader can take as it comes: templates before their pods. The state is
-/// walked key by key, so that the iterator owns it and nothing is collected but the templates' places.
+/// Returns all records except the end marker, in an order that can be decoded as a stream: templates precede their pods. The iterator owns
+/// the state and collects only the templates' positions.
 fn parts(state: State) -> impl Iterator<Item = Part> + Send {
     let header = SnapshotHeader {
         level: state.level(),
         revision: state.revision,
         settings: state.settings.as_deref().cloned(),
     };
-    // By the first pod that uses each: the order must not depend on how the templates were hashed.
+    // Order templates by their first pod, so that the output does not depend on their hashes.
     let mut places = std::collections::HashMap::new();
     let mut templates: Vec<Arc<Template>> = Vec::new();
     for (_, record) in state.entries(Kind::Pod, None, None) {
@@ -135,7 +135,7 @@ fn parts(state: State) -> impl Iterator<Item = Part> + Send {
         stage,
         ..
     } = state;
-    // Key by key, as the objects: what is not walked yet stays shared with the original.
+    // Iterate key by key, like the objects, so that the unvisited part stays shared with the original.
     let speakers: Vec<ObjectKey> = said.keys().cloned().collect();
     let said = speakers.into_iter().flat_map(move |key| {
         let all = said.of(&key).map(|(manager, said)| StoredSaid {
@@ -214,12 +214,12 @@ fn stored(key: &ObjectKey, pod: &PodRecord, template: u64) -> StoredPod {
     }
 }
 
-/// Reads a snapshot as it comes in.
+/// Decodes a snapshot incrementally.
 #[derive(Debug)]
 struct Decoder {
     state: State,
     templates: Vec<Arc<Template>>,
-    /// What has come of a record that is not whole yet.
+    /// The received bytes of an incomplete record.
     rest: Vec<u8>,
     records: u64,
     ended: bool,
@@ -388,7 +388,7 @@ impl Decoder {
     }
 }
 
-/// The length before a record and how many bytes it takes itself; `None` when it is not whole yet.
+/// Returns a record's length and the size of that prefix; `None` if the prefix is incomplete.
 fn length(bytes: &[u8]) -> Result<Option<(usize, usize)>, DecodeError> {
     let mut value = 0_u64;
     for (place, byte) in bytes.iter().take(5).enumerate() {

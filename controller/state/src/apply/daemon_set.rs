@@ -1,4 +1,4 @@
-//! Nodes of a DaemonSet's pods: each pod is made for one.
+//! Checks the nodes that a DaemonSet's new pods are pinned to.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use crate::key::ObjectKey;
 use crate::record::Record;
 
 impl Trial {
-    /// Pods of a DaemonSet have a node each, and others have none. Where they must not run twice, none of it may be there already,
-    /// whatever a leader of before decided.
+    /// Requires that exactly the pods of DaemonSets are pinned. A node never gets a second at-most-once pod, even from a late command of
+    /// an old leader.
     pub(super) fn require_nodes(
         &self,
         key: &ObjectKey,

@@ -1,4 +1,4 @@
-//! Deleting: at once, with grace, or behind what an object owns.
+//! Deletion: immediate, with a grace period, or after the object's dependents.
 
 use std::sync::Arc;
 
@@ -14,17 +14,17 @@ use crate::record::{PodRecord, Record, Status};
 use model::Kind;
 use model::object::{self, FOREGROUND};
 
-/// Seconds that a pod gets when neither it nor the request says.
+/// The grace period if neither the pod nor the request sets one.
 const GRACE_SECONDS: i32 = 30;
 
-/// What becomes of the objects that a deleted one owns.
+/// The propagation policy for a deleted object's dependents.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Propagation {
-    /// They go after it.
+    /// They are deleted after the owner.
     Background,
-    /// They go before it.
+    /// They are deleted before the owner.
     Foreground,
-    /// They stay, without this owner.
+    /// They stay and lose the owner reference.
     Orphan,
 }
 
@@ -61,7 +61,7 @@ impl Trial {
                 self.mark(&key, &record, record.finalizers().to_vec());
             }
             (_, Kind::Node | Kind::CustomResourceDefinition) => self.let_go(&key, &record, false),
-            // They wait for pods and nodes.
+            // These wait for pods and nodes.
             (_, Kind::PersistentVolumeClaim | Kind::PersistentVolume) => {
                 self.mark(&key, &record, record.finalizers().to_vec());
             }
@@ -73,7 +73,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Ends a pod that its Job no longer wants.
+    /// Deletes a Job's surplus pod without counting it.
     pub(super) fn discard(&mut self, discard: &Remove) -> Result<(), Refusal> {
         let key = transaction::key(discard.key.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &discard.uid)? else {
@@ -84,7 +84,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Takes an object away, or marks it where something keeps it: its finalizers, and in the foreground what it owns.
+    /// Removes an object, or marks it as terminating if finalizers or foreground deletion keep it.
     fn let_go(&mut self, key: &ObjectKey, record: &Record, foreground: bool) {
         let mut finalizers = record.finalizers().to_vec();
         finalizers.retain(|finalizer| finalizer != FOREGROUND);
@@ -108,7 +108,7 @@ impl Trial {
             self.erase(key);
             return;
         }
-        // A second request may only shorten the time of the first.
+        // A second request may only shorten the grace period.
         if pod.grace.is_some_and(|granted| granted <= grace) && pod.deleted.is_some() {
             return;
         }
@@ -134,7 +134,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Marks an object as being deleted; plans remove what holds it, then the object.
+    /// Marks an object as terminating. Reconcilers then clean up and remove it.
     fn mark(&mut self, key: &ObjectKey, record: &Record, finalizers: Vec<String>) {
         if record.deleting() && record.finalizers() == finalizers {
             return;
@@ -160,7 +160,7 @@ impl Trial {
         generation.saturating_add(i32::from(rises))
     }
 
-    /// Takes an owner off everything that it owns.
+    /// Removes an owner's references from all of its dependents.
     fn orphan(&mut self, uid: &str) {
         let keys: Vec<ObjectKey> = self.state.owned(uid).map(|(key, _)| key.clone()).collect();
         for key in keys {
@@ -188,12 +188,11 @@ impl Trial {
         }
     }
 
-    /// Removes at once, without waiting for an agent or for dependents.
-    /// Finalizers keep what they keep, but nothing of it runs any more.
+    /// Removes an object without waiting for an agent or for dependents. Finalizers still keep it, but a pod then counts as finished.
     pub(super) fn remove(&mut self, key: &ObjectKey, uid: &str) -> Result<(), Refusal> {
         let mut record = self.find(key, uid)?;
         if key.kind == Kind::Namespace {
-            // One whose deletion was asked for while the cluster could be without it goes, and comes again.
+            // A namespace whose deletion began before it became protected is removed, and then recreated.
             if namespaces::stays(self.state.level(), key.name()) && !record.deleting() {
                 return cannot_go(key);
             }
@@ -208,7 +207,7 @@ impl Trial {
             && pod.active()
         {
             self.count_end(pod, false);
-            // In Kubernetes' words (pkg/controller/podgc).
+            // The reason is Kubernetes' (pkg/controller/podgc).
             let lost = self.target(key, pod, "DeletionByPodGC");
             record = Record::Pod(lost);
         }
@@ -229,7 +228,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Keeps a pod that is to go and of which nothing runs any more, for its finalizers.
+    /// Marks a terminating pod as finished and keeps it for its finalizers.
     pub(super) fn finish_pod(&mut self, key: &ObjectKey, before: &PodRecord, mut ended: PodRecord) {
         if !ended.status.finished {
             let mut status = ended.status.decoded();
@@ -242,7 +241,7 @@ impl Trial {
         }
     }
 
-    /// What is to go does, if the last of its finalizers has been taken out and nothing else keeps it.
+    /// Removes a terminating object after its last finalizer was removed, unless something else keeps it.
     pub(super) fn finalized(&mut self, key: &ObjectKey, before: &[String]) {
         let Some(record) = self.state.records.get(key) else {
             return;
@@ -255,7 +254,7 @@ impl Trial {
             Record::Whole(_) => match key.kind {
                 Kind::Namespace => !self.occupied(key.name()),
                 Kind::CustomResourceDefinition => !self.has_objects(key),
-                Kind::PersistentVolumeClaim | Kind::PersistentVolume => false, // a loop says when
+                Kind::PersistentVolumeClaim | Kind::PersistentVolume => false, // a reconciler removes these
                 _ => true,
             },
         };
@@ -264,7 +263,7 @@ impl Trial {
         }
     }
 
-    /// Whether there are objects of a kind that a program has brought along.
+    /// Whether a CustomResourceDefinition has custom resources.
     fn has_objects(&self, definition: &ObjectKey) -> bool {
         self.state.objects_of(definition.name()).next().is_some()
     }

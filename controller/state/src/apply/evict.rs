@@ -1,4 +1,4 @@
-//! Evicting: a pod is deleted if every budget that selects it lets it go.
+//! Eviction: a pod is deleted if every PodDisruptionBudget that selects it allows that.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record};
 
 impl Trial {
-    /// Decides and deletes in one step: of two evictions that race, the second one counts without the pod of the first.
+    /// Checks and deletes in one step, so the second of two concurrent evictions sees the result of the first.
     pub(super) fn evict(&mut self, evict: &Evict) -> Result<(), Refusal> {
         let key = transaction::key(evict.pod.as_ref())?;
         if evict.grace_period_seconds.is_some_and(|seconds| seconds < 0) {
@@ -23,13 +23,13 @@ impl Trial {
             return refuse(Reason::Conflict, format!("{key} stays: {kept}"));
         }
         self.deleted.push(key.to_proto());
-        // In Kubernetes' words (pkg/registry/core/pod/storage/eviction.go).
+        // Reason and message as in Kubernetes (pkg/registry/core/pod/storage/eviction.go).
         let (reason, message) = ("EvictionByEvictionAPI", "Eviction API: evicting");
         self.disrupt(&key, &pod, reason, message, evict.grace_period_seconds);
         Ok(())
     }
 
-    /// Deletes a pod for a reason that is none of its own.
+    /// Deletes a pod with a DisruptionTarget condition.
     pub(super) fn disrupt(
         &mut self,
         key: &ObjectKey,
@@ -39,7 +39,7 @@ impl Trial {
         grace: Option<i32>,
     ) {
         let mut pod = pod.as_ref().clone();
-        // One that goes already does so for the reason that it has.
+        // A terminating pod keeps its existing reason.
         if pod.active() {
             pod = self.target(key, &pod.into(), reason).as_ref().clone();
             pod.status = targeted(&pod.status.decoded(), reason, message, &self.time);

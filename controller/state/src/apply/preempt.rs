@@ -1,4 +1,4 @@
-//! Preempting: less important pods end, and one that waits is to get their room.
+//! Applies a preemption: it deletes the victims and nominates the node for the pending pod.
 
 use proto::state::v1::Preempt;
 
@@ -7,8 +7,8 @@ use crate::OPERATIONS_MAX;
 use crate::record::{Record, Status};
 
 impl Trial {
-    /// Whoever decided may have seen other pods: those that end have to be there still, and be less important; and a budget that let one go
-    /// then may keep it now.
+    /// The scheduler may have seen an older state. So each victim must still exist, have a lower priority and be allowed by its budgets,
+    /// unless the scheduler chose to violate them.
     pub(super) fn preempt(&mut self, preempt: &Preempt) -> Result<(), Refusal> {
         let key = transaction::key(preempt.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &preempt.uid)? else {
@@ -41,7 +41,7 @@ impl Trial {
             {
                 return refuse(Reason::Conflict, format!("{other} stays: {kept}"));
             }
-            // In Kubernetes' words (pkg/apis/core/v1, PodReasonPreemptionByScheduler).
+            // The reason is Kubernetes' (pkg/apis/core/v1, PodReasonPreemptionByScheduler).
             let message = format!(
                 "{}/{} is more important ({} > {}) and gets its room",
                 key.namespace(),

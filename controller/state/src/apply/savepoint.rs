@@ -1,15 +1,14 @@
-//! Where a command goes back to that is refused half-way, or that was only to be tried.
+//! Rolls back a dry run, or a command that is rejected after its first change.
 
 use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::store::State;
 
-/// The state before a command, by what the command has written since. A copy would be simpler, and would make every
-/// command copy what it touches: this way those pay that are refused.
+/// An undo log for one command. A clone of the state would be simpler, but every command would then copy the parts that it changes.
 pub(super) struct Savepoint {
-    /// All but the objects and what is found of them.
+    /// The state without the objects and their indices.
     rest: State,
-    /// What stood under each key that was written, in that order.
+    /// The previous record of each written key, in order.
     records: Vec<(ObjectKey, Option<Record>)>,
 }
 
@@ -23,12 +22,12 @@ impl Savepoint {
         }
     }
 
-    /// Something was written under a key.
+    /// Records a write.
     pub(super) fn note(&mut self, key: &ObjectKey, before: Option<&Record>) {
         self.records.push((key.clone(), before.cloned()));
     }
 
-    /// Makes the state what it was.
+    /// Rolls the state back.
     pub(super) fn restore(self, state: &mut State) {
         for (key, record) in self.records.into_iter().rev() {
             state.exchange(&key, record);

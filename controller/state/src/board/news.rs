@@ -1,29 +1,29 @@
 //! Triggers: the objects to reconcile after each kind of change.
 //!
-//! | change | who is looked at |
+//! | change | reconciled objects |
 //! |---|---|
-//! | of what counts of a pod | what manages it, and what manages that; a node's pods also wake the node, if it is lost or gone, or has taints that end pods |
-//! | of a pod's readiness alone, or of how often it was tried | the same, a little later where something was said of it a moment ago |
-//! | of any other object | itself, and what manages it |
-//! | of what counts of a pod, or of how many there are to be | the budgets there |
-//! | something is gone or new | what it owns; a namespace that is going |
-//! | something is to go, or has other owners | owners that wait for what they own |
-//! | a pod that nobody manages, or what the cluster alone makes | who might take it |
+//! | a pod's counted state | its chain of controllers; its node, if that is lost, deleted or has NoExecute taints |
+//! | only a pod's readiness or restart count | the same, slightly delayed after a recent write |
+//! | any other object | the object and its controller |
+//! | a pod's counted state, or a replica count | the namespace's PodDisruptionBudgets |
+//! | an object is created or deleted | its dependents; its namespace, if that is terminating |
+//! | a deletion begins, or owners change | owners in foreground deletion |
+//! | an orphaned pod or other adoptable object | the workloads that may adopt it |
 //! | a pod finishes | also the finished pods above the threshold |
-//! | a pod is gone | also the StatefulSet that may wait for its name |
-//! | a namespace or ServiceAccount comes or goes, a Service changes | the workloads there |
-//! | of a priority class, or of a Service with ports of the nodes | all workloads |
-//! | of a claim, a volume or a storage class | itself, pods that wait for claims, and the StatefulSet that may have the claim |
-//! | a volume is free, or of a storage class | claims |
-//! | of a quota, or of what is taken of it | the workloads there that are short of pods for want of room in one |
-//! | of a LimitRange, or of a namespace's labels | the workloads there |
-//! | of the default Pod Security level | all workloads |
-//! | of a role | all roles: some have the rules of others |
-//! | a node comes or goes, is lost or back, or has other labels or taints | every DaemonSet |
-//! | a lease ends or begins | the node; when the verdict over all lost nodes turns, each of them |
-//! | a node has WireGuard or keys for it, or no longer | the namespace that says how far encryption is |
-//! | of a node's room, labels or readiness | pods that found no place |
-//! | of the address at which a ready node serves, or of a class of Ingresses | Services and Ingresses |
+//! | a pod is deleted | also the StatefulSet that may wait for its name |
+//! | a namespace or ServiceAccount is created or deleted, or a Service changes | the namespace's workloads |
+//! | a PriorityClass, or a Service with node ports | all workloads |
+//! | a claim, volume or StorageClass | the object, pods that wait for claims, and the StatefulSet that may own the claim |
+//! | a volume is unbound, or a StorageClass changes | all claims |
+//! | a ResourceQuota or its usage | the namespace's workloads that a quota blocks |
+//! | a LimitRange, or a namespace's labels | the namespace's workloads |
+//! | the default Pod Security level | all workloads |
+//! | a ClusterRole | all ClusterRoles, because some aggregate others |
+//! | a node is added, deleted, lost or back, or its labels or taints change | all DaemonSets |
+//! | a lease begins or expires | the node; all lost nodes if the verdict on mass node loss changes |
+//! | a node's WireGuard support or keys | the namespace that records the progress of encryption |
+//! | a node's capacity, labels or readiness | unschedulable pods |
+//! | a ready node's address, or an IngressClass | Services and Ingresses |
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! PodDisruptionBudget: says how many pods may go now. Who evicts one is answered by the sums themselves ([`crate::budgets`]).
+//! Updates the status of a PodDisruptionBudget. Evictions use the live counts instead ([`crate::budgets`]).
 
 use model::object;
 use proto::v1::{Condition, ObjectMeta, PodDisruptionBudget, PodDisruptionBudgetStatus};
@@ -16,7 +16,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     };
     let meta = budget.metadata.clone().unwrap_or_default();
     let standing = view.state.standing(budget);
-    // In Kubernetes' words (pkg/apis/policy/v1, DisruptionAllowedCondition).
+    // The reasons are Kubernetes' (pkg/apis/policy/v1, DisruptionAllowedCondition).
     let (status, reason) = match standing.allowed() {
         0 => ("False", "InsufficientPods"),
         _ => ("True", "SufficientPods"),

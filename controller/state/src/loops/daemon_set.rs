@@ -1,15 +1,15 @@
-//! DaemonSet: one pod on every node that its template fits.
+//! The DaemonSet controller: one pod on every node that matches the template.
 //!
-//! | of a node that is to have a pod | what follows |
+//! | state of a matching node | action |
 //! |---|---|
-//! | it has none | one is made for it, and waits there for room |
-//! | its pod ended for good | another one, after a pause that doubles while they end sooner than that |
-//! | its pod is outdated and not available | it is replaced at once: it serves nobody, and counts as missing already |
-//! | its pod is outdated and available | it is replaced when `maxUnavailable` allows it, or gets a new one beside it by `maxSurge` |
-//! | it has an old and a new one | the old one goes once the new one is available |
+//! | no pod | create one, which waits there for capacity |
+//! | its pod has finished | create another after a backoff, which doubles while pods keep finishing sooner |
+//! | its pod is outdated and unavailable | replace it at once, because it already counts as unavailable |
+//! | its pod is outdated and available | replace it within `maxUnavailable`, or add a new one within `maxSurge` |
+//! | an old and a new pod | delete the old one once the new one is available |
 //!
-//! Pods are pinned to their node when they are made, so cordoned nodes have theirs, and nothing takes their place elsewhere when a
-//! node is lost. The templates that they have or had are kept by [`super::revisions`].
+//! Pods are pinned to their node at creation. So cordoned nodes get pods, and the pods of a lost node are not replaced elsewhere.
+//! [`super::revisions`] stores the templates.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,11 +32,11 @@ use crate::key::ObjectKey;
 use crate::record::{PodRecord, SETTLED_MS_MAX, Template, controller, is_new, may_be_unknown, millis};
 use crate::view::endpoints::is_served;
 
-/// Pods that ended for good and stay on a node until one is available there: the time between them says how long the next waits.
+/// Finished pods kept per node until a pod is available there. The time between them determines the next backoff.
 const FINISHED_KEPT: usize = 2;
-/// Shortest pause after one of them.
+/// Shortest backoff after a finished pod.
 const RETRY_MS: i64 = 1_000;
-/// Longest one.
+/// Longest backoff.
 const RETRY_MS_MAX: i64 = 900_000;
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
@@ -63,10 +63,10 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             limit: spec.revision_history_limit,
         };
         if adopt(&owner, spec, &mut look) {
-            return look; // what is its own is counted then
+            return look; // pods are counted once the change of ownership is applied
         }
         let Some(revisions) = Revisions::of(&owner, &mut look, None) else {
-            return look; // the present template has to be kept before pods are made from it
+            return look; // the template must be stored as a revision before pods are created from it
         };
         let turn = Turn {
             view,
@@ -88,8 +88,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-/// Takes over the pods and revisions that a set of the same name left behind, and lets go of pods that are no longer its own.
-/// Whether there were any.
+/// Adopts orphaned pods and revisions, and releases pods that no longer match the selector. Returns whether there were any.
 fn adopt(owner: &Owner, spec: &DaemonSetSpec, look: &mut Look) -> bool {
     let taker = Taker {
         view: owner.view,
@@ -111,12 +110,12 @@ fn adopt(owner: &Owner, spec: &DaemonSetSpec, look: &mut Look) -> bool {
     adopted || released || !revisions.is_empty()
 }
 
-/// By what a pod says which revision it was made from.
+/// Returns a pod's revision label.
 fn mark_of(pod: &PodRecord) -> Option<&str> {
     pod.template.labels().get(REVISION).map(String::as_str)
 }
 
-/// A pod that is neither finished nor on its way out.
+/// A pod that is neither finished nor terminating.
 #[derive(Clone, Copy)]
 struct Member<'a> {
     key: &'a ObjectKey,
@@ -124,20 +123,20 @@ struct Member<'a> {
     is_available: bool,
 }
 
-/// What one node has of the pods.
+/// The DaemonSet's pods on one node.
 #[derive(Default)]
 struct Seat<'a> {
-    /// It is to have one.
+    /// The node should have a pod.
     is_wanted: bool,
-    /// What it has may stay there, though it would get none now.
+    /// An existing pod may stay, even if the node would not get a new one.
     is_kept: bool,
-    /// Of the present template.
+    /// The pod with the current template.
     new: Option<Member<'a>>,
-    /// Of another one.
+    /// The pod with an older template.
     old: Option<Member<'a>>,
-    /// One of them is on its way out, and may still run.
+    /// A terminating pod may still be running.
     is_leaving: bool,
-    /// Those that ended for good, the last first.
+    /// Finished pods, the newest first.
     finished: Vec<(&'a ObjectKey, &'a PodRecord)>,
 }
 
@@ -154,18 +153,18 @@ impl Seat<'_> {
     }
 }
 
-/// How outdated pods that are available are replaced.
+/// The update strategy for available outdated pods.
 enum Pace {
-    /// By whoever deletes them.
+    /// The user deletes them.
     OnDelete,
-    /// Of so many nodes no pod may be available.
+    /// This many nodes may lack an available pod.
     Unavailable(usize),
-    /// So many nodes may have a new one beside the old one.
+    /// This many nodes may run a new pod beside the old one.
     Surge(usize),
 }
 
 impl Pace {
-    /// Of so many nodes that are to have a pod. Shares round up, as in Kubernetes.
+    /// Resolves the strategy for `wanted` nodes. Percentages round up, as in Kubernetes.
     fn of(spec: &DaemonSetSpec, wanted: usize) -> Pace {
         let strategy = spec.update_strategy.as_ref();
         if strategy.is_some_and(|strategy| strategy.r#type == "OnDelete") {
@@ -188,7 +187,7 @@ impl Pace {
     }
 }
 
-/// What is to be done.
+/// The pods to create and delete.
 #[derive(Default)]
 struct Plan<'a> {
     /// Nodes that get a pod.
@@ -196,7 +195,7 @@ struct Plan<'a> {
     delete: Vec<(&'a ObjectKey, &'a PodRecord)>,
 }
 
-/// One look at one DaemonSet.
+/// One reconcile of a DaemonSet.
 struct Turn<'a> {
     view: &'a View<'a>,
     key: &'a ObjectKey,
@@ -204,7 +203,7 @@ struct Turn<'a> {
     meta: &'a ObjectMeta,
     spec: &'a DaemonSetSpec,
     template: &'a PodTemplateSpec,
-    /// The name of the revision that keeps it.
+    /// The name of the template's ControllerRevision.
     revision: &'a str,
 }
 
@@ -230,7 +229,7 @@ impl<'a> Turn<'a> {
         self.status(look, &seats, hindrance);
     }
 
-    /// What each node has that is to have a pod, or has one. Of several that are alike the best stays.
+    /// Groups the pods by node, including matching nodes without pods. Of duplicates on a node, the best stays.
     fn seats(&self, look: &mut Look, plan: &mut Plan<'a>) -> Seats<'a> {
         let mut template = self.template.clone();
         tolerate(template.spec.get_or_insert_default());
@@ -246,7 +245,7 @@ impl<'a> Turn<'a> {
         });
         let mut seats: Seats = seats.collect();
         let mut all: Vec<_> = pods(self.view.state, &self.meta.uid).collect();
-        all.sort_by_cached_key(|(_, pod)| self.made(pod)); // they come in the order of their keys
+        all.sort_by_cached_key(|(_, pod)| self.made(pod)); // the input is ordered by key
         for (key, pod) in all {
             let seat = seats
                 .entry(pod.pinned.as_deref().unwrap_or(&pod.node))
@@ -282,7 +281,7 @@ impl<'a> Turn<'a> {
         mark_of(pod) == Some(mark(self.revision))
     }
 
-    /// Whether a pod has been ready for long enough, and all nodes lead to it if a Service selects it.
+    /// Whether a pod has been ready for `minReadySeconds` and, if a Service selects it, every node routes to it.
     fn is_available(&self, look: &mut Look, key: &ObjectKey, pod: &PodRecord) -> bool {
         if !pod.status.ready {
             return false;
@@ -302,7 +301,7 @@ impl<'a> Turn<'a> {
         false
     }
 
-    /// Nodes without a pod get one, and those that are to have none lose theirs.
+    /// Creates pods on matching nodes that have none, and deletes the pods on other nodes.
     fn fill(&self, look: &mut Look, seats: &Seats<'a>, pace: &Pace, plan: &mut Plan<'a>) {
         let may_stand_beside = matches!(pace, Pace::Surge(_));
         for (node, seat) in seats {
@@ -324,10 +323,10 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Replaces what is outdated, as far as the strategy allows it now.
+    /// Replaces as many outdated pods as the strategy allows now.
     fn replace(&self, seats: &Seats<'a>, pace: &Pace, plan: &mut Plan<'a>) {
         let wanted = || seats.iter().filter(|(_, seat)| seat.is_wanted);
-        // Of these an old one is available and has no successor.
+        // Nodes with an available old pod and no new one.
         let mut candidates = Vec::new();
         for (node, seat) in wanted() {
             let Some(old) = seat.old else { continue };
@@ -352,7 +351,7 @@ impl<'a> Turn<'a> {
             Pace::OnDelete => {}
             Pace::Unavailable(most) => {
                 let is_proven = wanted().any(|(_, seat)| seat.new.is_some_and(|new| new.is_available));
-                // Nobody knows when a lost node is back: it has its new pod then, and holds up no other.
+                // A lost node may stay away indefinitely, so it must not block the rollout. It gets its new pod when it returns.
                 let missing = wanted().filter(|(node, seat)| {
                     !seat.is_available() && !self.refuses(seat, is_proven) && self.view.state.is_heard(node)
                 });
@@ -372,14 +371,14 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// A node that ends its pods again and again, as for lack of room on its disk, does not hold up the others: if it did so
-    /// before this rollout, or the new pods are known to run elsewhere.
+    /// Whether a node keeps terminating its pods, for example under disk pressure, and so must not block the rollout. This requires that
+    /// it did so before the rollout, or that the new pods run on another node.
     fn refuses(&self, seat: &Seat, is_proven: bool) -> bool {
         let mut finished = seat.finished.iter();
         finished.any(|(_, pod)| is_proven || !self.is_new(pod))
     }
 
-    /// Until when pods that ended for good make the next one wait.
+    /// Returns the end of the backoff after finished pods.
     fn next_try(&self, finished: &[(&ObjectKey, &PodRecord)]) -> Option<i64> {
         let (_, last) = finished.first()?;
         let before = finished.get(1).map_or(0, |(_, before)| self.made(before));
@@ -391,7 +390,8 @@ impl<'a> Turn<'a> {
         Some(self.made(last).saturating_add(pause))
     }
 
-    /// When a pod was created. Long ago if that is still to come: the clock was set back since, and nothing waits for it.
+    /// Returns a pod's creation time. A time far in the future means that the clock was set back, and becomes 0 so that it causes no
+    /// backoff.
     fn made(&self, pod: &PodRecord) -> i64 {
         let created = millis(pod.created.as_ref());
         if created > self.view.now.saturating_add(RETRY_MS_MAX) {

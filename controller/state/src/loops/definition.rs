@@ -1,4 +1,4 @@
-//! A kind that a program has brought along: when it is to go, first its objects do.
+//! Deletes the custom resources of a terminating CustomResourceDefinition, then removes the definition.
 
 use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;

@@ -1,4 +1,4 @@
-//! Deployment: a ReplicaSet for each revision of the template, and how many pods each is to have.
+//! The Deployment controller: one ReplicaSet per revision of the template, and the replicas of each.
 
 mod rollout;
 mod status;
@@ -22,19 +22,19 @@ use crate::identity;
 use crate::key::ObjectKey;
 use crate::record::{controller, millis};
 
-/// Old revisions that are kept when the spec does not say.
+/// The default of `revisionHistoryLimit`.
 const HISTORY: i32 = 10;
-/// Why a revision was made, as people note it on the Deployment; its history shows it of each ReplicaSet.
+/// The user's note on the cause of a revision. It is copied to the ReplicaSet for the rollout history.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
-/// One revision: its ReplicaSet as it is, and what it is to have.
+/// One revision: its ReplicaSet and its target size.
 struct Revision<'a> {
     key: &'a ObjectKey,
     set: &'a ReplicaSet,
     counts: Counts,
-    /// Replicas that its spec asks for now.
+    /// The current `spec.replicas`.
     asked: i32,
-    /// Replicas that it is to ask for.
+    /// The new `spec.replicas`.
     wanted: i32,
 }
 
@@ -51,13 +51,12 @@ impl Revision<'_> {
         self.meta()?.annotations.get(CHANGE_CAUSE)
     }
 
-    /// Pods that count against what the strategy allows: those that it asks for, or those that it still has, when nothing may
-    /// run beside them.
+    /// Returns the pods that count against `maxSurge`: its replicas, or its remaining at-most-once pods if those are more.
     fn held(&self) -> i32 {
         self.asked.max(self.counts.fenced)
     }
 
-    /// Pods that will still be available once its surplus is gone; not available ones go first.
+    /// Returns the pods that stay available after scaling, which deletes unavailable pods first.
     fn available(&self) -> i32 {
         self.counts.available.min(self.wanted)
     }
@@ -88,7 +87,7 @@ fn look_at(look: &mut Look, view: &View, key: &ObjectKey, deployment: &Deploymen
             put_owned(look, orphan, record.object(orphan), Kind::Deployment, meta);
         }
         if !orphans.is_empty() {
-            return; // one of them may be the current revision, and the pods of all count
+            return; // one of them may be the current revision, and all of their pods count
         }
     }
     let mut old = revisions(view, &meta.uid);
@@ -96,7 +95,7 @@ fn look_at(look: &mut Look, view: &View, key: &ObjectKey, deployment: &Deploymen
         look.again(revision.counts.next_available);
         look.settles = look.settles.into_iter().chain(revision.counts.settles).min();
     }
-    // Of two that mean the same the very one: the other would take the place of what runs.
+    // Prefer an exact match to an equivalent template, which would replace the running pods.
     let place = old
         .iter()
         .position(|revision| same_template(revision.set, template))
@@ -127,7 +126,7 @@ fn look_at(look: &mut Look, view: &View, key: &ObjectKey, deployment: &Deploymen
     }
 }
 
-/// The ReplicaSets that a Deployment manages, oldest first.
+/// Returns a Deployment's ReplicaSets, oldest first.
 fn revisions<'a>(view: &View<'a>, uid: &str) -> Vec<Revision<'a>> {
     let owned = view.state.owned(uid).filter(|(_, record)| {
         !record.deleting() && controller(record.owners()).is_some_and(|owner| owner.uid == uid)
@@ -159,7 +158,7 @@ fn replicas(set: &ReplicaSet) -> i32 {
     replicas.unwrap_or(1).max(0)
 }
 
-/// What one look at one Deployment comes to: one transaction.
+/// One reconcile of a Deployment, which produces one transaction.
 struct Turn<'a> {
     view: &'a View<'a>,
     key: &'a ObjectKey,
@@ -169,14 +168,14 @@ struct Turn<'a> {
     operations: Vec<Op>,
     preconditions: Vec<Precondition>,
     events: Vec<Notice>,
-    /// ReplicaSets that are changed.
+    /// The ReplicaSets that the transaction changes.
     changed: Vec<ObjectKey>,
-    /// When its status is another one though nothing changes.
+    /// When the status changes by time alone.
     again: Option<i64>,
 }
 
 impl Turn<'_> {
-    /// Says what each ReplicaSet is to have, and which revision the current one is.
+    /// Writes the replicas of each ReplicaSet and the number of the current revision.
     fn commit(&mut self, revisions: &[&Revision], current: Option<(&Revision, u64)>) {
         for revision in revisions {
             let Some(meta) = revision.meta() else { continue };
@@ -185,7 +184,7 @@ impl Turn<'_> {
                 annotations.insert(REVISION_ANNOTATION.to_owned(), number.to_string());
                 let before = revisions.iter().filter(|other| other.key != revision.key);
                 let before = before.max_by_key(|other| other.number());
-                // After a rollback the note still is about the revision before.
+                // After a rollback the annotation still describes the previous revision.
                 let cause = self.meta.annotations.get(CHANGE_CAUSE);
                 if let Some(cause) = cause.filter(|cause| before.and_then(|it| it.cause()) != Some(*cause)) {
                     annotations.insert(CHANGE_CAUSE.to_owned(), cause.clone());
@@ -234,7 +233,7 @@ impl Turn<'_> {
         self.events.push(subject.normal("ScalingReplicaSet", message));
     }
 
-    /// The Deployment says which revision is current.
+    /// Records the current revision on the Deployment.
     fn mark(&mut self, number: u64) {
         let number = number.to_string();
         if self.meta.annotations.get(REVISION_ANNOTATION) != Some(&number) {
@@ -250,7 +249,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Makes the ReplicaSet of a template; its name.
+    /// Creates the ReplicaSet for a template and returns its name.
     fn create(&mut self, template: &PodTemplateSpec, replicas: i32, number: u64) -> String {
         let hash = template_hash::of(template);
         let key_of = |name: &str| ObjectKey::new(Kind::ReplicaSet, self.key.namespace(), name);
@@ -260,7 +259,7 @@ impl Turn<'_> {
             if name.len() <= SUBDOMAIN_MAX && !self.view.state.records.contains_key(&key_of(&name)) {
                 break;
             }
-            // Too long with the hash, somebody else's, or another template with the same hash.
+            // The name is too long, belongs to another owner, or has a hash collision.
             let parts = [self.meta.uid.as_str(), hash.as_str(), &counter.to_string()];
             name = identity::name(&format!("{}-", self.meta.name), &parts);
         }
@@ -302,7 +301,7 @@ impl Turn<'_> {
         name
     }
 
-    /// Forgets the oldest revisions that nobody runs, beyond the limit.
+    /// Deletes the oldest empty ReplicaSets above the history limit.
     fn forget(&mut self, old: &[Revision]) {
         let limit = self.spec.revision_history_limit.unwrap_or(HISTORY);
         let mut idle: Vec<&Revision> = old
@@ -326,7 +325,7 @@ fn revision_of(meta: Option<&ObjectMeta>) -> u64 {
         .unwrap_or(0)
 }
 
-/// Whether a ReplicaSet was made from this template: equal but for the hash label.
+/// Whether a ReplicaSet's template equals this one, except for the hash label.
 fn same_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) -> bool {
     let Some(made) = set.spec.as_ref().and_then(|spec| spec.template.as_ref()) else {
         return false;
@@ -343,7 +342,7 @@ fn same_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) -> bool
     made.spec == template.spec && labels(made).eq(labels(template)) && rest(made) == rest(template)
 }
 
-/// Whether pods of a ReplicaSet are what this template means, though it may say it in another way.
+/// Whether a ReplicaSet's template is equivalent to this one, possibly in another notation.
 fn means_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
     let made = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
     made.is_some_and(|made| same::templates(made, template))

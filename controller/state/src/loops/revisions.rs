@@ -1,4 +1,4 @@
-//! The templates that pods of a StatefulSet or DaemonSet have or had, each in a ControllerRevision.
+//! Stores the current and past templates of a StatefulSet or DaemonSet as ControllerRevisions.
 
 use model::name::SUBDOMAIN_MAX;
 use model::{Kind, object, same, template_hash};
@@ -12,35 +12,35 @@ use crate::identity;
 use crate::key::ObjectKey;
 use crate::record::controller;
 
-/// Why a change was made, when somebody said so: the revision keeps it for `rollout history`.
+/// The user's note on the cause of a change. The revision keeps it for `rollout history`.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
-/// Old revisions that are kept when the spec does not say.
+/// The default of `revisionHistoryLimit`.
 const HISTORY: i32 = 10;
 
-/// What has revisions.
+/// A workload that has revisions.
 pub(super) struct Owner<'a> {
     pub(super) view: &'a View<'a>,
     pub(super) key: &'a ObjectKey,
     pub(super) meta: &'a ObjectMeta,
-    /// The one that new pods are to have.
+    /// The template for new pods.
     pub(super) template: &'a PodTemplateSpec,
-    /// How many old ones are kept.
+    /// Its `revisionHistoryLimit`.
     pub(super) limit: Option<i32>,
 }
 
-/// What is known of a set's revisions.
+/// The revisions of a workload.
 pub(super) struct Revisions<'a> {
-    /// All of them, oldest first.
+    /// All revisions, oldest first.
     all: Vec<(&'a ObjectKey, &'a ControllerRevision)>,
-    /// The name of the one that all pods are to have.
+    /// The name of the revision that all pods should have.
     pub(super) update: &'a str,
-    /// The name of the one that all had at last.
+    /// The name of the last revision that all pods had.
     pub(super) current: &'a str,
 }
 
 impl<'a> Revisions<'a> {
-    /// None while the present template is not kept: then the look does so. `told` is the one that all pods had at last, as far as
-    /// that is known.
+    /// Returns `None` and adds a step to store the template if it has no revision yet. `told` is the last revision that all pods had, if
+    /// known.
     pub(super) fn of(owner: &Owner<'a>, look: &mut Look, told: Option<&str>) -> Option<Revisions<'a>> {
         let (template, uid) = (owner.template, &owner.meta.uid);
         let owned = owner.view.state.owned(uid).filter(|(_, record)| {
@@ -56,7 +56,7 @@ impl<'a> Revisions<'a> {
             let made = kept.data.as_ref().and_then(|data| data.template.as_ref());
             made.is_some_and(|made| is(made, template))
         };
-        // Of two that mean the same the very one: the other would take the place of what runs.
+        // Prefer an exact match to an equivalent template, which would replace the running pods.
         let exact = all.iter().rev().find(|(_, one)| kept(one, PartialEq::eq));
         let found = exact.or_else(|| all.iter().rev().find(|(_, one)| kept(one, same::templates)));
         let Some((key, update)) = found.copied() else {
@@ -64,7 +64,7 @@ impl<'a> Revisions<'a> {
             return None;
         };
         if update.revision < newest {
-            // It was gone back to: the order is that in which they were wanted.
+            // After a rollback the revision gets the newest number.
             let mut again = update.clone();
             again.revision = newest.saturating_add(1);
             let seen = update.metadata.as_ref().map_or("", |meta| &meta.resource_version);
@@ -80,7 +80,7 @@ impl<'a> Revisions<'a> {
         })
     }
 
-    /// Forgets the oldest that no pod has, beyond the limit.
+    /// Deletes the oldest unused revisions above the history limit.
     pub(super) fn forget(&self, owner: &Owner, look: &mut Look, is_used: impl Fn(&str) -> bool) {
         let limit = owner.limit.unwrap_or(HISTORY);
         let is_idle = |name: &str| ![self.update, self.current].contains(&name) && !is_used(name);
@@ -94,7 +94,7 @@ impl<'a> Revisions<'a> {
     }
 }
 
-/// Keeps a template. Its name is the hash's, unless something else has that.
+/// Stores the template as a revision. It is named after the template's hash, unless that name is taken.
 fn make(owner: &Owner, look: &mut Look, number: i32) {
     let (state, set, template) = (owner.view.state, owner.key.name(), owner.template);
     let hash = template_hash::of(template);

@@ -1,7 +1,7 @@
-//! The best nodes for pods that are alike, one after the other.
+//! Chooses the best node for each of several identical pods.
 //!
-//! Nodes are looked at in the order of the fleet, the emptiest first, and only as long as one that comes later may be better than the
-//! best so far: of thousands that is a few more than there are pods. Those that have the pods' images stand where their lead puts them.
+//! The search visits nodes from the emptiest on, and stops when no later node can beat the best so far. Among thousands of nodes it visits
+//! only slightly more than there are pods. Nodes with the pods' images move ahead by their bonus.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -17,19 +17,19 @@ use super::{Slot, affinity, taint};
 use crate::board::classes::OnNode;
 use crate::record::Template;
 
-/// For which pods nodes are looked for.
+/// The pods to find nodes for.
 pub(crate) struct Ask<'a> {
     pub(crate) template: &'a Template,
-    /// The only node that they may go to.
+    /// The only node that they may use.
     pub(crate) pinned: Option<&'a str>,
-    /// The only ones that have the data of their claims.
+    /// The only nodes that have the volumes of their claims.
     pub(crate) only: Option<&'a BTreeSet<String>>,
-    /// Where pods of the same manager are.
+    /// The nodes of the same controller's pods.
     pub(crate) beside: Vec<&'a OnNode>,
 }
 
 impl Ask<'_> {
-    /// The nodes that come into question, if not all do.
+    /// Returns the candidate nodes; `None`: all nodes.
     fn names(&self) -> Option<Vec<&str>> {
         let named = self.template.spec().map_or("", |spec| spec.node_name.as_str());
         let named = self.pinned.or(Some(named).filter(|name| !name.is_empty()));
@@ -43,7 +43,7 @@ impl Ask<'_> {
         }
     }
 
-    /// Whether a node is one of them.
+    /// Whether a node is a candidate.
     pub(super) fn comes_into_question(&self, node: &str) -> bool {
         let named = self.template.spec().map_or("", |spec| spec.node_name.as_str());
         self.pinned.is_none_or(|pinned| pinned == node)
@@ -57,8 +57,8 @@ impl Ask<'_> {
     }
 }
 
-/// The smallest goes first: where fewest are that are to be spread over nodes, then those without taints that would rather have no such
-/// pods, then the most liked, then those with fewest pods of the same manager, then the emptiest, with its lead.
+/// The smallest rank wins. In order: the fewest pods of a per-node spread constraint, the fewest PreferNoSchedule taints, preferred
+/// affinity, the fewest pods of the same controller, and usage less the image bonus.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     crowd: i64,
@@ -69,13 +69,13 @@ struct Rank {
     name: SmolStr,
 }
 
-/// Nodes for which it is the same what becomes of others.
+/// Nodes in the same topology domains, which other pods affect equally.
 struct Group {
     values: Vec<Option<SmolStr>>,
     nodes: BinaryHeap<Reverse<Rank>>,
 }
 
-/// What a rank has at least.
+/// A lower bound of ranks.
 struct Least {
     crowd: i64,
     cost: Cost,
@@ -83,7 +83,7 @@ struct Least {
 }
 
 impl Least {
-    /// Whether a node that stands there in the order may go before another one.
+    /// Whether a node at this position in the order may rank before `other`.
     fn may_precede(&self, (place, name): &Place, other: &Rank) -> bool {
         let least = (self.crowd, 0, self.cost, self.beside, *place, name);
         let Rank {
@@ -104,14 +104,14 @@ struct Search<'a, 'b> {
     leads: &'a Leads,
     bonds: &'a mut Bonds<'b>,
     slots: &'a mut ByName,
-    /// Of the nodes that were looked at and may take one.
+    /// The visited feasible nodes.
     groups: Vec<Group>,
-    /// Where each group is.
+    /// The position of each group in `groups`.
     index: BTreeMap<Vec<Option<SmolStr>>, usize>,
 }
 
 impl Fleet {
-    /// No node has fewer pods of the same manager.
+    /// Returns a lower bound of the same controller's pods per node.
     fn least_beside(&self, ask: &Ask) -> u32 {
         let [there] = ask.beside.as_slice() else {
             return 0;
@@ -124,12 +124,12 @@ impl Fleet {
         if nodes == self.slots.len() { least } else { 0 }
     }
 
-    /// Nodes for up to `count` pods, which then have their room there.
+    /// Chooses nodes for up to `count` pods and reserves their requests there.
     pub(crate) fn choose(&mut self, ask: &Ask, bonds: &mut Bonds, count: usize) -> Vec<SmolStr> {
         let least_beside = self.least_beside(ask);
         let names = ask.names();
         let leads = match &names {
-            Some(names) if names.len() < 2 => Leads::default(), // nothing is to be chosen
+            Some(names) if names.len() < 2 => Leads::default(), // there is at most one candidate
             _ => self.holders.leads(ask.template, self.slots.len()),
         };
         let Fleet { slots, order, .. } = self;
@@ -170,10 +170,10 @@ impl Fleet {
     }
 }
 
-/// Where a node stands in the order of the fleet.
+/// A node's position in the fleet's order.
 type Place = (Use, SmolStr);
 
-/// Those of some nodes that take pods at all, the emptiest first.
+/// Returns the schedulable nodes among `names`, the emptiest first.
 fn in_order<'a>(
     names: impl Iterator<Item = &'a str>,
     slots: &ByName,
@@ -186,7 +186,7 @@ fn in_order<'a>(
     found.into_iter()
 }
 
-/// Two orders as one.
+/// Merges two sorted sequences.
 fn merged(
     one: impl Iterator<Item = Place>,
     other: impl Iterator<Item = Place>,
@@ -200,7 +200,7 @@ fn merged(
 }
 
 impl Search<'_, '_> {
-    /// The chosen nodes, and where they stood before.
+    /// Returns the chosen nodes and their previous usage.
     fn run(
         mut self,
         rest: &mut Peekable<&mut dyn Iterator<Item = Place>>,
@@ -230,7 +230,7 @@ impl Search<'_, '_> {
         (chosen, moved)
     }
 
-    /// The best node that may take one now, with its group.
+    /// Returns the best feasible node and its group.
     fn best(&self) -> Option<(Rank, usize)> {
         let groups = self.groups.iter().enumerate();
         let tops = groups.filter_map(|(index, group)| {
@@ -240,7 +240,7 @@ impl Search<'_, '_> {
         tops.min()
     }
 
-    /// What a node's rank is with what is true of its group; none: it may take none now.
+    /// Combines a node's rank with its group's cost; `None` if it is not feasible now.
     fn judge(&self, rank: &Rank, values: &[Option<SmolStr>]) -> Option<Rank> {
         let cost = self.bonds.judge_group(values)?;
         self.bonds.allows_crowd(rank.crowd).then(|| Rank {
@@ -249,7 +249,7 @@ impl Search<'_, '_> {
         })
     }
 
-    /// What every node that was not looked at yet has at least.
+    /// Returns a lower bound for the ranks of unvisited nodes.
     fn least(&self) -> Least {
         let (crowd, mut cost) = self.bonds.least();
         cost.dislike -= affinity::most_liking(self.ask.template);
@@ -260,7 +260,7 @@ impl Search<'_, '_> {
         }
     }
 
-    /// The next one in the order, if it may take one now.
+    /// Visits the next node, and returns its rank if it is feasible now.
     fn look_at(&mut self, (place, name): Place) -> Option<(Rank, usize)> {
         let slot = self.slots.get(&name)?;
         if !slot.takes(self.ask.template, self.ask.pinned) || !self.bonds.may_ever_allow(slot) {
@@ -300,7 +300,7 @@ impl Search<'_, '_> {
         }
     }
 
-    /// Places a pod on the first node of a group; where that node stood.
+    /// Assigns a pod to the best node of a group. Returns the node and its previous usage.
     fn take(&mut self, group: usize) -> Option<(SmolStr, Use)> {
         let Reverse(taken) = self.groups[group].nodes.pop()?;
         let name = taken.name;

@@ -1,5 +1,4 @@
-//! The nodes of a cluster, and their order by how much is asked of them: who looks for a node takes the first that fits, and does not
-//! look at all of them.
+//! The cluster's nodes, ordered by usage, so that the scheduler can stop at the first nodes that fit.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -16,28 +15,28 @@ use crate::store::State;
 
 pub(super) type ByName = HashMap<SmolStr, Slot, Fixed>;
 
-/// See the module.
+/// The nodes and their indices.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fleet {
     pub(super) slots: ByName,
-    /// Of all of them.
+    /// The names of all nodes.
     names: BTreeSet<SmolStr>,
-    /// Those that take pods at all, the emptiest first.
+    /// The schedulable nodes, the emptiest first.
     pub(super) order: BTreeSet<(Use, SmolStr)>,
-    /// Who has which image.
+    /// The nodes that have each image.
     pub(super) holders: Holders,
-    /// How nodes are grouped by labels, as far as somebody has asked since one of them changed.
+    /// Cached topology domains by label keys; cleared when the nodes or their labels change.
     groupings: BTreeMap<Vec<String>, Vec<Grouping>>,
 }
 
-/// How a label groups nodes.
+/// The topology domains of one label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Grouping {
-    /// How many groups there are.
+    /// The number of domains.
     pub(super) groups: usize,
-    /// Each has one node.
+    /// Each domain has one node.
     pub(super) is_by_node: bool,
-    /// Every node is in one.
+    /// Every node is in a domain.
     pub(super) has_all: bool,
 }
 
@@ -51,7 +50,7 @@ impl PartialEq for Fleet {
 }
 
 impl Fleet {
-    /// To ask which nodes take a pod, not which is best: nobody has gone through their images.
+    /// Builds a fleet for filtering nodes only. It has no image index, so it cannot rank them.
     pub(crate) fn of(state: &State) -> Fleet {
         let mut fleet = Fleet::default();
         for (key, _) in state.entries(Kind::Node, None, None) {
@@ -66,14 +65,14 @@ impl Fleet {
         self.slots.get(name)
     }
 
-    /// In the order of their names.
+    /// Returns the nodes, ordered by name.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&SmolStr, &Slot)> {
         self.names
             .iter()
             .filter_map(|name| self.slots.get_key_value(name))
     }
 
-    /// A node is there, or is so now.
+    /// Adds or updates a node.
     pub(crate) fn insert(&mut self, name: SmolStr, slot: Slot) {
         let before = self.slots.get(&name).map_or(&[][..], Slot::images);
         if before != slot.images() {
@@ -90,7 +89,7 @@ impl Fleet {
             self.slots.insert(name.clone(), slot);
             return move_to(&mut self.order, name, None, place);
         };
-        // Mostly the node is the very same, and only its pods are others.
+        // Usually the Node is the same object and only its pods have changed.
         if !std::ptr::eq(there.labels(), slot.labels()) && there.labels() != slot.labels() {
             self.groupings.clear();
         }
@@ -107,7 +106,7 @@ impl Fleet {
         }
     }
 
-    /// What the pods of a node ask of it now. Whether it may take one that it did not take; none: there is no such node.
+    /// Sets the total requests of a node's pods. Returns whether more is free now; `None` if the node does not exist.
     pub(crate) fn set_load(&mut self, name: &SmolStr, load: &Load) -> Option<bool> {
         let slot = self.slots.get_mut(name)?;
         if slot.load == *load {
@@ -119,7 +118,7 @@ impl Fleet {
         Some(is_better)
     }
 
-    /// Keeps room on a node for a pod that waits for others to end there; or no longer.
+    /// Reserves or releases capacity for a pod that waits for preemption.
     pub(crate) fn hold(&mut self, name: &SmolStr, requests: &Requests, is_held: bool) {
         if let Some(slot) = self.slots.get_mut(name) {
             let before = slot.place();
@@ -131,7 +130,7 @@ impl Fleet {
         }
     }
 
-    /// How each of these labels groups the nodes that have all of them.
+    /// Returns the domains of each label among the nodes that have all of these labels.
     pub(super) fn groupings(&mut self, keys: &[&str]) -> Vec<Grouping> {
         let wanted: Vec<String> = keys.iter().map(|key| (*key).to_owned()).collect();
         let slots = &self.slots;
@@ -151,7 +150,7 @@ impl Fleet {
         found.clone()
     }
 
-    /// The nodes of a map, with what it says of them.
+    /// Returns the nodes that a map names, each with its value.
     pub(super) fn with<'a, T>(
         &'a self,
         map: &'a BTreeMap<SmolStr, T>,
@@ -161,7 +160,7 @@ impl Fleet {
     }
 }
 
-/// Moves a node to its place in the order; none: it takes no pods.
+/// Moves a node within the order; `None`: it is not schedulable.
 pub(super) fn move_to(
     order: &mut BTreeSet<(Use, SmolStr)>,
     name: SmolStr,

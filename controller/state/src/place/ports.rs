@@ -1,4 +1,4 @@
-//! Ports of the node that a pod asks for: each is had once.
+//! The filter for host ports, which only one pod can use at a time.
 
 use super::Slot;
 use super::reason::Misfit;

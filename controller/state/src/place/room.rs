@@ -1,4 +1,4 @@
-//! CPU, memory, disk, extended resources and the number of pods.
+//! The filter for CPU, memory, ephemeral storage, extended resources and the number of pods.
 
 use super::Slot;
 use super::reason::Misfit;

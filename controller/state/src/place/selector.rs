@@ -1,4 +1,4 @@
-//! `nodeSelector`: the labels that a pod wants of its node.
+//! The filter for `nodeSelector`.
 
 use super::Slot;
 use super::reason::Misfit;

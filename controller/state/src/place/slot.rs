@@ -1,4 +1,4 @@
-//! What is known of a node when pods are placed.
+//! The scheduler's view of a node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::record::{Record, Template};
 use crate::store::State;
 use crate::{conditions, level};
 
-/// Pods a node takes when it does not say (Kubernetes' default).
+/// The pod capacity of a node that reports none (Kubernetes' default).
 const PODS: i64 = 110;
 
-/// How much is asked of a node: shares of CPU and memory together, then pods. The emptier, the smaller.
+/// A node's usage: the combined shares of CPU and memory, then the number of pods. Smaller is emptier.
 pub(super) type Use = (i64, i64);
 
 /// One node.
@@ -31,11 +31,11 @@ pub(crate) struct Slot {
     node: Arc<Labelled>,
     pub(super) ready: bool,
     pub(crate) cordoned: bool,
-    /// Its pods would reach no others: it can't encrypt what the cluster wants encrypted, say.
+    /// Its pod network is unavailable, for example because it cannot encrypt as the cluster requires.
     pub(super) cut_off: bool,
-    /// What it is short of.
+    /// Its pressure conditions.
     pub(super) pressure: Pressure,
-    /// Most are not, and then nobody has to look at the node itself.
+    /// Most nodes have no taint, and this saves reading the Node.
     is_tainted: bool,
     /// Schema level of its agent.
     pub(super) level: u32,
@@ -43,27 +43,27 @@ pub(crate) struct Slot {
     memory: i64,
     pub(crate) storage: i64,
     pub(super) pods_max: i64,
-    /// What the pods that are on it ask for.
+    /// The total requests of its pods.
     pub(super) load: Load,
-    /// How much of it is asked for, in thousandths of CPU and of memory together.
+    /// The sum of the requested shares of CPU and memory, in thousandths.
     used: i64,
-    /// Below this level a port is taken on all addresses, whatever `hostIP` says.
+    /// Host ports are taken per `hostIP`. Below that schema level a port is taken on all addresses.
     pub(super) by_address: bool,
 }
 
-/// A node as it is stored, with its labels at hand.
+/// A stored Node with an index of its labels.
 #[derive(Debug, PartialEq)]
 struct Labelled {
     object: Arc<Object>,
     labels: Labels,
 }
 
-/// All nodes without their pods, by name: each member asks at every bind whether the pod fits.
+/// All nodes without their pods, by name. Every member uses them to check each binding.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Slots(ByNode<Arc<Slot>>);
 
 impl Slots {
-    /// An object came, went or is another one.
+    /// Updates the index after an object was created, changed or removed.
     pub(crate) fn exchange(&mut self, key: &ObjectKey, new: Option<&Record>) {
         if key.kind != Kind::Node {
             return;
@@ -79,7 +79,7 @@ impl Slots {
 }
 
 impl Slot {
-    /// `None` for a node that is not there.
+    /// Returns `None` if the node does not exist.
     pub(crate) fn of(state: &State, name: &str) -> Option<Slot> {
         let mut slot = Slot::clone(state.indices.slots.0.get(name)?);
         if state.level() < level::PRESSURE {
@@ -90,7 +90,7 @@ impl Slot {
         Some(slot)
     }
 
-    /// As far as it follows from the node alone.
+    /// Builds the slot from only the Node, without its pods.
     fn empty(object: &Arc<Object>) -> Option<Slot> {
         let node = object::of::<Node>(object)?;
         let none = BTreeMap::new();
@@ -122,7 +122,7 @@ impl Slot {
         self.measure();
     }
 
-    /// Whether pods that ask so much of it leave room for one that those before did not.
+    /// Whether this load leaves more of any resource free than the current one.
     pub(super) fn has_more_room_with(&self, load: &Load) -> bool {
         let before = &self.load;
         load.cpu() < before.cpu()
@@ -138,13 +138,13 @@ impl Slot {
         self.measure();
     }
 
-    /// Gives back what was taken.
+    /// Releases a pod's requests.
     pub(super) fn release(&mut self, requests: &Requests) {
         self.load.take_off(requests);
         self.measure();
     }
 
-    /// The same of several pods together.
+    /// Releases the requests of several pods.
     pub(super) fn relieve(&mut self, load: &Load) {
         self.load.take_off_all(load);
         self.measure();
@@ -176,13 +176,13 @@ impl Slot {
         spec.map_or(&[], |spec| &spec.taints)
     }
 
-    /// Their names are in full: sessions see to that.
+    /// Returns the node's images. The session has expanded their names.
     pub(super) fn images(&self) -> &[ContainerImage] {
         let status = object::of::<Node>(&self.node.object).and_then(|node| node.status.as_ref());
         status.map_or(&[], |status| &status.images)
     }
 
-    /// Whether it may end pods that run.
+    /// Whether it has a NoExecute taint.
     pub(crate) fn ends_pods(&self) -> bool {
         self.taints().iter().any(|taint| taint.effect == NO_EXECUTE)
     }
@@ -204,7 +204,7 @@ impl Slot {
         Some(&status.allocatable)
     }
 
-    /// How many it has of an extended resource. Looked up each time: few pods ask, and the others pay nothing for it.
+    /// Returns its capacity of an extended resource. Few pods request one, so the value is not cached.
     pub(super) fn extended(&self, name: &str) -> i64 {
         let has = self.allocatable().and_then(|has| amount(has, name, bytes));
         has.unwrap_or(0)
@@ -218,7 +218,7 @@ impl Slot {
         self.pods_max.saturating_sub(self.load.pods())
     }
 
-    /// Where it stands in the order of those that take pods; none: it takes none at all.
+    /// Returns its position in the order of schedulable nodes; `None` if it is unready or full.
     pub(super) fn place(&self) -> Option<Use> {
         (self.ready && self.free_pods() > 0).then(|| (self.used, self.load.pods()))
     }
@@ -231,36 +231,36 @@ impl Slot {
         keys.iter().all(|key| self.label(key).is_some())
     }
 
-    /// Whether a pod's selector and affinity let it go there.
+    /// Whether the node matches a pod's node selector and required affinity.
     pub(super) fn is_within(&self, template: &Template) -> bool {
         selector::misfit(self, template).is_none() && affinity::misfit(self, template).is_none()
     }
 
-    /// Whether it takes pods with claims.
+    /// Whether it accepts pods with claims.
     pub(crate) fn is_open(&self) -> bool {
         self.ready && !self.cordoned && !self.cut_off && self.level >= level::VOLUMES
     }
 
-    /// Whether the pod may be here, and fits. `pinned`: the only node that it may go to.
+    /// Whether the pod may run here and fits. `pinned`: the only node that it may use.
     pub(crate) fn takes(&self, template: &Template, pinned: Option<&str>) -> bool {
         pinned.is_none_or(|node| node == self.name())
             && self.is_named_by(template)
             && self.misfit(template, pinned).is_none()
     }
 
-    /// Whether the pod would fit if nobody else was here.
+    /// Whether the pod would fit if the node were empty.
     pub(crate) fn could_take(&self, template: &Template, pinned: Option<&str>) -> bool {
         let mut empty = self.clone();
         empty.set_load(Load::default());
         empty.takes(template, pinned)
     }
 
-    /// Whether the node is one of those that the pod asks for, whatever room there is and whether it is ready.
+    /// Whether the node matches the pod, ignoring capacity and readiness.
     pub(crate) fn is_meant_by(&self, template: &Template) -> bool {
         self.keeps(template) && taint::misfit(self, template).is_none()
     }
 
-    /// Whether a pod that is here may stay: what only keeps new ones away does not end it.
+    /// Whether a pod that runs here may stay. NoSchedule taints do not evict it.
     pub(crate) fn keeps(&self, template: &Template) -> bool {
         let is_asked_for = self.is_named_by(template) && self.is_within(template);
         is_asked_for && taint::ends(self, template).is_none()
@@ -272,13 +272,13 @@ impl Slot {
     }
 
     pub(super) fn misfit(&self, template: &Template, pinned: Option<&str>) -> Option<Misfit> {
-        // Who is pinned to a node gets it, cordoned or not, as a DaemonSet's pods do in Kubernetes.
+        // A pinned pod may use a cordoned node, like a DaemonSet's pods in Kubernetes.
         let counts = |misfit: &Misfit| pinned.is_none() || *misfit != Misfit::Cordoned;
         let mut misfits = RULES.iter().filter_map(|misfit| misfit(self, template));
         misfits.find(counts)
     }
 
-    /// Whether it may take a pod that it did not take as it was.
+    /// Whether it may fit a pod that it rejected before.
     pub(crate) fn is_better_than(&self, before: &Slot) -> bool {
         let more = self.free_cpu() > before.free_cpu()
             || self.free_memory() > before.free_memory()

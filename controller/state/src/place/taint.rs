@@ -1,4 +1,4 @@
-//! Taints: what keeps pods off a node that do not tolerate it.
+//! The filter for taints and tolerations.
 
 use model::taint::{NO_EXECUTE, PREFER_NO_SCHEDULE, UNSCHEDULABLE, is_tolerated, own};
 use proto::v1::Taint;
@@ -7,7 +7,7 @@ use super::Slot;
 use super::reason::Misfit;
 use crate::record::Template;
 
-/// Who names a node gets it all the same, as in Kubernetes, unless it would end the pod at once.
+/// As in Kubernetes, a pod with `nodeName` ignores taints, except those that would evict it at once.
 pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     let named = || template.spec().is_some_and(|spec| spec.node_name == node.name());
     let keeps_away = |taint: &&Taint| match named() {
@@ -17,7 +17,7 @@ pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     first(node, template, keeps_away)
 }
 
-/// What ends the pods of a template on a node.
+/// Returns the NoExecute taint that evicts a template's pods from a node.
 pub(super) fn ends(node: &Slot, template: &Template) -> Option<Misfit> {
     first(node, template, |taint| taint.effect == NO_EXECUTE)
 }
@@ -32,7 +32,7 @@ fn first(node: &Slot, template: &Template, counts: impl FnMut(&&Taint) -> bool) 
     })
 }
 
-/// How many taints say that others are better for the pod.
+/// Counts the PreferNoSchedule taints that the pod does not tolerate.
 pub(super) fn shuns(node: &Slot, template: &Template) -> u32 {
     let preferred = node
         .taints()
@@ -42,7 +42,7 @@ pub(super) fn shuns(node: &Slot, template: &Template) -> u32 {
     u32::try_from(untolerated.count()).unwrap_or(u32::MAX)
 }
 
-/// Whether pods of a template go to cordoned nodes too.
+/// Whether a template's pods tolerate cordoned nodes.
 pub(crate) fn bears_cordon(template: &Template) -> bool {
     let tolerations = template.tolerations();
     !tolerations.is_empty() && is_tolerated(&own(UNSCHEDULABLE, model::taint::NO_SCHEDULE), tolerations)

@@ -1,4 +1,4 @@
-//! Whether a node takes any pod now, and its agent understands this one.
+//! The filter for a node's conditions and its agent's schema level.
 
 use super::reason::Misfit;
 use super::taint::bears_cordon;
@@ -9,7 +9,7 @@ pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     if !node.ready {
         return Some(Misfit::NotReady);
     }
-    // Who is on the machine's own network needs no other.
+    // A host-network pod does not need the pod network.
     let has_own = || template.spec().is_none_or(|spec| !spec.host_network);
     if node.cut_off && has_own() {
         return Some(Misfit::CutOff);
@@ -22,7 +22,7 @@ pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     {
         return Some(misfit);
     }
-    // Who names a node gets it, cordoned or not, as in Kubernetes.
+    // As in Kubernetes, a pod with `nodeName` may use a cordoned node.
     let named = || template.spec().is_some_and(|spec| spec.node_name == node.name());
     (node.cordoned && !named() && !bears_cordon(template)).then_some(Misfit::Cordoned)
 }

@@ -1,4 +1,4 @@
-//! How many replicas each revision is to have, so that a rollout never goes below or above what the strategy allows.
+//! Computes the replicas of each revision, so that a rollout stays within the bounds of its strategy.
 
 use std::cmp::Reverse;
 
@@ -7,22 +7,22 @@ use proto::v1::{DeploymentSpec, IntOrString, PodTemplateSpec};
 
 use super::{Revision, Turn};
 
-/// What a rolling update may do, in pods.
+/// The bounds of a rolling update, in pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) desired: i32,
-    /// No more pods than that.
+    /// The maximum number of pods.
     pub(super) most: i32,
-    /// No fewer that are available.
+    /// The minimum number of available pods.
     pub(super) least: i32,
 }
 
 impl Bounds {
-    /// Surge rounds up and unavailable down; when both come to nothing, one may be unavailable, or nothing could move.
+    /// `maxSurge` rounds up and `maxUnavailable` down. If both are 0, one pod may be unavailable, or the rollout could not progress.
     pub(super) fn of(spec: &DeploymentSpec) -> Bounds {
         let desired = spec.replicas.unwrap_or(1).max(0);
         if recreates(spec) {
-            // Nothing is said of surge or of missing pods: all are to be there, and no more.
+            // Recreate has no surge and no allowance for unavailable pods.
             return Bounds {
                 desired,
                 most: desired,
@@ -46,13 +46,13 @@ impl Bounds {
     }
 }
 
-/// Whether the old pods end before new ones begin.
+/// Whether the strategy is Recreate.
 fn recreates(spec: &DeploymentSpec) -> bool {
     let strategy = spec.strategy.as_ref();
     strategy.is_some_and(|strategy| strategy.r#type == "Recreate")
 }
 
-/// A number or a percentage of the replicas; 25 % when nothing is said.
+/// Resolves a number or a percentage of `of`; the default is 25 %.
 pub(crate) fn share(value: Option<&IntOrString>, of: i32, round_up: bool) -> i32 {
     let percent = match value.and_then(|value| value.value.as_ref()) {
         Some(Value::Number(number)) => return (*number).max(0),
@@ -72,7 +72,7 @@ pub(crate) fn share(value: Option<&IntOrString>, of: i32, round_up: bool) -> i32
 }
 
 impl Turn<'_> {
-    /// One step of the rollout. The name of the ReplicaSet that it makes, if it makes one.
+    /// Takes one step of the rollout. Returns the name of the ReplicaSet that it creates, if any.
     pub(super) fn rollout<'r>(
         &mut self,
         old: &mut [Revision<'r>],
@@ -90,7 +90,7 @@ impl Turn<'_> {
             for revision in old.iter_mut() {
                 revision.wanted = 0;
             }
-            // The old pods end before the first new one begins, those on their way out included.
+            // All old pods, including terminating ones, must exit before the first new one starts.
             let running: i32 = old
                 .iter()
                 .map(|revision| revision.counts.running)
@@ -115,12 +115,12 @@ impl Turn<'_> {
         let Some(current) = current else {
             let room = bounds.most.saturating_sub(sum(old, |revision| revision.held()));
             let replicas = room.clamp(0, bounds.desired);
-            // The old ones shrink in the next run, when the new one is counted.
+            // The old ReplicaSets shrink in the next reconcile, when the new one is counted.
             self.commit_all(old, None, newest);
             return Some(self.start(template, replicas, newest));
         };
         let asked = sum(old, |revision| revision.asked);
-        // A rollout never asks for that few: somebody wants more pods in the middle of it.
+        // A rollout never has this few replicas, so the user has scaled up during it.
         let scaled_up = asked.saturating_add(current.asked) < bounds.least;
         if scaled_up && asked > 0 && current.asked > 0 {
             let room = room(old, current, bounds);
@@ -145,7 +145,7 @@ impl Turn<'_> {
     }
 
     fn commit_all(&mut self, old: &[Revision], current: Option<&Revision>, newest: u64) {
-        // A template that came back becomes the newest revision.
+        // A template that is used again becomes the newest revision.
         let numbered = current.map(|current| {
             let number = current.number();
             (
@@ -165,13 +165,13 @@ impl Turn<'_> {
     }
 }
 
-/// How many pods there may be beside those that there are.
+/// Returns how many more pods `maxSurge` allows.
 fn room(old: &[Revision], current: &Revision, bounds: Bounds) -> i32 {
     let held = sum(old, |revision| revision.held()).saturating_add(current.held());
     bounds.most.saturating_sub(held).max(0)
 }
 
-/// Gives each revision of the new pods what it has of the old ones: nobody knows yet whether the newest works.
+/// Distributes new pods in proportion to each revision's size, because the newest revision is not known to work yet.
 fn share_out(mut revisions: Vec<&mut Revision>, room: i32) {
     let all: i64 = revisions.iter().map(|revision| i64::from(revision.asked)).sum();
     let share = |revision: &Revision| i64::from(room) * i64::from(revision.asked);
@@ -181,7 +181,7 @@ fn share_out(mut revisions: Vec<&mut Revision>, room: i32) {
         revision.wanted = revision.asked + more;
         rest -= more;
     }
-    // What rounding leaves goes to whom it took most from, among equals to the newest.
+    // The remainder goes to the revisions that lost most to rounding; ties go to the newest.
     revisions.reverse();
     revisions.sort_by_key(|revision| Reverse(share(revision) % all.max(1)));
     for revision in revisions.into_iter().take(usize::try_from(rest).unwrap_or(0)) {
@@ -189,7 +189,7 @@ fn share_out(mut revisions: Vec<&mut Revision>, room: i32) {
     }
 }
 
-/// The current revision takes what room there is.
+/// Scales the current revision up as far as `maxSurge` allows.
 fn grow(old: &[Revision], current: &mut Revision, bounds: Bounds) {
     if current.asked >= bounds.desired {
         current.wanted = bounds.desired;
@@ -201,7 +201,7 @@ fn grow(old: &[Revision], current: &mut Revision, bounds: Bounds) {
         .saturating_add(room.min(bounds.desired - current.asked));
 }
 
-/// The old revisions give up what may be missing: first the pods that are not available anyway.
+/// Scales the old revisions down as far as `maxUnavailable` allows, unavailable pods first.
 fn shrink(old: &mut [Revision], current: &Revision, bounds: Bounds) {
     let total = sum(old, |revision| revision.asked).saturating_add(current.wanted);
     let missing = current.wanted - current.counts.available.min(current.wanted);
@@ -221,7 +221,7 @@ fn shrink(old: &mut [Revision], current: &Revision, bounds: Bounds) {
     }
 }
 
-/// A paused Deployment is only made larger or smaller. In the middle of a rollout it keeps as many pods as that may have.
+/// Scales a paused Deployment without advancing its rollout. During a rollout it keeps its surge.
 fn resize<'a>(old: &mut [Revision<'a>], current: Option<&mut Revision<'a>>, bounds: Bounds) {
     let mut all: Vec<&mut Revision> = old.iter_mut().chain(current).collect();
     let total = all
@@ -244,7 +244,7 @@ fn resize<'a>(old: &mut [Revision<'a>], current: Option<&mut Revision<'a>>, boun
         return;
     }
     let mut surplus = total.saturating_sub(allowed).max(0);
-    // What is not available anyway goes first; the oldest before the newer ones.
+    // Remove unavailable pods first, and older revisions before newer ones.
     for available_too in [false, true] {
         for revision in &mut all {
             let kept = if available_too { 0 } else { revision.available() };

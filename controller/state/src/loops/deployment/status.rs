@@ -1,4 +1,4 @@
-//! What a Deployment says of itself: counts, and the conditions Available and Progressing with Kubernetes' reasons.
+//! A Deployment's status: counts, and the conditions Available and Progressing with Kubernetes' reasons.
 
 use model::object;
 use proto::v1::{Condition, Deployment, DeploymentStatus, ObjectMeta};
@@ -10,11 +10,11 @@ use crate::loops::set_status;
 use crate::record::{millis, timestamp};
 use crate::{REVISION_ANNOTATION, conditions};
 
-/// Seconds without progress until a rollout counts as failed, when the spec does not say.
+/// The default of `progressDeadlineSeconds`.
 const DEADLINE_SECONDS: i32 = 600;
 
 impl Turn<'_> {
-    /// `made` is the ReplicaSet that this turn makes.
+    /// Updates the status. `made` is the ReplicaSet that this reconcile creates.
     pub(super) fn status(&mut self, old: &[Revision], current: Option<&Revision>, made: Option<&str>) {
         let before = self.deployment.status.clone().unwrap_or_default();
         let sum = |of: fn(&Revision) -> i32| old.iter().chain(current).map(of).fold(0, i32::saturating_add);
@@ -36,7 +36,7 @@ impl Turn<'_> {
         ];
         let kept = wanted.map(
             |wanted| match conditions::get(&before.conditions, &wanted.r#type) {
-                // The same word again: with the time of the first, unless there was progress since.
+                // An unchanged condition keeps its times, unless there was progress.
                 Some(there)
                     if there.reason == wanted.reason
                         && there.status == wanted.status
@@ -60,12 +60,12 @@ impl Turn<'_> {
             },
         );
         status.conditions = kept.into();
-        // As in Kubernetes: of the current revision, or else of the newest that has one.
+        // As in Kubernetes, take the failure of the current revision, or else of the newest that has one.
         let mut revisions = current.into_iter().chain(old.iter().rev());
         let failed = revisions
             .find_map(|revision| conditions::get(&revision.set.status.as_ref()?.conditions, FAILURE));
         if let Some(failed) = failed {
-            // With the time that is stored: another one would be proposed for ever.
+            // Keep the stored time, or the status would differ in every reconcile.
             let failed = std::slice::from_ref(failed);
             let timed = conditions::replaced(&before.conditions, failed, &timestamp(self.view.now));
             status.conditions.extend(timed);
@@ -131,10 +131,10 @@ impl Turn<'_> {
             && status.replicas == status.updated_replicas
             && before.observed_generation == status.observed_generation;
         if let Some(there) = there.filter(|_| was_complete) {
-            // A pod that fails later does not make a finished rollout a failed one.
+            // A pod that fails later does not turn a complete rollout into a failed one.
             return there.clone();
         }
-        // Another template than the one that failed, an earlier or a coming one, has a time of its own.
+        // A template other than the failed one, whether earlier or new, gets a new deadline.
         let another = || match current {
             Some(current) => {
                 let marked = self.meta.annotations.get(REVISION_ANNOTATION);
@@ -198,7 +198,7 @@ fn available_condition(available: i32, bounds: Bounds) -> Condition {
     }
 }
 
-/// More of the new, fewer of the old, more ready or available than before.
+/// Whether there are more updated, ready or available pods, or fewer old pods, than before.
 fn progressed(before: &DeploymentStatus, now: &DeploymentStatus) -> bool {
     now.updated_replicas > before.updated_replicas
         || now.replicas - now.updated_replicas < before.replicas - before.updated_replicas

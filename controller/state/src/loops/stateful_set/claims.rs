@@ -1,6 +1,5 @@
-//! Claims that each pod of a StatefulSet has of its own: one that is there is taken over, one that is missing is made while its pod is
-//! wanted. Whether they go with the set or with pods that are scaled away is said by their owners, so that nothing of it depends on
-//! this loop being there in time.
+//! The per-pod PersistentVolumeClaims of a StatefulSet. An existing claim is reused, and a missing one is created while its pod is wanted.
+//! The retention policy is expressed by owner references, so deletion does not depend on the timing of this reconciler.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +18,7 @@ use crate::loops::{BATCH_MAX, Look, absent, unchanged};
 use crate::{identity, ordinal};
 
 impl Turn<'_> {
-    /// Makes claims, and has those that are there follow the set. Whether pods that are to go have to wait for a word about theirs.
+    /// Creates missing claims and updates existing ones. Returns whether pod deletions must wait for an update of their claims.
     pub(super) fn keep_claims(&self, look: &mut Look, rules: &Rules, pods: &Pods, next: &Next) -> bool {
         let (mut missing, mut waits) = (Vec::new(), false);
         let ordinals: BTreeSet<i32> = pods.keys().chain(&next.made).copied().collect();
@@ -66,7 +65,7 @@ impl Turn<'_> {
         look.changed.extend(new.iter().map(|(key, _)| key.clone()));
     }
 
-    /// As its pod needs it.
+    /// Builds a pod's claim from its template.
     fn claim(
         &self,
         template: &PersistentVolumeClaim,
@@ -94,7 +93,7 @@ impl Turn<'_> {
         }
     }
 
-    /// With whom the claims of a pod go: with the set, or with a pod that is scaled away; else with nobody.
+    /// Returns the owners of a pod's claims under the retention policy: the set, a surplus pod, or none.
     fn owners(&self, pod: &str, surplus: Option<&str>) -> Vec<OwnerReference> {
         let (with_set, with_pod) = deletes_claims(self.spec);
         let owner = |kind: Kind, name: &str, uid: &str| OwnerReference {
@@ -111,7 +110,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Whether it has to be changed first.
+    /// Updates a claim's owners and size. Returns whether it has changed.
     fn follow(
         &self,
         look: &mut Look,
@@ -125,7 +124,7 @@ impl Turn<'_> {
         if meta.deletion_timestamp.is_some() {
             return false;
         }
-        // Owners of other kinds are somebody else's word.
+        // Keep owners of other kinds.
         let mut all = meta.owner_references.clone();
         all.retain(|owner| ![Kind::Pod.as_str(), Kind::StatefulSet.as_str()].contains(&owner.kind.as_str()));
         all.extend(owners);
