@@ -1,7 +1,7 @@
-//! Budgets (PodDisruptionBudget): whether a pod may go that somebody wants off its node.
+//! PodDisruptionBudgets: whether a pod may be evicted.
 //!
-//! What a budget counts of its pods is kept as they change: an eviction costs a look at a few sums, however many pods there are. It is
-//! decided where it is applied, one after the other, so those that race never pass a budget (`apply/evict.rs`).
+//! Each budget's counts are updated as its pods change, so the cost of an eviction does not depend on the number of pods. Raft's apply
+//! decides evictions one by one, so concurrent evictions never violate a budget (`apply/evict.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,22 +19,22 @@ use crate::loops::share;
 use crate::record::{PodRecord, Record, controller};
 use crate::store::State;
 
-/// The policy that lets pods go that are not ready, however few others are.
+/// The policy that always allows evicting unready pods.
 const ALWAYS_ALLOW: &str = "AlwaysAllow";
 
-/// What the pods of each budget come to. A clone shares everything with the original.
+/// The pod counts of all budgets. A clone shares all data with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Budgets {
     sums: OrdMap<ObjectKey, Sums>,
 }
 
-/// Of the pods that one budget selects and that have not ended.
+/// The counts of the unfinished pods that one budget selects.
 #[derive(Clone, Debug, PartialEq)]
 struct Sums {
     selector: Arc<Labels>,
-    /// Ready, and not on their way out.
+    /// Ready and not terminating.
     healthy: i32,
-    /// How many each manager has, by its uid; under the empty one those that nobody manages.
+    /// Pods per controller uid; the empty uid counts pods without a controller.
     pods: OrdMap<Arc<str>, i32>,
 }
 
@@ -55,7 +55,7 @@ impl Sums {
 }
 
 impl Budgets {
-    /// An object came, went or is another one. `records` have it as it is now.
+    /// Updates the counts after an object was created, changed or removed. `records` already has the change.
     pub(crate) fn exchange(
         &mut self,
         records: &OrdMap<ObjectKey, Record>,
@@ -97,7 +97,7 @@ impl Budgets {
 
     fn budget(&mut self, records: &OrdMap<ObjectKey, Record>, key: &ObjectKey, new: Option<&Record>) {
         let spec = new.and_then(|record| record.typed::<PodDisruptionBudget>()?.spec.as_ref());
-        // Without a selector it means no pod.
+        // A budget without a selector selects no pod.
         let selector = spec.and_then(|spec| Labels::from_selector(spec.selector.as_ref()?).ok());
         let Some(selector) = selector else {
             self.sums.remove(key);
@@ -118,7 +118,7 @@ impl Budgets {
         let pods = records
             .range(ObjectKey::new(Kind::Pod, key.namespace(), "")..)
             .take_while(|(pod, _)| pod.kind == Kind::Pod && pod.namespace() == key.namespace());
-        // Pods of one template stand together, and most are alike in what a selector asks for.
+        // Pods of one template are adjacent and usually have the same labels, so the last result is reused.
         let mut last = None;
         for (pod_key, pod) in pods.filter_map(|(key, record)| Some((key, record.pod()?))) {
             let template = Arc::as_ptr(&pod.template);
@@ -146,39 +146,39 @@ impl Budgets {
     }
 }
 
-/// How a budget stands.
+/// The current counts of a budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Pods that are ready and not on their way out.
+    /// Pods that are ready and not terminating.
     pub healthy: i32,
-    /// How many have to be.
+    /// The minimum number of healthy pods.
     pub desired: i32,
-    /// Of how many, as the budget counts them.
+    /// The number of pods that the budget refers to.
     pub expected: i32,
-    /// How many there are to be by what makes them.
+    /// The desired replicas of the pods' controllers.
     pub replicas: i32,
 }
 
 impl Standing {
-    /// How many ready pods may go now.
+    /// Returns how many ready pods may be evicted now.
     pub fn allowed(self) -> i32 {
         self.healthy.saturating_sub(self.desired).max(0)
     }
 
-    /// Whether none may go though all are ready.
+    /// Whether the budget allows no eviction even when all pods are ready.
     pub fn is_never_met(self) -> bool {
         self.desired >= self.replicas
     }
 }
 
-/// Why a pod stays.
+/// The reason why a pod cannot be evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// The budget that keeps it.
+    /// The budget that blocks the eviction.
     pub budget: Key,
-    /// With the field that says so.
+    /// The explanation, which names the budget's field.
     pub reason: String,
-    /// It does so as long as budget and replicas are what they are.
+    /// Waiting cannot help unless the budget or the replicas change.
     pub never: bool,
 }
 
@@ -190,7 +190,7 @@ impl std::fmt::Display for Kept {
 }
 
 impl State {
-    /// How a budget that is stored stands.
+    /// Returns the current counts of a stored budget.
     pub fn standing(&self, budget: &PodDisruptionBudget) -> Standing {
         let (Some(meta), Some(spec)) = (&budget.metadata, &budget.spec) else {
             return Standing::default();
@@ -213,7 +213,7 @@ impl State {
                 Some(Value::Number(least)) => (there, least),
                 _ => (replicas, share(Some(least), replicas, true)),
             },
-            (None, None) => (there, there), // refused where it is written
+            (None, None) => (there, there), // validation rejects this
         };
         Standing {
             healthy: sums.healthy,
@@ -223,12 +223,12 @@ impl State {
         }
     }
 
-    /// How many pods there are to be of those that manage these. Who does not say how many is to have as many as it has.
+    /// Returns the desired replicas of these controllers. A controller without replicas counts with its current pods.
     ///
-    /// Deviation: where a share is asked of the pods of a Job, or of pods that nobody manages, Kubernetes lets none of them go.
+    /// Kubernetes instead allows no eviction if a percentage refers to the pods of a Job or to pods without a controller.
     fn replicas_of(&self, pods: &OrdMap<Arc<str>, i32>) -> i32 {
         let by_uid = |uid: &str| self.records.get(self.by_uid.get(uid)?);
-        // By uid: several ReplicaSets are of one Deployment.
+        // Keyed by uid, because several ReplicaSets belong to one Deployment.
         let mut all: BTreeMap<&str, i32> = BTreeMap::new();
         for (uid, count) in pods {
             let manager = by_uid(uid);
@@ -244,7 +244,7 @@ impl State {
         all.into_values().fold(0, i32::saturating_add)
     }
 
-    /// What keeps a pod from being evicted now; none: it may go, or is not there. Of several budgets one that never lets it go.
+    /// Returns why a pod cannot be evicted now; `None` if it can be or does not exist. A budget that blocks permanently is reported first.
     pub fn kept(&self, pod: &Key) -> Option<Kept> {
         let key = ObjectKey::from_proto(pod)?;
         self.kept_pod(&key, self.records.get(&key)?.pod()?)
@@ -252,7 +252,7 @@ impl State {
 
     pub(crate) fn kept_pod(&self, key: &ObjectKey, pod: &PodRecord) -> Option<Kept> {
         let budgets = &self.indices.budgets;
-        // What goes anyway, has ended or has not begun serves nobody.
+        // A terminating, finished or pending pod serves no client.
         let is_idle = pod.deleted.is_some() || pod.status.finished || !pod.bound();
         if budgets.sums.is_empty() || is_idle || pod.status.decoded().phase == "Pending" {
             return None;
@@ -264,7 +264,7 @@ impl State {
         kept.max_by_key(|kept| kept.never)
     }
 
-    /// Of pods that would go together, in their order: whether a budget would keep each.
+    /// Returns, for pods that would be evicted together in this order, whether a budget blocks each.
     pub(crate) fn kept_of(&self, pods: &[(&ObjectKey, &Arc<PodRecord>)]) -> Vec<bool> {
         let budgets = &self.indices.budgets;
         if budgets.sums.is_empty() {
@@ -295,7 +295,7 @@ impl State {
         kept.collect()
     }
 
-    /// Why a budget that is stored lets none of its ready pods go now; none: it does.
+    /// Returns why a stored budget allows no eviction of a ready pod now; `None` if it allows one.
     pub fn refuses(&self, budget: &PodDisruptionBudget) -> Option<Kept> {
         self.refusal(budget, true)
     }
@@ -305,7 +305,7 @@ impl State {
         let standing = self.standing(budget);
         let goes = match is_ready {
             true => standing.allowed() > 0,
-            // Without it as many are ready as before. Deviation: where none has to be, Kubernetes keeps it all the same.
+            // Evicting an unready pod does not reduce the healthy count. Unlike here, Kubernetes blocks it if no pod has to be healthy.
             false => {
                 standing.healthy >= standing.desired || spec.unhealthy_pod_eviction_policy == ALWAYS_ALLOW
             }
@@ -341,7 +341,7 @@ fn reason(spec: &PodDisruptionBudgetSpec, standing: Standing, is_ready: bool) ->
     text
 }
 
-/// Whether budgets count by objects of this kind how many pods there are to be.
+/// Whether budgets read the desired replicas from objects of this kind.
 pub(crate) fn is_counted_by(kind: Kind) -> bool {
     matches!(
         kind,

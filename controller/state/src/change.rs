@@ -1,4 +1,4 @@
-//! What became of an object: before and after, shared with the states that hold them.
+//! The change of one object: its old and new value, shared with the states that hold them.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,19 +10,19 @@ use crate::conditions;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record, millis};
 
-/// What happened to an object.
+/// The type of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Happened {
-    /// It was not there before.
+    /// The object was created.
     Added,
-    /// It is another one than before.
+    /// The object was modified.
     Modified,
-    /// It is gone.
+    /// The object was removed.
     Deleted,
 }
 
 impl Happened {
-    /// As in the schema.
+    /// Returns the watch event type.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Added => "ADDED",
@@ -32,7 +32,7 @@ impl Happened {
     }
 }
 
-/// How a pod came to run.
+/// The start times of a pod, for metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Began {
     /// Its namespace.
@@ -41,26 +41,26 @@ pub struct Began {
     pub name: String,
     /// Its uid.
     pub uid: String,
-    /// Where it runs.
+    /// Its node.
     pub node: String,
-    /// When it was made, in milliseconds since 1970.
+    /// Its creation time, in milliseconds since 1970.
     pub created_ms: i64,
-    /// When it was given its node.
+    /// The time of its binding.
     pub scheduled_ms: i64,
 }
 
-/// One step of the revision: what a watch shows. It takes little beside what the state holds anyway.
+/// One revision, as a watch shows it. It shares most of its memory with the state.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// The revision that it led to.
+    /// The revision of the change.
     pub revision: u64,
-    /// What happened.
+    /// The type of the change.
     pub happened: Happened,
     object: Form,
     before: Option<Form>,
 }
 
-/// Both sides of a change: `None` where nothing was, or is.
+/// The old and new value of a change; `None` where the object does not exist.
 pub(crate) enum Sides<'a> {
     Pod {
         key: &'a ObjectKey,
@@ -73,14 +73,14 @@ pub(crate) enum Sides<'a> {
     },
 }
 
-/// An object as it was at some time.
+/// One version of an object.
 #[derive(Clone, Debug)]
 enum Form {
     Whole(Arc<Object>),
     Pod(Arc<Pod>),
 }
 
-/// Put together when somebody looks at it for the first time: of most pods nobody does.
+/// A pod that is assembled on first access; most never are.
 #[derive(Debug)]
 struct Pod {
     key: ObjectKey,
@@ -132,7 +132,7 @@ impl Form {
 }
 
 impl Change {
-    /// Of a record that was put where `before` was.
+    /// Creates the change for a stored record.
     pub(crate) fn put(revision: u64, key: &ObjectKey, before: Option<Record>, after: Record) -> Change {
         let before = before.map(|before| Form::of(key, before));
         Change {
@@ -146,7 +146,7 @@ impl Change {
         }
     }
 
-    /// Of a record that was taken away.
+    /// Creates the change for a removed record.
     pub(crate) fn erased(revision: u64, key: &ObjectKey, record: Record) -> Change {
         let stamped = match record {
             Record::Whole(object) => Record::Whole(stamped(object, revision)),
@@ -163,7 +163,7 @@ impl Change {
         }
     }
 
-    /// Of an object that no state holds, and that was put where `before` was. It has that revision already.
+    /// Creates the change for a written object that is not part of the state. `after` must already have this revision.
     pub fn of_put(revision: u64, before: Option<Arc<Object>>, after: Arc<Object>) -> Change {
         Change {
             revision,
@@ -176,7 +176,7 @@ impl Change {
         }
     }
 
-    /// Of an object that no state held and that is gone.
+    /// Creates the change for a removed object that was not part of the state.
     pub fn of_erased(revision: u64, before: Arc<Object>) -> Change {
         Change {
             revision,
@@ -186,17 +186,17 @@ impl Change {
         }
     }
 
-    /// After the change; for a deletion as it was before, with the revision of the deletion.
+    /// Returns the new object. For a deletion it is the last version, with the revision of the deletion.
     pub fn object(&self) -> &Object {
         self.object.get()
     }
 
-    /// What a modified object was.
+    /// Returns the old version of a modified object.
     pub fn before(&self) -> Option<&Object> {
         self.before.as_ref().map(Form::get)
     }
 
-    /// What was there and what is, as the state holds it.
+    /// Returns the old and new value in their stored form.
     pub(crate) fn sides(&self) -> Sides<'_> {
         let (before, after) = match self.happened {
             Happened::Deleted => (Some(&self.object), None),
@@ -215,7 +215,7 @@ impl Change {
         }
     }
 
-    /// The same as records; `None` for an empty object.
+    /// Returns the key and the old and new record; `None` for an empty object.
     pub(crate) fn records(&self) -> Option<(ObjectKey, Option<Record>, Option<Record>)> {
         let key = match &self.object {
             Form::Whole(object) => ObjectKey::of(object)?,
@@ -228,7 +228,7 @@ impl Change {
         Some((key, before.map(Form::record), after.map(Form::record)))
     }
 
-    /// The namespace of the object; empty where it has none.
+    /// Returns the object's namespace; empty if it is cluster-scoped.
     pub(crate) fn namespace(&self) -> &str {
         match &self.object {
             Form::Whole(object) => &object::meta(object).namespace,
@@ -252,7 +252,7 @@ impl Change {
         }
     }
 
-    /// Of a pod: its key, what it was and what it is; none before it was there, and once it is gone.
+    /// Returns a pod's key and its old and new record; `None` for other kinds.
     pub(crate) fn pod(&self) -> Option<(&ObjectKey, Option<&PodRecord>, Option<&PodRecord>)> {
         let Form::Pod(pod) = &self.object else { return None };
         let before = match &self.before {
@@ -266,7 +266,7 @@ impl Change {
         })
     }
 
-    /// How a pod came to run, when its first container has since this change.
+    /// Returns a pod's start times if this change moves it from Pending to Running.
     pub fn began(&self) -> Option<Began> {
         let (Form::Pod(before), Form::Pod(pod)) = (self.before.as_ref()?, &self.object) else {
             return None;
@@ -290,7 +290,7 @@ impl Change {
         })
     }
 
-    /// What both forms take, encoded.
+    /// Returns the encoded size of both versions.
     pub fn bytes(&self) -> usize {
         self.object.bytes() + self.before.as_ref().map_or(0, Form::bytes)
     }

@@ -1,4 +1,4 @@
-//! What people are told of what the leader decides, as Kubernetes' controllers and scheduler name it.
+//! Events about the leader's decisions, with the reasons that Kubernetes' controllers and scheduler use.
 
 use model::Kind;
 use proto::state::v1::NewPod;
@@ -8,14 +8,14 @@ use smol_str::SmolStr;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, timestamp};
 
-/// Pods that one step creates or deletes of one owner are told one by one up to here; of the rest the number.
+/// Pods created or deleted in one step that get an event each. One more event counts the rest.
 const EACH_MAX: usize = 10;
 
-/// Who tells.
+/// The source components of events.
 const CONTROLLER: &str = "controller";
 const SCHEDULER: &str = "scheduler";
 
-/// An event that is still to happen. A turn has thousands of them until its steps are applied: this is a fifth of the whole.
+/// An event that is recorded once its step is applied. A turn holds thousands of them, and this form is a fifth of an `Event`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Notice {
     key: ObjectKey,
@@ -56,7 +56,7 @@ impl From<Notice> for Event {
     }
 }
 
-/// The object that an event is about, at a time.
+/// The object and the time of an event.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Subject<'a> {
     pub(crate) key: &'a ObjectKey,
@@ -67,17 +67,17 @@ pub(crate) struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// All is as it should be.
+    /// Creates an event of type Normal.
     pub(crate) fn normal(self, reason: &str, message: String) -> Notice {
         self.event("Normal", reason, message, CONTROLLER)
     }
 
-    /// Somebody may have to do something.
+    /// Creates an event of type Warning.
     pub(crate) fn warning(self, reason: &str, message: String) -> Notice {
         self.event("Warning", reason, message, CONTROLLER)
     }
 
-    /// Pods that it was given, or that were taken from it.
+    /// Creates the events for pods that the object has created or deleted.
     pub(crate) fn pods<'a>(
         self,
         reason: &str,
@@ -105,12 +105,12 @@ impl Subject<'_> {
     }
 }
 
-/// A pod gets a node.
+/// Creates the event for a binding.
 pub(crate) fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Notice {
     of_pod(key, pod, now, |pod| scheduled(pod, node))
 }
 
-/// A pod is made with its node.
+/// Creates the event for a pod that is scheduled at creation.
 pub(crate) fn born(namespace: &str, pod: &NewPod, now: i64) -> Notice {
     let subject = Subject {
         key: &ObjectKey::new(Kind::Pod, namespace, &pod.name),
@@ -127,14 +127,14 @@ fn scheduled(pod: Subject<'_>, node: &str) -> Notice {
     pod.event("Normal", "Scheduled", message, SCHEDULER)
 }
 
-/// No node takes a pod.
+/// Creates the event for an unschedulable pod.
 pub(crate) fn unplaced(key: &ObjectKey, pod: &PodRecord, message: &str, now: i64) -> Notice {
     of_pod(key, pod, now, |pod| {
         pod.event("Warning", "FailedScheduling", message.to_owned(), SCHEDULER)
     })
 }
 
-/// A pod ends to make room for another one.
+/// Creates the event for a preemption victim.
 pub(crate) fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> Notice {
     let message = format!(
         "Preempted by {}/{} on node {}",
@@ -147,7 +147,7 @@ pub(crate) fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i
     })
 }
 
-/// What happens to a pod by itself.
+/// Creates an event whose subject is a pod.
 pub(crate) fn of_pod(
     key: &ObjectKey,
     pod: &PodRecord,

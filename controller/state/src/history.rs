@@ -1,5 +1,5 @@
-//! Who made what of an object, and when: earlier forms of everything but pods, within bounds. A change of the cluster's own
-//! (a status, a plan) is none.
+//! A bounded history of the changes that users made to objects other than pods: the user, the time and the resulting version. Changes by
+//! the cluster itself, such as status updates, are not recorded.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use crate::key::{Lookup, ObjectKey};
 use crate::record::Record;
 use crate::said::{self, Words};
 
-/// Forms of one object that are kept: twice Kubernetes' `revisionHistoryLimit`.
+/// Versions kept per object: twice Kubernetes' `revisionHistoryLimit`.
 pub const FORMS_MAX: usize = 20;
-/// Bytes of one object's forms: the largest object must not push out everybody else's; the last two stay in any case.
+/// Bytes kept per object, so that one large object cannot evict all other history. The last two versions always stay.
 const OBJECT_BYTES_MAX: usize = 2 * crate::OBJECT_BYTES_MAX;
-/// Forms of all objects.
+/// Versions kept in total.
 pub const ALL_FORMS_MAX: usize = 20_000;
-/// Bytes of all forms; the oldest go first.
+/// Bytes kept in total; the oldest versions are evicted first.
 pub const ALL_BYTES_MAX: usize = 32 << 20;
-/// What an entry takes beside its object.
+/// The overhead of an entry.
 const ENTRY_BYTES: usize = 128;
 
-/// The forms of all objects, by the revision at which each came to be.
+/// The versions of all objects, by the revision that created each.
 #[derive(Clone, Default)]
 pub(crate) struct History {
     entries: OrdMap<u64, Arc<Entry>>,
@@ -36,12 +36,12 @@ pub(crate) struct History {
     bytes: usize,
 }
 
-/// Of one object.
+/// The versions of one object.
 #[derive(Clone, Default)]
 struct Forms {
     /// Oldest first.
     revisions: Vec<u64>,
-    /// What they take together.
+    /// Their total size.
     bytes: usize,
 }
 
@@ -52,9 +52,9 @@ struct Entry {
     actor: SmolStr,
     verb: SmolStr,
     created: bool,
-    /// Encoded; none for a deletion.
+    /// The encoded version; `None` for a deletion.
     form: Option<Box<[u8]>>,
-    /// What had been said of the form when it became another one or went.
+    /// The last applied configurations at the time this version was replaced or deleted.
     said: Option<Words>,
 }
 
@@ -83,18 +83,18 @@ impl Entry {
     }
 }
 
-/// Who, when and by what.
+/// The user, time and verb of a change.
 pub(crate) struct Change<'a> {
     pub(crate) revision: u64,
     pub(crate) time: Option<Timestamp>,
     pub(crate) actor: &'a str,
     pub(crate) verb: &'a str,
-    /// It was not there before.
+    /// The change created the object.
     pub(crate) created: bool,
 }
 
 impl History {
-    /// What is known of an object, oldest first.
+    /// Returns an object's history, oldest first.
     pub(crate) fn of<'a>(&'a self, key: &ObjectKey) -> impl Iterator<Item = Past> + 'a {
         let forms = self.by_key.get(key).into_iter();
         let revisions = forms.flat_map(|forms| &forms.revisions);
@@ -111,13 +111,13 @@ impl History {
         self.entries.get(&revision).map(|entry| entry.past(revision))
     }
 
-    /// Of every form that is kept, in their order.
+    /// Returns the revisions of all retained versions, in order.
     pub(crate) fn revisions(&self) -> Vec<u64> {
         self.entries.keys().copied().collect()
     }
 
-    /// Notes a change of an object from `before` to `after`, unless both are the same but for what the cluster sets. `said`: of
-    /// `before`; none below the schema level at which it is kept.
+    /// Records a change, unless it only affects fields that the cluster sets. `said`: the last applied configurations of `before`; `None`
+    /// below the schema level that stores them.
     pub(crate) fn note(
         &mut self,
         key: &ObjectKey,
@@ -130,16 +130,16 @@ impl History {
         let new = after.as_ref().map(form);
         let last = self.by_key.get(key).and_then(|forms| forms.revisions.last());
         let last = last.and_then(|revision| self.entries.get(revision));
-        // Somebody deleted it, and the cluster made it again: what is known is of another one.
+        // A user deleted the object and the cluster recreated it, so the history is that of an earlier object.
         let is_another = said.is_some() && before.is_some() && last.is_some_and(|last| last.form.is_none());
-        // Mostly the last form is another one, and what there was before need not be looked at.
+        // Usually the last version differs from the new one, and `before` need not be encoded.
         if is_another || last.is_none_or(|last| last.form == new) {
             let known = last.is_some() && !is_another;
             let old = before.as_ref().map(form);
             if old == new {
                 return;
             }
-            // Of what was there before anybody was noted, at least the last form is known then.
+            // For an object without history, record at least its previous version.
             if let Some(before) = before.as_ref().filter(|_| !known) {
                 let unknown = Change {
                     revision: before.resource_version(),
@@ -157,9 +157,9 @@ impl History {
         self.push(key, new, None, change);
     }
 
-    /// An object is no longer what its last form says: what had been said of it is kept with that.
+    /// Stores the last applied configurations with an object's last version, which is being replaced or deleted.
     pub(crate) fn left(&mut self, key: &ObjectKey, said: Words) {
-        // Mostly nothing is known of it, and a map that is touched is copied.
+        // Most objects have no history, and `get_mut` would copy part of the map.
         if !self.by_key.contains_key(key) {
             return;
         }
@@ -170,7 +170,7 @@ impl History {
         let Some(entry) = last.and_then(|revision| self.entries.get_mut(revision)) else {
             return;
         };
-        // See `recount`. Once it was left, whatever is there now is another one.
+        // See `recount`. If `said` is set already, the current object is a later one.
         if entry.key != *key || entry.form.is_none() || entry.said.is_some() {
             return;
         }
@@ -185,7 +185,7 @@ impl History {
         self.keep_bounds();
     }
 
-    /// Forgets what was in a namespace of this name before a revision.
+    /// Drops the entries of a namespace before a revision.
     pub(crate) fn forget_namespace(&mut self, namespace: &str, before: u64) {
         let former = self.entries.range(..before);
         let former = former.filter(|(_, entry)| entry.key.namespace() == namespace);
@@ -195,7 +195,7 @@ impl History {
         }
     }
 
-    /// Takes an entry of a snapshot; false when it does not fit.
+    /// Adds an entry from a snapshot. Returns false if it is invalid or out of order.
     pub(crate) fn take(&mut self, past: &Past) -> bool {
         let Some(key) = past.key.as_ref().and_then(ObjectKey::from_proto) else {
             return false;
@@ -239,13 +239,13 @@ impl History {
         self.keep_bounds();
     }
 
-    /// Lets go what is too much of one object.
+    /// Evicts an object's oldest versions above the per-object limits.
     fn keep_bounds_of(&mut self, key: &ObjectKey) {
         while let Some(forms) = self.by_key.get(key).filter(|forms| forms.too_many()) {
             let first = forms.revisions.first().copied();
             let entry = first.and_then(|first| self.entries.get(&first));
             let own = entry.is_some_and(|entry| entry.key == *key);
-            // Either makes the list shorter.
+            // Both branches shorten the list.
             if own {
                 self.drop(first);
             } else {
@@ -254,23 +254,23 @@ impl History {
         }
     }
 
-    /// Lets go what is too much in all.
+    /// Evicts the oldest versions above the total limits.
     fn keep_bounds(&mut self) {
         while self.entries.len() > ALL_FORMS_MAX || self.bytes > ALL_BYTES_MAX {
             let oldest = self.entries.get_min().map(|(revision, _)| *revision);
             if oldest.is_none() {
-                // What is left of the bytes is of forms that `recount` has not come to.
+                // The remaining bytes belong to overwritten versions that `recount` has not processed.
                 *self = History::default();
             }
             self.drop(oldest);
         }
     }
 
-    /// Takes out of an object's list what is another's by now. An object that is being deleted already can be deleted again so
-    /// that what it owns stays: only that is written, yet a change of the object is noted, and an earlier form of what it
-    /// owned may take its place later.
+    /// Removes revisions from an object's list that now belong to another object. This happens when a terminating object is deleted again
+    /// with orphan propagation: only its dependents are written, but the revision is recorded for the object, and a dependent's earlier
+    /// version may later overwrite that entry.
     ///
-    /// No schema level tells members apart here: a version without this never came out of the loop that calls it.
+    /// It needs no schema level, because versions without it never left the calling loop.
     fn recount(&mut self, key: &ObjectKey) {
         let Some(forms) = self.by_key.get_mut(key) else {
             return;
@@ -300,7 +300,7 @@ impl History {
         }
     }
 
-    /// Whether it is within its bounds and its two maps agree.
+    /// Whether the history is within its limits and its two maps agree.
     pub(crate) fn is_sound(&self) -> bool {
         let listed: usize = self.by_key.values().map(|forms| forms.revisions.len()).sum();
         let bytes: usize = self.entries.values().map(|entry| entry.bytes()).sum();
@@ -328,14 +328,14 @@ impl Forms {
     }
 }
 
-/// How many, not what: the forms of Secrets are among them.
+/// Prints only counts, because the history contains Secrets.
 impl fmt::Debug for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "History({} forms, {} bytes)", self.entries.len(), self.bytes)
     }
 }
 
-/// An object without what the cluster sets.
+/// Returns an object without the fields that the cluster sets.
 fn form(mut form: Object) -> Object {
     object::clear_status(&mut form);
     let meta = object::meta_mut(&mut form);

@@ -1,4 +1,4 @@
-//! Keys of the maps: ordered by kind, namespace, name, so that a list is a range.
+//! Object keys, ordered by kind, namespace and name, so that a list is a range.
 
 use std::cmp::Ordering;
 use std::hash::{BuildHasherDefault, DefaultHasher, Hash, Hasher};
@@ -8,31 +8,31 @@ use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::Object;
 
-/// A map that is only searched, never walked where order counts. A search touches a few lines of memory, where that of an ordered one
-/// follows a dozen pointers to names. Nothing in it is random: a seed replays it.
+/// A hash map for lookups whose iteration order does not matter. A lookup touches a few cache lines, while an ordered map follows a dozen
+/// pointers. The hasher has no random seed, so simulations are reproducible.
 pub(crate) type Lookup<K, V> =
     imbl::GenericHashMap<K, V, BuildHasherDefault<DefaultHasher>, imbl::shared_ptr::DefaultSharedPtr>;
 
-/// Bytes of a key's text that stand in the key itself, which then has 48: the namespace and name of most pods.
+/// Bytes of a key's string that are stored inline. They fit the namespace and name of most pods, and make the key 48 bytes.
 const HEAD_BYTES: usize = 37;
 
-/// Where an object is stored. Its text is the namespace, empty for kinds that are cluster-wide; a zero byte, which is below every other
-/// one, so that keys are in the order of their namespaces and then of their names; and the name.
+/// The key of a stored object. Its string is the namespace (empty for cluster-scoped kinds), a zero byte and the name. The zero byte sorts
+/// first, so keys are ordered by namespace and then by name.
 ///
-/// Maps are searched through it all the time, and a pointer that is followed at each step of a search is a line of memory that no cache
-/// has. So most keys have none: they are made, copied and compared as a few numbers.
+/// Keys are compared constantly, and following a pointer in each comparison would miss the cache. So most keys are entirely inline, and
+/// are built, copied and compared as a few integers.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ObjectKey {
     pub(crate) kind: Kind,
-    /// The first bytes of the text, with zeros behind a short one.
+    /// The first bytes of the string, padded with zeros.
     head: [u8; HEAD_BYTES],
-    /// Length of a text that the head has whole, and of its namespace.
+    /// The length of an inline string; `split` is that of its namespace.
     length: u8,
     split: u8,
     long: Option<Arc<Long>>,
 }
 
-/// A text that is longer than a head.
+/// A string that does not fit inline.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Long {
     text: String,
@@ -51,7 +51,7 @@ impl Hash for ObjectKey {
 }
 
 impl Ord for ObjectKey {
-    // Left to itself the compiler calls it at each step of a search.
+    // Otherwise the compiler emits a call at each step of a search.
     #[inline(always)]
     fn cmp(&self, other: &ObjectKey) -> Ordering {
         let word = |at: usize| self.word(at).cmp(&other.word(at));
@@ -91,13 +91,13 @@ impl ObjectKey {
         key
     }
 
-    /// Of two with one head the shorter is the beginning of the other.
+    /// Compares keys with equal heads. An inline key is then a prefix of the other.
     #[inline(never)]
     fn cmp_rest(&self, other: &ObjectKey) -> Ordering {
         (&self.long, self.length, self.split).cmp(&(&other.long, other.length, other.split))
     }
 
-    /// Eight bytes of the head as a number, which is in the order of the texts.
+    /// Returns eight bytes of the head as a number that sorts like the string.
     #[inline]
     fn word(&self, at: usize) -> u64 {
         let mut bytes = [0; 8];
@@ -109,7 +109,7 @@ impl ObjectKey {
         str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` has copied it from a text")
     }
 
-    /// Empty for kinds that are cluster-wide.
+    /// Empty for cluster-scoped kinds.
     pub(crate) fn namespace(&self) -> &str {
         match &self.long {
             Some(long) => &long.text[..long.split],
@@ -124,7 +124,7 @@ impl ObjectKey {
         }
     }
 
-    /// `None` when the kind is none of ours.
+    /// Returns `None` for an unknown kind.
     pub(crate) fn from_proto(key: &Key) -> Option<ObjectKey> {
         let kind = Kind::named(&key.kind)?;
         Some(ObjectKey::new(kind, &key.namespace, &key.name))
@@ -146,7 +146,7 @@ impl ObjectKey {
     }
 }
 
-/// As people name objects: `deployment default/web`, `node n1`.
+/// Formats the key for messages: `Deployment default/web`, `Node n1`.
 impl std::fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = self.kind.as_str();

@@ -1,6 +1,5 @@
-//! ResourceQuota: how much the objects of a namespace take together, kept as they change. So what a write would take too much of is
-//! found by a look at a few sums, and `status.used` is right with the write itself (`apply/quota.rs`). A namespace without quotas pays
-//! for none of it.
+//! ResourceQuota: the total usage of a namespace, updated with each change. Checking a write reads only a few sums, and `status.used`
+//! changes in the same command (`apply/quota.rs`). A namespace without quotas has no overhead.
 
 mod usage;
 
@@ -19,15 +18,15 @@ use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::store::State;
 
-/// What the quotas of all namespaces have counted. A clone shares everything with the original.
+/// The usage of all quotas. A clone shares all data with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Quotas {
     sums: OrdMap<ObjectKey, Sums>,
-    /// Keys of all LimitRanges: where there is none, nobody looks for one.
+    /// The keys of all LimitRanges, so that a cluster without any skips the lookup.
     pub(crate) ranges: OrdSet<ObjectKey>,
 }
 
-/// What one quota has counted.
+/// The usage of one quota.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Sums {
     rule: Arc<Rule>,
@@ -35,14 +34,14 @@ pub(crate) struct Sums {
     used: Arc<Vec<i128>>,
 }
 
-/// What a quota counts.
+/// The parsed spec of a quota.
 #[derive(Debug, PartialEq)]
 struct Rule {
     lines: Vec<Line>,
     scopes: Vec<ScopedResourceSelectorRequirement>,
 }
 
-/// One name of `hard`.
+/// One entry of `spec.hard`.
 #[derive(Debug, PartialEq)]
 struct Line {
     name: String,
@@ -52,7 +51,7 @@ struct Line {
 }
 
 impl Rule {
-    /// Validated before it was stored: a line that makes no sense counts nothing.
+    /// Validation has accepted the spec; an unparsable entry is skipped.
     fn of(spec: &ResourceQuotaSpec) -> Rule {
         let lines = spec.hard.iter().filter_map(|(name, hard)| {
             Some(Line {
@@ -67,7 +66,7 @@ impl Rule {
         }
     }
 
-    /// What an object takes, in the order of the lines.
+    /// Returns an object's usage, one value per line.
     fn take(&self, key: &ObjectKey, record: &Record) -> Vec<i128> {
         let is_meant = match record {
             Record::Pod(pod) => pod
@@ -86,7 +85,7 @@ impl Rule {
         self.lines.iter().map(takes).collect()
     }
 
-    /// The same of a pod that is to be made.
+    /// Returns the usage of a pod that is about to be created.
     fn take_new(&self, spec: &PodSpec) -> Vec<i128> {
         let is_meant = usage::is_meant(&self.scopes, spec);
         let takes = |line: &Line| {
@@ -100,7 +99,7 @@ impl Rule {
     }
 }
 
-/// A line of which there is more than there may be.
+/// A line whose limit is exceeded.
 pub(crate) struct Excess<'a> {
     line: &'a Line,
     /// Before the write.
@@ -109,7 +108,7 @@ pub(crate) struct Excess<'a> {
 }
 
 impl Excess<'_> {
-    /// In the words by which programs know it from Kubernetes, with what is left.
+    /// Returns the message in Kubernetes' wording, which clients match, plus the remaining amounts.
     fn tell(excesses: &[Excess], quota: &str) -> String {
         format!(
             "{}, used: {}, left: {}",
@@ -119,7 +118,7 @@ impl Excess<'_> {
         )
     }
 
-    /// The same without what changes with each pod: so it is written once, however long it holds.
+    /// Returns the message without the current usage, so that a condition with it is written only once.
     fn name(excesses: &[Excess], quota: &str) -> String {
         format!(
             "exceeded quota: {quota}, requested: {}, limited: {}",
@@ -138,7 +137,7 @@ impl Excess<'_> {
 }
 
 impl Quotas {
-    /// An object came, went or is another one. `records` have it as it is now.
+    /// Updates the usage after an object was created, changed or removed. `records` already has the change.
     pub(crate) fn exchange(
         &mut self,
         records: &OrdMap<ObjectKey, Record>,
@@ -194,7 +193,7 @@ impl Quotas {
         }
     }
 
-    /// A quota is new, another one or gone.
+    /// Updates the index after a quota was created, changed or removed.
     fn quota(&mut self, records: &OrdMap<ObjectKey, Record>, key: &ObjectKey, new: Option<&Record>) {
         let spec = new.and_then(|record| record.typed::<ResourceQuota>()?.spec.as_ref());
         let Some(rule) = spec.map(Rule::of) else {
@@ -221,7 +220,7 @@ impl Quotas {
 }
 
 impl Sums {
-    /// As the object has it.
+    /// Returns the quota's status.
     fn status(&self) -> ResourceQuotaStatus {
         let lines = || self.rule.lines.iter().zip(self.used.iter());
         let shown = |line: &Line, amount| (line.name.clone(), show(&line.measure, amount));
@@ -231,7 +230,7 @@ impl Sums {
         }
     }
 
-    /// What there is too much of, and more than there was.
+    /// Returns the lines that exceed their limit and have grown.
     fn excesses(&self, before: &[i128]) -> Vec<Excess<'_>> {
         let lines = self.rule.lines.iter().zip(self.used.iter().zip(before));
         let grown = lines.filter(|(line, (used, before))| **used > line.hard && used > before);
@@ -245,23 +244,23 @@ impl Sums {
     }
 }
 
-/// How many pods of a template can be made.
+/// How many pods of a template may be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Allowance {
     pub(crate) pods: usize,
-    /// Why not as many as were asked for.
+    /// The reason why fewer than requested are allowed.
     pub(crate) why: Option<String>,
-    /// The same, with what is taken now.
+    /// The same reason, with the current usage.
     now: Option<String>,
 }
 
 impl State {
-    /// Whether there is any.
+    /// Whether the cluster has any quota.
     pub(crate) fn has_quotas(&self) -> bool {
         !self.indices.quotas.sums.is_empty()
     }
 
-    /// Quotas whose objects do not say yet what is taken, each with its status as it is to be; of some namespaces, or of all.
+    /// Returns the quotas whose stored status is outdated, each with its new status; for some namespaces or for all.
     pub(crate) fn quotas_behind(&self, namespaces: Option<&[&str]>) -> Vec<(ObjectKey, ResourceQuotaStatus)> {
         let quotas = &self.indices.quotas;
         let keys: Vec<(&ObjectKey, &Sums)> = match namespaces {
@@ -279,7 +278,7 @@ impl State {
         behind.collect()
     }
 
-    /// Why a quota is exceeded by what was written since its object said what is taken.
+    /// Returns the error if writes since the last status update exceed a quota.
     pub(crate) fn exceeded(&self, key: &ObjectKey) -> Option<String> {
         let sums = self.indices.quotas.sums.get(key)?;
         let said = self.records.get(key)?.typed::<ResourceQuota>()?.status.as_ref();
@@ -287,14 +286,14 @@ impl State {
             said.and_then(|status| status.used.get(&line.name))
                 .map(thousandths)
         };
-        // A line that is new has nobody to refuse.
+        // A newly added line rejects nothing.
         let lines = sums.rule.lines.iter().zip(sums.used.iter());
         let before: Vec<i128> = lines.map(|(line, used)| said(line).unwrap_or(*used)).collect();
         let excesses = sums.excesses(&before);
         (!excesses.is_empty()).then(|| Excess::tell(&excesses, key.name()))
     }
 
-    /// Whether an object takes more than before, of that of which a quota has too much now.
+    /// Whether a change of an object increases a usage that exceeds the quota.
     pub(crate) fn adds_to(
         &self,
         quota: &ObjectKey,
@@ -318,8 +317,7 @@ impl State {
             })
     }
 
-    /// What a quota asks each container to say, where a pod does not: Kubernetes' rule for cpu and memory (pkg/quota/v1/evaluator/core,
-    /// `Constraints`).
+    /// Requires each container to specify the CPU and memory that a quota counts (Kubernetes, pkg/quota/v1/evaluator/core, `Constraints`).
     pub(crate) fn unsaid(&self, namespace: &str, spec: &PodSpec) -> Result<(), String> {
         for (key, sums) in self.indices.quotas.of(namespace) {
             if !usage::is_meant(&sums.rule.scopes, spec) {
@@ -339,7 +337,7 @@ impl State {
         Ok(())
     }
 
-    /// A new pod as its namespace has it: with the number of its class, and what LimitRanges give it. Err: why there can't be such a pod.
+    /// Applies the priority and the LimitRange defaults to a new pod. Returns the reason if the pod is not allowed.
     pub(crate) fn admitted(
         &self,
         namespace: &str,
@@ -354,7 +352,7 @@ impl State {
         }
     }
 
-    /// How many pods of a template quotas let a controller make.
+    /// Returns how many pods of a template the quotas allow.
     pub(crate) fn allowance(&self, namespace: &str, template: &PodTemplateSpec, wanted: usize) -> Allowance {
         let all = Allowance {
             pods: wanted,
@@ -415,12 +413,12 @@ impl State {
     }
 }
 
-/// An amount as sums have it.
+/// Converts a quantity to thousandths.
 fn thousandths(amount: &Quantity) -> i128 {
     quantity::of(amount).map_or(0, |amount| i128::from(amount.cpu_millis()))
 }
 
-/// And back, as people write it.
+/// Converts thousandths to a quantity.
 fn show(measure: &Measure, amount: i128) -> Quantity {
     let amount = Amount::from_millis(i64::try_from(amount).unwrap_or(i64::MAX));
     match measure.is_bytes() {

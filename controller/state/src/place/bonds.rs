@@ -1,8 +1,7 @@
-//! Rules that move with each pod: what the pods that are there make of a node for pods of one template, by affinity, anti-affinity, also
-//! that of the others, and spread.
+//! Inter-pod constraints: affinity, anti-affinity in both directions, and topology spread.
 //!
-//! Each is a count of pods by the value that nodes have of a label. It is made of the sums of classes when pods of a template are
-//! placed, and goes on with each of them; so what is decided follows from who is where alone.
+//! Each rule counts pods per topology domain. The counts are built from the class sums when a template is scheduled, and updated with each
+//! chosen node. So the result depends only on where the pods are.
 
 mod count;
 
@@ -19,41 +18,41 @@ use crate::board::classes::{Classes, Fixed, Shape};
 use crate::store::State;
 use count::Count;
 
-/// What is worse than any number of pods: a node without the label by which pods are to be spread.
+/// The cost of a node that lacks a spread constraint's label; higher than any number of pods.
 const LAST: i64 = 1 << 32;
 
-/// See the module.
+/// The inter-pod constraints of one template.
 #[derive(Debug, Default)]
 pub(crate) struct Bonds<'a> {
     rules: Vec<Rule<'a>>,
-    /// No pod is there that all required terms of `podAffinity` mean, and the pods themselves are such: the first goes anywhere.
+    /// No pod matches all required `podAffinity` terms, but these pods do themselves, so the first may run anywhere.
     is_first: bool,
 }
 
-/// What a rule asks for.
+/// The kind of a rule.
 #[derive(Debug)]
 enum Force<'a> {
-    /// Such pods have to be there.
+    /// Required affinity.
     Near(&'a Pods),
-    /// None may be.
+    /// Required anti-affinity.
     Apart(&'a Pods),
-    /// Pods that are there keep these away; what made them.
+    /// The required anti-affinity of existing pods, with the name of their owner.
     KeptAway(String),
     Spread(&'a Spread),
-    /// Rather where such pods are, by this weight.
+    /// Preferred affinity, with its weight.
     Liked(i64),
-    /// Rather where they are not, by this weight for each.
+    /// Preferred anti-affinity, with its weight per pod.
     Disliked(i64),
 }
 
-/// By what a rule is judged while pods are placed one after the other.
+/// How a rule is evaluated while pods are scheduled one by one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
-    /// Each node by itself: nothing changes but where a pod is placed.
+    /// Per node: a pod changes only the node that it gets.
     Node,
-    /// The same, and those with fewest go first: then none is passed by whose turn comes later.
+    /// Per node, and nodes with the fewest pods rank first, so that the search skips no node that becomes feasible later.
     Crowd,
-    /// A pod on one node changes others.
+    /// Per domain: a pod on one node changes other nodes.
     Group,
 }
 
@@ -61,24 +60,24 @@ enum Part {
 struct Rule<'a> {
     force: Force<'a>,
     key: &'a str,
-    /// How many such pods there are, by the value that nodes have of the label.
+    /// The number of matching pods per domain.
     pods: HashMap<SmolStr, i64, Fixed>,
-    /// How many values have so many.
+    /// The number of domains with each count.
     levels: BTreeMap<i64, usize>,
-    /// How many values there are that count.
+    /// The number of eligible domains.
     groups: usize,
-    /// Every node has one.
+    /// Every node is in a domain.
     has_all: bool,
-    /// The pods that are placed are such pods too.
+    /// The pods being scheduled match the rule too.
     grows: bool,
     part: Part,
 }
 
-/// How much less a node is liked than others, of what is preferred.
+/// A node's cost under the preferred constraints; lower is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Cost {
     pub(super) dislike: i64,
-    /// Pods that are to be spread.
+    /// The cost under `ScheduleAnyway` spread constraints.
     pub(super) uneven: i64,
 }
 
@@ -113,7 +112,7 @@ impl Rule<'_> {
         value.map_or(0, |value| self.pods.get(value).copied().unwrap_or(0))
     }
 
-    /// Fewest pods of any value.
+    /// Returns the lowest count of any domain.
     fn least(&self) -> i64 {
         match self.pods.len() < self.groups {
             true => 0,
@@ -132,7 +131,7 @@ impl Rule<'_> {
         }
     }
 
-    /// So many pods more there would be than where there are fewest (Kubernetes, podtopologyspread, Filter).
+    /// Returns the skew that one more pod in this domain would cause (Kubernetes, podtopologyspread, Filter).
     fn skew(&self, spread: &Spread, value: Option<&str>) -> i64 {
         let least = match self.groups < spread.min_domains {
             true => 0,
@@ -154,7 +153,7 @@ impl Rule<'_> {
         cost
     }
 
-    /// No value costs less.
+    /// Returns a lower bound of the cost of any domain.
     fn least_cost(&self) -> Cost {
         let mut cost = Cost::default();
         match &self.force {
@@ -168,7 +167,7 @@ impl Rule<'_> {
 }
 
 impl<'a> Bonds<'a> {
-    /// For pods of this shape. Who names a node gets it, whatever is there, as in Kubernetes.
+    /// Builds the constraints for pods of this shape. As in Kubernetes, a pod with `nodeName` ignores them.
     pub(crate) fn of(
         state: &'a State,
         classes: &'a Classes,
@@ -189,13 +188,13 @@ impl<'a> Bonds<'a> {
         self.rules.is_empty()
     }
 
-    /// The first rule that keeps pods off a node as it is.
+    /// Returns the index of the first rule that rejects a node now.
     pub(super) fn misfit(&self, node: &Slot) -> Option<usize> {
         let mut rules = self.rules.iter();
         rules.position(|rule| !rule.allows(node.label(rule.key), self.is_first))
     }
 
-    /// Whether a node may take one, now or once others have more.
+    /// Whether a node is feasible now, or may become so when other domains get more pods.
     pub(super) fn may_ever_allow(&self, node: &Slot) -> bool {
         let mut rules = self.rules.iter();
         rules.all(|rule| {
@@ -205,13 +204,13 @@ impl<'a> Bonds<'a> {
         })
     }
 
-    /// Values by which a node shares what becomes of others.
+    /// Returns the node's domains for the rules that are evaluated per domain.
     pub(super) fn group(&self, node: &Slot) -> Vec<Option<SmolStr>> {
         let rules = self.rules.iter().filter(|rule| rule.part == Part::Group);
         rules.map(|rule| node.label(rule.key).map(SmolStr::new)).collect()
     }
 
-    /// What nodes of such a group cost besides; none: they may take no pod now.
+    /// Returns the additional cost of these domains; `None` if they are not feasible now.
     pub(super) fn judge_group(&self, values: &[Option<SmolStr>]) -> Option<Cost> {
         let rules = self.rules.iter().filter(|rule| rule.part == Part::Group);
         let mut sum = Cost::default();
@@ -225,13 +224,13 @@ impl<'a> Bonds<'a> {
         Some(sum)
     }
 
-    /// How many pods count that are to be spread over single nodes.
+    /// Returns the node's count for the per-node spread constraint.
     pub(super) fn crowd(&self, node: &Slot) -> i64 {
         let rule = self.rules.iter().find(|rule| rule.part == Part::Crowd);
         rule.map_or(0, |rule| rule.there(node.label(rule.key)))
     }
 
-    /// Whether a node with so many may have one more.
+    /// Whether a node with this count may get another pod.
     pub(super) fn allows_crowd(&self, crowd: i64) -> bool {
         let rule = self.rules.iter().find(|rule| rule.part == Part::Crowd);
         rule.is_none_or(|rule| match &rule.force {
@@ -240,14 +239,14 @@ impl<'a> Bonds<'a> {
         })
     }
 
-    /// What a node costs by itself.
+    /// Returns the cost under the rules that are evaluated per node.
     pub(super) fn cost(&self, node: &Slot) -> Cost {
         let rules = self.rules.iter().filter(|rule| rule.part != Part::Group);
         let costs = rules.map(|rule| rule.cost(node.label(rule.key)));
         costs.fold(Cost::default(), Cost::and)
     }
 
-    /// No node has fewer, or costs less.
+    /// Returns lower bounds for every node's spread count and cost.
     pub(super) fn least(&self) -> (i64, Cost) {
         let crowd = self.rules.iter().find(|rule| rule.part == Part::Crowd);
         let costs = self.rules.iter().map(Rule::least_cost);
@@ -257,7 +256,7 @@ impl<'a> Bonds<'a> {
         )
     }
 
-    /// A pod was placed on a node.
+    /// Counts a pod that was assigned to a node.
     pub(crate) fn placed(&mut self, node: &Slot) {
         self.is_first = false;
         for rule in self.rules.iter_mut().filter(|rule| rule.grows) {
@@ -267,7 +266,7 @@ impl<'a> Bonds<'a> {
         }
     }
 
-    /// What a rule has against nodes, and what would have to change on the nearest.
+    /// Explains why a rule rejects these nodes, and the change that the closest one needs.
     pub(super) fn tell(&self, rule: usize, nodes: &[&Slot]) -> String {
         let rule = &self.rules[rule];
         let key = rule.key;
@@ -306,7 +305,7 @@ impl<'a> Bonds<'a> {
     }
 }
 
-/// Most nodes have a value of their own of this label.
+/// The label that usually has a different value on each node.
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 impl std::fmt::Display for Pods {

@@ -1,10 +1,9 @@
-//! Preemption: which pods end so that a more important one gets their room, when no node has any (Kubernetes,
-//! pkg/scheduler/framework/preemption).
+//! Chooses preemption victims for a pod that fits no node (Kubernetes, pkg/scheduler/framework/preemption).
 //!
-//! Only less important pods end, and only where that is enough: by labels, taints, affinity and spread a node has to fit as it is.
-//! Of the nodes the one is taken where fewest budgets are broken, then where the least important pods are enough, then fewest.
+//! Victims have a lower priority, and the node must already satisfy the pod's labels, taints, affinity and spread. The chosen node
+//! violates the fewest PodDisruptionBudgets, then has the lowest-priority victims, then the fewest.
 //!
-//! Deviation: Kubernetes also ends pods that are in the way by anti-affinity alone.
+//! Unlike Kubernetes, it does not preempt pods that conflict only by anti-affinity.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,11 +20,10 @@ use crate::load::Load;
 use crate::record::{PodRecord, Template, millis};
 use crate::store::State;
 
-/// So many nodes are looked at pod by pod: those where the least important pods are enough.
+/// Nodes that are evaluated pod by pod. The nodes that need the lowest-priority victims come first.
 const NODES_MAX: usize = 100;
 
-/// What the pods of each importance ask of each node. Kept only as long as some pod may need others to end: who finds room pays for
-/// none of it.
+/// The total requests per priority and node. It is kept only while some pod may preempt, so ordinary scheduling does not pay for it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Loads {
     of: BTreeMap<i32, BTreeMap<SmolStr, Load>>,
@@ -45,7 +43,7 @@ impl Loads {
         loads
     }
 
-    /// A pod is there.
+    /// Adds a pod's requests.
     pub(crate) fn enter(&mut self, pod: &PodRecord) {
         if let Some(requests) = pod.requests().filter(|_| pod.bound()) {
             let nodes = self.of.entry(pod.template.priority()).or_default();
@@ -53,7 +51,7 @@ impl Loads {
         }
     }
 
-    /// A pod that was there as this is so no more.
+    /// Subtracts a pod's requests.
     pub(crate) fn leave(&mut self, pod: &PodRecord) {
         let Some(requests) = pod.requests().filter(|_| pod.bound()) else {
             return;
@@ -74,14 +72,14 @@ impl Loads {
     }
 }
 
-/// Whether others may end for pods of a template.
+/// Whether a template's pods may preempt other pods.
 pub(crate) fn may_preempt(template: &Template) -> bool {
     template
         .spec()
         .is_some_and(|spec| spec.preemption_policy != NEVER)
 }
 
-/// Whether less important pods are on their way out of a node: nobody else has to go for now.
+/// Whether pods of lower priority are already terminating on a node, so that no further victims are needed yet.
 pub(crate) fn is_freed(state: &State, node: &str, template: &Template) -> bool {
     let mut pods = state.unfinished_pods_on(node);
     pods.any(|(_, pod)| {
@@ -89,31 +87,31 @@ pub(crate) fn is_freed(state: &State, node: &str, template: &Template) -> bool {
     })
 }
 
-/// Room that a pod can have by the end of others.
+/// A node and the victims that make a pod fit there.
 pub(crate) struct Offer<'a> {
     pub(crate) node: SmolStr,
-    /// None: those whose room it takes are on their way out already.
+    /// Empty if terminating pods already free enough.
     pub(crate) victims: Vec<Victim<'a>>,
 }
 
-/// A pod that would end.
+/// A pod that would be preempted.
 pub(crate) struct Victim<'a> {
     pub(crate) key: &'a ObjectKey,
     pub(crate) pod: &'a PodRecord,
-    /// A budget keeps it.
+    /// Preempting it violates a PodDisruptionBudget.
     pub(crate) is_kept: bool,
 }
 
-/// The smallest is taken: how many budgets keep, the most important, the sum of importance, how many, and the youngest.
+/// The smallest wins: violated budgets, highest priority, sum of priorities, number of victims, then the newest victim.
 type Price = (usize, i64, i64, usize, Reverse<i64>, SmolStr);
 
-/// What there is for pods of one template, one after the other.
+/// The preemption candidates for the pods of one template.
 pub(crate) struct Market<'a, 'b> {
     state: &'a State,
     ask: &'b Ask<'b>,
-    /// Nodes that nobody has looked at pod by pod: the last is next.
+    /// Nodes that have not been evaluated pod by pod; the last is next.
     far: Vec<(usize, SmolStr)>,
-    /// By their prices, as they were when they were looked at.
+    /// Evaluated nodes, by their price at the time of evaluation.
     near: BTreeMap<Price, Vec<Victim<'a>>>,
 }
 
@@ -130,7 +128,7 @@ impl<'a, 'b> Market<'a, 'b> {
             .range(..ask.template.priority())
             .map(|(_, nodes)| nodes)
             .collect();
-        // How many steps of importance have to go until there is room.
+        // Counts the priority levels that must be removed before the pod fits.
         let steps = |name: &SmolStr, slot: &Slot| {
             let mut without = slot.clone();
             below.iter().position(|nodes| {
@@ -155,7 +153,7 @@ impl<'a, 'b> Market<'a, 'b> {
         }
     }
 
-    /// The best room for one more pod. `ending`: who ends for others already.
+    /// Returns the best candidate for one more pod. `ending`: the victims that were already chosen.
     pub(crate) fn next(
         &mut self,
         fleet: &Fleet,
@@ -174,7 +172,7 @@ impl<'a, 'b> Market<'a, 'b> {
         })
     }
 
-    /// What a node costs now.
+    /// Evaluates a node again.
     pub(crate) fn look_at(
         &mut self,
         fleet: &Fleet,
@@ -205,7 +203,7 @@ fn price(victims: &[Victim], node: &SmolStr) -> Price {
     (
         victims.iter().filter(|victim| victim.is_kept).count(),
         priorities().max().unwrap_or(i64::MIN),
-        // As in Kubernetes each counts for more than nothing, whatever its priority.
+        // As in Kubernetes, each victim adds a positive amount, even with a negative priority.
         priorities()
             .map(|priority| priority - i64::from(i32::MIN) + 1)
             .sum(),
@@ -215,7 +213,7 @@ fn price(victims: &[Victim], node: &SmolStr) -> Price {
     )
 }
 
-/// Who has to go of a node: of all that are less important those for which there is no room beside the pod. None: that is not enough.
+/// Returns the lower-priority pods of a node that do not fit beside the preemptor. `None` if removing all of them is not enough.
 fn victims<'a>(
     state: &'a State,
     name: &str,
@@ -238,7 +236,7 @@ fn victims<'a>(
     if !slot.takes(ask.template, ask.pinned) {
         return None;
     }
-    // Budgets let the least important go first.
+    // The budgets' allowed disruptions go to the lowest priorities first.
     staying.sort_by_key(|(key, pod)| {
         (
             pod.template.priority(),
@@ -252,7 +250,7 @@ fn victims<'a>(
         .zip(kept)
         .map(|((key, pod), is_kept)| Victim { key, pod, is_kept })
         .collect();
-    // Those that budgets keep stay before others, then the more important, then the older.
+    // Try to keep pods that a budget protects first, then higher priorities, then older pods.
     staying.reverse();
     staying.sort_by_key(|victim| !victim.is_kept);
     staying.retain(|victim| {

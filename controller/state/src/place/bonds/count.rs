@@ -1,4 +1,4 @@
-//! What the rules count: pods of the classes that they mean, by the nodes that these are on.
+//! Builds the inter-pod rules by counting the pods of matching classes per node.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -11,7 +11,7 @@ use crate::board::relations::Relations;
 use crate::record::{Template, controller};
 use crate::store::State;
 
-/// Makes the rules for pods of one shape.
+/// The builder of the rules for one shape.
 pub(super) struct Count<'a, 'f> {
     state: &'a State,
     classes: &'a Classes,
@@ -65,7 +65,7 @@ impl<'a, 'f> Count<'a, 'f> {
         self.classes.relations()
     }
 
-    /// Where the pods of each class are that a term means.
+    /// Returns the nodes of each class that a term selects.
     fn meant(&self, pods: &'a Pods) -> Vec<(&'a Shape, &'a OnNode)> {
         let (own, _) = self.own();
         let Some(selector) = &pods.selector else {
@@ -82,7 +82,7 @@ impl<'a, 'f> Count<'a, 'f> {
         pods.means(self.state, own, own, template.labels())
     }
 
-    /// A rule without pods yet.
+    /// Creates a rule with empty counts.
     fn rule(&mut self, force: Force<'a>, key: &'a str, grows: bool) -> Rule<'a> {
         let grouping = self.fleet.groupings(&[key]);
         let Grouping {
@@ -90,7 +90,7 @@ impl<'a, 'f> Count<'a, 'f> {
             is_by_node,
             has_all,
         } = grouping[0];
-        let is_near = matches!(force, Force::Near(_)); // who is the first decides for all nodes
+        let is_near = matches!(force, Force::Near(_)); // the first pod's node affects all nodes
         Rule {
             force,
             key,
@@ -125,7 +125,7 @@ impl<'a, 'f> Count<'a, 'f> {
         self.bonds.rules.push(rule);
     }
 
-    /// Pods count that all terms mean (Kubernetes, interpodaffinity, `updateWithAffinityTerms`).
+    /// Counts only the pods that match all terms (Kubernetes, interpodaffinity, `updateWithAffinityTerms`).
     fn near(&mut self, terms: &'a [Pods]) {
         let Some(first) = terms.first() else { return };
         let (own, _) = self.own();
@@ -148,7 +148,7 @@ impl<'a, 'f> Count<'a, 'f> {
         self.bonds.is_first = grows && !is_anywhere;
     }
 
-    /// Required anti-affinity counts both ways. That of pods of the same template is what they ask for themselves.
+    /// Adds the required anti-affinity of existing pods. The template's own rules already cover pods of the same template.
     fn kept_away(&mut self) {
         let (own, template) = self.own();
         let mut rules: BTreeMap<&str, Rule> = BTreeMap::new();
@@ -168,7 +168,7 @@ impl<'a, 'f> Count<'a, 'f> {
                     Some(rule) => rule,
                     None => self.rule(Force::KeptAway(whose.clone()), &term.key, false),
                 };
-                // Of several the same is told whatever their order.
+                // Report the smallest name, so that the message does not depend on the iteration order.
                 if let Force::KeptAway(told) = &mut rule.force
                     && whose < *told
                 {
@@ -181,7 +181,7 @@ impl<'a, 'f> Count<'a, 'f> {
         self.bonds.rules.extend(rules.into_values());
     }
 
-    /// Of several constraints only nodes count that have the labels of all.
+    /// With several constraints, only nodes that have all of their labels count.
     fn spread(&mut self, constraints: &[&'a Spread]) {
         let (_, template) = self.own();
         let keys: Vec<&str> = constraints.iter().map(|one| one.key.as_str()).collect();
@@ -231,7 +231,7 @@ impl<'a, 'f> Count<'a, 'f> {
     }
 }
 
-/// Whether it matters to pods that wait that others come to a node or leave it.
+/// Whether binding or removing pods of `others` affects the constraints of pending pods.
 pub(crate) fn concerns(state: &State, others: &Shape, waiting: &Shape) -> bool {
     let means = |one: &Shape, pods: &Pods, other: &Shape| {
         pods.means(state, &one.namespace, &other.namespace, other.template.labels())
@@ -250,7 +250,7 @@ pub(crate) fn concerns(state: &State, others: &Shape, waiting: &Shape) -> bool {
     })
 }
 
-/// By what people know pods.
+/// Names the owner of a shape's pods, for messages.
 fn whose(shape: &Shape) -> String {
     match controller(shape.template.owners()) {
         Some(owner) => format!("{}/{}", owner.kind, owner.name),
