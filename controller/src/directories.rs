@@ -1,9 +1,9 @@
-//! The installed service's directories, for who sets up as root: they belong to its user.
+//! Creates the installed service's directories when root runs the setup. They belong to the service's user.
 
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
 use std::path::Path;
 
-/// Numbers of the service's user and group in the lines of passwd(5).
+/// Finds the uid and gid of the service's user in the contents of passwd(5).
 pub fn service_user(users: &str) -> Option<(u32, u32)> {
     let mut fields = users
         .lines()
@@ -13,14 +13,14 @@ pub fn service_user(users: &str) -> Option<(u32, u32)> {
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
-/// Makes a directory of the service's, as `deploy/controller/setup` does; what is there stays as it is.
+/// Creates a directory for the service, like `deploy/controller/setup`. An existing directory is not changed.
 pub fn make_for((user, group): (u32, u32), directory: &Path) -> std::io::Result<()> {
     if directory.exists() {
         return Ok(());
     }
     if let Some(above) = directory.parent().filter(|above| !above.exists()) {
         std::fs::create_dir_all(above)?;
-        // Whatever the umask is: the service has to get through.
+        // The service must be able to traverse the parent, regardless of the umask.
         std::fs::set_permissions(above, std::fs::Permissions::from_mode(0o755))?;
     }
     std::fs::DirBuilder::new().mode(0o700).create(directory)?;

@@ -1,7 +1,7 @@
-//! Kubernetes' REST API on a port of its own. The crate `kube` translates; here are its connections, its certificate, and what the process
-//! tells it.
+//! The port of the Kubernetes API. The crate `kube` translates the requests; this module provides the connections, the certificate and the
+//! process state.
 //!
-//! Whoever speaks gRPC is answered here too: `kubernetes.default` leads to this port, and once led to the other.
+//! The port also serves gRPC, because `kubernetes.default` pointed to the gRPC port at earlier schema levels.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -38,31 +38,31 @@ use crate::security::live::{ClientAuth, LiveCertificate, is_due};
 use crate::security::revoked::Revoked;
 use crate::security::unix_now;
 
-/// The port is that of the API less this: 6443, Kubernetes' usual one, beside 7443. So members know each other's without being told.
+/// The offset below the API port: 7443 gives Kubernetes' usual 6443. Members derive each other's ports from it.
 const BELOW_API: u16 = 1000;
 /// From this schema level on every member has the port.
 const LEVEL: u32 = 10;
-/// Connections at a time, apart from those of the API: dashboards keep no agent out.
+/// The connection limit. It is separate from the API port's limit, so dashboards cannot lock agents out.
 const CONNECTIONS_MAX: usize = 4096;
-/// Requests at a time on one of them.
+/// Concurrent requests on one connection.
 const STREAMS_MAX: u32 = 256;
-/// Path and headers of a request of HTTP/1.1: the command of an exec stands in its path. HTTP/2 has 16 KiB, as at the API.
+/// The size limit of an HTTP/1.1 request head; the path of an exec contains its command. HTTP/2 allows 16 KiB, as on the API port.
 const HEAD_BYTES_MAX: usize = 128 << 10;
-/// A connection on which nothing is asked is closed after this time: clients close theirs earlier by themselves.
+/// An idle connection is closed after this time. Clients close theirs earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Another program may have the port, and be there first after a start of the machine.
+/// The pause between attempts to bind the port, which another program may have taken first.
 const BIND_PAUSE: Duration = Duration::from_secs(10);
-/// Whether the certificate has to be another one is looked at this often.
+/// How often the certificate is checked for renewal.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The port beside that of the API; none where there is no room below it.
+/// Returns the Kubernetes port for an API port, or `None` if the API port is too low.
 pub(crate) fn port(api: u16) -> Option<u16> {
     api.checked_sub(BELOW_API).filter(|port| *port > 0)
 }
 
-/// Where programs in pods find the API of a member whose calls are taken at `address`.
+/// Returns the address that pods use for the member whose API is at `address`.
 pub(crate) fn beside(address: SocketAddr, level: u32) -> SocketAddr {
     match port(address.port()) {
         Some(port) if level >= LEVEL => SocketAddr::new(address.ip(), port),
@@ -70,13 +70,13 @@ pub(crate) fn beside(address: SocketAddr, level: u32) -> SocketAddr {
     }
 }
 
-/// What it is made of.
+/// The dependencies of the Kubernetes endpoint.
 pub(crate) struct Rest {
     pub(crate) node: Node,
     pub(crate) authorities: Authorities,
-    /// Who this member is in its certificate.
+    /// The subject of this member's certificate.
     pub(crate) subject: Subject,
-    /// The API, guarded.
+    /// The gRPC API, including its authentication and authorization.
     pub(crate) api: Channel,
 }
 
@@ -107,14 +107,14 @@ impl kube::Process for Process {
     }
 }
 
-/// Kubernetes' API in front of this one.
+/// Creates the Kubernetes endpoint on top of the gRPC API.
 pub(crate) fn door(node: Node, api: Channel) -> Door {
     let intake = Intake::default();
     Door::new(api, Process { node, intake })
 }
 
 impl Rest {
-    /// Answers until this member stops.
+    /// Serves requests until this member stops.
     pub(crate) async fn serve(
         self,
         address: SocketAddr,
@@ -125,7 +125,7 @@ impl Rest {
         let listener = loop {
             match bind(address).await {
                 Ok(listener) => break listener,
-                // The cluster does its work without it.
+                // The cluster works without this port.
                 Err(cause) if !said => {
                     said = true;
                     let cause = crate::chain(&cause);
@@ -192,7 +192,7 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
         .http1()
         .timer(TokioTimer::new())
         .max_buf_size(HEAD_BYTES_MAX)
-        // Else it copies each answer, whatever its size, and lets go of the one that is counted (`api/unread.rs`).
+        // Otherwise hyper copies each response, and drops the buffer that `api/unread.rs` accounts for.
         .writev(true)
         .header_read_timeout(IDLE_TIMEOUT);
     server
@@ -218,8 +218,8 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
     }
 }
 
-/// A certificate of the member that also names what programs in pods call the API by. What that is stands in the cluster's settings, which
-/// one that joins does not have at first.
+/// A member certificate that also has the names and the address of the `kubernetes` Service. The address depends on the cluster's settings,
+/// which a joining member does not have yet.
 struct Certificate {
     live: LiveCertificate,
     shown: Shown,
@@ -238,7 +238,7 @@ impl Certificate {
         Ok(Self { live, shown })
     }
 
-    /// Shows another one where it is time, the CA is another, or there is something else to name.
+    /// Renews the certificate if it is due, or if the CA or the Service's address has changed.
     fn look(&mut self, rest: &Rest) {
         let Shown {
             authority,

@@ -1,13 +1,13 @@
-//! `CONFIG/storage.keys`: the keys with which this member seals what it writes to its data directory.
+//! `CONFIG/storage.keys`: the keys with which this member encrypts its data directory.
 //!
-//! One line a key, `ID BASE64`; the first is written with, all are read with. They are this member's own: nobody sends them
-//! anywhere, and what other members need travels over TLS.
+//! Each line is a key, as `ID BASE64`. The first key encrypts, and all keys decrypt. The keys never leave this member; data for other
+//! members is sent over TLS.
 //!
-//! | found at start                     | done                                                            |
+//! | found at startup                   | action                                                          |
 //! |------------------------------------|-----------------------------------------------------------------|
 //! | the file                           | its keys are used                                               |
-//! | no file, nothing in DATA is sealed | one is made: a new member, or one of a version that sealed none |
-//! | no file, something is sealed       | refused: another key would open none of it                      |
+//! | no file and no encrypted data      | a key is created: a new member, or an upgraded one              |
+//! | no file, but encrypted data        | error: a new key could not decrypt the data                     |
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,23 +18,23 @@ use std::time::Duration;
 use crate::setup::{Places, SetupError, read, write};
 use seal::{HEADER_BYTES, KEYS_MAX, Key, KeyId, Keys};
 
-/// How often a member looks whether a key is needed no longer: segments go with snapshots, which take minutes at least.
+/// How often a member checks for unused keys. Segments are removed after snapshots, which are at least minutes apart.
 const DROP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why the keys can't be used or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageKeysError {
-    /// A line is not ours.
+    /// A line is malformed.
     #[error("{}, line {line}: {what}", .path.display())]
     Line {
         /// The file.
         path: PathBuf,
-        /// Which, from 1.
+        /// The line number, from 1.
         line: usize,
-        /// What is wrong.
+        /// A description of the error.
         what: String,
     },
-    /// The file is gone, and what it opened is not.
+    /// The key file is missing, but encrypted files exist.
     #[error(
         "{} does not exist, but {} is sealed with key {id} of it: put the file back; if it is lost, remove this member \
          from the cluster, empty its data directory and join it again; if it is the only one, restore a backup of both \
@@ -49,7 +49,7 @@ pub enum StorageKeysError {
         /// The key.
         id: KeyId,
     },
-    /// Rotation after rotation.
+    /// The file has the maximum number of keys.
     #[error(
         "{} has {KEYS_MAX} keys: the controller drops those that no file needs any more, while it runs; rotate again \
          when it has",
@@ -65,7 +65,7 @@ fn path_in(config: &Path) -> PathBuf {
     config.join("storage.keys")
 }
 
-/// The keys of the file, in order.
+/// Parses the keys of the file, in order.
 fn parse(path: &Path, text: &str) -> Result<Vec<Key>, StorageKeysError> {
     let refuse = |at: usize, what: String| StorageKeysError::Line {
         path: path.to_owned(),
@@ -98,8 +98,8 @@ fn save(config: &Path, keys: &[Key]) -> Result<(), SetupError> {
     write(&path_in(config), text.as_bytes())
 }
 
-/// Held while the file is read and written anew: a rotation and the member that drops keys are two processes. The kernel
-/// releases it when the process ends.
+/// Locks the file for a read-modify-write, because a rotation and the running member are separate processes. The kernel releases the lock
+/// when the process exits.
 fn lock(config: &Path) -> Result<fs::File, SetupError> {
     let locked = fs::File::open(config).and_then(|directory| directory.lock().map(|()| directory));
     locked.map_err(|source| SetupError::Io {
@@ -109,7 +109,7 @@ fn lock(config: &Path) -> Result<fs::File, SetupError> {
     })
 }
 
-/// Puts a fresh key before the others; gives its name. A member that runs goes on with the one that it knows.
+/// Adds a new first key and returns its id. A running member keeps using its current key.
 pub fn rotate(config: &Path) -> Result<KeyId, SetupError> {
     let path = path_in(config);
     if !path.exists() {
@@ -131,7 +131,7 @@ pub fn rotate(config: &Path) -> Result<KeyId, SetupError> {
 }
 
 impl Places {
-    /// The keys of this member; made where nothing was ever sealed.
+    /// Loads this member's keys, or creates the first key if no file is encrypted.
     pub fn storage_keys(&self) -> Result<Keys, SetupError> {
         let path = path_in(&self.config);
         let _locked = lock(&self.config)?;
@@ -150,7 +150,7 @@ impl Places {
         Ok(Keys::new(&path, keys))
     }
 
-    /// Every sealed file of the data directory, with its key.
+    /// Lists the encrypted files of the data directory with their keys.
     fn sealed_files(&self) -> Result<Vec<(PathBuf, KeyId)>, SetupError> {
         let mut found = Vec::new();
         for directory in self.stores() {
@@ -180,12 +180,11 @@ impl Places {
         Ok(found)
     }
 
-    /// Takes out of the file what no file of the data directory needs; `running` are the keys of the process that writes
-    /// there. Gives how many are left.
+    /// Removes the keys that no file needs, and returns the number of remaining keys. `running` are the keys of the running process.
     pub(crate) fn drop_unused_storage_keys(&self, running: &Keys) -> Result<usize, SetupError> {
         let _locked = lock(&self.config)?;
         let keys = load(&self.config)?;
-        // The first may be one that a rotation has just put there; what the process writes now has its own first key.
+        // The file's first key may come from a recent rotation, while the running process still writes with its own first key.
         let mut needed = BTreeSet::from([keys[0].id(), running.writing().id()]);
         needed.extend(self.sealed_files()?.into_iter().map(|(_, id)| id));
         let (kept, dropped): (Vec<Key>, Vec<Key>) =
@@ -200,7 +199,7 @@ impl Places {
     }
 }
 
-/// Drops keys as they cease to be needed, until one is left.
+/// Removes keys as they become unused, until one is left.
 pub(crate) async fn drop_unused(places: Places, running: Keys) {
     if running.all().len() == 1 {
         return;

@@ -1,4 +1,4 @@
-//! Messages of the consensus library on the wire: a version byte, then postcard.
+//! The wire format of openraft's messages: a version byte, then postcard.
 
 use postcard::ser_flavors::Size;
 use rpc::v1::Envelope;
@@ -6,11 +6,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::Status;
 
-/// Rises when a message changes shape; members of two versions that don't understand each other say so.
+/// Increases when a message's format changes. Members with different versions report an error.
 const VERSION: u8 = 1;
 
 pub(super) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, postcard::Error> {
-    // Else the bytes behind the entries would have all of them moved.
+    // The exact capacity avoids a reallocation, which would copy all entries.
     let mut bytes = Vec::with_capacity(1 + postcard::serialize_with_flavor(message, Size::default())?);
     bytes.push(VERSION);
     postcard::to_extend(message, bytes)

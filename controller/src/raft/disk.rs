@@ -1,4 +1,4 @@
-//! Looks at a member's disk, and gives the lead away when it is nearly full.
+//! Monitors a member's disk, compacts its log, and transfers leadership when the disk is nearly full.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,21 +12,21 @@ use super::node::{Inner, Node};
 use super::types::{LogId, MemberId};
 use crate::store::{Dir, Watched};
 
-/// How often a disk with room is looked at.
+/// The check interval for a disk with enough free space.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Likewise one that a busy log could fill meanwhile.
+/// The check interval for a disk that a busy log could fill soon.
 const INTERVAL_NEAR: Duration = Duration::from_millis(200);
 const NEAR_BYTES: u64 = 1 << 30;
-/// While nothing is written only so often the log's length is looked at, and others are asked about their disks: it wakes all of them.
+/// How often an idle member checks its log's length and the other members' disks. Each such check wakes all members.
 const INTERVAL_IDLE: Duration = Duration::from_secs(30);
-/// A log of more segments is made shorter, however few entries it has: a gibibyte of them.
+/// A log with more segments (1 GiB) is compacted, regardless of its number of entries.
 const SEGMENTS_MAX: usize = 64;
 
-/// Looks again and again, as long as there is the member: before a write finds the disk full.
+/// Checks the disk periodically until the member is dropped, so that a full disk is noticed before a write fails.
 pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
     let mut pause = INTERVAL_NEAR;
     let mut asked = None;
-    // Where the log ended when all was looked at and well, and when.
+    // The last log index and the time of the last check that found no problem.
     let mut well: Option<(Option<u64>, Instant)> = None;
     loop {
         tokio::time::sleep(pause).await;
@@ -56,11 +56,11 @@ pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
     }
 }
 
-/// Makes the log shorter when it is long, or the disk nearly full. The library counts entries, and each may have megabytes: what it
-/// keeps of them for members that lag could take all of the disk, and that would never end.
+/// Compacts the log if it is long or the disk is nearly full. openraft retains a number of entries for lagging members, and entries of
+/// several megabytes could fill the disk permanently.
 ///
-/// `asked`: the newest segment and the snapshot that there were when one was asked for. Another one gains something only when
-/// either has changed. Whether the log is as short as it needs to be.
+/// `asked` is the newest segment and the snapshot at the time of the last snapshot request. Another request is useful only after either has
+/// changed. Returns whether the log is short enough.
 async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId>)>) -> bool {
     let segments = match log::segments(&inner.directory) {
         Ok(segments) => segments,
@@ -80,7 +80,7 @@ async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId
         (metrics.last_applied, metrics.snapshot, metrics.purged)
     };
     let told = if purged < snapshot {
-        // Beyond the snapshot: the library takes its end, and tries again what it had put off for a member that lags.
+        // openraft limits the index to the snapshot's end, and retries a purge that it had postponed for a lagging member.
         inner.raft.trigger().purge_log(u64::MAX).await
     } else if applied > snapshot && *asked != Some((newest, snapshot)) && inner.snapshots.has_room() {
         *asked = Some((newest, snapshot));
@@ -94,7 +94,7 @@ async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId
     false
 }
 
-/// Gives the lead to a voter with room, if this member has none. Why nothing can be written, when most have none.
+/// Transfers leadership to a voter with free space if this member has none. Returns the error for writes if a majority has none.
 async fn lead<D: Dir>(node: &Node<D>) -> Option<String> {
     let voters: Vec<_> = node.members().into_iter().filter(|info| info.voter).collect();
     let asked = voters.iter().map(|voter| async move {
@@ -125,7 +125,7 @@ async fn lead<D: Dir>(node: &Node<D>) -> Option<String> {
     })
 }
 
-/// One look; what it finds is said when it is news.
+/// Checks the disk once, and logs a change of its condition.
 pub(super) fn look(watched: &Watched, log: &impl Dir, member: MemberId) {
     let directory = log.display();
     let room = match log.room() {

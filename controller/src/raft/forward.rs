@@ -1,5 +1,5 @@
-//! Calls that end at the leader, wherever they begin: propose, read, change the members. They try again until a
-//! deadline while leadership moves.
+//! Calls that the leader must execute: proposals, linearizable reads and membership changes. Any member forwards them, and retries until a
+//! deadline while leadership changes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,44 +26,45 @@ use super::peers::Channel;
 use super::types::{Member, MemberId};
 use crate::store::Dir;
 
-/// How long a call looks for a leader that carries it out.
+/// How long a call is retried while it searches for the leader.
 pub const DEADLINE: Duration = Duration::from_secs(10);
-/// A member that has not said how far it is within this time counts as unreachable.
+/// A member that does not report its progress within this time counts as unreachable.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// While the leader is not known, or says that it isn't.
+/// The pause between attempts while the leader is unknown.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Before another member is asked who leads: about as long as an election, after which this one mostly knows by itself.
+/// The wait before querying another member for the leader. An election takes about this long, and this member then usually knows the
+/// leader.
 const ELECTION: Duration = Duration::from_millis(500);
-/// What a command's level takes of it: the field's number, and 32 bits.
+/// The encoded size of a command's level: the field's key and a 32-bit varint.
 const LEVEL_BYTES_MAX: usize = 6;
-/// Largest command: what an entry may hold, less what the library puts around it.
+/// The largest command: the size limit of an entry, minus openraft's overhead.
 pub const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 
-/// Why a proposal has no answer.
+/// Why a proposal has no reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// More than one entry may hold.
+    /// The command does not fit in one entry.
     #[error("the write has {bytes} bytes, more than {COMMAND_BYTES_MAX}; split it")]
     TooLarge {
-        /// Its size.
+        /// The encoded size.
         bytes: usize,
     },
-    /// Nobody led in time; nothing was written.
+    /// No leader was found in time; nothing was written.
     #[error("no controller leads: most of the members can't be reached")]
     NoLeader,
-    /// More is proposed than the disks take; nothing was written.
+    /// Proposals arrive faster than the disks can store them; nothing was written.
     #[error("too many writes wait for the controllers' disks; try again later")]
     Overloaded,
-    /// The leader's disk is nearly full, and so are those of the others; nothing was written.
+    /// The disks of the leader and the other members are nearly full; nothing was written.
     #[error("{cause}")]
     NearlyFull {
-        /// Whose, and how much.
+        /// A description of the disks.
         cause: String,
     },
-    /// It was handed over, and then no answer came. With a request id one may ask again.
+    /// The command was sent, but no reply arrived. A command with a request id can be retried.
     #[error("it is not known whether the write happened: {cause}")]
     Unknown {
-        /// What came instead of an answer.
+        /// The error that occurred instead.
         cause: String,
     },
     /// Not every member can apply it; nothing was written.
@@ -71,15 +72,15 @@ pub enum ProposeError {
         "it needs schema level {needed}, and not every controller knows more than {known}: upgrade those that `ctl cluster members` shows with less"
     )]
     Level {
-        /// Of what was to be written.
+        /// The level of the command.
         needed: u32,
-        /// Of the cluster.
+        /// The level of the cluster.
         known: u32,
     },
-    /// This member is ending.
+    /// This member is stopping.
     #[error("this controller is stopping: {cause}")]
     Stopped {
-        /// Why.
+        /// The cause.
         cause: String,
     },
 }
@@ -87,37 +88,37 @@ pub enum ProposeError {
 /// Why a read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Nobody could confirm that they lead.
+    /// No member could confirm its leadership.
     #[error("no controller leads: most of the members can't be reached")]
     NoLeader,
-    /// This member is ending.
+    /// This member is stopping.
     #[error("this controller is stopping: {cause}")]
     Stopped {
-        /// Why.
+        /// The cause.
         cause: String,
     },
 }
 
-/// Why the members were not changed.
+/// Why a membership change failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// It can't be done.
+    /// The change is invalid.
     #[error("{0}")]
     Refused(String),
-    /// Nobody carried it out in time; it may still happen.
+    /// The change was not confirmed in time; it may still be committed.
     #[error("the change is not confirmed: {0}")]
     Unknown(String),
-    /// This member is ending.
+    /// This member is stopping.
     #[error("this controller is stopping: {0}")]
     Stopped(String),
 }
 
-/// One try at one place.
+/// The result of one attempt at one member.
 pub(super) enum Try<T> {
     Done(T),
-    /// Nothing happened; somebody else may lead.
+    /// The call had no effect; another member may be the leader.
     Elsewhere(Option<MemberId>),
-    /// It may have happened.
+    /// The call may have had an effect.
     Unknown(String),
     Refused(String),
     Overloaded,
@@ -126,7 +127,7 @@ pub(super) enum Try<T> {
 }
 
 impl<T> Try<T> {
-    /// The same failure, of another call that went with it.
+    /// Copies a failure for another call of the same batch.
     pub(super) fn without_answer<O>(&self) -> Try<O> {
         match self {
             Self::Done(_) => Try::Unknown("the answer was another call's".to_owned()),
@@ -140,7 +141,7 @@ impl<T> Try<T> {
     }
 }
 
-/// After one try.
+/// The next step after an attempt.
 enum Pause {
     Again,
     TimeOver,
@@ -173,33 +174,33 @@ fn failed<T>(status: &Status) -> Try<T> {
 }
 
 impl<D: Dir> Node<D> {
-    /// Commits a command, here or at the leader, and gives what applying it answered. A command with a request id is
-    /// tried again until its fate is known; one without is not, once it may have happened.
+    /// Commits a command through the leader and returns the state machine's reply. A command with a request id is retried until its outcome
+    /// is known. A command without one is not retried once it may have been committed.
     pub fn propose(&self, command: Command) -> impl Future<Output = Result<CommandReply, ProposeError>> {
         self.propose_in(None, command)
     }
 
-    /// The same of what this member has decided as the leader of a term: that is passed on to no other. The next leader decides
-    /// without knowing of it, and applying looks at room, but at no rule of placement.
+    /// As [`Node::propose`]. With a `term`, the command is a decision of that term's leader and is never forwarded to another leader. The
+    /// next leader decides without knowing it, and the state machine checks capacity but not scheduling constraints.
     pub(crate) fn propose_in(
         &self,
         term: Option<u64>,
         command: Command,
     ) -> impl Future<Output = Result<CommandReply, ProposeError>> {
         let repeatable = !command.request_id.is_empty();
-        // At once: thousands may wait, and its bytes take a fraction of what it does.
+        // Encoded immediately: thousands of proposals may wait, and the encoded form needs much less memory.
         let encoded = self.encoded(command).map(|bytes| Encoded { bytes, term });
         async move { self.commit(encoded?, repeatable).await }
     }
 
-    /// With the schema level that it needs, unless that or its size is too much.
+    /// Encodes a command with the schema level that it needs. Fails if the level or the size is too high.
     fn encoded(&self, mut command: Command) -> Result<Vec<u8>, ProposeError> {
         command.level = 0;
         let mut encoded = Vec::with_capacity(command.encoded_len() + LEVEL_BYTES_MAX);
         command.encode_onto(&mut encoded);
         command.level = level::of_encoded(&command, &encoded);
         let known = self.inner.published.applied.borrow().state.level();
-        // Whoever raises the level has asked every member.
+        // The proposer of `RaiseLevel` has queried the level of every member.
         if command.level > known && !matches!(command.kind, Some(Kind::RaiseLevel(_))) {
             return Err(ProposeError::Level {
                 needed: command.level,
@@ -210,7 +211,7 @@ impl<D: Dir> Node<D> {
             level: command.level,
             ..Command::default()
         };
-        // Fields may stand in any order: a large command is encoded once.
+        // Protobuf fields can be in any order, so the level is appended instead of encoding a large command again.
         level.encode_onto(&mut encoded);
         let bytes = encoded.len();
         if bytes > COMMAND_BYTES_MAX {
@@ -256,7 +257,7 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// The state, with everything that was acknowledged anywhere before this call.
+    /// A linearizable read: returns a state with every write that was acknowledged before this call.
     pub async fn read(&self) -> Result<State, ReadError> {
         let deadline = Instant::now() + DEADLINE;
         let mut hint = None;
@@ -275,12 +276,12 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// The state, with everything up to this entry of the log.
+    /// Returns the state once the entry at `index` is applied.
     pub(crate) async fn read_behind(&self, index: u64) -> Result<State, ReadError> {
         self.wait_applied(index, Instant::now() + DEADLINE).await
     }
 
-    /// How far a member is; None: it did not say.
+    /// Returns a member's progress, or `None` if it does not respond.
     pub(crate) async fn progress_of(&self, id: MemberId) -> Option<ProgressReply> {
         if id == self.id() {
             return Some(self.progress());
@@ -303,17 +304,17 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// Adds a member without a vote.
+    /// Adds a non-voting member.
     pub async fn add_learner(&self, id: MemberId, member: Member) -> Result<(), ChangeError> {
         self.change_members(MemberChange::AddLearner(id, member)).await
     }
 
-    /// Gives a member a vote.
+    /// Promotes a learner to a voter.
     pub async fn promote(&self, id: MemberId) -> Result<(), ChangeError> {
         self.change_members(MemberChange::Promote(id)).await
     }
 
-    /// Takes a member out.
+    /// Removes a member.
     pub async fn remove(&self, id: MemberId) -> Result<(), ChangeError> {
         self.change_members(MemberChange::Remove(id)).await
     }
@@ -323,12 +324,12 @@ impl<D: Dir> Node<D> {
         self.change_members(MemberChange::TransferTo(to)).await
     }
 
-    /// Has everyone look for a member elsewhere.
+    /// Changes a member's addresses.
     pub async fn move_member(&self, id: MemberId, member: Member) -> Result<(), ChangeError> {
         self.change_members(MemberChange::Move(id, member)).await
     }
 
-    /// Each of these changes can be repeated without harm, so it is, until it is done.
+    /// Membership changes are idempotent, so each is retried until it is confirmed.
     async fn change_members(&self, change: MemberChange) -> Result<(), ChangeError> {
         let deadline = Instant::now() + DEADLINE;
         let mut last = "no controller leads".to_owned();
@@ -346,7 +347,7 @@ impl<D: Dir> Node<D> {
                 Try::Elsewhere(leader) => leader,
                 Try::Unknown(cause) => {
                     last = cause;
-                    // One that is there may be busy with another change; one that is silent may be dead.
+                    // A responsive member may be busy with another change, so it is retried. A silent member may have failed.
                     if let Some(id) = next
                         && self.target(None) == known
                         && self.progress_of(id).await.is_some()
@@ -366,7 +367,7 @@ impl<D: Dir> Node<D> {
                 known = Some(leader);
                 known
             } else {
-                // The leader looks for a member that has moved where it was: only others can tell that one who leads.
+                // The leader still contacts a moved member at its old address, so that member must query the others for the leader.
                 others.next().or(known)
             };
             match self.pause(deadline).await {
@@ -377,8 +378,8 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// The other members, round and round. There is time for one or two that are silent: so each call begins with another one,
-    /// and comes last to the leader that it has asked already.
+    /// Cycles through the other members. The deadline allows for only one or two silent members, so each call starts with a different
+    /// member and tries the already queried leader last.
     fn others(&self, asked: Option<MemberId>) -> impl Iterator<Item = MemberId> {
         let members = self.members().into_iter().map(|member| member.id);
         let mut others: Vec<MemberId> = members.filter(|id| *id != self.id()).collect();
@@ -389,7 +390,7 @@ impl<D: Dir> Node<D> {
         others.into_iter().cycle()
     }
 
-    /// Who leads by now as far as this member knows, if that is another one than before; waits a little for it.
+    /// Waits briefly for a leader other than `before`, and returns it.
     async fn learned(&self, before: Option<MemberId>) -> Option<MemberId> {
         let mut leadership = self.leadership();
         let another = leadership.wait_for(|now| now.leader.is_some() && now.leader != before);
@@ -399,18 +400,18 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// The term in which this member leads, as far as it knows.
+    /// Returns the current term if this member considers itself the leader.
     pub(super) fn led_term(&self) -> Option<u64> {
         let now = self.inner.leadership.borrow();
         now.is_me.then_some(now.term)
     }
 
-    /// Whom to ask: who was named by the one asked before, else whom we know.
+    /// Returns the member to contact: the hint from the previous attempt, or else the known leader.
     pub(super) fn target(&self, hint: Option<MemberId>) -> Option<MemberId> {
         hint.or(self.inner.leadership.borrow().leader)
     }
 
-    /// Waits until it may be worth trying again.
+    /// Waits for a leadership change or for the retry pause.
     async fn pause(&self, deadline: Instant) -> Pause {
         if Instant::now() + PAUSE >= deadline {
             return Pause::TimeOver;
@@ -419,7 +420,7 @@ impl<D: Dir> Node<D> {
         leadership.mark_unchanged(); // a clone has seen what the one it came from has: nothing
         tokio::select! {
             biased;
-            // Its other end goes with consensus: from then on nobody is ever known to lead.
+            // The sender is dropped when Raft stops. No leader will be known after that.
             changed = leadership.changed() => match changed {
                 Ok(()) => Pause::Again,
                 Err(_) => Pause::Stopped("consensus has ended".to_owned()),
@@ -454,7 +455,7 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// Commits encoded commands at another member.
+    /// Forwards encoded commands to another member.
     pub(super) async fn propose_at(&self, id: MemberId, commands: Vec<Vec<u8>>) -> Try<Vec<CommandReply>> {
         let Some(mut client) = self.client(id) else {
             return Try::Elsewhere(None);
@@ -501,7 +502,7 @@ impl<D: Dir> Node<D> {
                 Some(change_members_reply::Reply::Refused(cause)) => Try::Refused(cause),
                 None => Try::Unknown("the leader's answer is empty".to_owned()),
             },
-            // It knows no such member (any more), and may be wrong: the leader says.
+            // The peer does not know this member, but its membership may be stale. The leader decides.
             Err(status) if status.code() == Code::PermissionDenied => Try::Elsewhere(None),
             Err(status) => failed(&status),
         }
@@ -521,7 +522,7 @@ fn elsewhere<T>(other: rpc::v1::NotLeader) -> Try<T> {
     Try::Elsewhere((other.leader != 0).then_some(other.leader))
 }
 
-/// A little longer than the leader itself waits.
+/// Applies a timeout that is slightly longer than the leader's own.
 async fn timed<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
     match tokio::time::timeout(LEADER_TIMEOUT + Duration::from_secs(1), call).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),

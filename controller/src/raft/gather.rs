@@ -1,5 +1,5 @@
-//! Many calls in few messages: commands that are proposed at the same time become one entry of the log, and reads that begin
-//! at the same time ask once who leads. What comes while one is under way goes with the next.
+//! Batches calls to the leader. Concurrent proposals become one log entry, and concurrent reads share one ReadIndex request. Calls that
+//! arrive while a batch is in flight form the next batch.
 
 use std::ops::Range;
 use std::sync::Weak;
@@ -14,22 +14,23 @@ use super::node::{Inner, LEADER_TIMEOUT, Node};
 use super::types::MemberId;
 use crate::store::Dir;
 
-/// Calls that wait to be taken up; the next one waits for room.
+/// The capacity of each queue; further calls wait.
 const QUEUE_MAX: usize = 4096;
-/// Commands that one entry holds.
+/// The most commands in one entry.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// Bytes after which nothing more is added to an entry; a single command may be larger.
+/// The size limit of a batch; a single command may be larger.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Sizes of entries for which it is worth waiting: single callers are not kept, and in larger ones each command's share of the cost is small.
+/// Batch sizes after which it pays to wait for more commands. Single callers are not delayed, and in larger batches the cost per command is
+/// already small.
 const COMPANY: Range<usize> = 4..64;
 const COMPANY_WAIT_MAX: Duration = Duration::from_millis(10);
-/// The runtime's timers end at the next whole one of these.
+/// The resolution of tokio's timers.
 const TICK: Duration = Duration::from_millis(1);
 
-/// A call that waits for its answer.
+/// A queued call.
 pub(super) struct Asked<Q, A> {
     what: Q,
-    /// Who leads, as somebody else said.
+    /// The leader according to another member.
     hint: Option<MemberId>,
     answer: oneshot::Sender<Try<A>>,
 }
@@ -38,19 +39,19 @@ pub(super) struct Asked<Q, A> {
 #[derive(Clone)]
 pub(super) struct Encoded {
     pub(super) bytes: Vec<u8>,
-    /// Of a leader's own step: it is for the log of this term alone.
+    /// Set for a leader's own decision, which may only be committed in this term.
     pub(super) term: Option<u64>,
 }
 
 type Proposed<A> = Asked<Encoded, A>;
 
-/// Where calls are gathered.
+/// The sending ends of the queues.
 pub(super) struct Gather {
     proposals: mpsc::Sender<Proposed<CommandReply>>,
     reads: mpsc::Sender<Asked<(), u64>>,
 }
 
-/// The other ends.
+/// The receiving ends of the queues.
 pub(super) struct Gathered {
     proposals: mpsc::Receiver<Proposed<CommandReply>>,
     reads: mpsc::Receiver<Asked<(), u64>>,
@@ -68,12 +69,12 @@ impl Gather {
         (here, there)
     }
 
-    /// One try to commit an encoded command.
+    /// Makes one attempt to commit an encoded command.
     pub(super) async fn propose(&self, command: Encoded, hint: Option<MemberId>) -> Try<CommandReply> {
         ask(&self.proposals, command, hint).await
     }
 
-    /// One try to learn what a read that begins now has to wait for.
+    /// Makes one attempt to get the log index that a new read must wait for.
     pub(super) async fn read_index(&self, hint: Option<MemberId>) -> Try<u64> {
         ask(&self.reads, (), hint).await
     }
@@ -94,17 +95,17 @@ fn stopped<T>() -> Try<T> {
 }
 
 impl Gathered {
-    /// Begins to carry calls, until the member is gone.
+    /// Starts the tasks that process the queues until the member is dropped.
     pub(super) fn carry<D: Dir>(self, member: &Weak<Inner<D>>) {
         tokio::spawn(proposals(member.clone(), self.proposals));
         tokio::spawn(reads(member.clone(), self.reads));
     }
 }
 
-/// One entry at a time: with a second one beside it entries are half as large, and what each costs (a sync and three messages on every
-/// member) outweighs what is gained.
+/// Only one entry is in flight. With two, entries are half as large, and the cost per entry (a sync and three messages on every member)
+/// outweighs the gain.
 async fn proposals<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<Proposed<CommandReply>>) {
-    // What had no room in the last entry.
+    // A command that did not fit in the previous entry.
     let mut held = None;
     loop {
         let first = match held.take() {
@@ -124,21 +125,21 @@ async fn proposals<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<Pro
     }
 }
 
-/// Waits for callers that were just answered: most come again at once. Else they miss the next entry and wait for all of it, and two
-/// groups take turns with entries of half the size. Not for longer than their entry `took`, which is what it can save them.
+/// Waits for the callers of the previous entry, because most of them propose again immediately. Otherwise they miss the next entry, and two
+/// groups alternate with entries of half the size. The wait is at most `took`, which is the most that it can save them.
 pub(super) async fn company<T>(queue: &mpsc::Receiver<T>, answered: usize, took: Duration) {
     let expected = queue.len() + answered * 3 / 4;
     if !COMPANY.contains(&answered) || expected >= COMPANY.end {
         return;
     }
     let end = Instant::now() + took.min(COMPANY_WAIT_MAX);
-    // By the clock: to be woken by each that comes would cost more than is gained.
+    // Polling is cheaper than a wake-up for each arriving command.
     while queue.len() < expected && Instant::now() + TICK <= end {
         tokio::time::sleep(Duration::from_nanos(1)).await;
     }
 }
 
-/// What waits, up to what one entry is to hold; and what was taken and had no room.
+/// Returns the queued commands that fit in one entry, and the first command that did not fit.
 fn batch<A>(
     first: Proposed<A>,
     queue: &mut mpsc::Receiver<Proposed<A>>,
@@ -227,7 +228,7 @@ async fn reads<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<Asked<(
     }
 }
 
-/// A leader that is cut off gives no answer for a while: once there is another one, nobody waits for it.
+/// Abandons a call once another leader is known, because a partitioned leader does not respond until the timeout.
 async fn while_it_leads<D: Dir, T>(
     node: &Node<D>,
     leader: MemberId,

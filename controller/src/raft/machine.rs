@@ -1,4 +1,4 @@
-//! Committed entries applied to the state, snapshots of it, and what readers see of both.
+//! The Raft state machine: applies committed entries, builds and installs snapshots, and publishes the state to readers.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,46 +20,46 @@ use super::snapshot::{SnapshotFile, Snapshots};
 use super::types::{Answer, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
 use crate::store::Dir;
 
-/// Steps that are applied before readers see them together: bounds how long an answer waits for those behind it.
+/// The most steps that are applied before the state is published. It bounds how long a reply waits for later commands.
 const PUBLISH_STEPS_MAX: usize = 256;
-/// Steps that are applied in the very state that readers look at: bounds how long they wait for it, and heartbeats for the thread, to
-/// some ten milliseconds. An entry with more is shown in parts, command by command: on a copy it would take twice as long.
+/// The most steps that are applied in place, under the readers' lock. It bounds the delay of readers and heartbeats to about ten
+/// milliseconds. A larger entry is published in parts, command by command, because applying it to a copy would take twice as long.
 const IN_PLACE_STEPS_MAX: usize = 1024;
-/// Change sets that a watch may lag behind; then it lists again.
+/// The number of change sets that a watch may lag behind before it must list again.
 const CHANGES_KEPT: usize = 4096;
 
-/// What this member has applied.
+/// The state that this member has applied.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// The state: cheap to clone, never changes.
+    /// An immutable state that is cheap to clone.
     pub state: State,
-    /// The last entry that is applied whole; None before the first. The state may have commands of the next.
+    /// The last completely applied entry; `None` before the first. The state may include commands of the next entry.
     pub log_id: Option<LogId>,
 }
 
 impl Applied {
-    /// Index of the next entry to come.
+    /// The index of the next entry to apply.
     pub fn next_index(&self) -> u64 {
         self.log_id.map_or(0, |id| id.index + 1)
     }
 }
 
-/// What was changed, in order.
+/// A change of the state.
 #[derive(Clone, Debug)]
 pub enum Changed {
-    /// Transactions that were carried out together, each with its changes: a watch shows all of those or none.
+    /// The changes of each of several transactions. A watch delivers all changes of a transaction or none.
     By(Arc<[Vec<Change>]>),
-    /// A snapshot or a backup took the place of everything; watches list again.
+    /// A snapshot or a backup replaced the whole state; watches must list again.
     All,
 }
 
-/// The ends that readers hold.
+/// The channels that readers subscribe to.
 #[derive(Clone)]
 pub(super) struct Published {
     pub(super) applied: watch::Sender<Applied>,
-    /// Changes seldom, and many connections wait for that.
+    /// A separate channel, because it rarely changes and many connections wait on it.
     pub(super) revocations: watch::Sender<Revocations>,
-    /// Likewise.
+    /// A separate channel for the same reason.
     pub(super) ca_rotation: watch::Sender<Option<Arc<CaRotation>>>,
     pub(super) changes: broadcast::Sender<Changed>,
 }
@@ -88,12 +88,12 @@ pub(super) struct StateMachine<D: Dir> {
     /// The newest schema level that this member can apply.
     level: u32,
     membership: StoredMembership,
-    /// The state itself: there is no second one beside it, as every change would have to copy what it touches.
+    /// Holds the only copy of the state. With a second copy, every change would have to clone the data that it touches.
     published: Published,
 }
 
 impl<D: Dir> StateMachine<D> {
-    /// Begins with nothing: the consensus library installs the snapshot that is there, then applies what follows.
+    /// Starts with an empty state. openraft installs the stored snapshot and then applies the later entries.
     pub(super) fn new(snapshots: Snapshots<D>, write_by: WriteBy, level: u32, published: Published) -> Self {
         Self {
             snapshots,
@@ -104,7 +104,7 @@ impl<D: Dir> StateMachine<D> {
         }
     }
 
-    /// The commands of an entry.
+    /// Decodes the commands of an entry.
     fn commands(&self, proposal: &Proposal) -> io::Result<Vec<Command>> {
         let (level, encoded) = proposal.commands().map_err(undecodable)?;
         self.knows("a committed command", level)?;
@@ -117,7 +117,7 @@ impl<D: Dir> StateMachine<D> {
         Ok(commands)
     }
 
-    /// Carries out what waits. Readers see it first, then the answers are given: who was answered finds their write.
+    /// Applies the pending commands. The state is published before the replies are sent, so that clients can read their own writes.
     async fn publish(&mut self, pending: &mut Pending) -> io::Result<()> {
         let part = std::mem::take(&mut pending.part);
         if part.last.is_none() && part.commands.is_empty() {
@@ -128,7 +128,7 @@ impl<D: Dir> StateMachine<D> {
             let applied = &self.published.applied;
             applied.send_modify(|applied| done = part.carry_out(applied));
         } else {
-            // One command that takes long: readers go on with what was before.
+            // A slow command is applied to a copy, while readers keep using the previous state.
             let mut applied = self.published.applied.borrow().clone();
             let work = move || Ok((part.carry_out(&mut applied), applied));
             (done, applied) = blocking(self.write_by, work).await?;
@@ -147,7 +147,7 @@ impl<D: Dir> StateMachine<D> {
         Ok(())
     }
 
-    /// What open connections hang on. It changes seldom.
+    /// Publishes changes of the revocations and the CA rotation, which open connections depend on.
     fn tell_who_is_trusted(&self) {
         let (revocations, rotation) = {
             let applied = self.published.applied.borrow();
@@ -196,42 +196,42 @@ impl<D: Dir> StateMachine<D> {
     }
 }
 
-/// Every member has to come to the same state: one that can't read an entry must not go on.
+/// All members must reach the same state, so a member that cannot decode an entry must stop.
 fn undecodable(cause: proto::DecodeError) -> io::Error {
     let message = format!("a committed command can't be decoded: {cause}");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// What is committed and not answered yet.
+/// Committed commands whose replies have not been sent.
 #[derive(Default)]
 struct Pending {
     part: Part,
-    /// Who waits for entries that end in that part, with the number of their commands.
+    /// The responders of the entries that end in `part`, each with its number of commands.
     responders: Vec<(ApplyResponder<Types>, usize)>,
-    /// To commands of such entries that earlier parts had.
+    /// The replies to commands of those entries that were applied in earlier parts.
     replies: VecDeque<CommandReply>,
 }
 
-/// Commands that readers see together.
+/// Commands that are published together.
 #[derive(Default)]
 struct Part {
-    /// Each with whether somebody here waits for its reply.
+    /// Each command, and whether a local caller waits for its reply.
     commands: Vec<(Command, bool)>,
-    /// The last entry that ends with them.
+    /// The last entry that is complete after these commands.
     last: Option<LogId>,
     steps: usize,
 }
 
-/// What came of them.
+/// The result of applying a part.
 #[derive(Default)]
 struct Done {
     changes: Vec<Changed>,
-    /// Those that somebody waits for.
+    /// The replies that local callers wait for.
     replies: Vec<CommandReply>,
 }
 
 impl Done {
-    /// In one message: each wakes all who follow the state.
+    /// Combines the transactions in one message, because each message wakes all subscribers.
     fn tell(&mut self, transactions: Vec<Vec<Change>>) {
         if !transactions.is_empty() {
             self.changes.push(Changed::By(transactions.into()));
@@ -262,14 +262,14 @@ impl Part {
     }
 }
 
-/// Whether the cluster itself has decided a transaction: it only asks whether that was carried out, and reads no object of the reply.
+/// Whether a reconciler proposed the transaction. A reconciler needs only the outcome, not the objects in the reply.
 fn is_of_a_loop(command: &Command) -> bool {
     matches!(command.kind, Some(command::Kind::Transaction(_)))
         && command.request_id.is_empty()
         && command.actor.is_empty()
 }
 
-/// How long a command takes to carry out, as a number of single writes.
+/// Estimates the cost of a command as a number of single writes.
 fn steps(command: &Command) -> usize {
     match &command.kind {
         Some(command::Kind::Transaction(transaction)) => {
@@ -283,7 +283,7 @@ fn steps(command: &Command) -> usize {
             pods.sum()
         }
         Some(command::Kind::Status(batch)) => batch.pods.len() + batch.nodes.len(),
-        // Its end decodes a whole state.
+        // The last part of a restore decodes a whole state.
         Some(command::Kind::Restore(_)) => IN_PLACE_STEPS_MAX + 1,
         _ => 1,
     }
@@ -337,7 +337,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder<D>> {
-        // One that fails ends this member, and the next start comes to the same. Without one the log is kept.
+        // A failed snapshot would stop this member, also after each restart. Skipping it only keeps the log longer.
         if !force && !self.snapshots.has_room() {
             tracing::warn!("the disk has no room for a snapshot: the log stays as long as it is");
             return None;
@@ -400,7 +400,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
 
 type Snapshot<D> = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile<D>>;
 
-/// Writes a snapshot of the state as it was when the builder was made.
+/// Writes a snapshot of the state at the time of the builder's creation.
 pub(super) struct Builder<D: Dir> {
     snapshots: Snapshots<D>,
     write_by: WriteBy,
@@ -416,7 +416,7 @@ impl<D: Dir> RaftSnapshotBuilder<Types> for Builder<D> {
         let (meta, snapshot) = blocking(self.write_by, move || {
             let file = match (snapshots.write(&meta, state.encode()), snapshots.current()) {
                 (Ok(file), _) => file,
-                // There was room when it began. The library takes the old one for no news.
+                // The disk filled up during the write. openraft treats the old snapshot as no progress.
                 (Err(cause), Some(old)) if cause.is_full() => {
                     tracing::warn!(error = %cause, "the disk has become full: the snapshot before stays");
                     return Ok(old);
@@ -431,10 +431,10 @@ impl<D: Dir> RaftSnapshotBuilder<Types> for Builder<D> {
     }
 }
 
-/// What a snapshot takes in simulated time.
+/// The simulated duration of snapshot work.
 const SIMULATED_WORK: Duration = Duration::from_millis(30);
 
-/// Off the async threads; in place where no real thread may work.
+/// Runs blocking work on a separate thread, or inline where real threads are not allowed.
 pub(super) async fn blocking<T: Send + 'static>(
     write_by: WriteBy,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,

@@ -1,4 +1,4 @@
-//! The consensus library's messages to other members.
+//! Sends openraft's messages to other members.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -31,24 +31,25 @@ use super::snapshot::SnapshotFile;
 use super::types::{Member, MemberId, SnapshotMeta, Types, Vote};
 use crate::store::Dir;
 
-/// Largest message between members: one entry of the largest size, or many small ones, and what is around them.
+/// The largest message between members: one entry of the largest size, or many small entries, plus overhead.
 pub(super) const MESSAGE_BYTES_MAX: usize = super::log::ENTRY_BYTES_MAX + (2 << 20);
-/// A follower answers an append after its sync; a disk that takes longer is as good as gone.
+/// A follower responds to an append after its sync. A follower with a slower disk is treated as failed.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bytes a second of the slowest link between members. A large entry takes its time: given up, it would begin again for ever.
+/// The assumed minimum bandwidth between members, in bytes per second. It extends the timeout of a large entry, which would otherwise be
+/// retried forever.
 const LINK_BYTES: u64 = 256 << 10;
-/// Between two tries to reach a member that is away: it is missed no longer than this once it is back.
+/// The pause between attempts to reach a member. It bounds the delay after the member returns.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// A snapshot may take long to send and to install, but something has to move.
+/// The time limit for sending and installing a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Makes the connections.
+/// Creates openraft's clients.
 pub(super) struct Network<D> {
     pub(super) peers: Peers,
     pub(super) disk: std::marker::PhantomData<fn() -> D>,
 }
 
-/// Messages to one member, wherever it is when they are sent.
+/// A client for one member. Each message uses the member's current address.
 pub(super) struct Peer<D> {
     target: MemberId,
     lane: Lane,
@@ -88,7 +89,7 @@ impl<D: Dir> RaftNetworkFactory<Types> for Network<D> {
 
 type Failure = RPCError<Types>;
 
-/// Back off from a member that can't be reached; try again at once after anything else.
+/// Makes openraft back off from an unreachable member, and retry immediately after other errors.
 fn failure(status: &Status) -> Failure {
     match status.code() {
         Code::Unavailable | Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition => {
@@ -109,7 +110,7 @@ impl<D: Dir> Peer<D> {
         }
     }
 
-    /// One message, one answer, within the library's time.
+    /// Makes a unary call within openraft's timeout.
     async fn call<Q, A, F, R>(&self, message: &Q, option: &RPCOption, call: F) -> Result<A, Failure>
     where
         Q: Serialize,
@@ -126,13 +127,13 @@ impl<D: Dir> Peer<D> {
         codec::decode(&answer.into_inner().payload).map_err(|status| failure(&status))
     }
 
-    /// Sends a heartbeat behind the one before it; where that is not possible any more, over a new stream.
+    /// Sends a heartbeat on the existing stream, or on a new stream if that fails.
     async fn beat(
         &mut self,
         heartbeat: &AppendEntriesRequest<Types>,
     ) -> Result<StreamAppendResult<Types>, Failure> {
         let envelope = codec::envelope(heartbeat).map_err(|status| failure(&status))?;
-        // Taken out: when the library gives this up half-way, the stream goes too, and with it an answer that comes late.
+        // The stream is moved out of `self`, so that a cancelled call drops it together with any late response.
         let before = match self.beats.take() {
             Some(mut beats) => {
                 let answer = beats.send(envelope.clone()).await;
@@ -148,7 +149,7 @@ impl<D: Dir> Peer<D> {
         };
         let answer: StreamAppendResult<Types> =
             codec::decode(&answer.payload).map_err(|status| failure(&status))?;
-        // Behind a refusal a member takes no more of the same stream.
+        // After a rejection the follower reads no more from the stream.
         self.beats = answer.is_ok().then_some(beats);
         Ok(answer)
     }
@@ -161,15 +162,15 @@ impl<D: Dir> Peer<D> {
     }
 }
 
-/// The stream of heartbeats to one member. The library begins a stream for each, and a call costs several times what a message does:
-/// it was most of what an idle leader did.
+/// A long-lived stream of heartbeats to one member. openraft would open a stream for each heartbeat, and a call costs several times as much
+/// as a message. Those calls would dominate the work of an idle leader.
 struct Beats {
     heartbeats: mpsc::Sender<Envelope>,
     answers: tonic::Streaming<Envelope>,
 }
 
 impl Beats {
-    /// With the first one, and its answer.
+    /// Opens the stream with its first heartbeat, and returns the response.
     async fn begin(mut client: RaftClient<Channel>, first: Envelope) -> Result<(Self, Envelope), Status> {
         let (heartbeats, queue) = mpsc::channel(1);
         heartbeats.send(first).await.map_err(|_| Self::ended())?;
@@ -179,7 +180,7 @@ impl Beats {
         Ok((beats, answer))
     }
 
-    /// One more; an error when the stream has ended, as with its connection.
+    /// Sends a heartbeat. Fails if the stream or its connection is closed.
     async fn send(&mut self, heartbeat: Envelope) -> Result<Envelope, Status> {
         self.heartbeats.send(heartbeat).await.map_err(|_| Self::ended())?;
         self.answer().await
@@ -273,7 +274,7 @@ impl<D: Dir> NetStreamAppend<Types> for Peer<D> {
             let answers = match tokio::time::timeout(APPEND_TIMEOUT, answers).await {
                 Ok(Ok(answers)) => answers.into_inner(),
                 Ok(Err(status)) => {
-                    // The library pauses between the messages of a stream, not between streams that never began.
+                    // openraft backs off between the messages of a stream, but not between streams that fail to open.
                     tokio::time::sleep(RECONNECT_PAUSE).await;
                     return Err(failure(&status));
                 }
@@ -291,10 +292,10 @@ impl<D: Dir> NetStreamAppend<Types> for Peer<D> {
     }
 }
 
-/// Sizes of the messages of one append stream that have no answer yet, oldest first.
+/// The sizes of the unanswered messages of one append stream, oldest first.
 type Unanswered = watch::Sender<VecDeque<usize>>;
 
-/// The answers of one append stream: the time runs only while one is owed.
+/// The responses of one append stream. The timeout runs only while a response is outstanding.
 struct Waiting {
     answers: tonic::Streaming<Envelope>,
     unanswered: Unanswered,
@@ -315,7 +316,7 @@ impl Waiting {
     }
 }
 
-/// Resolves when the oldest message has been without an answer for too long, with that time.
+/// Resolves when the oldest unanswered message times out, and returns the timeout.
 async fn overdue(unanswered: &Unanswered) -> Duration {
     let mut sizes = unanswered.subscribe();
     let owed = sizes.wait_for(|sizes| !sizes.is_empty()).await;
@@ -325,7 +326,7 @@ async fn overdue(unanswered: &Unanswered) -> Duration {
     patience
 }
 
-/// What the first chunk of a snapshot says.
+/// The first chunk of a snapshot transfer.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub(super) struct SnapshotHeader {
     pub(super) vote: Vote,
@@ -411,7 +412,7 @@ mod tests {
 
     const LARGE: usize = 900_000;
 
-    /// Links that a large message takes longer to pass than a follower has for its answer.
+    /// A transport that delays a large message for longer than `APPEND_TIMEOUT`.
     struct Slow(Peers);
 
     impl Transport for Slow {

@@ -1,4 +1,4 @@
-//! What the other members call: the consensus library's messages, and calls that only the leader can carry out.
+//! The gRPC service for other members: openraft's messages, and calls that are forwarded to the leader.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -28,15 +28,15 @@ use crate::security::identity::Identity;
 use crate::security::listen::identity_of;
 use crate::store::{Dir, NearlyFull};
 
-/// Of answers that are sent together, the first not counted.
+/// The size limit of the replies in one response, without the first reply.
 const REPLIES_BYTES_MAX: usize = 1 << 20;
 
-/// The service, over a member's node.
+/// The service of one member.
 pub(super) struct PeerService<D: Dir> {
     pub(super) node: Node<D>,
 }
 
-/// Only members, and which one.
+/// Returns the caller's member id. Refuses other clients.
 fn member<T>(request: &Request<T>) -> Result<MemberId, Status> {
     match identity_of(request)? {
         Identity::Member(id) => Ok(id),
@@ -48,7 +48,7 @@ fn fatal(cause: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("this member is stopping: {cause}"))
 }
 
-/// The leader backs off.
+/// The error for a full disk. Its code makes the leader back off.
 fn no_room(full: &NearlyFull) -> Status {
     Status::failed_precondition(full.to_string())
 }
@@ -74,7 +74,7 @@ fn refused(refusal: Refusal) -> Status {
 }
 
 impl<D: Dir> PeerService<D> {
-    /// A member that was removed keeps its certificate for a while, but may not act for the cluster any more.
+    /// Also refuses a removed member, whose certificate stays valid for a while.
     fn current_member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         let id = member(request)?;
         if self.node.members().iter().any(|found| found.id == id) {
@@ -87,10 +87,10 @@ impl<D: Dir> PeerService<D> {
     }
 }
 
-/// Small commands may have large answers: those that don't fit into one message are asked for again.
+/// Clears the replies that do not fit in one message. Their callers retry.
 fn fitting(mut replies: Vec<CommandReply>) -> CommandReplies {
     let mut room = REPLIES_BYTES_MAX;
-    // The first always fits: a single one is what a command may answer.
+    // The first reply always fits, because the size of a single reply is bounded.
     for reply in replies.iter_mut().skip(1) {
         match room.checked_sub(reply.encoded_len()) {
             Some(left) => room = left,
@@ -109,8 +109,8 @@ impl<D: Dir> RaftService for PeerService<D> {
         request: Request<Streaming<Envelope>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         member(&request)?;
-        // The first message that can't be read ends the stream: the leader starts over. So does one with entries for which
-        // the disk has no room; heartbeats have none.
+        // An undecodable message ends the stream, and the leader opens a new one. So does a message with entries while the disk is full.
+        // Heartbeats have no entries.
         let (node, refused) = (self.node.clone(), Arc::new(OnceLock::new()));
         let why = refused.clone();
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |envelope| {
@@ -212,7 +212,7 @@ impl<D: Dir> RaftService for PeerService<D> {
         let meta = header.meta.clone();
         let file = blocking(self.node.write_by(), move || {
             let file = incoming.finish()?;
-            // Checked before the library hears of it: once it installs, a failure stops this member.
+            // Verified before openraft receives it, because a failure during installation stops this member.
             if snapshots.verify(&file)? != meta {
                 return Err(std::io::Error::other("it is not the announced one"));
             }

@@ -1,6 +1,6 @@
-//! Snapshots as files: written beside, synced, renamed; every chunk with its checksum.
+//! Snapshot files. Each is written under a temporary name, synced and renamed, and each chunk has a checksum.
 //!
-//! This is what travels to other members, in the clear but over TLS:
+//! This format is sent to other members, protected only by TLS:
 //!
 //! | content |                                                              |
 //! |---------|--------------------------------------------------------------|
@@ -12,8 +12,8 @@
 //! | then    | chunks: length u32, CRC-32C u32, bytes                       |
 //! | last    | an empty chunk, whose checksum is that of all bytes before   |
 //!
-//! On disk it is sealed, by who made it and by who received it, each with a key of their own: `store/blocks.rs`. Files of
-//! version 1 are read as they are, until the next snapshot takes their place.
+//! On disk, the sender and the receiver each encrypt it with their own key (`store/blocks.rs`). Unencrypted files of version 1 are read
+//! until the next snapshot replaces them.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,9 +30,9 @@ const HEADER: usize = 20;
 const CHUNK_HEADER: usize = 8;
 /// Bytes sent at a time.
 pub(super) const SEND_BYTES: usize = 1 << 20;
-/// Largest chunk in the file: the state cuts them.
+/// The largest chunk that the state produces.
 const CHUNK_BYTES: usize = state::CHUNK_BYTES_MAX;
-/// A membership of hundreds fits.
+/// Sufficient for a membership of hundreds.
 const META_BYTES_MAX: usize = 1 << 20;
 const NAME: &str = "snapshot";
 const TMP: &str = ".snapshot.tmp";
@@ -40,7 +40,7 @@ const TMP: &str = ".snapshot.tmp";
 /// Why a snapshot can't be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// Bytes are not what was written.
+    /// The data is damaged.
     #[error(
         "the snapshot in {dir} is damaged at byte {offset}: {what}. This member must not go on from here: remove it \
          from the cluster, empty its data directory and join it again; if it is the only one, restore a backup"
@@ -48,9 +48,9 @@ pub enum SnapshotError {
     Damaged {
         /// Directory.
         dir: String,
-        /// Where in the file.
+        /// The offset in the file.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         what: &'static str,
     },
     /// Written by a newer program.
@@ -59,29 +59,29 @@ pub enum SnapshotError {
         /// Its version.
         version: u32,
     },
-    /// The key that it is sealed with is not there.
+    /// The snapshot's encryption key is missing.
     #[error("the snapshot in {dir} can't be opened")]
     Key {
         /// Directory.
         dir: String,
-        /// Which key, and what to do.
+        /// The missing key and the remedy.
         source: KeyError,
     },
     /// The operating system failed.
     #[error("failed to {what} the snapshot")]
     Io {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
         /// Cause.
         source: io::Error,
     },
-    /// A bug: our own types always encode.
+    /// A bug: these types can always be encoded.
     #[error("failed to encode the snapshot's meta data")]
     Encode(#[source] postcard::Error),
 }
 
 impl SnapshotError {
-    /// The disk took no more.
+    /// Whether the disk was full.
     pub(super) fn is_full(&self) -> bool {
         let Self::Io { source, .. } = self else {
             return false;
@@ -99,14 +99,14 @@ impl From<SnapshotError> for io::Error {
     }
 }
 
-/// Where snapshots live. One is current; more may be under way.
+/// The snapshot directory. One snapshot is current, and others may be in progress.
 pub(super) struct Snapshots<D: Dir> {
     dir: D,
     keys: Keys,
     shared: Arc<Shared<D>>,
 }
 
-/// Whether one is to be made as soon as there is room: there was none when it was due, or the current one can't be read.
+/// Whether a snapshot must be built as soon as there is space: it was postponed, or the current snapshot is unreadable.
 type Due = Arc<AtomicBool>;
 
 struct Shared<D: Dir> {
@@ -125,16 +125,16 @@ impl<D: Dir> Clone for Snapshots<D> {
     }
 }
 
-/// A snapshot file, which stays readable when a newer one takes its name.
+/// A snapshot file. It stays readable after a newer snapshot replaces it.
 pub(super) struct SnapshotFile<D: Dir> {
     content: Blocks<D::File>,
-    /// Not yet current.
+    /// Set until the file becomes the current snapshot.
     pending: Option<Arc<Pending<D>>>,
     due: Due,
 }
 
-/// The name of a file that waits to become current. The last one who lets go of it removes the file: the library may drop a
-/// snapshot instead of installing it, and says nothing.
+/// The temporary name of a snapshot that is not current yet. Dropping it removes the file, because openraft can drop a snapshot without
+/// installing it.
 struct Pending<D: Dir> {
     dir: D,
     name: String,
@@ -164,7 +164,7 @@ fn io_error(what: &'static str) -> impl FnOnce(io::Error) -> SnapshotError {
 }
 
 impl<D: Dir> Snapshots<D> {
-    /// Finds the current one and removes what a crash left half-made.
+    /// Opens the current snapshot and removes temporary files that a crash left.
     pub(super) fn open(dir: D, keys: Keys) -> Result<Self, SnapshotError> {
         for name in dir.list().map_err(io_error("list"))? {
             if name.ends_with(TMP) {
@@ -186,8 +186,8 @@ impl<D: Dir> Snapshots<D> {
         Ok(snapshots)
     }
 
-    /// Whether the disk takes another one, a quarter larger than the current one. It may take from the reserve, which is there
-    /// for it, and since the log becomes shorter by it; but what votes and entries under way need is left.
+    /// Whether the disk has space for a snapshot that is a quarter larger than the current one. A snapshot may use the reserve, because it
+    /// allows the log to be compacted. The space for votes and in-flight entries must remain.
     pub(super) fn has_room(&self) -> bool {
         let room = match self.dir.room() {
             Ok(room) => room,
@@ -196,7 +196,7 @@ impl<D: Dir> Snapshots<D> {
                 return true;
             }
         };
-        // Nothing is known of the first one; it is small.
+        // The size of the first snapshot is unknown, and assumed to be small.
         let current = self.current().map_or(0, |(_, file)| file.len());
         let left = Watched::default();
         left.saw(Room {
@@ -208,12 +208,12 @@ impl<D: Dir> Snapshots<D> {
         has_room
     }
 
-    /// Whether one is due, and there is room for it.
+    /// Whether a snapshot is due and the disk has space for it.
     pub(super) fn has_room_again(&self) -> bool {
         self.shared.due.load(Ordering::Relaxed) && self.has_room()
     }
 
-    /// Writes the chunks as a file that waits to become current. Of one that fails nothing is left.
+    /// Writes the chunks to a temporary file. A failed write leaves no file.
     pub(super) fn write(
         &self,
         meta: &SnapshotMeta,
@@ -230,7 +230,7 @@ impl<D: Dir> Snapshots<D> {
         writer.put(&(meta.len() as u32).to_le_bytes())?;
         writer.put(&crc32c::crc32c(&meta).to_le_bytes())?;
         writer.put(&meta)?;
-        // An empty chunk would be the end.
+        // An empty chunk marks the end.
         for chunk in body.into_iter().filter(|chunk| !chunk.is_empty()) {
             assert!(
                 chunk.len() <= CHUNK_BYTES,
@@ -246,7 +246,7 @@ impl<D: Dir> Snapshots<D> {
         writer.file.finish()
     }
 
-    /// A file to be filled, as with what another member sends.
+    /// Creates a temporary file, for example for a snapshot from another member.
     pub(super) fn receive(&self) -> Result<Incoming<D>, SnapshotError> {
         let name = format!("{}{TMP}", self.shared.next.fetch_add(1, Ordering::Relaxed));
         let file = self.dir.create(&name).map_err(io_error("create"))?;
@@ -265,7 +265,7 @@ impl<D: Dir> Snapshots<D> {
         })
     }
 
-    /// Makes it the one that a start finds, unless a newer one came meanwhile.
+    /// Makes the file the current snapshot, unless a newer snapshot is already current.
     pub(super) fn make_current(
         &self,
         meta: &SnapshotMeta,
@@ -287,7 +287,7 @@ impl<D: Dir> Snapshots<D> {
         Ok(file)
     }
 
-    /// The current one with its meta data, if there is any.
+    /// Returns the current snapshot and its metadata, if there is one.
     pub(super) fn current(&self) -> Option<(SnapshotMeta, SnapshotFile<D>)> {
         self.shared
             .current
@@ -351,7 +351,7 @@ impl<D: Dir> Snapshots<D> {
         Ok((meta, reader))
     }
 
-    /// Reads the meta data, checked; the chunks follow by [`Reader::next_chunk`].
+    /// Reads and verifies the metadata. [`Reader::next_chunk`] then reads the chunks.
     pub(super) fn open_file(
         &self,
         file: &SnapshotFile<D>,
@@ -359,7 +359,7 @@ impl<D: Dir> Snapshots<D> {
         self.read_meta(file)
     }
 
-    /// Checks all of it.
+    /// Verifies the whole file.
     pub(super) fn verify(&self, file: &SnapshotFile<D>) -> Result<SnapshotMeta, SnapshotError> {
         let (meta, mut reader) = self.read_meta(file)?;
         while reader.next_chunk()?.is_some() {}
@@ -388,7 +388,7 @@ pub(super) struct Reader<'a, D: Dir> {
 }
 
 impl<D: Dir> Reader<'_, D> {
-    /// The next chunk, checked; None after the last, when the whole file is as it was written.
+    /// Returns the next verified chunk, or `None` after the whole file was verified.
     pub(super) fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
         let total = self.crc;
         let header = self.take(CHUNK_HEADER)?;
@@ -431,13 +431,13 @@ impl<D: Dir> Reader<'_, D> {
 }
 
 impl<D: Dir> SnapshotFile<D> {
-    /// Length of what is sent.
+    /// The number of bytes to send.
     pub(super) fn len(&self) -> u64 {
         self.content.len()
     }
 
-    /// What is sent from `offset` on; empty at the end. When it can't be read another snapshot is made: without one that is whole
-    /// no new member finds in.
+    /// Returns the bytes to send from `offset`; empty at the end. A read error schedules a new snapshot, because new members cannot join
+    /// without a valid one.
     pub(super) fn chunk(&self, offset: u64) -> io::Result<Vec<u8>> {
         let len = (self.len().saturating_sub(offset)).min(SEND_BYTES as u64) as usize;
         self.content.read(offset, len).map_err(|cause| {
@@ -450,10 +450,10 @@ impl<D: Dir> SnapshotFile<D> {
     }
 }
 
-/// A snapshot on its way to the disk: sealed before it is there. Dropped before its end it leaves nothing.
+/// A snapshot that is being encrypted and written. Dropping it before `finish` removes the file.
 pub(super) struct Incoming<D: Dir> {
     dir: D,
-    /// None once it is finished.
+    /// `None` after `finish`.
     file: Option<BlocksWriter<D::File>>,
     name: String,
     due: Due,
@@ -465,7 +465,7 @@ impl<D: Dir> Incoming<D> {
         file.write(bytes).map_err(io_error("write"))
     }
 
-    /// All is there; synced, and waiting to be installed.
+    /// Syncs the file, which can then be installed.
     pub(super) fn finish(mut self) -> Result<SnapshotFile<D>, SnapshotError> {
         let file = self.file.take().expect("taken here only");
         match file.finish() {

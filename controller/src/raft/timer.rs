@@ -1,11 +1,11 @@
-//! When a leader says that it is there, and when it is missed.
+//! The timers for heartbeats and elections.
 //!
-//! The consensus library looks at its timers each 13/64 of a heartbeat, which would be most of what an idle member does. So it does only
-//! while one of them may be due. A leader's one timer is for heartbeats, which are asked for here instead; a follower has none before the
-//! lease of the leader that it heard last is over.
+//! openraft ticks every 13/64 of a heartbeat, which would dominate the work of an idle member. Ticks are therefore enabled only while a
+//! timer can expire. A leader needs a timer only for heartbeats, which this module triggers instead. A follower needs none until the
+//! leader's lease expires.
 //!
-//! Then the library would wait for a whole election timeout more, so that leases would have to be short, and heartbeats many. So a
-//! follower asks for votes soon after the lease, once. Whether it may, and what follows if that fails, the library decides as ever.
+//! After the lease, openraft would wait for a full election timeout, which would require short leases and frequent heartbeats. Instead, a
+//! follower triggers one election soon after the lease. openraft still decides whether the election may start, and handles its failure.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -18,18 +18,19 @@ use super::node::Inner;
 use crate::security::random_bytes;
 use crate::store::Dir;
 
-/// How often a leader says that it is there, in milliseconds: each time wakes every member. Two fit into a lease, so one may be lost.
+/// The heartbeat interval in milliseconds. Each heartbeat wakes every member. Two fit in a lease, so one may be lost.
 pub(super) const HEARTBEAT_MS: u64 = 320;
-/// Shortest election timeout in milliseconds; the longest, twice that, is a leader's lease. It is missed 0.72 to 0.88 s after it was last
-/// heard: below a second, and above what a busy machine stalls, as one that hears nobody for a lease gives up its lead.
+/// The shortest election timeout in milliseconds. The longest is twice that, and is the leader's lease. A failed leader is detected 0.72 to
+/// 0.88 s after its last message. That is below a second, and above the stalls of a busy machine: a leader steps down after a lease without
+/// responses.
 pub const ELECTION_MS: u64 = 350;
 
-/// The heartbeat that goes with an election timeout, which has to be the longer one.
+/// Returns the default heartbeat interval, which must be shorter than the election timeout.
 pub fn heartbeat_ms(election_ms: u64) -> u64 {
     election_ms.min(ELECTION_MS) * HEARTBEAT_MS / ELECTION_MS
 }
 
-/// When this member last accepted something of a leader, unless it knows of somebody who wants to be the next.
+/// The time of the last accepted message from a leader; `None` once a candidate is known.
 #[derive(Debug, Default)]
 pub(super) struct Heard(Mutex<Option<Instant>>);
 
@@ -38,24 +39,24 @@ impl Heard {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The library has accepted it by now: its own lease began no later.
+    /// Records a message that openraft has accepted, so openraft's own lease started no later.
     pub(super) fn now(&self) {
         *self.last() = Some(Instant::now());
     }
 
-    /// Somebody else is being elected: this member does not get in the way.
+    /// Records another member's election, so that this member does not compete with it.
     pub(super) fn of_a_candidate(&self) {
         *self.last() = None;
     }
 }
 
-/// How long after a lease a follower asks for votes: late enough that the others' leases are over too, and seldom when they ask.
+/// The random delay between the lease's expiry and an election. It lets the other followers' leases expire too, and makes split votes rare.
 fn hesitation(lease: Duration) -> Duration {
     let [share] = random_bytes();
     lease / 32 + lease * 7 / 32 * u32::from(share) / 256
 }
 
-/// Goes on for as long as there is the member. `lease`: how long the library follows a silent leader.
+/// Runs the timers until the member is dropped. `lease` is how long openraft follows a silent leader.
 pub(super) async fn keep<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, lease: Duration) {
     let Some(mut metrics) = member.upgrade().map(|inner| inner.raft.server_metrics()) else {
         return;
@@ -82,7 +83,7 @@ pub(super) async fn keep<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, le
                 patience = lease + hesitation(lease);
                 (inner.raft.trigger().elect(true).await, Some(now + lease))
             }
-            // While the library's timers count, a leader may come back.
+            // While openraft's timers run, a leader may return.
             None => (Ok(()), Some(now + lease)),
         };
         if let Err(cause) = asked {
@@ -110,7 +111,7 @@ pub(super) async fn keep<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, le
 mod tests {
     use super::*;
 
-    /// Who has set the election timeout alone, as it was when heartbeats came each 50 ms, still has a controller that starts.
+    /// A controller must still start if its operator has set only the election timeout, to a value that suited heartbeats of 50 ms.
     #[test]
     fn a_heartbeat_that_nobody_has_set_is_shorter_than_any_election_timeout() {
         assert!((51..3000).all(|election| (1..election).contains(&heartbeat_ms(election))));

@@ -1,4 +1,4 @@
-//! What the consensus library is told about us: ids, members, entries and answers.
+//! The types that configure openraft: ids, members, entries and responses.
 
 use std::fmt;
 
@@ -7,11 +7,11 @@ use proto::Message;
 use proto::state::v1::{Command, CommandBatch, CommandReply, command};
 use serde::{Deserialize, Serialize};
 
-/// A member's number: never used again after it was removed.
+/// A member's id. It is never reused after the member is removed.
 pub type MemberId = u64;
 
 openraft::declare_raft_types!(
-    /// The library's type parameters. One leader a term, as in the Raft paper.
+    /// openraft's type parameters. Each term has at most one leader, as in the Raft paper.
     pub Types:
         D = Proposal,
         R = Answer,
@@ -24,12 +24,12 @@ openraft::declare_raft_types!(
 #[cfg(not(test))]
 #[allow(deprecated)] // the other name is in a crate of its own
 type Runtime = openraft::impls::TokioRuntime;
-/// Whose randomness comes from a seed, for the simulation.
+/// A runtime with seeded randomness, for the simulation.
 #[cfg(test)]
 #[allow(deprecated)]
 pub(crate) type Runtime = openraft::rt::deterministic_rng::DeterministicRng<openraft::impls::TokioRuntime>;
 
-/// Does what may begin tasks of the library: in tests these want a seed, outside of a simulation any.
+/// Runs work that may spawn openraft's tasks. In tests these need a seed, which is random outside a simulation.
 #[cfg(test)]
 pub(crate) async fn seeded<T>(work: impl Future<Output = T>) -> T {
     match crate::simulated::inside() {
@@ -45,23 +45,23 @@ pub(crate) async fn seeded<T>(work: impl Future<Output = T>) -> T {
 
 /// Log id: term and index.
 pub type LogId = openraft::type_config::alias::LogIdOf<Types>;
-/// Whom this member voted for.
+/// This member's vote.
 pub type Vote = openraft::type_config::alias::VoteOf<Types>;
 /// One log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<Types>;
-/// Members with the log id that made them so.
+/// A membership with the id of its log entry.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
-/// What a snapshot covers.
+/// The last entry and the membership of a snapshot.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 
-/// A controller, as the membership in the log has it.
+/// A controller in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name.
     pub name: String,
     /// HOST:PORT of its API.
     pub address: String,
-    /// HOST:PORT where other members reach it.
+    /// HOST:PORT of its peer port.
     pub peer_address: String,
 }
 
@@ -71,15 +71,15 @@ impl fmt::Display for Member {
     }
 }
 
-/// Least schema level that knows batches.
+/// The lowest schema level that supports batches.
 const BATCH_LEVEL: u32 = 3;
 
-/// An encoded `Command`, possibly a batch of them: kept encoded, so that caches, log and network share one copy of it.
+/// An encoded `Command`, which can be a batch. It stays encoded so that the cache, the log and the network share one copy.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal(pub Bytes);
 
 impl Proposal {
-    /// Of encoded commands, in order.
+    /// Combines encoded commands, in order.
     pub fn of(mut commands: Vec<Vec<u8>>) -> Self {
         if let [command] = commands.as_mut_slice() {
             return Self(std::mem::take(command).into());
@@ -92,7 +92,7 @@ impl Proposal {
         Self(batch.encode_to_vec().into())
     }
 
-    /// The schema level of the whole, and the commands, still encoded and not copied.
+    /// Returns the proposal's schema level and its encoded commands, without copying them.
     pub(super) fn commands(&self) -> Result<(u32, Vec<Bytes>), proto::DecodeError> {
         let Outline { level, batch } = prost::Message::decode(self.0.clone())?;
         Ok((
@@ -102,7 +102,7 @@ impl Proposal {
     }
 }
 
-/// Of a `Command`, what tells a batch from a single one.
+/// The fields of a `Command` that distinguish a batch from a single command.
 #[derive(prost::Message)]
 #[prost(skip_debug)]
 struct Outline {
@@ -112,7 +112,7 @@ struct Outline {
     batch: Option<Slices>,
 }
 
-/// A `CommandBatch` whose commands stay where they are.
+/// A `CommandBatch` that decodes without copying its commands.
 #[derive(prost::Message)]
 #[prost(skip_debug)]
 struct Slices {
@@ -157,11 +157,11 @@ impl<'de> Deserialize<'de> for Proposal {
     }
 }
 
-/// What applying an entry answers: one reply for each command in it.
+/// The result of applying an entry: one reply for each command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Answer(pub Vec<CommandReply>);
 
-/// The library wants these of whatever it is given; an answer stays in the process, so nothing calls them.
+/// openraft requires serde for its responses. They never leave the process, so these methods are not called.
 impl Serialize for Answer {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.iter().map(Message::encode_to_vec))

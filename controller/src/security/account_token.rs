@@ -1,7 +1,7 @@
-//! Tokens by which service accounts show who they are: signed, read, held against the state. Pure.
+//! ServiceAccount tokens: signing, parsing, and validation against the state. Pure.
 //!
-//! A token is a JWT (RFC 7519) with Kubernetes' claims. Nothing of it is stored: the key is derived from the CA's, which
-//! every member has, and what a token speaks of is looked up at each call, so that it ends with its account and its pod.
+//! A token is a JWT (RFC 7519) with Kubernetes' claims. Tokens are not stored. The signing key is derived from the CA's key, which every
+//! member has. Each call looks up the token's ServiceAccount and pod, so a token becomes invalid with them.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
@@ -15,34 +15,34 @@ use state::{State, rbac};
 use super::identity::{Authenticated, Identity};
 use super::{new_uuid, revoked};
 
-/// How long a token is good when nothing is asked for, as in Kubernetes.
+/// The default lifetime, as in Kubernetes.
 pub(crate) const LIFE_SECONDS: u32 = 60 * 60;
-/// The shortest, as in Kubernetes.
+/// The shortest lifetime, as in Kubernetes.
 pub(crate) const LIFE_SECONDS_MIN: u32 = 10 * 60;
-/// The longest: what needs more asks again.
+/// The longest lifetime; a client that needs more requests another token.
 pub(crate) const LIFE_SECONDS_MAX: u32 = 24 * 60 * 60;
-/// Longest token that is looked at: ours have half of it, with the longest names.
+/// The size limit of a token. A token with the longest names has half of it.
 pub(crate) const TOKEN_BYTES_MAX: usize = 4 << 10;
-/// Clocks of members may differ by this much, as Kubernetes allows too.
+/// The allowed clock skew between members, as in Kubernetes.
 const LEEWAY_SECONDS: u64 = 60;
 
-/// The only header there is. It is compared, never read: who presents a token does not choose how it is verified.
+/// The only valid header. It is compared and never parsed, so a client cannot choose the algorithm.
 const HEADER: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
 const ISSUER: &str = "bulkhead";
-/// What the key is for; another purpose has another key.
+/// The HKDF context, which separates this key from keys for other purposes.
 const PURPOSE: &[u8] = b"bulkhead service account tokens 1";
 
-/// Signs and verifies. Only members do either, so a MAC serves, and a forged token costs them a microsecond.
+/// Signs and verifies tokens. Only members do either, so a MAC is sufficient, and rejecting a forged token takes a microsecond.
 #[derive(Clone)]
 pub(crate) struct AccountKey(hmac::Key);
 
-/// What a token says.
+/// The claims of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Claims {
     iss: String,
     sub: String,
-    /// Whom it is for; this cluster by its id.
+    /// The audiences. The cluster's own audience is its id.
     aud: Vec<String>,
     exp: u64,
     iat: u64,
@@ -57,10 +57,10 @@ pub(crate) struct Claims {
 struct About {
     namespace: String,
     serviceaccount: Named,
-    /// The token ends with it.
+    /// The pod that the token is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pod: Option<Named>,
-    /// Where the pod is: said to whoever reads the token. A pod has one node, so that its uid is enough to check.
+    /// The pod's node, for information only. A pod never changes its node, so checking the pod's uid is sufficient.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node: Option<Named>,
 }
@@ -72,96 +72,96 @@ struct Named {
     uid: String,
 }
 
-/// Why a token does not say who calls.
+/// Why a token does not authenticate its bearer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TokenRefused {
-    /// Larger than any of ours.
+    /// The token exceeds [`TOKEN_BYTES_MAX`].
     #[error("the bearer token has {bytes} bytes, more than {TOKEN_BYTES_MAX}")]
     TooLarge {
         /// Its size.
         bytes: usize,
     },
-    /// Not a token that this cluster makes, or one that was changed.
+    /// This cluster did not issue the token, or it was altered.
     #[error("the bearer token was not made by this cluster")]
     Foreign,
-    /// Its key went with the CA that it came from.
+    /// The token's key was derived from a retired CA.
     #[error("the bearer token was signed before the cluster changed its CA; ask for a new one")]
     Retired,
-    /// For somebody else.
+    /// The token is for another audience.
     #[error("the bearer token is for another audience")]
     Audience,
-    /// Not yet.
+    /// The token is not valid yet.
     #[error("the bearer token is not valid yet: do the clocks differ?")]
     Early,
-    /// No more.
+    /// The token has expired.
     #[error("the bearer token of {name} has expired; ask for a new one")]
     Expired {
-        /// Whose.
+        /// The token's subject.
         name: String,
     },
-    /// It was deleted; another one may have its name.
+    /// The ServiceAccount was deleted; another one may have its name.
     #[error("the bearer token is of {name}, a service account that is no longer there")]
     Account {
-        /// Whose.
+        /// The token's subject.
         name: String,
     },
-    /// It has ended.
+    /// The bound pod has terminated.
     #[error("the bearer token of {name} was for the pod {pod}, which has ended")]
     Pod {
-        /// Whose.
+        /// The token's subject.
         name: String,
         /// Name of the pod.
         pod: String,
     },
-    /// Somebody had it refused.
+    /// The token was revoked.
     #[error("the tokens of {name} that were issued so far were revoked; ask for a new one")]
     Revoked {
-        /// Whose.
+        /// The token's subject.
         name: String,
     },
 }
 
-/// Why there is no token.
+/// Why a token cannot be issued.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotIssued {
-    /// No settings yet.
+    /// The cluster has no settings yet.
     #[error("the cluster is still being set up")]
     Unready,
-    /// There is none, or it is being deleted.
+    /// The ServiceAccount does not exist or is terminating.
     #[error("serviceaccount \"{name}\" not found in namespace {namespace}")]
     NoAccount {
-        /// Where.
+        /// Its namespace.
         namespace: String,
-        /// Which.
+        /// Its name.
         name: String,
     },
-    /// It runs as somebody else.
+    /// The pod uses another ServiceAccount.
     #[error("pod {pod} runs as the service account {runs_as}, not as {name}")]
     OfAnother {
-        /// Which.
+        /// The pod's name.
         pod: String,
-        /// The account that it names.
+        /// The pod's ServiceAccount.
         runs_as: String,
-        /// The one that was asked for.
+        /// The requested ServiceAccount.
         name: String,
     },
-    /// Nothing of it is to run any more.
+    /// The pod has terminated.
     #[error("pod {pod} has ended")]
     Ended {
-        /// Which.
+        /// The pod's name.
         pod: String,
     },
 }
 
 impl AccountKey {
-    /// From the private key of the CA, DER.
+    /// Derives the key from the CA's private key in DER.
     pub(crate) fn derive(ca_key: &[u8]) -> Self {
         let secret = Salt::new(HKDF_SHA256, &[]).extract(ca_key);
         let key = secret.expand(&[PURPOSE], hmac::HMAC_SHA256);
         Self(hmac::Key::from(key.expect("HKDF gives as much as one hash")))
     }
 
-    /// The token that says this.
+    /// Returns a token with these claims.
     pub(crate) fn sign(&self, claims: &Claims) -> String {
         let claims = serde_json::to_vec(claims).expect("texts and numbers are JSON");
         self.seal(HEADER.as_bytes(), &claims)
@@ -173,7 +173,7 @@ impl AccountKey {
         format!("{signed}.{}", BASE64URL.encode(signature.as_ref()))
     }
 
-    /// What a token says that was made with this key, whatever became of that meanwhile.
+    /// Verifies a token's signature and returns its claims, without validating them.
     pub(crate) fn open(&self, token: &[u8]) -> Result<Claims, TokenRefused> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(TokenRefused::TooLarge { bytes: token.len() });
@@ -197,7 +197,7 @@ impl AccountKey {
 }
 
 impl Claims {
-    /// For an account as the state has it, and one of its pods.
+    /// Creates the claims for a ServiceAccount, optionally bound to one of its pods.
     pub(crate) fn new(
         state: &State,
         namespace: &str,
@@ -239,7 +239,7 @@ impl Claims {
             iss: ISSUER.to_owned(),
             aud: vec![audience],
             exp: now + u64::from(life_seconds),
-            // Behind what was revoked, or it would be too. It is good from now on all the same.
+            // The issue time must be after any revocation. `nbf` still makes the token valid immediately.
             iat: revoked::issuing_time(state, &sub, now),
             nbf: now,
             jti: new_uuid(),
@@ -248,7 +248,7 @@ impl Claims {
         })
     }
 
-    /// For these instead of this cluster alone, if there are any.
+    /// Replaces the default audience with `audiences`, unless that list is empty.
     pub(crate) fn meant_for(mut self, audiences: &[impl AsRef<str>]) -> Self {
         if !audiences.is_empty() {
             let cluster = self.aud.pop().unwrap_or_default();
@@ -264,7 +264,7 @@ impl Claims {
         self
     }
 
-    /// Whether it is for somebody, by the name that they have for themselves.
+    /// Whether the token is for the audience `name`.
     pub(crate) fn is_for(&self, state: &State, name: &str) -> bool {
         let cluster = state.settings().map(|settings| settings.cluster_id.as_str());
         let name = if audience::is_own(name) {
@@ -275,7 +275,7 @@ impl Claims {
         self.aud.iter().any(|audience| Some(audience.as_str()) == name)
     }
 
-    /// Seconds since 1970.
+    /// The expiry time in seconds since 1970.
     pub(crate) fn expires(&self) -> u64 {
         self.exp
     }
@@ -285,13 +285,13 @@ impl Claims {
         &self.about.serviceaccount.uid
     }
 
-    /// Whether the token is good at this cluster, as the state is now.
+    /// Validates the claims for this cluster's own audience.
     #[cfg(test)]
     pub(crate) fn check(&self, state: &State, now: u64) -> Result<(), TokenRefused> {
         self.check_for("", state, now)
     }
 
-    /// Whether the token is good for an audience, as the state is now.
+    /// Validates the claims for an audience against the current state.
     pub(crate) fn check_for(&self, audience: &str, state: &State, now: u64) -> Result<(), TokenRefused> {
         let About {
             namespace,
@@ -329,7 +329,7 @@ impl Claims {
         Ok(())
     }
 
-    /// Who bears the token.
+    /// Returns the bearer's identity.
     pub(crate) fn authenticated(&self) -> Authenticated {
         Authenticated {
             identity: Identity::User {
@@ -356,7 +356,7 @@ fn account(state: &State, namespace: &str, name: &str) -> Option<ObjectMeta> {
     meta.deletion_timestamp.is_none().then(|| meta.clone())
 }
 
-/// Whether nothing of a pod is to run any more: a deleted one has its time of grace, in which it may say good-bye.
+/// Whether a pod has terminated. A deleted pod can use its token during its grace period.
 fn has_ended(pod: &Pod, now: u64) -> bool {
     let phase = pod.status.as_ref().map_or("", |status| &status.phase);
     if ["Succeeded", "Failed"].contains(&phase) {

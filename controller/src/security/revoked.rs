@@ -1,8 +1,8 @@
-//! Certificates and tokens that are refused before their end.
+//! Revocation of certificates and tokens.
 //!
-//! What is revoked is everything that an identity was issued up to a time: nobody has to know serial numbers, and a
-//! certificate that was stolen unseen is covered too. A new one, issued later, is good. TLS lets a revoked certificate in,
-//! so that each call can say why it is refused; connections that were open before are cut.
+//! A revocation covers everything that was issued to an identity up to a time. It needs no serial numbers, and also covers certificates
+//! whose theft went unnoticed. Credentials that are issued later are valid. TLS accepts a revoked certificate, so that each call can report
+//! the reason for its refusal. Connections that were already open are closed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +14,23 @@ use tonic::Status;
 
 use super::identity::{Authenticated, Ended};
 
-/// Clocks of members may differ by this much: what one of them issued just before, as its own clock has it, is revoked too.
+/// The allowed clock skew between members. A revocation extends this far into the future, to cover certificates from a member whose clock
+/// is ahead.
 const CLOCKS_APART_SECONDS: u64 = 60;
 
-/// What this member knows to be revoked; clones follow the same.
+/// The revocations that this member has applied. Clones share them.
 #[derive(Clone)]
 pub struct Revoked {
     known: watch::Receiver<Revocations>,
 }
 
 impl Revoked {
-    /// As a member tells it.
+    /// Follows the revocations that a member publishes.
     pub fn new(known: watch::Receiver<Revocations>) -> Self {
         Self { known }
     }
 
-    /// For listeners before there is a state.
+    /// An empty set, for listeners in tests.
     #[cfg(test)]
     pub(crate) fn nothing() -> Self {
         Self {
@@ -43,7 +44,7 @@ impl Revoked {
         !known.is_empty() && covers(&known, &certificate.identity.to_string(), certificate.issued)
     }
 
-    /// Until this certificate is revoked.
+    /// Resolves when this certificate is revoked.
     pub(super) async fn wait_for(mut self, certificate: Arc<Authenticated>) {
         while !self.includes(&certificate) {
             if self.known.changed().await.is_err() {
@@ -53,7 +54,7 @@ impl Revoked {
     }
 }
 
-/// Whether what an identity was issued at this time is revoked.
+/// Whether a credential that was issued to `identity` at the time `issued` is revoked.
 pub(crate) fn covers(known: &Revocations, identity: &str, issued: u64) -> bool {
     let revocation = known.get(identity);
     revocation.is_some_and(|revocation| issued <= issued_until(revocation))
@@ -64,7 +65,7 @@ fn issued_until(revocation: &Revocation) -> u64 {
     u64::try_from(seconds).unwrap_or(0)
 }
 
-/// Whoever was let in just before their certificate was revoked is not given another one, which would be good.
+/// Refuses a revoked certificate by the given state. A client that connected just before its revocation must not obtain a new certificate.
 pub(crate) fn check(state: &State, shown: &Authenticated) -> Result<(), Status> {
     let name = shown.identity.to_string();
     match covers(state.revocations(), &name, shown.issued) {
@@ -73,7 +74,7 @@ pub(crate) fn check(state: &State, shown: &Authenticated) -> Result<(), Status> 
     }
 }
 
-/// What revokes all that this identity has been issued, none of which lasts longer than `life`.
+/// Creates a revocation of all credentials of `identity`. None of them is usable for longer than `life`.
 pub(crate) fn revocation(identity: &str, life: Duration, now: u64) -> Revocation {
     let until = now + CLOCKS_APART_SECONDS;
     let timestamp = |seconds| {
@@ -89,7 +90,7 @@ pub(crate) fn revocation(identity: &str, life: Duration, now: u64) -> Revocation
     }
 }
 
-/// When a new certificate is to be issued, for this to be good: after what was revoked.
+/// Returns the issue time for a new credential, which must be after the identity's revocation.
 pub(crate) fn issuing_time(state: &State, identity: &str, now: u64) -> u64 {
     match state.revocations().get(identity) {
         Some(revocation) => now.max(after(revocation)),
@@ -97,7 +98,7 @@ pub(crate) fn issuing_time(state: &State, identity: &str, now: u64) -> u64 {
     }
 }
 
-/// The first time at which it revokes nothing.
+/// The earliest issue time that the revocation does not cover.
 pub(super) fn after(revocation: &Revocation) -> u64 {
     issued_until(revocation) + 1
 }

@@ -1,8 +1,8 @@
-//! The change to a new CA, as each member carries it out.
+//! Executes a CA rotation on one member.
 //!
-//! What the members have agreed on stands in the replicated state (`state::rotation`); here a member comes after it: it fetches
-//! the key of the new CA from one that has it, shows a certificate of the new one, signs with it once all have it, and forgets
-//! the old one when the change is finished. Nothing depends on a pass having ended: each begins with what is.
+//! The replicated state has the rotation's phase (`state::rotation`). Each member fetches the new CA's key from a member that has it, and
+//! presents a certificate of the new CA. It signs with the new CA once all members have the key, and removes the old CA when the rotation
+//! finishes. Each pass starts from the current state, so an interrupted pass is harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +24,12 @@ use crate::clock;
 use crate::raft::{MemberId, Node, ProposeError, ReadError};
 use crate::setup::SetupError;
 
-/// While members fetch the key, and after a failure: members that come and go are in no change of the state.
+/// The retry interval after a failure and while members fetch the key. Membership changes do not change the state, so they must be polled.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a member may take to give the key.
+/// The time limit for fetching the key from one member.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why this member is not where the change is.
+/// Why this member has not caught up with the rotation.
 #[derive(Debug, thiserror::Error)]
 enum FollowError {
     #[error("this controller cannot tell how far it is")]
@@ -53,7 +53,7 @@ enum FollowError {
     Late,
 }
 
-/// Notes a step of the change; the state's refusal as text.
+/// Proposes a step of the rotation. The inner error is the state machine's refusal.
 pub(crate) async fn propose(node: &Node, step: Step) -> Result<Result<(), String>, ProposeError> {
     let command = Command {
         request_id: new_uuid(),
@@ -67,14 +67,14 @@ pub(crate) async fn propose(node: &Node, step: Step) -> Result<Result<(), String
     })
 }
 
-/// One for each member.
+/// Follows the rotation on one member.
 pub(crate) struct Follower {
     node: Node,
     authorities: Authorities,
     live: LiveCertificate,
-    /// Who this member is in its certificate.
+    /// The subject of this member's certificate.
     subject: Subject,
-    /// The CA that signed it.
+    /// The CA that signed this member's certificate.
     shown: Arc<Authority>,
 }
 
@@ -90,7 +90,7 @@ impl Follower {
         }
     }
 
-    /// Comes after each change until this member stops.
+    /// Follows each rotation until this member stops.
     pub(crate) async fn run(mut self) {
         let mut told = self.node.ca_rotation();
         let mut said = String::new();
@@ -118,11 +118,11 @@ impl Follower {
         }
     }
 
-    /// Whether to look again though the state does not change.
+    /// Reconciles once. Returns whether another pass is needed even if the state does not change.
     async fn pass(&mut self) -> Result<bool, FollowError> {
         let authorities = self.authorities.clone();
         let change = authorities.change().await;
-        // With everything that was acknowledged: a key that is forgotten too early is lost.
+        // A linearizable read, because a key that is removed too early is lost.
         let state = self.node.read().await?;
         let Some(rotation) = state.ca_rotation() else {
             return Ok(false);
@@ -166,7 +166,7 @@ impl Follower {
         noted.map_err(FollowError::Refused)
     }
 
-    /// Shows others a certificate of the newest CA.
+    /// Switches this member's certificate to the newest CA.
     fn show(&mut self) -> Result<(), FollowError> {
         let newest = self.authorities.newest();
         if !Arc::ptr_eq(&newest, &self.shown) {

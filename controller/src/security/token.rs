@@ -1,4 +1,4 @@
-//! Join tokens on the controllers' side: made, stored as a hash, checked.
+//! Join tokens in the controller: creation, hashing and validation.
 
 use proto::state::v1::{Token, TokenUser};
 use rpc::token::JoinToken;
@@ -7,7 +7,7 @@ use subtle::ConstantTimeEq;
 
 use super::random_bytes;
 
-/// What a token lets its bearer become.
+/// The role in which a token's bearer joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A controller.
@@ -16,15 +16,15 @@ pub enum Role {
     Node,
 }
 
-/// How long a token lasts when nothing is asked for.
+/// The default lifetime of a token.
 pub const LIFE_SECONDS: u32 = 60 * 60;
-/// The longest that may be asked for: a week.
+/// The longest lifetime: a week.
 pub const LIFE_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
-/// Most uses of one token: a rack being set up.
+/// The most uses of one token: enough to set up a rack.
 pub const USES_MAX: u32 = 1000;
 
 impl Role {
-    /// As in the schema.
+    /// Returns the value in the schema.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Member => "member",
@@ -32,7 +32,7 @@ impl Role {
         }
     }
 
-    /// From the schema.
+    /// Parses the value in the schema.
     pub fn parse(text: &str) -> Option<Self> {
         match text {
             "member" => Some(Self::Member),
@@ -42,33 +42,33 @@ impl Role {
     }
 }
 
-/// Why a token does not open.
+/// Why a token is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenRefused {
-    /// Unknown id or wrong secret: the same answer for both.
+    /// The id is unknown or the secret is wrong. The error does not reveal which.
     #[error("the join token is not known: was it revoked, or made by another cluster?")]
     Unknown,
-    /// Its time is over.
+    /// The token has expired.
     #[error("the join token has expired; make a new one with `ctl token create`")]
     Expired,
-    /// It was used as often as it may be.
+    /// The token has no uses left.
     #[error("the join token was already used; make a new one with `ctl token create`")]
     Used,
     /// It is for another role.
     #[error("the join token is for a {role}")]
     Role {
-        /// Which.
+        /// The token's role.
         role: String,
     },
     /// It is bound to another name.
     #[error("the join token is bound to the name `{name}`")]
     Name {
-        /// Which.
+        /// The token's name.
         name: String,
     },
 }
 
-/// Makes a token; the second half is what the replicated state stores.
+/// Creates a token. Returns it, and the record that the replicated state stores.
 pub fn create(
     role: Role,
     name: &str,
@@ -79,7 +79,7 @@ pub fn create(
 ) -> (JoinToken, Token) {
     let random: [u8; 26] = random_bytes();
     let (id, secret) = random.split_at(10);
-    // 32 letters, so that each of them is as likely.
+    // With 32 characters, each is equally likely.
     let id = id
         .iter()
         .map(|b| char::from(b"abcdefghijkmnpqrstuvwxyz23456789"[usize::from(b % 32)]))
@@ -106,7 +106,7 @@ pub fn create(
     (token, stored)
 }
 
-/// With 128 random bits in the secret one round of a plain hash is enough.
+/// The secret has 128 random bits, so one round of a plain hash is sufficient.
 fn hash(id: &str, secret: &str) -> [u8; 32] {
     let mut hasher = Sha256::new();
     hasher.update(b"bulkhead join token\0");
@@ -116,7 +116,7 @@ fn hash(id: &str, secret: &str) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// What is stored of what a machine shows with a token, so that it may use it again; nothing of one that shows nothing.
+/// Hashes the secret with which a machine can retry a join. The result is empty if the machine sent no secret.
 pub fn machine(id: &str, shown: &str) -> Vec<u8> {
     match shown {
         "" => Vec::new(),
@@ -124,8 +124,8 @@ pub fn machine(id: &str, shown: &str) -> Vec<u8> {
     }
 }
 
-/// Checks a presented token against the stored one with its id; true for one that the same machine used before. The use itself
-/// is counted by the command `UseToken`.
+/// Validates a presented token against the stored token with its id. Returns whether the same machine used it before. The command
+/// `UseToken` counts the use.
 pub fn check(
     stored: Option<&Token>,
     presented: &JoinToken,

@@ -1,4 +1,4 @@
-//! What an agent has to hear of the items: everything that nodes know of the cluster beside their pods. Pure.
+//! Computes the changes of the items that an agent needs. Items are everything that nodes know besides their pods. Pure.
 
 use proto::Message;
 use rpc::v1::{Desired, Item};
@@ -7,21 +7,21 @@ use state::view::{Items, policies_after};
 
 use super::desired::PART_BYTES_MAX;
 
-/// What an agent was told of the items, or said itself that it has.
+/// The items that an agent has, according to its Hello and the messages sent since.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KnownItems {
-    /// All items up to here; 0: nothing is known.
+    /// The agent has all items up to this revision; 0 means none.
     revision: u64,
 }
 
 impl KnownItems {
-    /// As the agent says in its Hello.
+    /// Starts from the revision in the agent's Hello.
     pub(super) fn new(revision: u64) -> Self {
         Self { revision }
     }
 
-    /// Policies that came after what the agent knows: they go in front of its pods, which would else be open until the items are
-    /// gathered. `revision` as below.
+    /// Returns the NetworkPolicies that are newer than the agent's items. They precede its pods, which would otherwise be unprotected until
+    /// the items are collected. For `revision`, see `difference`.
     pub(super) fn policies(&self, state: &State, revision: u64) -> Vec<Desired> {
         let mut parts = Parts::default();
         policies_after(state, self.revision)
@@ -35,8 +35,8 @@ impl KnownItems {
         parts
     }
 
-    /// What the agent has to hear so that it knows these items, in parts; none when it knows them. `revision` is that up to which
-    /// it knows its pods: these parts do not move it.
+    /// Returns the messages that bring the agent up to `items`; none if it is up to date. `revision` is the agent's revision of its pods,
+    /// which these messages keep.
     pub(super) fn difference(&mut self, items: &Items, revision: u64) -> Vec<Desired> {
         if items.revision() == 0 {
             return Vec::new(); // this member has not looked yet: it does not say that there are none
@@ -73,7 +73,7 @@ impl KnownItems {
     }
 }
 
-/// Messages that each stay below the limit.
+/// Splits items into messages below the size limit.
 #[derive(Default)]
 struct Parts {
     full: Vec<Desired>,
@@ -93,7 +93,7 @@ impl Parts {
         self.part.push(item.clone());
     }
 
-    /// Begins another part where this one has no room for so many bytes.
+    /// Starts a new message if `bytes` more do not fit in the current one.
     fn room(&mut self, bytes: usize) {
         if self.bytes > 0 && self.bytes + bytes > PART_BYTES_MAX {
             self.bytes = 0;
@@ -104,7 +104,7 @@ impl Parts {
         }
     }
 
-    /// With what belongs to the last part: its keys are those of all items, for which one message has room.
+    /// Adds the fields of the last message. Its keys cover all items, and fit in one message.
     fn finish(mut self, last: Desired) -> Vec<Desired> {
         self.room(last.encoded_len());
         self.full.push(Desired {

@@ -1,7 +1,7 @@
-//! One session, from the agent's Hello to its end.
+//! One agent session, from its Hello to its end.
 //!
-//! Nothing is queued for an agent but what it is about to read: while it is slow, changes of the state only move marks, and it
-//! gets one difference to the newest state when it reads on.
+//! Only the next messages are queued for an agent. While the agent is slow, changes of the state only update marks. It receives one
+//! difference to the newest state when it continues to read.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -32,27 +32,26 @@ use crate::security::authorities::Authorities;
 use crate::security::identity::Authenticated;
 use crate::security::unix_now;
 
-/// The Hello is there when the agent opens the session.
+/// The time limit for the Hello, which the agent sends as it opens the session.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// An agent that takes no message for this time is dropped: it starts over with what it has.
+/// The session ends if the agent reads no message for this time. The agent then opens a new session.
 const STALLED_MAX: Duration = Duration::from_secs(10);
-/// An agent that says nothing for this many leases is gone, whatever its connection says.
+/// The session ends if the agent sends nothing for this many leases, even if its connection is open.
 const SILENT_LEASES_MAX: u32 = 3;
-/// While a heartbeat is on its way to the leader, the agent hears this often in a lease that this member is there: it leaves one
-/// that falls silent for less than half of it.
+/// Keepalive replies per lease while a heartbeat waits for the leader. An agent leaves a member that is silent for less than half a lease.
 const SIGNS_OF_LIFE: u32 = 4;
-/// The leader has renewed no lease for this many: another member may reach it.
+/// The session ends if the leader grants no lease for this many leases, because another member may reach the leader.
 const UNGRANTED_LEASES_MAX: u32 = 2;
-/// Calls that wait behind other messages; more stay with the registry, which refuses beyond its own limit.
+/// Calls that are queued behind other messages. Further calls wait in the registry, which has its own limit.
 const OPENS_MAX: usize = 16;
-/// Batches of events that one agent may send in a minute: it gathers them for a second or more.
+/// Batches of events that one agent may send per minute. An agent collects each batch for at least a second.
 const EVENT_BATCHES_MAX: u32 = 120;
-/// For that count.
+/// The period of that limit.
 const MINUTE: Duration = Duration::from_secs(60);
 
 type Outbox = mpsc::Sender<Result<ControllerMessage, Status>>;
 
-/// Talks with the agent of node `name` until either side ends it.
+/// Runs the session of node `name` until either side ends it.
 pub(super) async fn serve(
     desk: Desk,
     name: String,
@@ -83,16 +82,16 @@ pub(super) async fn serve(
 struct Talk {
     desk: Desk,
     name: String,
-    /// The node as it was when the session began.
+    /// The Node at the start of the session.
     object: NodeObject,
     agent: reported::Agent,
-    /// How long one is in this cluster.
+    /// The cluster's lease duration.
     lease: Duration,
     authenticated: Arc<Authenticated>,
     authorities: Authorities,
-    /// Where the agent was told that controllers are.
+    /// The controller addresses that the agent last received.
     endpoints: Vec<String>,
-    /// What the agent last said of its node, and the cluster's level when that was passed on: what an older one leaves out is in it.
+    /// The cluster's level when the node status was last forwarded, and the agent's complete status, including fields above that level.
     said: (u32, NodeStatus),
     inbound: Streaming<AgentMessage>,
     inbox: Inbox,
@@ -100,23 +99,23 @@ struct Talk {
     items: watch::Receiver<Items>,
     seen: Marks,
     known: Known,
-    /// None: the agent is older than items.
+    /// `None` for an agent that does not support items.
     known_items: Option<KnownItems>,
     settled: watch::Receiver<u64>,
-    /// Revisions that this node waits for, until all nodes have reached them.
+    /// Revisions for which this node waits until all nodes have applied them.
     awaited: BTreeSet<u64>,
-    /// What goes next, in order.
+    /// The next messages, in order.
     parts: VecDeque<Desired>,
     replies: VecDeque<Down>,
     opens: VecDeque<Open>,
-    /// The heartbeat that is on its way to the leader, and the newest that came meanwhile.
+    /// The heartbeat that waits for the leader. `waiting` is the newest heartbeat that arrived since.
     renewal: Option<(u64, oneshot::Receiver<bool>)>,
     waiting: Option<u64>,
-    /// A heartbeat that was granted, and whether what the state wants was compared since: the agent hears of it once it knows
-    /// all that was decided before.
+    /// A granted heartbeat, and whether the desired state was compared since the grant. The agent receives the grant only after all earlier
+    /// decisions.
     granted: Option<(u64, bool)>,
     granted_at: Instant,
-    /// The last sign of life, or the beginning of the renewal.
+    /// The time of the last keepalive reply, or of the start of the lease renewal.
     alive_at: Instant,
     heard_at: Instant,
     sent_at: Instant,
@@ -142,7 +141,7 @@ async fn begin(
         certificate_expires: authenticated.not_after,
     };
     let opening = desk.openings.clone().acquire_owned().await;
-    // What an agent was told is acknowledged: a state that is behind it would undo what it has done.
+    // The agent has acted on acknowledged writes. An older state would undo them.
     let state = read(&desk.node).await?;
     if state.revision() < hello.revision {
         return Err(Status::unavailable(format!(
@@ -165,14 +164,14 @@ async fn begin(
     let knows_items = agent.schema_level >= ITEMS;
     let welcome = welcome(&desk, &state, &object);
     let mut talk = Talk {
-        // Nobody waits for an agent that does not know the word.
+        // Other nodes do not wait for an agent that cannot report its progress.
         inbox: desk
             .sessions
             .enter(&name, if knows_items { 0 } else { u64::MAX })?,
         peers: desk.peers.clone(),
         items: desk.items.clone(),
         settled: desk.settled.clone(),
-        // What it waited for in its last session, nobody knows here.
+        // The revisions that it awaited in its previous session are unknown here.
         awaited: (items_revision > 0)
             .then_some(items_revision)
             .into_iter()
@@ -203,12 +202,12 @@ async fn begin(
         inbound,
     };
     talk.certify();
-    // The marks count from `enter` on: what is in the state by now is in this first difference.
+    // Marks are recorded from `enter` on, and this first difference covers all earlier changes.
     talk.compare(true);
     talk.compare_items();
     drop(opening);
     talk.pass_on(state.level());
-    // A Hello is as good as a heartbeat: the node is ready at once. Nobody waits for the answer.
+    // A Hello counts as a heartbeat, so the node becomes ready immediately. The reply is not needed.
     drop(talk.desk.renewals.renew(&talk.name));
     Ok(talk)
 }
@@ -268,7 +267,7 @@ impl Talk {
                 granted = renewal, if renewing => self.renewed(granted)?,
                 () = tokio::time::sleep_until(self.alive_at + self.lease / SIGNS_OF_LIFE), if renewing => {
                     self.alive_at = Instant::now();
-                    // Heartbeats begin with 1: that of the one under way still counts.
+                    // Sequence numbers start at 1, so this reply does not answer the pending heartbeat.
                     self.reply(0, false);
                 }
                 changed = self.inbox.marks.changed(), if compare => {
@@ -306,7 +305,7 @@ impl Talk {
     }
 
     fn reply(&mut self, sequence: u64, granted: bool) {
-        // Of the CA before: once that is retired, the agent could not come back with it.
+        // An agent with a certificate of the old CA must renew it before that CA is retired.
         let rotation = self.desk.node.ca_rotation();
         let issuing = self.authorities.issuing(rotation.borrow().as_ref());
         let renew = issuing.name() != self.authenticated.issuer;
@@ -318,8 +317,8 @@ impl Talk {
         self.replies.push_back(Down::Heartbeat(reply));
     }
 
-    /// A grant goes behind what was decided before it: by a grant an agent starts what must not run twice, and a pod that was
-    /// replaced meanwhile must not be among that.
+    /// Queues a grant after all earlier decisions. A grant lets the agent start at-most-once pods, and those must not include a pod that
+    /// was replaced.
     fn tell_granted(&mut self) {
         while let Some((sequence, compared)) = self.granted
             && self.parts.is_empty()
@@ -338,7 +337,7 @@ impl Talk {
         !(self.replies.is_empty() && self.opens.is_empty() && self.parts.is_empty())
     }
 
-    /// Looks for what the agent does not know yet.
+    /// Queues the changes that the agent has not received.
     fn compare(&mut self, first: bool) {
         let marks = *self.inbox.marks.borrow_and_update();
         let peers = self.peers.borrow_and_update().clone();
@@ -358,7 +357,7 @@ impl Talk {
         self.tell_settled();
     }
 
-    /// An agent hears what all nodes have reached only while something there waits for it.
+    /// Sends the settled revision only if the agent awaits it.
     fn tell_settled(&mut self) {
         let revision = *self.settled.borrow_and_update();
         let waiting = self.awaited.split_off(&revision.saturating_add(1));
@@ -367,15 +366,15 @@ impl Talk {
         }
     }
 
-    /// Whether the agent needs other certificates than before. Older ones serve no Ingress.
+    /// Updates the TLS Secrets that the agent needs, and returns whether they changed. Older agents serve no Ingress.
     fn certify(&mut self) -> bool {
         let serves = self.agent.schema_level >= INGRESSES;
         serves && self.known.certify(self.items.borrow().certificates(&self.name))
     }
 
-    /// As `compare`, for what all nodes know.
+    /// As `compare`, for the items.
     fn compare_items(&mut self) {
-        // Before the Ingresses that name them.
+        // The Secrets must precede the Ingresses that reference them.
         if self.certify() {
             self.compare(false);
         }
@@ -400,7 +399,7 @@ impl Talk {
                 wall_clock_ms,
             }) => {
                 self.inbox.record_clock(wall_clock_ms);
-                // A session outlives the certificate that it began with, unless somebody looks.
+                // A session can outlive its certificate, so each heartbeat checks it.
                 if let Err(ended) = self.authenticated.current(unix_now()) {
                     return Err(Status::unauthenticated(ended.to_string()));
                 }
@@ -426,7 +425,8 @@ impl Talk {
         Ok(())
     }
 
-    /// What the node says of itself, where the cluster has not heard all of it: an agent says it once, and the level may rise later.
+    /// Forwards the node status again if the cluster's level has changed. The agent sends its status only once, and the level can rise
+    /// later.
     fn pass_on_anew(&mut self) {
         let level = self.desk.node.applied().borrow().state.level();
         if self.said.0 != level {
@@ -440,7 +440,7 @@ impl Talk {
         self.desk.reports.node(&self.name, status);
     }
 
-    /// A session may last while one controller after the other moves: at its end the agent has to find one.
+    /// Sends changed controller addresses. All controllers can move during one session, and the agent must find one afterwards.
     fn tell_endpoints(&mut self) {
         if endpoints(&self.desk.node) != self.endpoints {
             let welcome = welcome(&self.desk, &self.desk.node.stale(), &self.object);
@@ -473,11 +473,11 @@ impl Talk {
         self.renewal = Some((sequence, self.desk.renewals.renew(&self.name)));
     }
 
-    /// The leader has answered; the heartbeats that came meanwhile go together.
+    /// Handles the leader's reply, and forwards the heartbeats that arrived meanwhile as one.
     fn renewed(&mut self, granted: bool) -> Result<(), Status> {
         if let Some((sequence, _)) = self.renewal.take() {
             match self.granted {
-                // One that is about to be told is not made to wait behind what has changed since.
+                // A grant that is about to be sent is not delayed by later changes.
                 Some((_, true)) if granted => {}
                 _ if granted => self.granted = Some((sequence, false)),
                 _ => self.reply(sequence, false),
@@ -495,8 +495,8 @@ impl Talk {
     }
 }
 
-/// Whether something on a node waits until all others know it: pods, until policies let them in or their addresses may be given to
-/// others; a key, which is replaced once nobody sends to it.
+/// Whether the node must wait until all nodes have this part. Pods wait until policies admit them, or until their addresses can be reused.
+/// A key is replaced only after no node uses it.
 fn is_awaited_by(part: &Desired, node: &str) -> bool {
     let is_told = part.items.iter().any(|item| match &item.item {
         Some(item::Item::Selected(pods)) => pods.node == node,
@@ -506,7 +506,7 @@ fn is_awaited_by(part: &Desired, node: &str) -> bool {
     is_told || part.removed_items.iter().any(|key| is_selected_on(key, node))
 }
 
-/// Short messages go before long ones.
+/// Returns the next message; short messages have priority.
 fn next(
     replies: &mut VecDeque<Down>,
     opens: &mut VecDeque<Open>,

@@ -1,4 +1,4 @@
-//! The operating system's files.
+//! The storage traits on the real file system.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -8,19 +8,19 @@ use std::sync::Arc;
 
 use super::{Dir, File, Room};
 
-/// A directory of the operating system, locked for this process.
+/// A directory that is locked for this process.
 #[derive(Clone, Debug)]
 pub struct OsDir {
     path: PathBuf,
-    /// Locked as long as one clone lives; the kernel releases it when the process ends, however it ends.
+    /// The lock is held while any clone exists. The kernel releases it when the process exits.
     _lock: Arc<fs::File>,
 }
 
-/// Holds the lock; never removed, or two processes could lock two files of one name.
+/// The lock file. It is never removed, because two processes could then lock different files of the same name.
 const LOCK: &str = "lock";
 
 impl OsDir {
-    /// Creates it if need be (mode 0700) and locks it.
+    /// Creates the directory if necessary, with mode 0700, and locks it.
     pub fn open(path: &Path) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         let lock = OpenOptions::new()

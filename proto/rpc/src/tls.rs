@@ -1,7 +1,7 @@
-//! Connections of clients: TLS 1.3, the cluster's own CA, our own certificate; several addresses with failover.
+//! Client connections: TLS 1.3 with the cluster's CA and a client certificate, and failover between several addresses.
 //!
-//! A controller is recognised by the name [`CONTROLLER_NAME`] in its certificate, which the CA gives to members only,
-//! whatever the address: so clusters move between addresses, tunnels and test networks without new certificates.
+//! Clients verify the name [`CONTROLLER_NAME`] instead of the address. The CA issues that name only to members. A cluster can therefore
+//! change its addresses, or be reached through tunnels, without new certificates.
 
 mod connect;
 mod cork;
@@ -24,28 +24,28 @@ pub use pin::spki_sha256;
 
 /// The name in every member's server certificate.
 pub const CONTROLLER_NAME: &str = "controller.bulkhead";
-/// How long one address may take to accept, TLS included, before the next one is tried.
+/// The time limit for connecting to one address, including TLS, before the next address is tried.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// An idle connection is probed this often, so that a host that vanished is noticed and the next address tried.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// And given up when a probe is not answered in this time.
+/// The connection is closed if a probe is not answered in this time.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most addresses of one cluster that are tried; more are refused.
+/// The most controller addresses; a longer list is refused.
 pub const ENDPOINTS_MAX: usize = 16;
 
-/// Why no channel could be set up. Network failures come later, from the calls.
+/// Why a channel cannot be created. Network errors are returned by the calls.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// No address, or too many.
     #[error("expected 1 to {ENDPOINTS_MAX} controller addresses, found {count}")]
     Endpoints {
-        /// How many were given.
+        /// The number of addresses.
         count: usize,
     },
     /// Not HOST:PORT.
     #[error("`{endpoint}` is not an address: expected HOST:PORT")]
     Endpoint {
-        /// The text.
+        /// The invalid address.
         endpoint: String,
     },
     /// No certificate or key could be read from PEM.
@@ -56,7 +56,7 @@ pub enum TlsError {
         /// Cause.
         source: rustls::pki_types::pem::Error,
     },
-    /// There was PEM but nothing of the kind in it.
+    /// The PEM has no block of the expected type.
     #[error("no {what} in the PEM text")]
     Empty {
         /// Which file or field.
@@ -65,7 +65,7 @@ pub enum TlsError {
     /// Certificates or key were refused by the TLS library.
     #[error("the {what} is not usable")]
     Unusable {
-        /// Which.
+        /// The refused certificate or key.
         what: &'static str,
         /// Cause.
         source: rustls::Error,
@@ -103,7 +103,7 @@ pub fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-/// A TLS configuration that trusts this CA alone, with a certificate of our own if given as (certificate, key) in PEM.
+/// Returns a TLS configuration that trusts only this CA. `identity` is an optional client certificate and key in PEM.
 pub fn client_config(ca_pem: &str, identity: Option<(&str, &str)>) -> Result<ClientConfig, TlsError> {
     let builder = builder().with_root_certificates(roots(ca_pem)?);
     let mut config = match identity {
@@ -122,7 +122,7 @@ pub fn client_config(ca_pem: &str, identity: Option<(&str, &str)>) -> Result<Cli
     Ok(config)
 }
 
-/// A TLS configuration that trusts whom `verifier` trusts, without a certificate of our own.
+/// Returns a TLS configuration with a custom verifier and no client certificate.
 pub fn client_config_with(verifier: Arc<dyn ServerCertVerifier>) -> ClientConfig {
     let mut config = builder()
         .dangerous() // whoever calls this says how the chain is checked
@@ -132,8 +132,8 @@ pub fn client_config_with(verifier: Arc<dyn ServerCertVerifier>) -> ClientConfig
     config
 }
 
-/// A channel to whichever of the controllers at `endpoints` (HOST:PORT) answers, reconnecting by itself. Connects at the
-/// first call. Build a new one when the certificate is renewed.
+/// Returns a channel to the first controller at `endpoints` (HOST:PORT) that responds. It connects at the first call and reconnects
+/// automatically. Create a new channel after renewing the certificate.
 pub fn channel(
     endpoints: &[String],
     ca_pem: &str,
@@ -142,7 +142,7 @@ pub fn channel(
     channel_reaching(endpoints, ca_pem, identity).map(|(channel, _)| channel)
 }
 
-/// The same, with what tells whom it has reached.
+/// As [`channel`], and also returns a handle that reports the connected address.
 pub fn channel_reaching(
     endpoints: &[String],
     ca_pem: &str,
@@ -156,12 +156,12 @@ pub fn channel_reaching(
 
 /// A channel to one controller whose CA is known only by the SHA-256 of its SubjectPublicKeyInfo, as in a join token.
 pub fn channel_pinned(endpoint: &str, ca_spki_sha256: [u8; 32]) -> Result<Channel, TlsError> {
-    // It checks the chain in full, from a root that the pin decides.
+    // The verifier checks the whole chain, up to the root that matches the pin.
     let config = client_config_with(Arc::new(pin::PinnedCa::new(ca_spki_sha256)));
     channel_with(&[endpoint.to_owned()], Arc::new(config), CONTROLLER_NAME)
 }
 
-/// A channel with a TLS configuration of the caller's; the server must have `name` in its certificate.
+/// Returns a channel with a custom TLS configuration. The server's certificate must have `name`.
 pub fn channel_with(
     endpoints: &[String],
     config: Arc<ClientConfig>,
@@ -170,18 +170,18 @@ pub fn channel_with(
     Ok(lazy(connector(endpoints, config, name, Reached::default())?))
 }
 
-/// The controllers of a cluster, for who chooses among them: one that answers may still be cut off from the others.
+/// The controllers of a cluster, for a client that switches between them: a reachable controller can be partitioned from the others.
 #[derive(Clone)]
 pub struct Controllers(connect::Connector);
 
 impl Controllers {
-    /// Those at `endpoints`, as for [`channel`].
+    /// Takes the same arguments as [`channel`].
     pub fn new(endpoints: &[String], ca_pem: &str, identity: Option<(&str, &str)>) -> Result<Self, TlsError> {
         let config = client_config(ca_pem, identity)?;
         connector(endpoints, Arc::new(config), CONTROLLER_NAME, Reached::default()).map(Self)
     }
 
-    /// A new channel: to the one after that which answered the last new connection of any of these channels, if it answers.
+    /// Returns a new channel. It first tries the controller after the one that accepted the latest connection.
     pub fn channel(&self) -> Channel {
         lazy(self.0.clone())
     }
@@ -210,7 +210,7 @@ fn connector(
 
 /// Connects at the first call.
 fn lazy(connector: connect::Connector) -> Channel {
-    // The scheme is http because the connector speaks TLS itself; the authority is only shown.
+    // The scheme is http because the connector handles TLS. The authority is not used for routing.
     Endpoint::from_static("http://controller.bulkhead")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
@@ -218,7 +218,7 @@ fn lazy(connector: connect::Connector) -> Channel {
         .connect_with_connector_lazy(connector)
 }
 
-/// TLS 1.3 only: every peer is of this project.
+/// Only TLS 1.3 is enabled, because every peer is a Bulkhead program.
 fn builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
     ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -230,7 +230,7 @@ fn finish(config: &mut ClientConfig) {
     config.resumption = rustls::client::Resumption::disabled(); // a resumed session keeps the identity of the old one
 }
 
-/// HOST:PORT, with or without `https://`.
+/// Validates HOST:PORT, with or without `https://`.
 fn address(text: &str) -> Result<String, TlsError> {
     let refused = || TlsError::Endpoint {
         endpoint: text.to_owned(),

@@ -1,4 +1,4 @@
-//! Verbs that root types work for a service that is not root: what they make in its directories has to be the service's.
+//! Lets root run subcommands for an unprivileged service, so that the service's user owns the files that they create.
 
 use std::fs;
 use std::io;
@@ -7,8 +7,8 @@ use std::path::Path;
 
 use nix::unistd::{Gid, Uid, setegid, seteuid};
 
-/// Does `work` as the user whom `directory` belongs to, where root asks and there is such a directory. So nothing that the
-/// service may have put there, a link to a file of root's for example, leads root astray either.
+/// If the process is root and another user owns `directory`, runs `work` as that user. A symlink that the service has placed there then
+/// cannot redirect a write to root's files.
 pub async fn work_as<T>(directory: &Path, work: impl Future<Output = T>) -> io::Result<T> {
     let owner = match fs::metadata(directory) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => None,
@@ -17,7 +17,7 @@ pub async fn work_as<T>(directory: &Path, work: impl Future<Output = T>) -> io::
     let Some(owner) = owner.filter(|_| Uid::effective().is_root()) else {
         return Ok(work.await);
     };
-    // All threads change (nptl(7)), so that files are made by the same user whoever of them does the work.
+    // The ids change for all threads (nptl(7)), so every thread creates files as that user.
     setegid(Gid::from_raw(owner.gid()))?;
     seteuid(Uid::from_raw(owner.uid()))?;
     let done = work.await;

@@ -1,7 +1,7 @@
-//! The bytes of a segment.
+//! The file format of a log segment.
 //!
-//! It begins with the header of the crate `seal`, in which its number stands. Frames follow, each at a multiple of 8; one is
-//! written and synced at a time. After the last one all is zero.
+//! A segment starts with a header of the crate `seal`, which contains the segment's number. Frames follow, aligned to 8 bytes. Each frame
+//! is written and synced before the next. All bytes after the last frame are zero.
 //!
 //! | frame header |                                                                            |
 //! |--------------|----------------------------------------------------------------------------|
@@ -11,20 +11,18 @@
 //! | 16           | CRC-32C of segment number, offset, bytes 4 to 16 and body, u32             |
 //! | 20           | zero, u32                                                                  |
 //!
-//! The body is a salt and records. A frame is a part of its own in the sense of `seal`: what a crash leaves of one
-//! takes no nonce from the frame that is written over it later. Each record is sealed by itself, as entries are read one by
-//! one later, and bound to its segment, its frame and its place in that. The checksums are over what is on disk: whether a
-//! tail is torn is decided without a key.
+//! The body is a salt followed by records. Each frame is a separate part in the sense of `seal`, so a frame that overwrites a torn frame
+//! reuses no nonce. Records are encrypted individually, because entries are read individually. Each record is bound to its segment, its
+//! frame and its offset. The checksums cover the encrypted bytes, so a torn tail is detected without a key.
 //!
 //! | record |                                                  |
 //! |--------|--------------------------------------------------|
 //! | 0      | type, u32                                        |
 //! | 4      | length of the payload, u32                       |
 //! | 8      | CRC-32C of type and payload, u32                 |
-//! | 12     | payload: postcard's encoding, sealed, with a tag |
+//! | 12     | payload: postcard encoding, encrypted, tagged    |
 //!
-//! Segments of version 1 are read and never written: they have a header of 32 bytes, with its CRC at 24, and neither salts
-//! nor tags.
+//! Segments of version 1 are read but never written. They have a header of 32 bytes with its CRC at offset 24, and no salts or tags.
 
 use super::super::types::{Entry, LogId, Vote};
 use seal::{FileKey, HEADER_BYTES, HeaderError, Key, KeyError, Keys, SALT_BYTES, TAG_BYTES};
@@ -34,59 +32,59 @@ const CLEAR_SEGMENT_HEADER: usize = 32;
 pub(super) const FRAME_HEADER: usize = 24;
 pub(super) const RECORD_HEADER: usize = 12;
 const SEGMENT_MAGIC: &[u8; 8] = b"BHRAFTLG";
-/// Where the checksum stands in a record's header.
+/// The offset of the checksum in a record's header.
 const RECORD_CRC_AT: usize = 8;
 const FRAME_MAGIC: u32 = 0x4d52_4642; // `BFRM`
 const CLEAR_VERSION: u32 = 1;
 const ALIGN: usize = 8;
-/// What a disk writes whole or not at all: this much, or a multiple of it.
+/// A disk writes this many bytes, or a multiple, atomically.
 const SECTOR: usize = 512;
 
-/// One thing that the log remembers.
+/// One record of the log.
 #[derive(Debug, Clone)]
 pub(super) enum Record {
     Vote(Vote),
     Committed(Option<LogId>),
     Purged(LogId),
-    /// Entries after this index are gone; None: all of them.
+    /// The entries after this index are deleted; `None` deletes all entries.
     TruncatedAfter(Option<u64>),
     Entry(Entry),
 }
 
-/// Where a record's payload is and how to know that it is whole.
+/// The location and checksum of a record's payload.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
     pub(super) segment: u64,
-    /// Where its frame begins.
+    /// The offset of its frame.
     pub(super) frame: u32,
     pub(super) offset: u32,
     pub(super) len: u32,
     pub(super) crc: u32,
 }
 
-/// What hides the records of a segment.
+/// The encryption of a segment's records.
 pub(super) enum Cover {
-    /// Nothing: version 1.
+    /// Unencrypted: version 1.
     Clear,
     Sealed(FileKey),
 }
 
-/// Why bytes are not what was written.
+/// Why a segment cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Bad {
     SegmentHeader,
     /// Written by a newer version.
     Version(u32),
-    /// The key is not there.
+    /// The key is missing.
     Key(KeyError),
     Frame,
     Record,
-    /// Whole, but not sealed for this place.
+    /// The checksum is correct, but authentication fails at this location.
     Altered,
 }
 
 impl Bad {
-    /// What is wrong with a frame.
+    /// Describes the damage to a frame's records.
     pub(super) fn what(&self) -> &'static str {
         match self {
             Self::Altered => "a record was altered or moved: it does not open here",
@@ -103,7 +101,7 @@ pub(super) fn segment_name(number: u64) -> String {
     format!("{number:020}.log")
 }
 
-/// None for files that are no segments.
+/// Returns `None` for a file that is not a segment.
 pub(super) fn segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log").filter(|digits| digits.len() == 20)?;
     digits
@@ -113,12 +111,12 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
         .flatten()
 }
 
-/// The header of a new segment, and what seals its records.
+/// Returns the header of a new segment and the key for its records.
 pub(super) fn segment_header(number: u64, key: &Key) -> ([u8; SEGMENT_HEADER], FileKey) {
     seal::begin_file(key, SEGMENT_MAGIC, number)
 }
 
-/// Opens a segment by its first bytes.
+/// Parses a segment's header.
 pub(super) fn open_segment(bytes: &[u8], number: u64, keys: &Keys) -> Result<Cover, Bad> {
     if bytes.len() < CLEAR_SEGMENT_HEADER || &bytes[..8] != SEGMENT_MAGIC {
         return Err(Bad::SegmentHeader);
@@ -138,7 +136,7 @@ pub(super) fn open_segment(bytes: &[u8], number: u64, keys: &Keys) -> Result<Cov
 }
 
 impl Cover {
-    /// Where the first frame stands.
+    /// The offset of the first frame.
     pub(super) fn first_frame(&self) -> usize {
         match self {
             Self::Clear => CLEAR_SEGMENT_HEADER,
@@ -153,13 +151,14 @@ impl Cover {
         }
     }
 
-    /// Bytes at the start of a frame that its records need to be opened.
+    /// The number of bytes at the start of a frame that are needed to decrypt its records.
     pub(super) fn frame_head(&self) -> usize {
         FRAME_HEADER + self.salt_bytes()
     }
 }
 
-/// Where sealed records stand: with their own offset in the frame, which is the nonce, all of it. `head` is the frame's.
+/// The associated data of a record. Together with the record's offset in the frame, which is the nonce, it fixes the record's location.
+/// `head` is the start of the frame.
 fn binding(segment: u64, frame: u32, head: &[u8], record: &[u8]) -> Vec<u8> {
     [
         &segment.to_le_bytes()[..],
@@ -178,17 +177,17 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// A frame while it is filled.
+/// A frame under construction.
 pub(super) struct FrameBuilder {
     bytes: Vec<u8>,
-    /// Offset of each record, and of its end.
+    /// The start and end offsets of each record.
     records: Vec<(usize, usize)>,
 }
 
-/// What a frame takes beside its records.
+/// The size of a frame without records.
 pub(super) const FRAME_OVERHEAD: usize = FRAME_HEADER + SALT_BYTES;
 
-/// Room for what mostly follows a record: what is committed, and padding.
+/// Capacity reserved for the commit record and the padding that usually follow a record.
 const TAIL_BYTES: usize = 128;
 
 impl FrameBuilder {
@@ -208,7 +207,7 @@ impl FrameBuilder {
         self.records.is_empty()
     }
 
-    /// Appends an encoded record; gives which one of the frame it is.
+    /// Appends an encoded record and returns its position in the frame.
     pub(super) fn push(&mut self, record: &Encoded) -> usize {
         let at = self.bytes.len();
         let len = record.payload.len() + TAG_BYTES;
@@ -222,7 +221,7 @@ impl FrameBuilder {
         self.records.len() - 1
     }
 
-    /// The bytes to write at `offset` of the segment, and where each record's payload is then.
+    /// Returns the bytes to write at `offset` of the segment, and the location of each record's payload.
     pub(super) fn seal(self, key: &FileKey, segment: u64, offset: u32, number: u64) -> (Vec<u8>, Vec<Place>) {
         let (len, mut bytes) = (self.len(), self.bytes);
         let mut sealer = key.begin();
@@ -256,7 +255,7 @@ impl FrameBuilder {
     }
 }
 
-/// `frame` without its padding.
+/// `frame` must not include its padding.
 pub(super) fn frame_crc(frame: &[u8], segment: u64, offset: u32) -> u32 {
     let crc = crc32c::crc32c(&segment.to_le_bytes());
     let crc = crc32c::crc32c_append(crc, &offset.to_le_bytes());
@@ -274,14 +273,14 @@ const KIND_PURGED: u32 = 3;
 const KIND_TRUNCATED: u32 = 4;
 const KIND_ENTRY: u32 = 5;
 
-/// A record as bytes.
+/// An encoded record.
 pub(super) struct Encoded {
     kind: u32,
     payload: Vec<u8>,
 }
 
 impl Encoded {
-    /// Bytes that it takes in a frame.
+    /// The size of the record in a frame.
     pub(super) fn len(&self) -> usize {
         RECORD_HEADER + self.payload.len() + TAG_BYTES
     }
@@ -312,7 +311,7 @@ impl Record {
     }
 }
 
-/// One entry's payload, read alone, with the head of its frame.
+/// Verifies and decodes one entry from its payload and the start of its frame.
 pub(super) fn decode_entry(
     cover: &Cover,
     place: &Place,
@@ -333,7 +332,7 @@ pub(super) fn decode_entry(
     postcard::from_bytes(&payload).map_err(|_| Bad::Record)
 }
 
-/// A frame that was found whole.
+/// A frame with a valid checksum.
 pub(super) struct Frame<'a> {
     pub(super) number: u64,
     /// Length with header and padding.
@@ -343,7 +342,7 @@ pub(super) struct Frame<'a> {
     bytes: &'a [u8],
 }
 
-/// The frame at `offset` of a segment's bytes; None where there is only zero.
+/// Returns the frame at `offset` of a segment, or `None` if only zeros follow.
 pub(super) fn frame_at(bytes: &[u8], segment: u64, offset: usize) -> Result<Option<Frame<'_>>, Bad> {
     let rest = &bytes[offset..];
     if rest.len() < FRAME_HEADER || rest[..FRAME_HEADER].iter().all(|b| *b == 0) {
@@ -368,7 +367,7 @@ pub(super) fn frame_at(bytes: &[u8], segment: u64, offset: usize) -> Result<Opti
     }))
 }
 
-/// Whether any whole frame begins after `offset`: then what is bad before it is damage, not a torn tail.
+/// Whether a valid frame starts after `offset`. If so, a bad frame at `offset` is damage and not a torn tail.
 pub(super) fn frame_after(bytes: &[u8], segment: u64, offset: usize) -> bool {
     let mut at = aligned(offset + 1);
     while at + FRAME_HEADER <= bytes.len() {
@@ -380,8 +379,8 @@ pub(super) fn frame_after(bytes: &[u8], segment: u64, offset: usize) -> bool {
     false
 }
 
-/// Whether the bad frame at `offset` can be what a crash left of a write. Before that there were zeros, durably: so a sector of
-/// the frame is missing, or its end, where the process was killed. Else it was whole once, and somebody was told.
+/// Whether the bad frame at `offset` can be a torn write. The file held durable zeros before the write, so a torn frame lacks a sector, or
+/// lacks its end if the process was killed. Any other bad frame was once complete and may have been acknowledged.
 pub(super) fn torn(bytes: &[u8], offset: usize) -> bool {
     let rest = &bytes[offset..];
     if rest.len() < FRAME_HEADER {
@@ -403,7 +402,7 @@ pub(super) fn torn(bytes: &[u8], offset: usize) -> bool {
 }
 
 impl Frame<'_> {
-    /// Its records, each with the place of its payload.
+    /// Decodes the records, each with the location of its payload.
     pub(super) fn records(&self, segment: u64, cover: &Cover) -> Result<Vec<(Record, Place)>, Bad> {
         let mut at = cover.frame_head();
         let head = self.bytes.get(..at).ok_or(Bad::Record)?;

@@ -1,4 +1,4 @@
-//! What the log holds, as readers see it: where each entry is, and the newest ones themselves.
+//! The in-memory index of the log: the location of each entry, and a cache of the newest entries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -11,25 +11,25 @@ use super::super::types::{Entry, LogId, Vote};
 use super::format::{self, Cover, Place};
 use crate::store::File;
 
-/// Bytes of entries kept in memory for followers and for `apply`; older ones are read from their file.
+/// The size of the entry cache for followers and `apply`. Older entries are read from their segment.
 pub(super) const CACHE_BYTES_MAX: usize = 8 << 20;
-/// What an entry takes beside its command.
+/// The memory that an entry needs besides its command.
 const ENTRY_OVERHEAD: usize = 96;
 
 pub(super) struct Index<F> {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
-    /// Index of the first slot.
+    /// The log index of the first slot.
     first: u64,
     slots: VecDeque<Slot>,
-    /// The last entries; all that have no place yet are among them.
+    /// The newest entries, including all entries that are not yet on disk.
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     files: BTreeMap<u64, Source<F>>,
 }
 
-/// A segment as it is read.
+/// An open segment.
 pub(super) struct Source<F> {
     pub(super) file: Arc<F>,
     pub(super) cover: Arc<Cover>,
@@ -49,7 +49,7 @@ struct Slot {
     place: Option<Place>,
 }
 
-/// An entry in memory, or where to read it.
+/// A cached entry, or its location on disk.
 pub(super) enum Found<F> {
     Cached(Entry),
     OnDisk(Source<F>, Place),
@@ -93,7 +93,7 @@ impl<F: File> Index<F> {
         }
     }
 
-    /// The first entry that is there, if any.
+    /// The index of the first entry, if there is one.
     pub(super) fn first(&self) -> Option<u64> {
         (!self.slots.is_empty()).then_some(self.first)
     }
@@ -121,7 +121,7 @@ impl<F: File> Index<F> {
         self.evict();
     }
 
-    /// The entry is on disk now and may leave memory. Nothing when it was purged or truncated meanwhile.
+    /// Records that an entry is on disk and can be evicted. Does nothing if the entry was purged or truncated.
     pub(super) fn place(&mut self, index: u64, place: Place) {
         if let Some(slot) = index
             .checked_sub(self.first)
@@ -142,7 +142,7 @@ impl<F: File> Index<F> {
         }
     }
 
-    /// Drops what comes after `index`; None: all.
+    /// Removes the entries after `index`; `None` removes all entries.
     pub(super) fn truncate_after(&mut self, index: Option<u64>) {
         let keep = index.map_or(0, |index| (index + 1).saturating_sub(self.first)) as usize;
         while self.slots.len() > keep {
@@ -153,7 +153,7 @@ impl<F: File> Index<F> {
         }
     }
 
-    /// Drops up to `upto`, inclusive.
+    /// Removes the entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: LogId) {
         if self.purged.is_some_and(|purged| purged > upto) {
             return;
@@ -172,7 +172,7 @@ impl<F: File> Index<F> {
         }
     }
 
-    /// Entries of the range that are there, from its start on, at most `bytes_max` of them but at least one.
+    /// Returns the stored entries from the start of the range: at most `bytes_max` bytes, but at least one entry.
     pub(super) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<Found<F>> {
         let start = range.start.max(self.first);
         let tail_first = self.end() - self.tail.len() as u64;
@@ -205,7 +205,7 @@ impl<F: File> Index<F> {
 }
 
 impl<F: File> Found<F> {
-    /// The entry, read and checked.
+    /// Returns the entry, and reads and verifies it if it is not cached.
     pub(super) fn load(self) -> io::Result<Entry> {
         match self {
             Self::Cached(entry) => Ok(entry),

@@ -1,9 +1,8 @@
-//! The log on disk: entries, vote and what is committed, in segments of one append-only file format.
+//! The Raft log on disk: entries, the vote and the commit index, in append-only segments.
 //!
-//! One writer thread takes what was asked for meanwhile, writes it as one frame, syncs once, then answers all of it
-//! (group commit). Entries are readable as soon as `append` returns; they count as stored only after the sync. After a
-//! write that failed nothing is written any more: the process has to end and to start again from what is on disk. What is
-//! on disk is sealed with this member's key.
+//! One writer thread takes all queued writes, writes them as one frame, syncs once, and then acknowledges them (group commit). Entries are
+//! readable as soon as `append` returns, and durable after the sync. After a failed write the log accepts no more writes: the process must
+//! restart from the data on disk. All records are encrypted with this member's key.
 
 mod core;
 mod format;
@@ -35,10 +34,9 @@ use seal::{KeyError, Keys};
 
 pub use self::core::SEGMENT_BYTES;
 
-/// Largest entry: the proposer refuses what is larger.
+/// The largest entry; the proposer refuses larger ones.
 pub const ENTRY_BYTES_MAX: usize = 6 << 20;
-/// Most bytes of entries that are read for one message to a follower, or handed to `apply` at once; one larger entry
-/// goes alone.
+/// The most bytes of entries that are read for one message to a follower or one call of `apply`. A larger entry is read by itself.
 pub const READ_BYTES_MAX: usize = 1 << 20;
 /// Entries read at once for `apply`.
 const READ_ENTRIES_MAX: u64 = 512;
@@ -46,7 +44,7 @@ const READ_ENTRIES_MAX: u64 = 512;
 /// Why the log can't be opened or written.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// Bytes on disk are not what was written.
+    /// The data on disk is damaged.
     #[error(
         "the log is damaged: {file}, byte {offset}: {what}. This member must not go on from here: remove it from the \
          cluster, empty its data directory and join it again; if it is the only one, restore a backup"
@@ -54,9 +52,9 @@ pub enum LogError {
     Damaged {
         /// File, or directory.
         file: String,
-        /// Where in it.
+        /// The offset in the file.
         offset: usize,
-        /// What is wrong.
+        /// A description of the damage.
         what: &'static str,
     },
     /// Written by a newer program.
@@ -69,12 +67,12 @@ pub enum LogError {
         /// Its version.
         version: u32,
     },
-    /// The key that it is sealed with is not there.
+    /// The segment's encryption key is missing.
     #[error("{file} can't be opened")]
     Key {
         /// File.
         file: String,
-        /// Which key, and what to do.
+        /// The missing key and the remedy.
         source: KeyError,
     },
     /// Reading failed.
@@ -93,13 +91,13 @@ pub enum LogError {
         /// Cause.
         source: io::Error,
     },
-    /// After a failed write.
+    /// An earlier write failed.
     #[error("an earlier write to the log failed")]
     Failed,
-    /// A bug: our own types always encode.
+    /// A bug: these types can always be encoded.
     #[error("failed to encode a record")]
     Encode(#[source] postcard::Error),
-    /// The proposer lets no such entry through.
+    /// A record is too large. The proposer prevents this.
     #[error("a record of {bytes} bytes does not fit a segment")]
     TooLarge {
         /// Its size.
@@ -121,7 +119,7 @@ impl From<LogError> for io::Error {
     }
 }
 
-/// Numbers of the segments in `dir`, in order. There is one wherever a log has begun.
+/// Returns the numbers of the segments in `dir`, in order. A log that was ever opened has at least one.
 pub(crate) fn segments(dir: &impl Dir) -> Result<Vec<u64>, LogError> {
     let names = dir.list().map_err(|source| LogError::Read {
         file: dir.display(),
@@ -133,14 +131,14 @@ pub(crate) fn segments(dir: &impl Dir) -> Result<Vec<u64>, LogError> {
         .collect())
 }
 
-/// Who carries out the writes.
+/// Where writes are executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteBy {
-    /// A thread of its own.
+    /// On a dedicated thread.
     Thread,
-    /// The caller, at once.
+    /// Synchronously in the caller.
     Caller,
-    /// A task that takes the disk's latency: as the thread, under a simulated clock, where no real thread may work.
+    /// In a task that simulates the disk's latency, because the simulation cannot use real threads.
     Task,
 }
 
@@ -165,7 +163,7 @@ impl<D: Dir> Clone for Reader<D> {
 }
 
 impl<D: Dir> LogStore<D> {
-    /// Opens or begins the log in `dir`, checking all of it.
+    /// Opens or creates the log in `dir`, and verifies all of it.
     pub fn open(dir: D, segment_bytes: u32, keys: Keys, write_by: WriteBy) -> Result<Self, LogError> {
         let (core, index) = recover::open(dir, segment_bytes, keys)?;
         let index = Arc::new(Mutex::new(index));
@@ -183,7 +181,7 @@ impl<D: Dir> LogStore<D> {
         &self.writes
     }
 
-    /// Where the log ends, and what is committed as far as the disk knows.
+    /// Returns the id of the last entry, or of the last purged entry if the log is empty.
     pub fn last(&self) -> Option<LogId> {
         self.reader.lock().last()
     }
@@ -226,7 +224,7 @@ impl<D: Dir> RaftLogReader<Types> for Reader<D> {
         Ok(self.lock().vote)
     }
 
-    /// What `apply` gets: read piece by piece, as a restart may have to apply more than fits memory.
+    /// Streams entries to `apply` in pieces, because a restart may replay more than fits in memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,

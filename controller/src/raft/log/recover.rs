@@ -1,14 +1,14 @@
-//! What a start finds on disk, and what it does with it.
+//! Log recovery at startup.
 //!
-//! | found                                                    | done                                     |
+//! | found                                                    | action                                   |
 //! |----------------------------------------------------------|------------------------------------------|
-//! | no segment                                               | a new log begins                         |
-//! | `.tmp` files                                             | removed: a crash while one was made      |
-//! | last segment ends in a frame of which a part is missing  | torn tail: zeroed, synced                |
-//! | anything else bad: header, frame, record, number, a gap  | refused, with file and offset            |
-//! | a segment whose key is missing, or another               | refused, with file and key               |
-//! | last segment is not sealed, or not with the first key    | a new one begins                         |
-//! | a segment that is not sealed after one that is           | refused: nobody writes such              |
+//! | no segment                                               | a new log is created                     |
+//! | `.tmp` files, left by a crash                            | removed                                  |
+//! | the last segment ends in an incomplete frame             | torn tail: zeroed and synced             |
+//! | a bad header, frame, record or number, or a gap          | error with file and offset               |
+//! | a segment whose key is missing or wrong                  | error with file and key                  |
+//! | the last segment is not encrypted with the first key     | a new segment is started                 |
+//! | an unencrypted segment after an encrypted one            | error: no version writes that            |
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,9 +21,9 @@ use super::index::{Index, Source};
 use crate::store::{Dir, File};
 use seal::Keys;
 
-/// Bytes that are looked at together for the end of what is in a segment.
+/// The read size while searching for the last nonzero byte of a segment.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Read behind that end: what ends with a few zeros of its own, as checksums may.
+/// Bytes read after the last nonzero byte, because a frame can end in zeros, for example in a checksum.
 const SLACK: usize = 4096;
 
 pub(super) fn open<D: Dir>(
@@ -66,8 +66,8 @@ fn damaged(file: String, offset: usize, what: &'static str) -> LogError {
     LogError::Damaged { file, offset, what }
 }
 
-/// Bytes of a file before nothing but zeros. A segment is made as long as it may become, and a member that has just begun
-/// should not hold the memory that all of it takes.
+/// Returns the length of a file without its trailing zeros. Segments are preallocated, and a new member should not load a whole segment
+/// into memory.
 fn used(file: &impl File, len: usize) -> io::Result<usize> {
     let mut chunk = vec![0; len.min(CHUNK_BYTES)];
     let mut end = len;
@@ -88,7 +88,7 @@ fn read_error(file: &str) -> impl FnOnce(io::Error) -> LogError {
 }
 
 impl<D: Dir> Recovery<D> {
-    /// Numbers of the segments, which follow each other; left-overs of a crash are removed.
+    /// Returns the segment numbers, which must be consecutive. Removes temporary files that a crash left.
     fn segments(&mut self) -> Result<Vec<u64>, LogError> {
         let dir = &self.core.dir;
         let mut numbers = Vec::new();
@@ -165,7 +165,7 @@ impl<D: Dir> Recovery<D> {
                     }
                     offset += frame.len;
                 }
-                // It may end with zeros of its own.
+                // The frame may end in more zeros than were read.
                 Err(_) if bytes.len() < len => bytes.resize(len, 0),
                 Err(_)
                     if last
@@ -189,7 +189,7 @@ impl<D: Dir> Recovery<D> {
             }
         }
         if last {
-            // What a process wrote that was killed before it could sync counts as stored from now on.
+            // A killed process may have left unsynced frames, which count as durable from now on.
             let synced = segment.source.file.sync();
             synced.map_err(|source| LogError::Write {
                 file: name.clone(),
@@ -205,7 +205,7 @@ impl<D: Dir> Recovery<D> {
         Ok(())
     }
 
-    /// Nothing of a frame that was never acknowledged may stand behind the next one.
+    /// Zeroes a torn frame, so that no remainder of it can follow the next frame.
     fn zero_tail(&self, file: &D::File, bytes: &mut [u8], offset: usize) -> io::Result<()> {
         let tail = &mut bytes[offset..];
         tail.fill(0);
@@ -230,8 +230,8 @@ impl<D: Dir> Recovery<D> {
     }
 
     fn finish(mut self) -> Result<(Core<D>, Index<D::File>), LogError> {
-        // Where the disk is slow, entries are written together with the purge that a snapshot brought, and the head of a segment
-        // that begins before them knows of it already.
+        // On a slow disk, entries are written in one batch with a purge. A segment that starts before those entries can already have the
+        // purge in its checkpoint.
         if let Some(purged) = self.index.purged {
             self.index.purge(purged);
         }

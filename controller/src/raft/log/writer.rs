@@ -1,4 +1,4 @@
-//! The one writer: a thread or a task with a bounded queue, or the caller itself.
+//! The log's single writer: a thread or a task with a bounded queue, or the caller itself.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -16,12 +16,12 @@ use super::{LogError, WriteBy};
 use crate::raft::types::{Entry, LogId, Types, Vote};
 use crate::store::Dir;
 
-/// Writes waiting for the disk; the next one waits for room.
+/// The capacity of the queue; further writes wait.
 const QUEUE_MAX: usize = 1024;
-/// Writes that one sync serves at most.
+/// The most writes in one sync.
 const BATCH_MAX: usize = 1024;
 
-/// Who is told when a write is durable.
+/// The callback for a durable write.
 pub(super) enum Done {
     Flushed(IOFlushed<Types>),
     Told(oneshot::Sender<Result<(), io::Error>>),
@@ -51,15 +51,15 @@ pub(super) enum Op {
 pub(super) enum Writer<D: Dir> {
     Queue {
         ops: Option<mpsc::Sender<Op>>,
-        /// What is committed is written with the next write, and goes to the writer ahead of that: alone it would wake it for nothing.
+        /// The commit index is queued only together with the next write, so that it does not wake the writer by itself.
         committed: Option<Op>,
-        /// None for a task: it ends with the queue.
+        /// `None` for a task, which exits when the queue is closed.
         thread: Option<JoinHandle<()>>,
     },
     Caller(Box<Hand<D>>),
 }
 
-/// Core and index together: what carries out a batch.
+/// Executes batches on the core and the index.
 pub(super) struct Hand<D: Dir> {
     core: Core<D>,
     index: Arc<Mutex<Index<D::File>>>,
@@ -122,7 +122,7 @@ impl<D: Dir> Writer<D> {
         }
     }
 
-    /// Waits until it is on disk.
+    /// Queues a write and waits until it is durable.
     pub(super) async fn durably(&mut self, op: impl FnOnce(Done) -> Op) -> Result<(), io::Error> {
         let (sender, receiver) = oneshot::channel();
         self.send(op(Done::Told(sender))).await?;
@@ -233,9 +233,9 @@ impl<D: Dir> Hand<D> {
         Ok(())
     }
 
-    /// A clean end: the next start knows all that is committed.
+    /// Writes the pending commit index before a clean shutdown.
     fn finish(&mut self) {
-        // Whoever opens the directory next finds nobody writing in it.
+        // No thread may still write to the directory when it is next opened.
         if let Some(Spare::Filling { thread, .. }) = self.core.spare.take()
             && let Ok(Err(cause)) = thread.join()
         {
@@ -250,7 +250,7 @@ impl<D: Dir> Hand<D> {
     }
 }
 
-/// What was asked for meanwhile goes with it.
+/// Collects the writes that are already queued into one batch.
 fn batch(first: Op, queue: &mut mpsc::Receiver<Op>) -> Vec<Op> {
     let mut bytes = first.bytes();
     let mut batch = vec![first];

@@ -1,4 +1,4 @@
-//! One connection at a time to the first address that answers.
+//! Connects to the first address that responds, trying one address at a time.
 
 use std::fmt;
 use std::future::Future;
@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::CONNECT_TIMEOUT;
 
-/// No address answered: each with its reason.
+/// No address responded. Has the error of each address.
 #[derive(Debug)]
 pub struct ConnectError {
     failures: Vec<(String, io::Error)>,
@@ -40,12 +40,12 @@ impl std::error::Error for ConnectError {
     }
 }
 
-/// Which of its addresses a channel has reached. Clones are the same.
+/// The address that a channel has connected to. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Reached(Arc<Mutex<Option<String>>>);
 
 impl Reached {
-    /// HOST:PORT of the newest connection; none before the first.
+    /// HOST:PORT of the latest connection; `None` before the first.
     pub fn address(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -55,7 +55,7 @@ impl Reached {
     }
 }
 
-/// What tonic calls whenever it needs a new connection.
+/// The connector that tonic calls for each new connection.
 #[derive(Clone)]
 pub(super) struct Connector {
     shared: Arc<Shared>,
@@ -63,9 +63,9 @@ pub(super) struct Connector {
 
 struct Shared {
     addresses: Vec<String>,
-    /// Where to begin: after the address that answered last, as a new connection is asked for when that one failed.
+    /// The first address to try. It follows the last connected address, because a new connection usually means that this address failed.
     first: AtomicUsize,
-    /// The one that answered last.
+    /// The last connected address.
     reached: Reached,
     tls: TlsConnector,
     name: ServerName<'static>,
