@@ -1,9 +1,8 @@
-//! The audit log: a JSON line for each write and each refusal, with who asked for it, and never a value.
+//! The audit log: one JSON line for each write and each denied request. It records the caller but never object contents.
 //!
-//! One thread writes the file; calls hand their lines over through a bounded queue. Where the disk is too slow a call waits
-//! a second for room, and then its line is lost, which is counted and said in the process's own log: an audit log that
-//! stops the API would be a way to stop the API. Lines are not synced one by one: a machine that loses power loses the last
-//! ones, a process that is killed loses those of the queue.
+//! One thread writes the file, and requests submit lines through a bounded queue. If the disk is too slow, a request waits one second for
+//! space and then drops its line. The loss is counted and logged. Blocking instead would let anyone who can fill the audit log stall the
+//! API. Lines are not synced individually, so a power failure loses the most recent ones and a killed process loses those still queued.
 
 mod file;
 
@@ -22,20 +21,20 @@ use crate::clock;
 use file::File;
 pub(crate) use file::{FILE_BYTES_MAX, FILES_MAX};
 
-/// Lines on their way to the writer: half a second of writes at the API's full rate.
+/// The queue capacity in lines, about half a second of writes at the API's peak rate.
 const QUEUE_MAX: usize = 4096;
-/// How long a call waits for room in it.
+/// How long a request waits for space in the queue.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(1);
-/// Lines that come within this time after others are written together: waking the writer for each costs more than writing it.
+/// Lines that arrive within this interval are batched, because waking the writer costs more than writing a line.
 const GATHER: Duration = Duration::from_millis(10);
-/// Objects named in one line; of the others only their number.
+/// The maximum number of objects listed in one line. The rest are only counted.
 const OBJECTS_MAX: usize = 100;
-/// What most lines have at most.
+/// The initial buffer capacity, which fits most lines.
 const LINE_BYTES: usize = 384;
-/// Longest text of a line: names come from callers.
+/// The maximum length of a string field, since callers control the names.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// Takes lines; clones go to the same file.
+/// A handle to the audit log. Clones write to the same file.
 #[derive(Clone)]
 pub(crate) struct Audit {
     member: Arc<str>,
@@ -43,31 +42,31 @@ pub(crate) struct Audit {
     lost: Arc<AtomicU64>,
 }
 
-/// One call.
+/// The audit record of one request.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Entry {
     time: String,
-    /// The controller that was asked.
+    /// The controller that received the request.
     member: String,
     user: String,
     groups: Vec<String>,
-    /// As whom the call was made, if as somebody else.
+    /// The impersonated user, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     impersonated_user: Option<Impersonated>,
     #[serde(skip_serializing_if = "Option::is_none")]
     address: Option<SocketAddr>,
     call: String,
     objects: Vec<Touched>,
-    /// Objects that are not named.
+    /// The number of objects omitted from `objects`.
     #[serde(skip_serializing_if = "is_zero")]
     more_objects: usize,
-    /// allowed or refused.
+    /// Either `allowed` or `refused`.
     decision: &'static str,
-    /// Why it was refused.
+    /// The reason for a denial.
     #[serde(rename = "reason", skip_serializing_if = "Option::is_none")]
     pub(crate) refused: Option<String>,
-    /// How it ended, as a code of gRPC.
+    /// The gRPC status code of the response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) outcome: Option<String>,
     #[serde(rename = "requestID", skip_serializing_if = "String::is_empty")]
@@ -78,19 +77,19 @@ pub(crate) struct Entry {
         skip_serializing_if = "Vec::is_empty"
     )]
     pub(crate) pod_security_violations: Vec<String>,
-    /// Whether it is noted also when it was allowed.
+    /// Whether to record the request even if it was allowed.
     #[serde(skip)]
     pub(crate) noted: bool,
 }
 
-/// As Kubernetes' audit log has it.
+/// Uses the field names of the Kubernetes audit log.
 #[derive(Debug, Serialize)]
 struct Impersonated {
     username: String,
     groups: Vec<String>,
 }
 
-/// What was to be done with what.
+/// A verb and the object it applies to.
 #[derive(Debug, Serialize)]
 pub(crate) struct Touched {
     verb: String,
@@ -108,7 +107,7 @@ fn is_zero(count: &usize) -> bool {
     *count == 0
 }
 
-/// Of a user, as many as fit a line.
+/// Truncates a user's groups to the limits of one line.
 fn some(groups: &[String]) -> Vec<String> {
     groups.iter().take(OBJECTS_MAX).map(|group| cut(group)).collect()
 }
@@ -140,7 +139,7 @@ impl Entry {
         }
     }
 
-    /// That it was made as somebody else.
+    /// Records that the caller impersonated `user`.
     pub(crate) fn acts_as(&mut self, user: &str, groups: &[String]) {
         self.impersonated_user = Some(Impersonated {
             username: cut(user),
@@ -148,7 +147,7 @@ impl Entry {
         });
     }
 
-    /// What it is about.
+    /// Records the objects that the request accesses.
     pub(crate) fn touches(&mut self, objects: impl Iterator<Item = Touched>) {
         for object in objects {
             if self.objects.len() < OBJECTS_MAX {
@@ -161,7 +160,7 @@ impl Entry {
 }
 
 impl Audit {
-    /// Forgets every line: for a world without a file system.
+    /// Returns a log that discards every line, for simulations without a file system.
     #[cfg(all(test, tokio_unstable))]
     pub(crate) fn nowhere() -> Self {
         let (lines, mut queue) = mpsc::channel(QUEUE_MAX);
@@ -173,7 +172,7 @@ impl Audit {
         }
     }
 
-    /// Goes on with the file in this directory, which is made.
+    /// Opens the log in `directory` for appending, creating the directory if necessary.
     pub(crate) fn open(directory: &Path, member: &str) -> io::Result<Self> {
         let file = File::open(directory, FILE_BYTES_MAX, FILES_MAX)?;
         let (lines, queue) = mpsc::channel(QUEUE_MAX);
@@ -189,12 +188,12 @@ impl Audit {
         })
     }
 
-    /// Lines that were lost since the start.
+    /// Returns the number of lines dropped since startup.
     pub(crate) fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// Notes a call; waits a bounded time for room.
+    /// Records a request, waiting up to `ROOM_TIMEOUT` for space in the queue.
     pub(crate) async fn record(&self, entry: Entry) {
         let Some(line) = self.line(entry) else { return };
         let line = match self.lines.try_send(line) {
@@ -209,7 +208,7 @@ impl Audit {
         }
     }
 
-    /// Notes a call of somebody who is not let in, if there is room: nobody waits for them.
+    /// Records an unauthenticated request. Drops the line instead of waiting if the queue is full.
     pub(crate) fn record_stranger(&self, entry: Entry) {
         let Some(line) = self.line(entry) else { return };
         if self.lines.try_send(line).is_err() {
@@ -246,7 +245,7 @@ impl Audit {
     }
 }
 
-/// The writer's thread, until the last sender is gone.
+/// Runs the writer thread until the last sender is dropped.
 fn write(mut file: File, mut queue: mpsc::Receiver<Vec<u8>>, lost: &AtomicU64) {
     let mut lines = Vec::new();
     while queue.blocking_recv_many(&mut lines, QUEUE_MAX) > 0 {

@@ -1,10 +1,10 @@
-//! Up to which revision all nodes are right.
+//! Tracks the highest revision that all nodes have applied.
 //!
-//! Each agent says what is in force on its node. The member that holds its session tells the leader what all of its nodes have
-//! reached, and the leader tells every member what all nodes with a lease have. Nothing of it is in a log: whoever needs it
-//! (a pod that ends, a rollout) goes on without it after a few seconds.
+//! Each agent reports the revision in effect on its node. The member that holds its session reports the minimum over its nodes to the
+//! leader, and the leader sends every member the minimum over all nodes with a lease. None of this is stored in the log. Consumers such as
+//! pod termination and rollouts proceed without it after a few seconds.
 //!
-//! A node that has a lease and no session anywhere holds it up: its agent starts again, say, and its kernel is as it was.
+//! A node that has a lease but no session blocks the barrier. Its agent may be restarting while the kernel still has the old configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,23 +22,23 @@ use crate::leases::Leases;
 use crate::raft::{MemberId, Node};
 use crate::session::Sessions;
 
-/// The cluster's level from which on members gather: older ones do not know the call.
+/// The first schema level whose members implement the barrier RPC.
 const LEVEL: u32 = 8;
-/// What nodes say within this time goes to the leader together.
+/// Node reports within this interval are sent to the leader in one batch.
 const GATHER: Duration = Duration::from_millis(5);
-/// Pause before the leader is called again, and between two looks at whether nodes that hold it up have lost their leases.
+/// The delay before reconnecting to the leader, and between checks for expired leases of blocking nodes.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// One for a member; clones are the same.
+/// A member's barrier. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct Barrier {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    /// What members have told this one while it leads.
+    /// The reports that this member has received as the leader.
     members: Mutex<Members>,
-    /// What all nodes have reached, as far as this member knows.
+    /// The highest revision known to be applied on all nodes.
     settled: watch::Sender<u64>,
 }
 
@@ -53,12 +53,12 @@ impl Default for Inner {
 
 #[derive(Debug, Default)]
 struct Members {
-    /// Of the last one that began to speak.
+    /// The number assigned to the most recently connected member.
     number: u64,
     speaking: BTreeMap<u64, Speaker>,
 }
 
-/// A member, by what it said last.
+/// The latest report of a member.
 #[derive(Debug, Default)]
 struct Speaker {
     revision: u64,
@@ -66,7 +66,7 @@ struct Speaker {
 }
 
 impl Members {
-    /// What all nodes have reached that members speak for.
+    /// Returns the lowest revision among the nodes that members report on.
     fn reached(&self) -> Option<u64> {
         let all = || self.speaking.values();
         let with_nodes = all().filter(|speaker| !speaker.nodes.is_empty());
@@ -79,7 +79,7 @@ impl Members {
     }
 }
 
-/// A member that speaks; forgotten when it is dropped.
+/// Registers a reporting member until it is dropped.
 struct Place {
     barrier: Barrier,
     number: u64,
@@ -96,7 +96,7 @@ impl Barrier {
         self.inner.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What all nodes have reached, as it goes on.
+    /// Subscribes to the revision that all nodes have applied.
     pub(crate) fn settled(&self) -> watch::Receiver<u64> {
         self.inner.settled.subscribe()
     }
@@ -109,7 +109,7 @@ impl Barrier {
         });
     }
 
-    /// Looks, as the leader, whether all nodes have reached more than is known.
+    /// On the leader, advances the barrier if all nodes have applied a higher revision.
     fn look(&self, leases: &Leases) {
         let members = self.members();
         let reached = members.reached().unwrap_or_default();
@@ -118,7 +118,7 @@ impl Barrier {
         }
     }
 
-    /// Hears, as the leader, what a member says until it ends.
+    /// On the leader, processes a member's reports until the stream ends.
     pub(crate) async fn hear(
         &self,
         leases: &Leases,
@@ -134,7 +134,7 @@ impl Barrier {
         };
         let mut revision = 0;
         loop {
-            // Whoever holds it up may lose its lease without a word.
+            // A blocking node's lease can expire without any report, so poll.
             let held_up = revision > *self.inner.settled.borrow();
             let report = tokio::select! {
                 biased;
@@ -157,7 +157,7 @@ impl Barrier {
         }
     }
 
-    /// Tells a member what all nodes have reached, until it leaves.
+    /// Streams the settled revision to a member until it disconnects.
     pub(crate) async fn answer(&self, answers: &mpsc::Sender<Result<Settled, Status>>) {
         let mut settled = self.settled();
         settled.mark_changed();
@@ -169,7 +169,7 @@ impl Barrier {
         }
     }
 
-    /// Speaks for this member's nodes with whoever leads, until it is dropped.
+    /// Reports this member's nodes to the current leader until the future is dropped.
     pub(crate) async fn follow(
         self,
         node: Node,
@@ -238,11 +238,11 @@ impl Barrier {
     }
 }
 
-/// Says what this member's nodes have reached whenever it is something else, until nobody listens.
+/// Sends the revision that this member's nodes have applied whenever it changes, until the receiver is dropped.
 async fn report(sessions: &Sessions, items: &watch::Receiver<Items>, say: mpsc::Sender<NodesReached>) {
     let (mut last, mut known) = (None, None);
     loop {
-        // The items first: a session that has not told of them yet is behind then.
+        // Read the items first, so that a session that has not acknowledged them yet counts as behind.
         let (revision, changed) = {
             let items = items.borrow();
             (items.revision(), items.changed())
@@ -279,7 +279,7 @@ mod tests {
         }
     }
 
-    /// A member that speaks with the leader.
+    /// A member that reports to the leader.
     struct Member {
         say: mpsc::Sender<NodesReached>,
         _hearing: tokio::task::JoinHandle<()>,
@@ -296,7 +296,7 @@ mod tests {
             }
         }
 
-        /// Returns once the leader has heard it.
+        /// Returns once the leader has processed the report.
         async fn says(&self, report: NodesReached) {
             self.say.send(report).await.unwrap();
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -1,7 +1,7 @@
-//! Calls of clients that a pod's node carries out, whichever member holds its session.
+//! Routes client calls to a pod's node, regardless of which member holds the node's session.
 //!
-//! The member asks the node's agent over its session to open `Node.Carry`; when another member holds the session, that one is
-//! asked by `Relay.Call`. Either way two bounded channels come of it, and leaving is told in both directions.
+//! The member asks the agent over its session to open `Node.Carry`. If another member holds the session, the call goes through that
+//! member's `Relay.Call`. Both paths produce two bounded channels and propagate cancellation in both directions.
 
 mod usage;
 
@@ -19,36 +19,36 @@ use crate::raft::{Channel, MemberId, Node};
 use crate::security::new_uuid;
 use crate::session::Sessions;
 
-/// An agent opens a call that it is asked for in this time.
+/// How long an agent has to open a requested call.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Another member answers a little later than its agent.
+/// Slightly longer than `OPEN_TIMEOUT`, so that the other member's timeout fires first.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(12);
-/// Frames on their way in one direction; then whoever sends waits.
+/// The number of frames buffered per direction before the sender blocks.
 const FRAMES_MAX: usize = 16;
 
-/// Carries one call of a client to a pod's node, whichever member holds its session.
+/// Opens calls to nodes through whichever member holds their session.
 #[derive(Clone)]
 pub(crate) struct Calls {
     node: Node,
     sessions: Sessions,
 }
 
-/// One call under way. A call that is given up drops `up` first, or both at once as this value.
+/// A call in progress. To cancel it, drop `up` first or drop the whole value.
 #[derive(Debug)]
 pub(crate) struct Call {
-    /// From the node; dropped: the client left. A failure of the call arrives as `Err`, and is the last.
+    /// Frames from the node. Dropping this cancels the call. A failure arrives as a final `Err`.
     pub(crate) up: mpsc::Receiver<Result<CarryUp, Status>>,
-    /// To the node; dropped while `up` is not: nothing more follows.
+    /// Frames to the node. Dropping this while `up` is alive half-closes the call.
     pub(crate) down: mpsc::Sender<CarryDown>,
 }
 
 impl Calls {
-    /// Over this member's sessions, and those of the others.
+    /// Uses this member's sessions and, through `node`, those of the other members.
     pub(crate) fn new(node: Node, sessions: Sessions) -> Self {
         Self { node, sessions }
     }
 
-    /// Begins a call at a node; UNAVAILABLE when it has no session anywhere or does not answer in time.
+    /// Opens a call to a node. Fails with UNAVAILABLE if the node has no session or does not respond in time.
     pub(crate) async fn open(
         &self,
         who: &Who,
@@ -67,7 +67,7 @@ impl Calls {
         }
     }
 
-    /// Begins a call at a node whose session is here; NOT_FOUND when it isn't.
+    /// Opens a call to a node whose session is on this member. Fails with NOT_FOUND otherwise.
     pub(crate) async fn open_here(&self, node: &str, open: Open) -> Result<Call, Status> {
         let carried = self.sessions.ask(node, open)?;
         match tokio::time::timeout(OPEN_TIMEOUT, carried).await {
@@ -82,7 +82,7 @@ impl Calls {
         }
     }
 
-    /// Asks every other member at once: one of them may hold the session.
+    /// Tries all other members concurrently, since any of them may hold the session.
     async fn open_elsewhere(&self, who: &Who, node: &str, open: Open) -> Result<Call, Status> {
         let members = self.node.members().into_iter().map(|info| info.id);
         let others: Vec<MemberId> = members.filter(|id| *id != self.node.id()).collect();
@@ -96,11 +96,11 @@ impl Calls {
         while let Some(opened) = tries.next().await {
             match opened {
                 Ok(call) => return Ok(call),
-                // Not there, or a member that is down: another one may hold it.
+                // This member has no such session or is down. Another one may have it.
                 Err(status) if status.code() == Code::NotFound => {}
                 Err(status) => {
                     tracing::debug!(node, %status, "another controller did not carry a call");
-                    // Without a cause below it is the member's own answer, not the connection's failure.
+                    // A status without a source error is the member's own response, as opposed to a transport failure.
                     if std::error::Error::source(&status).is_none() {
                         failed = status;
                     }
@@ -138,7 +138,7 @@ impl Calls {
     }
 }
 
-/// What another member gets of a call: `open`, then, once it has begun, the frames; `finish` unless the client left.
+/// Builds the request stream for another member: `open`, the frames once the call has started, and `finish` unless the client cancelled.
 fn frames_to_member(open: CallOpen, begun: oneshot::Receiver<Downward>) -> impl Stream<Item = CallDown> {
     enum Feed {
         Waiting(oneshot::Receiver<Downward>),
@@ -165,19 +165,19 @@ fn frames_to_member(open: CallOpen, begun: oneshot::Receiver<Downward>) -> impl 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Over {
     NotYet,
-    /// The client left.
+    /// The client cancelled.
     Left,
-    /// The node has said everything.
+    /// The node finished its response.
     Ended,
 }
 
-/// What comes next for the node.
+/// The next event in the direction of the node.
 pub(crate) enum Down {
-    /// This.
+    /// A frame to send.
     Frame(CarryDown),
-    /// Nothing more; the node may go on answering.
+    /// The client half-closed. The node may continue to respond.
     Finish,
-    /// The client left.
+    /// The client cancelled.
     GivenUp,
     /// The node's side has ended.
     Ended,
@@ -186,7 +186,7 @@ pub(crate) enum Down {
 /// The frames that go to the node.
 pub(crate) struct Downward {
     frames: mpsc::Receiver<CarryDown>,
-    /// Of the other direction, to see whether the client is still there.
+    /// The sender of the opposite direction, used to detect whether the client is still connected.
     up: mpsc::WeakSender<Result<CarryUp, Status>>,
     over: watch::Receiver<Over>,
 }
@@ -199,10 +199,10 @@ impl Downward {
             frame = self.frames.recv() => match frame {
                 Some(frame) => Down::Frame(frame),
                 None => match self.up.upgrade() {
-                    // Who leaves drops both ends: that must not look like a good end.
+                    // A cancelling client drops both ends, which must not be mistaken for a half-close.
                     Some(up) if up.is_closed() => Down::GivenUp,
                     Some(_) => Down::Finish,
-                    // The other direction has just ended, and is about to say how.
+                    // The opposite direction has just ended and is about to publish its outcome.
                     None => ended(&mut self.over).await,
                 },
             },
@@ -210,7 +210,7 @@ impl Downward {
     }
 }
 
-/// How the other direction ended, once it has.
+/// Waits for the opposite direction to end and returns its outcome.
 async fn ended(over: &mut watch::Receiver<Over>) -> Down {
     match over.wait_for(|over| *over != Over::NotYet).await.as_deref() {
         Ok(Over::Left) => Down::GivenUp,
@@ -218,7 +218,7 @@ async fn ended(over: &mut watch::Receiver<Over>) -> Down {
     }
 }
 
-/// Both directions of a call whose answers arrive on `inbound`.
+/// Creates both directions of a call whose responses arrive on `inbound`.
 pub(crate) fn join(inbound: Streaming<CarryUp>) -> (Call, Downward) {
     let (down, frames) = mpsc::channel(FRAMES_MAX);
     let (answers, up) = mpsc::channel(FRAMES_MAX);
@@ -245,7 +245,7 @@ async fn upward(mut inbound: Streaming<CarryUp>, up: mpsc::Sender<Result<CarryUp
         let answer = match message {
             Ok(None) => return Over::Ended,
             Ok(Some(frame)) => answer(frame),
-            // The connection's own words: whoever asked may find the node elsewhere.
+            // Report a transport error as UNAVAILABLE, because a retry may reach the node through another member.
             Err(status) if std::error::Error::source(&status).is_some() => Err(Status::unavailable(format!(
                 "the connection to the node has ended: {}",
                 status.message()
@@ -262,7 +262,7 @@ async fn upward(mut inbound: Streaming<CarryUp>, up: mpsc::Sender<Result<CarryUp
     }
 }
 
-/// A frame of an agent, or the failure that it tells.
+/// Converts an agent's error frame into a `Status` and passes other frames through.
 fn answer(frame: CarryUp) -> Result<CarryUp, Status> {
     match frame.frame {
         Some(carry_up::Frame::Error(error)) => Err(match Code::from_i32(error.code) {

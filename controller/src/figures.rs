@@ -1,4 +1,4 @@
-//! What this process counts and times as it works; what it is at a moment, `metrics` asks for then.
+//! Counters and histograms that the process updates as it works. `metrics` samples the gauges at scrape time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -14,30 +14,30 @@ use tokio::sync::broadcast::error::RecvError;
 use crate::clock;
 use crate::raft::{Changed, Node};
 
-/// Bounds of what takes from a tenth of a millisecond to 6 s.
+/// Histogram buckets from 0.1 ms to 6 s.
 pub(crate) const SECONDS: [f64; 17] = [
     0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048, 0.4096,
     0.8192, 1.6384, 3.2768, 6.5536,
 ];
-/// Of what takes from 10 ms to 5 minutes: images are pulled.
+/// Histogram buckets from 10 ms to 5 minutes, for operations that include image pulls.
 const LONG_SECONDS: [f64; 16] = [
     0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92, 163.84, 327.68,
 ];
 
-/// A call of the API.
+/// Labels for an API call.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Call {
     call: &'static str,
 }
 
-/// A call and how it was answered.
+/// Labels for an API call and its status code.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Answer {
     call: &'static str,
     code: Outcome,
 }
 
-/// A code of gRPC, by its name.
+/// A gRPC status code, encoded by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Outcome(tonic::Code);
 
@@ -47,7 +47,7 @@ impl EncodeLabelValue for Outcome {
     }
 }
 
-/// How far a pod has come.
+/// Labels for a stage of pod startup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Stage {
     until: &'static str,
@@ -55,15 +55,15 @@ pub(crate) struct Stage {
 
 type Timed<Labels> = Family<Labels, Histogram, fn() -> Histogram>;
 
-/// Clones are the same ones.
+/// The process's metrics. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct Figures {
     pub(crate) answers: Family<Answer, Counter>,
     pub(crate) answering: Timed<Call>,
     pub(crate) pod_starts: Timed<Stage>,
-    /// Of the leader's loop.
+    /// Iterations of the leader's reconcile loop.
     pub(crate) passes: Counter,
-    /// What the leader's loop has seen last; 0 on a member that does not lead.
+    /// The values from the last iteration of the leader's loop, or 0 on a follower.
     lost: Arc<AtomicI64>,
     unplaced: Arc<AtomicI64>,
 }
@@ -82,7 +82,8 @@ impl Default for Figures {
 }
 
 impl Figures {
-    /// A call was answered, or its answer began. `call` is a name of the schema's, or there would be no end of them.
+    /// Records a response or the start of a streaming response. `call` must be a method name from the schema, to bound the label
+    /// cardinality.
     pub(crate) fn answered(&self, call: &'static str, code: tonic::Code, took: Duration) {
         let code = Outcome(code);
         self.answers.get_or_create(&Answer { call, code }).inc();
@@ -90,36 +91,36 @@ impl Figures {
         self.answering.get_or_create(&call).observe(took.as_secs_f64());
     }
 
-    /// The leader's loop has run once more.
+    /// Records one iteration of the leader's loop.
     pub(crate) fn pass(&self, lost: usize, unplaced: usize) {
         self.passes.inc();
         self.lost.store(lost as i64, Ordering::Relaxed);
         self.unplaced.store(unplaced as i64, Ordering::Relaxed);
     }
 
-    /// Another member leads.
+    /// Resets the leader's gauges when another member leads.
     pub(crate) fn follow(&self) {
         self.lost.store(0, Ordering::Relaxed);
         self.unplaced.store(0, Ordering::Relaxed);
     }
 
-    /// Nodes that are silent.
+    /// Returns the number of unresponsive nodes.
     pub(crate) fn lost(&self) -> i64 {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// Pods that no node can take.
+    /// Returns the number of unschedulable pods.
     pub(crate) fn unplaced(&self) -> i64 {
         self.unplaced.load(Ordering::Relaxed)
     }
 
-    /// On the member that leads, follows each pod from its making to its first container, until consensus ends.
+    /// On the leader, measures each pod's time from creation to its first running container. Runs until consensus stops.
     pub(crate) async fn follow_pods(self, node: Node) {
         let mut changes: broadcast::Receiver<Changed> = node.changes();
         loop {
             let set = match changes.recv().await {
                 Ok(Changed::By(set)) => set,
-                // Some are missed in the figures.
+                // The metrics miss some pods in this case.
                 Ok(Changed::All) | Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };

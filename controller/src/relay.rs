@@ -1,5 +1,4 @@
-//! What members do for each other beside consensus: renew leases at the leader, tell it what nodes have reached, carry
-//! calls to a node, pass events on.
+//! RPCs between members other than consensus: lease renewal at the leader, barrier reports, calls to nodes and event forwarding.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -29,12 +28,12 @@ use crate::security::authorities::Authorities;
 use crate::security::identity::Identity;
 use crate::security::listen::identity_of;
 
-/// The first frame of a call is there when the stream is opened.
+/// The caller sends the first frame when it opens the stream.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
-/// Events in one call: as many as a member keeps ready to send.
+/// The maximum number of events accepted per call.
 const EVENTS_MAX: usize = 10_000;
 
-/// For the members' port, beside consensus.
+/// Returns the routes that are served on the peer port alongside consensus.
 pub(crate) fn routes(
     node: Node,
     authorities: Authorities,
@@ -63,7 +62,7 @@ struct Service {
 }
 
 impl Service {
-    /// Only who is a member now: one that was removed keeps its certificate for a while.
+    /// Requires a current member, because a removed member's certificate stays valid for a while.
     fn member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         match identity_of(request)? {
             Identity::Member(id) if self.node.members().iter().any(|found| found.id == id) => Ok(id),
@@ -75,7 +74,7 @@ impl Service {
 }
 
 impl Service {
-    /// Who may not do it by what this member knows does not do it by way of another one that knows less.
+    /// Authorizes the original caller again, so that a member with stale permissions cannot be used to bypass a denial.
     async fn authorize_again(&self, caller: Option<CallerIdentity>, asked: &Open) -> Result<(), Status> {
         let Some(caller) = caller else {
             return Err(Status::permission_denied(
@@ -182,7 +181,7 @@ impl Relay for Service {
         Ok(Response::new(self.calls.usage_here(request.get_ref())))
     }
 
-    /// To each member once: whoever has a stolen key of the old CA can call themselves like any of them.
+    /// Each member can fetch the key only once, because a stolen key of the old CA allows impersonating any member.
     async fn fetch_ca(&self, request: Request<FetchCaRequest>) -> Result<Response<FetchCaResponse>, Status> {
         let member = self.member(&request)?;
         let ca = request.into_inner().ca;
@@ -204,7 +203,7 @@ impl Relay for Service {
     }
 }
 
-/// Passes a client's frames on; says so when the client gave up.
+/// Forwards a client's frames and signals `give_up` if the client cancels.
 async fn feed(mut frames: Streaming<CallDown>, down: mpsc::Sender<CarryDown>, give_up: oneshot::Sender<()>) {
     loop {
         match frames
@@ -222,7 +221,7 @@ async fn feed(mut frames: Streaming<CallDown>, down: mpsc::Sender<CarryDown>, gi
                 if give_up.send(()).is_err() {
                     tracing::trace!("the call has ended");
                 }
-                // Dropped before the answers are, `down` would look like a good end.
+                // Dropping `down` before the response stream would look like a half-close.
                 down.closed().await;
                 return;
             }

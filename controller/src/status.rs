@@ -1,6 +1,7 @@
-//! What agents report of their pods and nodes, on its way into the log: the latest of each wins, many go in one entry.
+//! Batches the pod and node status reports of agents into log entries. The latest report for each object wins.
 //!
-//! One entry is under way at a time. So an idle member proposes a report at once, and a busy one gathers while it waits.
+//! Only one entry is in flight at a time. An idle member therefore proposes a report immediately, and a busy one accumulates reports while
+//! it waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,22 +18,22 @@ use tokio::sync::Notify;
 use crate::clock;
 use crate::raft::{Node, ProposeError};
 
-/// Reports in one entry: applying it stays short.
+/// The maximum number of reports per entry, which keeps applying it fast.
 const BATCH_MAX: usize = 1000;
-/// Bytes of reports in one entry, the last one's not counted: far below what an entry may hold.
+/// The maximum size of a batch, excluding its last report. It is far below the entry size limit.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// After an entry that was not taken; what comes meanwhile replaces what waits.
+/// The delay after a failed proposal. Reports that arrive meanwhile replace the queued ones.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// What waits to be proposed. Bounded by what is bound to the nodes in `nodes`: sessions let nothing else in.
+/// Reports waiting to be proposed. Sessions only accept reports for pods bound to their node, which bounds the size.
 #[derive(Debug, Default)]
 struct Pending {
-    /// Nodes with a session here. A report of another one would be older than what its new session says.
+    /// Nodes with a session on this member. A report from any other node would be older than those of its new session.
     here: BTreeSet<String>,
-    /// By node and uid.
+    /// Keyed by node name and pod UID.
     pods: BTreeMap<(String, String), PodStatusUpdate>,
     nodes: BTreeMap<String, NodeStatus>,
-    /// Where the next batch begins, so that everyone's turn comes.
+    /// The key at which the next batch starts, so that no pod is starved.
     after: (String, String),
 }
 
@@ -52,7 +53,7 @@ impl Pending {
         }
     }
 
-    /// Takes out what fits one entry.
+    /// Removes and returns as many reports as fit into one entry.
     fn batch(&mut self) -> StatusBatch {
         let mut batch = StatusBatch::default();
         let mut bytes = 0;
@@ -84,7 +85,7 @@ impl Pending {
         batch
     }
 
-    /// What was not taken waits again, unless something newer does or its node went elsewhere.
+    /// Requeues a failed batch, except for reports that were superseded or whose node's session has moved.
     fn put_back(&mut self, batch: StatusBatch) {
         for update in batch.pods {
             if self.here.contains(&update.node) {
@@ -103,7 +104,7 @@ impl Pending {
     }
 }
 
-/// Where sessions hand in what their agents report; clones are the same one.
+/// The queue to which sessions submit their agents' reports. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct Reports {
     inner: Arc<Inner>,
@@ -120,12 +121,12 @@ impl Reports {
         self.inner.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node's session begins here.
+    /// Registers a node whose session has started on this member.
     pub(crate) fn enter(&self, node: &str) {
         self.pending().here.insert(node.to_owned());
     }
 
-    /// It has ended here: what waits of it is dropped, as the node reports everything to its next session.
+    /// Unregisters a node and drops its queued reports. The node resends everything in its next session.
     pub(crate) fn leave(&self, node: &str) {
         let mut pending = self.pending();
         pending.here.remove(node);
@@ -133,7 +134,7 @@ impl Reports {
         pending.pods.retain(|(of, _), _| of != node);
     }
 
-    /// Of pods that are bound to the node.
+    /// Queues reports for pods that are bound to the node.
     pub(crate) fn pods(&self, node: &str, mut reports: Vec<PodReport>) {
         reports.retain(|report| {
             let bytes = report.status.as_ref().map_or(0, Message::encoded_len);
@@ -153,7 +154,7 @@ impl Reports {
         }
     }
 
-    /// Of the node itself.
+    /// Queues the node's own status.
     pub(crate) fn node(&self, node: &str, status: NodeStatus) {
         let bytes = status.encoded_len();
         if bytes > STATUS_BYTES_MAX {
@@ -164,9 +165,9 @@ impl Reports {
         self.inner.news.notify_one();
     }
 
-    /// Proposes what is handed in, until it is dropped.
+    /// Proposes queued reports until the future is dropped.
     pub(crate) async fn propose(self, node: Node) {
-        // The revision at which this member's reports are all in the state.
+        // The revision that includes all reports proposed by this member.
         let mut told = 0;
         loop {
             let mut batch = self.pending().batch();
@@ -175,7 +176,7 @@ impl Reports {
                 continue;
             }
             let state = node.stale();
-            // In an older state than that, a newer report could look like what is known.
+            // Compared with an older state, a new report could be mistaken for a duplicate.
             if state.revision() >= told {
                 keep_news(&state, &mut batch);
             }
@@ -212,7 +213,7 @@ impl Reports {
     }
 }
 
-/// Drops reports of pods that tell nothing new: agents repeat all of them again and again.
+/// Drops pod reports that would change nothing. Agents resend all of their reports periodically.
 fn keep_news(state: &State, batch: &mut StatusBatch) {
     let time = clock::timestamp(clock::now_ms());
     batch.pods.retain(|update| state.is_news(update, time));
@@ -280,7 +281,7 @@ mod tests {
             let batch = pending.batch();
             assert_eq!(batch.pods.len(), expected);
             seen.extend(batch.pods.into_iter().map(|update| update.uid));
-            // The first ones report again and again.
+            // Pods that sort first keep reporting.
             pending.pods("n0", vec![report("00000", "Running", false)]);
             pending.pods.retain(|(node, _), _| node == "n1");
         }

@@ -1,8 +1,9 @@
-//! A thread with tasks of its own, which neither wait behind others nor make them wait.
+//! A dedicated thread with its own runtime, which isolates its tasks from all others.
 //!
-//! Consensus has one, for the library, the state machine and the members' port: so no number of calls and watches holds up a heartbeat; and
-//! a heartbeat wakes one thread, where a runtime of several wakes a second one each time to look for more work, which was half of what an
-//! idle member did. Kubernetes' API has another: a change wakes all informers of its kind at once, and agents would be behind them.
+//! Consensus runs on one, including the Raft library, the state machine and the peer port, so that API load cannot delay a heartbeat. A
+//! heartbeat also wakes only one thread there. A multi-threaded runtime wakes a second worker each time to look for more work, which was
+//! half of an idle member's CPU use. The Kubernetes API runs on another, because a change wakes all informers of its kind at once and
+//! agents would queue behind them.
 
 use std::io;
 
@@ -10,7 +11,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Runs until it is dropped; what is left to do there ends then.
+/// Runs until it is dropped, which cancels its remaining tasks.
 pub(crate) struct Thread {
     runtime: Handle,
     stop: Option<oneshot::Sender<()>>,
@@ -31,7 +32,7 @@ impl Thread {
         })
     }
 
-    /// Does it there, with all the tasks that it begins.
+    /// Runs `work`, and every task that it spawns, on this thread.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -41,7 +42,7 @@ impl Thread {
 }
 
 impl Drop for Thread {
-    /// Waits for it: the log is closed with its tasks, and another member may be started on the same directory then.
+    /// Joins the thread. That closes the log, so another member can then be started on the same directory.
     fn drop(&mut self) {
         drop(self.stop.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {

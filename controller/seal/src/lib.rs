@@ -1,24 +1,22 @@
-//! Sealing of what is written to files: encrypted and authenticated. A member's log and snapshots are, with a key that is its
-//! own, and backups, with one that the operator names. What stands in a file beside its header is the business of whoever
-//! writes it.
+//! Authenticated encryption ("sealing") of files. A member's log and snapshots use that member's storage key, and backups use a key that
+//! the operator supplies. The caller defines the layout of a file after its header.
 //!
-//! Every file has a header, which says with which key it is sealed, and parts. A part is written by one [`Sealer`] and has an
-//! AES-256-GCM key of its own, derived by HKDF-SHA256 from the storage key, the file's salt and a salt of 32 random bytes that
-//! is drawn when the part is begun. Within a part the nonce is the position of what is sealed, which only rises.
+//! A file consists of a header, which identifies the storage key, and parts. Each part is written by one [`Sealer`] and has its own
+//! AES-256-GCM key. HKDF-SHA256 derives that key from the storage key, the file's salt and a random 32-byte salt generated when the part
+//! starts. Within a part, the nonce is the position of the sealed data, which strictly increases.
 //!
-//! So no nonce is used twice under one key, and nothing has to be remembered for it: whoever opens a file after a crash and
-//! writes on, also over a tail that was cut, begins a part, with a salt that was never used. (Random nonces under the storage
-//! key itself would be good for 2^32 messages, NIST SP 800-38D section 8.3: five days at 10,000 a second. Salts of 256 bits
-//! are not exhausted.)
+//! A nonce is therefore never reused under one key, and no counter has to be persisted. A writer that reopens a file after a crash starts a
+//! new part with a fresh salt, even when it overwrites a truncated tail. Random nonces under the storage key itself would be limited to
+//! 2^32 messages (NIST SP 800-38D section 8.3), which is five days at 10,000 per second. 256-bit salts have no such practical limit.
 //!
 //! | header |                                                                     |
 //! |--------|---------------------------------------------------------------------|
-//! | 0      | magic of the kind of file                                           |
+//! | 0      | magic number of the file type                                       |
 //! | 8      | version, u32                                                        |
 //! | 12     | id of the storage key, u32                                          |
-//! | 16     | number of the file among those of its kind, u64                     |
+//! | 16     | sequence number among files of this type, u64                       |
 //! | 24     | salt of the file                                                    |
-//! | 56     | tag over bytes 0 to 56: a wrong key is told before anything is read |
+//! | 56     | tag over bytes 0 to 56, to detect a wrong key before reading data   |
 //! | 72     | CRC-32C of bytes 0 to 72, u32                                       |
 //! | 76     | zero, u32                                                           |
 
@@ -33,19 +31,19 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
-/// Bytes of a salt.
+/// The length of a salt in bytes.
 pub const SALT_BYTES: usize = 32;
-/// Bytes that sealing adds.
+/// The length of the authentication tag that sealing appends.
 pub const TAG_BYTES: usize = 16;
-/// Bytes of a file's header.
+/// The length of a file header in bytes.
 pub const HEADER_BYTES: usize = 80;
-/// Version of files that are sealed; those of version 1 are not.
+/// The format version of sealed files. Version 1 files are plaintext.
 pub const VERSION: u32 = 2;
-/// Storage keys at a time: each rotation adds one, and a member drops what no file needs.
+/// The maximum number of storage keys. Each rotation adds one, and a member drops keys that no file uses.
 pub const KEYS_MAX: usize = 16;
-/// Bytes of a key.
+/// The length of a key in bytes.
 pub const SECRET_BYTES: usize = 32;
-/// Bytes before the tag, and before the checksum.
+/// Header offsets of the tag and the checksum.
 const TAGGED: usize = 56;
 const CHECKED: usize = TAGGED + TAG_BYTES;
 
@@ -57,7 +55,7 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Names a storage key: random, so that the keys of two lives of a member are told apart.
+/// Identifies a storage key. It is random, so that a member that was wiped and rejoined does not reuse an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyId(u32);
 
@@ -81,7 +79,7 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// A fresh one.
+    /// Generates a random key.
     pub fn generate() -> Self {
         Self {
             id: KeyId(u32::from_le_bytes(random())),
@@ -89,7 +87,7 @@ impl Key {
         }
     }
 
-    /// One that is nothing but these random bytes: its name follows from them.
+    /// Creates a key from random bytes, deriving the ID from them.
     pub fn of_secret(secret: [u8; SECRET_BYTES]) -> Self {
         let hash = digest(&SHA256, &[&b"bulkhead key"[..], &secret].concat());
         let id = hash.as_ref()[..4].try_into().expect("four bytes");
@@ -99,13 +97,13 @@ impl Key {
         }
     }
 
-    /// Its name.
+    /// Returns the key's ID.
     pub fn id(&self) -> KeyId {
         self.id
     }
 }
 
-/// A line of the key file can't be read.
+/// A line of the key file is malformed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("not `ID BASE64`, with 8 hexadecimal digits and 32 bytes")]
 pub struct KeyLineError;
@@ -128,12 +126,12 @@ impl FromStr for Key {
 }
 
 impl Key {
-    /// Its line in the key file.
+    /// Formats the key as a line of the key file.
     pub fn line(&self) -> String {
         format!("{} {}\n", self.id, BASE64.encode(self.secret))
     }
 
-    /// The key of a part of a file.
+    /// Derives the key for one part of a file.
     fn part(&self, file: &[u8], part: &SaltBytes) -> LessSafeKey {
         let derived = Salt::new(HKDF_SHA256, part).extract(&self.secret);
         let info = [&b"bulkhead storage"[..], file];
@@ -144,16 +142,16 @@ impl Key {
     }
 }
 
-/// The storage keys of a member: the first is written with, all are read with.
+/// A member's storage keys. The first one encrypts new files, and all of them can decrypt.
 #[derive(Clone, Debug)]
 pub struct Keys {
-    /// Where they are from, for messages.
+    /// The path of the key file, for error messages.
     file: Arc<PathBuf>,
     keys: Arc<Vec<Key>>,
 }
 
 impl Keys {
-    /// At least one; `file` is where a person finds them.
+    /// Creates a key set. `keys` must not be empty, and `file` is the path shown in error messages.
     pub fn new(file: &Path, keys: Vec<Key>) -> Self {
         assert!(!keys.is_empty(), "the first is written with");
         Self {
@@ -162,12 +160,12 @@ impl Keys {
         }
     }
 
-    /// What new files are sealed with.
+    /// Returns the key that seals new files.
     pub fn writing(&self) -> &Key {
         &self.keys[0]
     }
 
-    /// All of them, the one to write with first.
+    /// Returns all keys, starting with the one that seals new files.
     pub fn all(&self) -> &[Key] {
         &self.keys
     }
@@ -181,58 +179,58 @@ impl Keys {
     }
 }
 
-/// The right key is not there.
+/// The key that a file was sealed with is unavailable.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum KeyError {
-    /// No key of this id.
+    /// No key has this ID.
     #[error(
         "it is sealed with storage key {id}, which is not in {keys}: put back the file that belongs to this data \
          directory, or add the key's line to it; if the key is lost, remove this member from the cluster, empty its data \
          directory and join it again"
     )]
     Missing {
-        /// Which.
+        /// The ID in the file header.
         id: KeyId,
         /// The key file.
         keys: String,
     },
-    /// A key of this id that is another.
+    /// A key has this ID, but its secret does not match.
     #[error(
         "storage key {id} of {keys} is not the one that it was sealed with: put back the file that belongs to this \
          data directory; if the key is lost, remove this member from the cluster, empty its data directory and join it \
          again"
     )]
     Other {
-        /// Which.
+        /// The ID in the file header.
         id: KeyId,
         /// The key file.
         keys: String,
     },
 }
 
-/// A header is not one that we wrote, or can't be used.
+/// Why a file header was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HeaderError {
-    /// Not the bytes that were written.
+    /// The header is corrupt.
     Damaged,
-    /// Written by a newer version.
+    /// The file was written by a newer version.
     Version(u32),
-    /// The key is not there.
+    /// The key is unavailable.
     Key(KeyError),
 }
 
-/// Sealed bytes are not what was written in this place.
+/// Authentication failed because the sealed bytes were modified or moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Altered;
 
-/// What seals and opens one file.
+/// The key material for sealing and opening one file.
 #[derive(Clone)]
 pub struct FileKey {
     key: Key,
     salt: SaltBytes,
 }
 
-/// Begins a file: gives its header.
+/// Creates the header and the key material for a new file.
 pub fn begin_file(key: &Key, magic: &[u8; 8], number: u64) -> ([u8; HEADER_BYTES], FileKey) {
     let mut sealer = Sealer::begin(key, b"header");
     let mut header = [0; HEADER_BYTES];
@@ -252,7 +250,7 @@ pub fn begin_file(key: &Key, magic: &[u8; 8], number: u64) -> ([u8; HEADER_BYTES
     (header, key)
 }
 
-/// The header's version and the id of its key; None when it is damaged or none.
+/// Returns the header's version and key ID, or `None` if the header is corrupt or missing.
 fn claims(bytes: &[u8]) -> Option<(u32, KeyId)> {
     let number = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     let whole =
@@ -260,14 +258,14 @@ fn claims(bytes: &[u8]) -> Option<(u32, KeyId)> {
     (bytes.len() >= HEADER_BYTES && whole(bytes)).then(|| (number(8), KeyId(number(12))))
 }
 
-/// With which key a file that begins with `bytes` is sealed, if it is.
+/// Returns the key ID of a file that starts with `bytes`, or `None` if the file is not sealed.
 pub fn key_of(bytes: &[u8]) -> Option<KeyId> {
     claims(bytes)
         .filter(|(version, _)| *version == VERSION)
         .map(|(_, id)| id)
 }
 
-/// Opens a file by its first bytes.
+/// Verifies the header at the start of `bytes` and returns the file's key material.
 pub fn open_file(bytes: &[u8], magic: &[u8; 8], number: u64, keys: &Keys) -> Result<FileKey, HeaderError> {
     let (version, id) = claims(bytes).ok_or(HeaderError::Damaged)?;
     if &bytes[..8] != magic {
@@ -296,27 +294,27 @@ pub fn open_file(bytes: &[u8], magic: &[u8; 8], number: u64, keys: &Keys) -> Res
 }
 
 impl FileKey {
-    /// Whose key it is.
+    /// Returns the ID of the storage key.
     pub fn id(&self) -> KeyId {
         self.key.id
     }
 
-    /// Begins a part, which nobody can continue later.
+    /// Starts a new part. A part cannot be resumed after its `Sealer` is dropped.
     pub fn begin(&self) -> Sealer {
         Sealer::begin(&self.key, &self.salt)
     }
 
-    /// Reads the part that was begun with this salt.
+    /// Returns a reader for the part with this salt.
     pub fn opener(&self, salt: &[u8; SALT_BYTES]) -> Opener {
         Opener(self.key.part(&self.salt, salt))
     }
 }
 
-/// Writes one part. Made with a fresh salt only.
+/// Encrypts one part. It is only ever constructed with a fresh salt.
 pub struct Sealer {
     key: LessSafeKey,
     salt: SaltBytes,
-    /// Lowest position that was not sealed yet.
+    /// The lowest position that is still unused.
     next: u64,
 }
 
@@ -336,12 +334,12 @@ impl Sealer {
         }
     }
 
-    /// What a reader needs beside the key; not secret.
+    /// Returns the salt, which a reader needs in addition to the key. It is not secret.
     pub fn salt(&self) -> &[u8; SALT_BYTES] {
         &self.salt
     }
 
-    /// Encrypts in place; gives the tag. `place` says where it stands: it opens nowhere else.
+    /// Encrypts in place and returns the tag. `place` is associated data that binds the ciphertext to its location.
     pub fn seal(&mut self, position: u32, place: &[u8], bytes: &mut [u8]) -> [u8; TAG_BYTES] {
         assert!(
             u64::from(position) >= self.next,
@@ -356,11 +354,11 @@ impl Sealer {
     }
 }
 
-/// Reads one part.
+/// Decrypts one part.
 pub struct Opener(LessSafeKey);
 
 impl Opener {
-    /// Decrypts what is followed by its tag, and cuts the tag off.
+    /// Decrypts `bytes`, which hold the ciphertext followed by its tag, and removes the tag.
     pub fn open(&self, position: u32, place: &[u8], bytes: &mut Vec<u8>) -> Result<(), Altered> {
         let opened = self.0.open_in_place(nonce(position), Aad::from(place), bytes);
         let len = opened.map_err(|_| Altered)?.len();

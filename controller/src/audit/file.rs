@@ -1,17 +1,17 @@
-//! The file of the audit log: appended to, and put aside when it is full.
+//! The append-only audit log file and its size-based rotation.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Bytes of one file, unless one batch of lines alone has more.
+/// The maximum file size, unless a single batch of lines is larger.
 pub(crate) const FILE_BYTES_MAX: u64 = 32 << 20;
-/// Files that are kept: the one that is written, and older ones.
+/// The number of files kept, including the current one.
 pub(crate) const FILES_MAX: usize = 8;
 const NAME: &str = "audit.log";
 
-/// `audit.log`, with `audit.log.1` (the newest) and so on behind it.
+/// `audit.log` and its rotated predecessors, of which `audit.log.1` is the newest.
 pub(super) struct File {
     directory: PathBuf,
     bytes_max: u64,
@@ -36,14 +36,14 @@ impl File {
         })
     }
 
-    /// Whole lines; after an error some of them may be there.
+    /// Appends complete lines. After an error, some of them may have been written.
     pub(super) fn append(&mut self, lines: &[Vec<u8>]) -> io::Result<()> {
         let batch = lines.concat();
         if self.bytes > 0 && self.bytes + batch.len() as u64 > self.bytes_max {
             self.rotate()?;
         }
         if let Err(cause) = self.file.write_all(&batch) {
-            // Where it ends now is looked at anew: the next line must begin a line.
+            // Reopen the file to terminate a partially written line.
             (self.file, self.bytes) = open(&self.directory)?;
             return Err(cause);
         }
@@ -58,8 +58,8 @@ impl File {
         }
     }
 
-    /// The oldest goes first: whatever breaks this off, no file is written over that is younger than it. Only files before the
-    /// first free place move: a full disk may refuse the new file again and again, and each try would drive out another one.
+    /// Renames the oldest file first, so that an interruption never overwrites a newer file. Only the files before the first unused number
+    /// move. A full disk may reject the new file repeatedly, and each attempt would otherwise evict another file.
     fn rotate(&mut self) -> io::Result<()> {
         self.file.sync_all()?;
         let last = self.files_max.saturating_sub(1);
@@ -75,7 +75,7 @@ impl File {
     }
 }
 
-/// Ends a line that a crash cut off.
+/// Opens the current file and terminates a line that a crash truncated.
 fn open(directory: &Path) -> io::Result<(fs::File, u64)> {
     let mut file = OpenOptions::new()
         .create(true)
@@ -135,7 +135,7 @@ mod tests {
         let path = |name: &str| directory.path().join(name);
         let mut file = File::open(directory.path(), 10, 3).unwrap();
         file.append(&[b"the newest\n".to_vec()]).unwrap();
-        // The new file could not be made.
+        // Simulate a rotation that failed to create the new file.
         fs::rename(path("audit.log"), path("audit.log.1")).unwrap();
         fs::write(path("audit.log.2"), "the oldest\n").unwrap();
         file.append(&[b"next\n".to_vec()]).unwrap();

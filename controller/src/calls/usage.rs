@@ -1,5 +1,5 @@
-//! What pods and nodes use. Agents measure it and say it to the member that has their session, which keeps the last word in memory;
-//! whoever wants to know asks all members. Nothing of it is in the log, and nothing is sent that nobody asks for.
+//! Resource usage of pods and nodes. Agents report it to the member that holds their session, which keeps the latest sample in memory. A
+//! query asks all members. Usage is never written to the log, and members exchange it only on demand.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use rpc::v1::{UsageRequest, UsageResponse};
 use super::Calls;
 use crate::raft::MemberId;
 
-/// Pods of one call between members: their answer stays far below the largest message.
+/// The maximum number of pods per request between members, which keeps the response well below the message size limit.
 const PODS_MAX: usize = 4096;
-/// Largest answer of another member: so many pods with fifty containers each.
+/// The maximum response size, enough for `PODS_MAX` pods with fifty containers each.
 const ANSWER_BYTES_MAX: usize = 32 << 20;
-/// Another member answers in this time, or its nodes are left out.
+/// The nodes of a member that does not respond within this time are omitted.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Calls {
-    /// What these pods use, wherever they run; those of which nothing is known are left out.
+    /// Returns the usage of these pods across the cluster, omitting pods without a sample.
     pub(crate) async fn usage_of_pods(&self, uids: &[String]) -> UsageResponse {
         let mut all = UsageResponse::default();
         for pods in uids.chunks(PODS_MAX) {
@@ -32,7 +32,7 @@ impl Calls {
         all
     }
 
-    /// What every node uses.
+    /// Returns the usage of every node.
     pub(crate) async fn usage_of_nodes(&self) -> UsageResponse {
         let request = UsageRequest {
             pods: Vec::new(),
@@ -41,7 +41,7 @@ impl Calls {
         self.usage(request).await
     }
 
-    /// What agents with a session here have said.
+    /// Returns the samples of agents whose session is on this member.
     pub(crate) fn usage_here(&self, request: &UsageRequest) -> UsageResponse {
         let pods: HashSet<&str> = request.pods.iter().take(PODS_MAX).map(String::as_str).collect();
         self.sessions.usage(&pods, request.nodes)
@@ -64,7 +64,7 @@ impl Calls {
         let mut client = RelayClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         match tokio::time::timeout(ASK_TIMEOUT, client.usage(request)).await {
             Ok(Ok(answer)) => Some(answer.into_inner()),
-            // An older one does not know the call; its agents do not measure either.
+            // An older member does not implement this RPC, and its agents do not measure usage either.
             Ok(Err(status)) => {
                 tracing::debug!(id, %status, "another controller did not say what its nodes use");
                 None

@@ -1,4 +1,4 @@
-//! What pods of a node have from their service account: a token, and Secrets by which their images are pulled. Pure.
+//! Derives token claims and image pull Secrets from the service accounts of a node's pods. Performs no I/O.
 
 use model::uses::Used;
 use model::{Kind, audience, object};
@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::security::account_token::{Claims, LIFE_SECONDS, LIFE_SECONDS_MIN, NotIssued};
 
-/// How long a pod's token is good: what was asked for, but no longer than usual, since a node renews it.
+/// Clamps a requested token lifetime. It never exceeds the default, because the node renews the token.
 pub(super) fn life_seconds(asked: u32) -> u32 {
     match asked {
         0 => LIFE_SECONDS, // an agent that asks for nothing in particular
@@ -17,7 +17,7 @@ pub(super) fn life_seconds(asked: u32) -> u32 {
     }
 }
 
-/// What the tokens of a pod are to say, by their audiences, for the node that is to have the pod and for no other.
+/// Returns the claims of a pod's tokens by audience. Only the node that the pod is bound to may request them.
 pub(super) fn claims(
     state: &State,
     node: &str,
@@ -25,7 +25,7 @@ pub(super) fn claims(
     life_seconds: u32,
     now: u64,
 ) -> Result<Vec<(String, Claims)>, Status> {
-    // Bound: a pod may name its node before that is decided. Of a pod of another node nothing is told.
+    // Check the binding, because a pod can name a node before it is scheduled. Pods of other nodes look nonexistent.
     let bound = state.is_bound_to(uid, node);
     let pod = state.by_uid(uid).and_then(object::into::<Pod>);
     let pod = pod
@@ -55,7 +55,8 @@ pub(super) fn claims(
         })
 }
 
-/// As its node has to know a pod: whether it gets a token stands in it, whoever says so.
+/// Sets `automountServiceAccountToken` on a pod that gets a token, including through its service account, so that the node only has to read
+/// the pod.
 pub(super) fn decided(state: &State, mut pod: Pod) -> Pod {
     let asked = is_asked(state, &pod);
     if let Some(spec) = &mut pod.spec
@@ -66,7 +67,7 @@ pub(super) fn decided(state: &State, mut pod: Pod) -> Pod {
     pod
 }
 
-/// An account that brings Secrets for images.
+/// Returns a service account's image pull Secrets, or `None` if it has none.
 pub(super) fn puller(state: &State, (kind, key): &Used) -> Option<Puller> {
     let (namespace, name) = key.split_once('/')?;
     let account = state.get(&object::key_of(*kind, namespace, name));
@@ -79,7 +80,7 @@ pub(super) fn puller(state: &State, (kind, key): &Used) -> Option<Puller> {
     })
 }
 
-/// Those Secrets.
+/// Returns the keys of a service account's image pull Secrets.
 pub(super) fn secrets_of(puller: &Puller) -> impl Iterator<Item = Used> {
     let namespace = puller.account.split('/').next().unwrap_or_default();
     let secrets = puller.secrets.iter();

@@ -1,4 +1,4 @@
-//! `Node.Carry`: the agent opens one call that its session was asked for.
+//! `Node.Carry`, the stream that an agent opens for a call requested over its session.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use tonic::{Status, Streaming};
 use super::registry::Sessions;
 use crate::calls::{self, Down, Downward};
 
-/// The first frame says which call; it is there when the agent opens the stream.
+/// The agent sends the first frame, which identifies the call, when it opens the stream.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The frames for the agent of `node`.
+/// Returns the stream of frames for the agent of `node`.
 pub(super) fn carry(
     sessions: Sessions,
     node: String,

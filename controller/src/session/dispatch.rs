@@ -1,4 +1,4 @@
-//! Tells sessions what changed: each looks only when something of its own may have.
+//! Notifies sessions of state changes, waking only those that a change may affect.
 
 use std::net::{SocketAddr, SocketAddrV4};
 use std::pin::pin;
@@ -20,14 +20,14 @@ use super::registry::Sessions;
 use crate::raft::{Changed, Node};
 use crate::rest;
 
-/// How often at most this member looks whether it still is one, and where the others are.
+/// The minimum interval between checks of this member's membership and the other members' addresses.
 const MEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Changes of items are gathered for this time: a Deployment of a thousand pods must not cost each node a thousand transactions of
-/// its kernel, and as many answers.
+/// Item changes are batched for this long. Otherwise a Deployment with a thousand pods would cost every node a thousand kernel transactions
+/// and acknowledgements.
 const GATHER: Duration = Duration::from_millis(20);
 
-/// Follows the state until it is dropped.
+/// Dispatches state changes until the future is dropped.
 pub(crate) async fn dispatch(
     node: Node,
     sessions: Sessions,
@@ -75,7 +75,8 @@ pub(crate) async fn dispatch(
     }
 }
 
-/// Where programs in pods find the controllers. Those that are known by a name are left out: endpoints are addresses.
+/// Returns the addresses at which pods reach the controllers. Members known by host name are omitted, because endpoints must be IP
+/// addresses.
 pub(crate) fn controllers(node: &Node) -> Vec<SocketAddrV4> {
     let (members, level) = (node.members().into_iter(), node.stale().level());
     let addresses = members.filter_map(|info| info.member.address.parse().ok());
@@ -87,15 +88,15 @@ pub(crate) fn controllers(node: &Node) -> Vec<SocketAddrV4> {
     of_v4.collect()
 }
 
-/// The items of this member's sessions, and changes that are not in them yet.
+/// The items published to this member's sessions, and the changes that are still pending.
 struct Gathered {
     view: View,
     controllers: Vec<SocketAddrV4>,
     sessions: Sessions,
     items: watch::Sender<Items>,
-    /// When what has changed is looked at.
+    /// When the pending changes are due to be processed.
     due: Option<Instant>,
-    /// The state in which that is done, once all changes up to it have been followed.
+    /// The state to compute the items from, once all changes up to its revision have arrived.
     state: Option<State>,
 }
 
@@ -118,7 +119,7 @@ impl Gathered {
         gathered
     }
 
-    /// Others are told with the next change of the state: items that differ have different revisions.
+    /// New addresses are published with the next state change, because different items must have different revisions.
     fn lead_to(&mut self, controllers: Vec<SocketAddrV4>) {
         if self.controllers != controllers {
             self.controllers.clone_from(&controllers);
@@ -126,7 +127,7 @@ impl Gathered {
         }
     }
 
-    /// The whole state is another one.
+    /// Rebuilds the view after the whole state was replaced.
     fn begin_anew(&mut self, state: &State) {
         self.view = View::of(state);
         self.view.lead_to(self.controllers.clone());
@@ -158,7 +159,7 @@ impl Gathered {
         self.renew();
     }
 
-    /// Changes come right behind the state that has them: those up to it are waited for.
+    /// Changes arrive slightly after the state that contains them, so this waits until the view has caught up.
     fn renew(&mut self) {
         let Some(state) = self
             .state
@@ -170,7 +171,7 @@ impl Gathered {
         self.tell(news);
     }
 
-    /// Sessions look only when an item is another one; that they are as of another revision is for the barrier alone.
+    /// Wakes sessions only if an item changed. A new revision alone matters only to the barrier.
     fn tell(&mut self, news: bool) {
         let items = self.view.items().clone();
         self.items.send_if_modified(|told| {
@@ -186,7 +187,7 @@ fn all_peers(state: &State) -> Peers {
     peers.map(|peer| (peer.name.clone(), peer)).collect()
 }
 
-/// Marks the sessions that these concern; whether the peers have changed.
+/// Marks the sessions affected by these changes. Returns whether the peers changed.
 fn tell(transactions: &[Vec<Change>], sessions: &Sessions, peers: &mut Peers) -> bool {
     let (mut peers_changed, mut used_changed) = (false, false);
     for change in transactions.iter().flatten() {
@@ -235,7 +236,7 @@ fn name_of(node: &NodeObject) -> &str {
     node.metadata.as_ref().map_or("", |meta| meta.name.as_str())
 }
 
-/// What the agent of a node that is gone hears.
+/// The error returned to the agent of a deleted node.
 pub(super) fn deleted(name: &str) -> Status {
     Status::failed_precondition(format!("there is no node {name} in this cluster; join it again"))
 }

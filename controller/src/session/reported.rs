@@ -1,4 +1,5 @@
-//! What an agent may say: of its node, and of the pods that it was told to run. Pure; whatever else it says is dropped.
+//! Validates an agent's reports. It may report on its own node and the pods assigned to it, and everything else is dropped. Performs no
+//! I/O.
 
 use std::net::Ipv4Addr;
 
@@ -14,14 +15,14 @@ use tonic::Status;
 
 use super::desired::{INTERNAL_IP, Known};
 
-/// Events of one message that are looked at: an agent aggregates them.
+/// The maximum number of events read from one message. Agents aggregate their events.
 const EVENTS_MAX: usize = 100;
-/// Longest reason of an event, in bytes: a word.
+/// The maximum length of an event's reason, which is a single word.
 const REASON_BYTES_MAX: usize = 128;
-/// Longest message of an event, in bytes: as in Kubernetes' API.
+/// The maximum length of an event's message, as in the Kubernetes API.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// Whether an agent understands what is asked of it: any of this version, and the pods that are on its node.
+/// Checks that the agent supports this version's minimum schema level and the level required by its node's pods.
 pub(super) fn check_level(hello: &Hello, pods: u32) -> Result<(), Status> {
     let needed = SCHEMA_LEVEL_MIN.max(pods);
     match hello.schema_level < needed {
@@ -34,7 +35,7 @@ pub(super) fn check_level(hello: &Hello, pods: u32) -> Result<(), Status> {
     }
 }
 
-/// The address in a Hello.
+/// Parses and validates the address in a Hello.
 pub(super) fn check_address(hello: &Hello) -> Result<Ipv4Addr, Status> {
     let refused = || Status::invalid_argument("the node's address has to be an IPv4 address of its own");
     let address: Ipv4Addr = hello.address.parse().map_err(|_| refused())?;
@@ -49,13 +50,13 @@ pub(super) fn check_address(hello: &Hello) -> Result<Ipv4Addr, Status> {
 pub(super) struct Agent {
     pub(super) address: Ipv4Addr,
     pub(super) schema_level: u32,
-    /// Name of the CA that signed its certificate.
+    /// The name of the CA that signed its certificate.
     pub(super) issuer: String,
     /// The expiry time of its certificate, in seconds since 1970.
     pub(super) certificate_expires: u64,
 }
 
-/// A node's status with what its session began with, as far as every member of a cluster of this schema level can store it.
+/// Adds the session's details to a node status and clears the fields that the cluster's schema level cannot store.
 pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -> NodeStatus {
     let info = status.node_info.get_or_insert_default();
     info.schema_level = match cluster >= LEVELS_OF_AGENTS {
@@ -94,26 +95,26 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &Agent, cluster: u32) -
         true => image::listed(status.images),
         false => Vec::new(),
     };
-    // A status that is too large is dropped whole, and images are the least of it.
+    // An oversized status would be dropped entirely, so trim the images, which matter least.
     while !status.images.is_empty() && status.encoded_len() > STATUS_BYTES_MAX {
         status.images.pop();
     }
     status
 }
 
-/// Reports of pods of this node; others are out of date, or none of its business.
+/// Keeps the reports for this node's pods. Any others are stale or unauthorized.
 pub(super) fn pods(reports: Vec<PodReport>, known: &Known) -> Vec<PodReport> {
     let own = reports.into_iter().filter(|report| known.has(&report.uid));
     own.collect()
 }
 
-/// What pods of this node use, and the node.
+/// Keeps the usage of the node and its own pods.
 pub(super) fn usage(mut usage: Usage, known: &Known) -> Usage {
     usage.pods.retain(|pod| known.has(&pod.uid));
     usage
 }
 
-/// Events about the node's pods and the node itself, as we know these objects, said by this agent.
+/// Keeps the events about the node and its pods, rebuilding the object reference and source from the controller's own state.
 pub(super) fn events(
     events: Vec<Event>,
     known: &Known,
@@ -178,7 +179,7 @@ fn about_node(node: &Node) -> ObjectReference {
     }
 }
 
-/// At most so many bytes of a text, cut between letters.
+/// Truncates `text` to at most `bytes_max` bytes at a character boundary.
 fn short(text: &str, bytes_max: usize) -> String {
     text[..text.floor_char_boundary(bytes_max)].to_owned()
 }

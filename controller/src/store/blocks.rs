@@ -1,12 +1,12 @@
-//! A file that is written once, from its start to its end, and sealed in blocks, so that it can be read anywhere.
+//! A write-once file that is written sequentially and sealed in blocks to allow random reads.
 //!
 //! | file |                                                                      |
 //! |------|----------------------------------------------------------------------|
 //! | 0    | header, see the crate `seal`                                         |
-//! | 80   | salt of the one part that the file is                                |
-//! | 112  | blocks: 64 KiB, the last one less, each followed by its tag          |
+//! | 80   | salt of the file's single part                                       |
+//! | 112  | 64 KiB blocks (the last may be shorter), each followed by its tag    |
 //!
-//! Files of version 1 were not sealed: they are their content. Whether the content is complete its own format says.
+//! Version 1 files are plaintext without this framing. The content's own format has to detect truncation.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::File;
 use seal::{FileKey, HEADER_BYTES, HeaderError, Key, Keys, Opener, SALT_BYTES, Sealer, TAG_BYTES};
 
-/// Bytes sealed at a time: the least that is read.
+/// The block size, which is also the smallest unit read from disk.
 const BLOCK_BYTES: usize = 64 << 10;
 const SEALED_BYTES: u64 = (BLOCK_BYTES + TAG_BYTES) as u64;
 const BLOCKS_AT: u64 = (HEADER_BYTES + SALT_BYTES) as u64;
@@ -22,28 +22,28 @@ const BLOCKS_AT: u64 = (HEADER_BYTES + SALT_BYTES) as u64;
 /// Why a file can't be read.
 #[derive(Debug)]
 pub enum BlocksError {
-    /// The operating system failed.
+    /// An I/O error.
     Io(io::Error),
-    /// The header.
+    /// The header was rejected.
     Header(HeaderError),
-    /// A block is not what was written.
+    /// A block failed authentication.
     Altered,
 }
 
-/// A file while it is written.
+/// Writes a sealed file.
 pub struct BlocksWriter<F> {
     file: F,
     sealer: Sealer,
     opener: Opener,
-    /// Blocks that are written.
+    /// The number of blocks written.
     blocks: u32,
-    /// What does not fill a block yet.
+    /// Buffered bytes of the incomplete last block.
     rest: Vec<u8>,
     len: u64,
 }
 
 impl<F: File> BlocksWriter<F> {
-    /// Begins in an empty file.
+    /// Writes the header to an empty file.
     pub fn begin(file: F, key: &Key, magic: &[u8; 8]) -> io::Result<Self> {
         let (header, key): ([u8; HEADER_BYTES], FileKey) = seal::begin_file(key, magic, 0);
         let sealer = key.begin();
@@ -59,7 +59,7 @@ impl<F: File> BlocksWriter<F> {
         })
     }
 
-    /// Appends. What does not fill a block stays in memory: nothing is on disk in the clear.
+    /// Appends bytes. An incomplete block stays in memory, so that plaintext never reaches the disk.
     pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         self.len += bytes.len() as u64;
         while !bytes.is_empty() {
@@ -84,7 +84,7 @@ impl<F: File> BlocksWriter<F> {
         Ok(())
     }
 
-    /// Bytes so far.
+    /// Returns the number of content bytes written so far.
     pub fn len(&self) -> u64 {
         self.len
     }
@@ -94,7 +94,7 @@ impl<F: File> BlocksWriter<F> {
         self.len == 0
     }
 
-    /// Writes what is left and syncs.
+    /// Writes the last block and syncs the file.
     pub fn finish(mut self) -> io::Result<Blocks<F>> {
         if !self.rest.is_empty() {
             self.write_block()?;
@@ -108,11 +108,11 @@ impl<F: File> BlocksWriter<F> {
     }
 }
 
-/// A file that can be read.
+/// Reads a finished file.
 pub struct Blocks<F> {
     file: Arc<F>,
     len: u64,
-    /// None: it is of version 1.
+    /// `None` for a plaintext version 1 file.
     opener: Option<Arc<Opener>>,
 }
 
@@ -127,7 +127,7 @@ impl<F> Clone for Blocks<F> {
 }
 
 impl<F: File> Blocks<F> {
-    /// Opens it, if it is sealed, by its header.
+    /// Opens a file, verifying its header if it is sealed.
     pub fn open(file: F, magic: &[u8; 8], keys: &Keys) -> Result<Self, BlocksError> {
         let len = file.len().map_err(BlocksError::Io)?;
         let mut head = vec![0; len.min(BLOCKS_AT) as usize];
@@ -164,7 +164,7 @@ impl<F: File> Blocks<F> {
         self.len == 0
     }
 
-    /// Exactly `len` bytes of the content.
+    /// Reads exactly `len` bytes of content at `offset`.
     pub fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, BlocksError> {
         let end = offset + len as u64;
         assert!(end <= self.len, "the caller knows the length");

@@ -1,4 +1,4 @@
-//! What a member keeps its files on: the machine's disk, or a simulated one.
+//! The storage backend of a member: a real disk or a simulated one.
 
 use std::fs;
 use std::io;
@@ -8,21 +8,21 @@ use super::os::OsDir;
 use super::sim::{SimDir, SimFile};
 use super::{Dir, File, Room};
 
-/// One of the two.
+/// A directory on a real or simulated disk.
 #[derive(Clone, Debug)]
 pub enum Disk {
-    /// The machine's.
+    /// A directory in the file system.
     Os(OsDir),
-    /// In memory, with faults.
+    /// An in-memory directory with fault injection.
     Simulated(SimDir),
 }
 
-/// A file of it.
+/// An open file on a [`Disk`].
 #[derive(Debug)]
 pub enum DiskFile {
-    /// The machine's.
+    /// A file in the file system.
     Os(fs::File),
-    /// In memory, with faults.
+    /// An in-memory file with fault injection.
     Simulated(SimFile),
 }
 
@@ -38,7 +38,7 @@ impl From<SimDir> for Disk {
     }
 }
 
-/// The same of whichever it is.
+/// Evaluates the same expression for either variant.
 macro_rules! either {
     ($this:expr, $it:ident => $call:expr) => {
         match $this {

@@ -1,5 +1,5 @@
-//! Directories and files as the log and the snapshots use them: the operating system's, and a simulated disk that
-//! crashes, tears, fills up and fails as real ones do. What is sealed (crate `seal`) nobody reads without this member's key.
+//! The directory and file abstraction used by the log and snapshots. It has an operating system implementation and a simulated disk with
+//! crashes, torn writes, exhaustion and I/O errors. Sealed files (crate `seal`) are unreadable without this member's key.
 
 pub mod blocks;
 mod disk;
@@ -16,7 +16,7 @@ pub use room::{NearlyFull, Room};
 
 /// One flat directory that this process owns.
 pub trait Dir: Clone + Send + Sync + 'static {
-    /// A file of it.
+    /// The type of an open file.
     type File: File;
     /// Creates an empty file, replacing one of this name.
     fn create(&self, name: &str) -> io::Result<Self::File>;
@@ -30,17 +30,17 @@ pub trait Dir: Clone + Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
-    /// What is free of the disk.
+    /// Returns the disk's free and total space.
     fn room(&self) -> io::Result<Room>;
-    /// Where it is, for messages.
+    /// Returns the path for error messages.
     fn display(&self) -> String;
-    /// How long the next batch of writes takes in simulated time; a real disk takes its own.
+    /// Returns the simulated latency of the next batch of writes. It is zero for a real disk.
     fn latency(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// An open file; readers and the one writer share it.
+/// An open file, shared by its readers and its single writer.
 pub trait File: Send + Sync + 'static {
     /// Reads exactly `buf.len()` bytes.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
@@ -48,21 +48,21 @@ pub trait File: Send + Sync + 'static {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether there is nothing in it.
+    /// Whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Makes what was written durable, with the length.
+    /// Makes the written data and the file length durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// Replaces `name`. After a crash at any point one finds the old bytes or the new ones, whole.
+/// Atomically replaces `name`. After a crash at any point, the file has either the old or the new content.
 ///
 /// | crash         | on disk                      | a later open                  |
 /// |---------------|------------------------------|-------------------------------|
-/// | before 3      | old; none to all of `.tmp`   | takes the old                 |
-/// | before 4 ends | the old entry or the new one | takes it: nobody was told yet |
-/// | after 4       | new                          | takes the new                 |
+/// | before 3      | old; any part of `.tmp`      | reads the old file            |
+/// | before 4 ends | the old entry or the new one | reads either (unacknowledged) |
+/// | after 4       | new                          | reads the new file            |
 pub fn replace<D: Dir>(dir: &D, name: &str, bytes: &[u8]) -> io::Result<()> {
     let tmp = format!("{name}.tmp"); // beside its target: rename(2) works within one file system only
     let file = dir.create(&tmp)?;
@@ -72,7 +72,7 @@ pub fn replace<D: Dir>(dir: &D, name: &str, bytes: &[u8]) -> io::Result<()> {
     dir.sync() // 4. fsync(2): syncing a file does not sync its directory entry
 }
 
-/// Reads a whole file of at most `limit` bytes; None when there is none.
+/// Reads a whole file of at most `limit` bytes. Returns `None` if it does not exist.
 pub fn read<D: Dir>(dir: &D, name: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
     let file = match dir.open(name) {
         Ok(file) => file,

@@ -1,18 +1,17 @@
-//! Room on a member's disk. With too little of it a leader takes nothing new, so that votes, a snapshot and what is under
-//! way still find a place; with a quarter of that a follower takes nothing either. Both go on as soon as there is more:
-//! nothing has to be repaired.
+//! Tracks the free space on a member's disk. Below a reserve, a leader rejects new writes, which leaves space for votes, a snapshot and
+//! writes in flight. Below a quarter of the reserve, a follower also rejects entries. Both resume without repair when space is freed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// With less than this free, or less than a tenth of a small disk, nothing new is taken.
+/// New writes are rejected below this much free space, or below a tenth of the disk if that is less.
 const RESERVE_BYTES: u64 = 64 << 20;
 
-/// What is free of a disk, in bytes.
+/// Disk space in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// For this process.
+    /// The space available to this process.
     pub free: u64,
-    /// The whole disk.
+    /// The size of the disk.
     pub total: u64,
 }
 
@@ -30,27 +29,27 @@ impl Room {
     wanted.div_ceil(1 << 20)
 )]
 pub struct NearlyFull {
-    /// Whose.
+    /// The member that owns the disk.
     pub member: u64,
-    /// What is left, in bytes.
+    /// The free space in bytes.
     pub free: u64,
-    /// From here on it is enough, in bytes.
+    /// The free space in bytes at which writes resume.
     pub wanted: u64,
 }
 
-/// The last look at a disk.
+/// The latest measurement of a disk.
 #[derive(Debug, Default)]
 pub(crate) struct Watched {
     free: AtomicU64,
-    /// From how much on there is enough again, a quarter more than the reserve; 0 while there is enough.
+    /// The free space at which writes resume, 1.25 times the reserve. It is 0 while there is enough space.
     wanted: AtomicU64,
 }
 
 impl Watched {
-    /// Takes a look; whether the disk has become nearly full or is no longer.
+    /// Records a measurement. Returns whether the disk entered or left the nearly full state.
     pub(crate) fn saw(&self, room: Room) -> bool {
         let was = self.wanted.load(Ordering::Relaxed);
-        // A quarter more, or it would change with each write.
+        // Hysteresis, so that the state does not flip with every write.
         let enough = room.reserve() + room.reserve() / 4;
         let wanted = match room.free {
             free if free < room.reserve() => enough,
@@ -62,18 +61,18 @@ impl Watched {
         (was == 0) != (wanted == 0)
     }
 
-    /// Bytes that were free.
+    /// Returns the free space in bytes at the last measurement.
     pub(crate) fn free(&self) -> u64 {
         self.free.load(Ordering::Relaxed)
     }
 
-    /// The disk of this member, when it takes not even what others have taken: with a quarter of the reserve, or less.
+    /// Returns an error if less than a quarter of the reserve is free, in which case replicated entries are rejected too.
     pub(crate) fn exhausted(&self, member: u64) -> Option<NearlyFull> {
         self.nearly_full(member)
             .filter(|full| full.free < full.wanted / 5)
     }
 
-    /// The disk of this member, when it is nearly full.
+    /// Returns an error if the disk is nearly full.
     pub(crate) fn nearly_full(&self, member: u64) -> Option<NearlyFull> {
         let wanted = self.wanted.load(Ordering::Relaxed);
         (wanted > 0).then(|| NearlyFull {
@@ -104,7 +103,7 @@ mod tests {
         assert_eq!(saw(70, 10_000), (false, true));
         assert_eq!(saw(80, 10_000), (true, false));
         assert_eq!(saw(70, 10_000), (false, false));
-        // Of a small disk a tenth.
+        // On a small disk the reserve is a tenth of its size.
         assert_eq!(saw(10, 100), (false, false));
         assert_eq!(saw(9, 100), (true, true));
         assert_eq!(watched.exhausted(3), None);

@@ -1,5 +1,5 @@
-//! The services that clients, agents and members call, generated from `../schema/{api,agent,raft,peer}.proto` for tonic, and
-//! what every caller needs before its first call: a TLS channel and the text form of join tokens.
+//! The gRPC services for clients, agents and members, generated for tonic from `../schema/{api,agent,raft,peer}.proto`. The crate also
+//! provides TLS channels and the text format of join tokens.
 
 mod codec;
 pub mod external_name;
@@ -9,7 +9,7 @@ mod secret;
 pub mod tls;
 pub mod token;
 
-/// Calls and their messages; objects are `proto`'s.
+/// The services and their messages. API objects are defined in `proto`.
 #[allow(
     missing_docs,
     unused_qualifications,
@@ -23,6 +23,5 @@ pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/bulkhead.rpc.v1.rs"));
 }
 
-/// The compiled schema of the calls, an encoded `google.protobuf.FileDescriptorSet`: authorization and strict reading of
-/// requests walk it.
+/// The service schema as an encoded `google.protobuf.FileDescriptorSet`, used for authorization and strict request parsing.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

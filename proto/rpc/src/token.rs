@@ -1,7 +1,7 @@
-//! Join tokens as people carry them: `bh1.ID.SECRET.CAHASH`.
+//! The text format of join tokens: `bh1.ID.SECRET.CAHASH`.
 //!
-//! The hash pins the cluster's CA, so that the first connection needs no trust but the token's. Only the controllers
-//! check the secret; here is the text form alone.
+//! The hash pins the cluster's CA, so the token alone authenticates the first connection. This module only parses and formats tokens. The
+//! controllers verify the secret.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,34 +10,34 @@ use tonic::{Code, Status};
 
 use crate::tls::ConnectError;
 
-/// Longest token text that is looked at: ten times a real one.
+/// The maximum input length, about ten times that of a real token.
 pub const TOKEN_BYTES_MAX: usize = 1024;
-/// Letters of an id.
+/// The number of characters in an ID.
 const ID_LEN: usize = 10;
-/// Hexadecimal digits of a secret: 128 bits.
+/// The number of hexadecimal digits in a 128-bit secret.
 const SECRET_LEN: usize = 32;
 
-/// A join token, read.
+/// A parsed join token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Names the token in lists and logs; not secret.
+    /// Identifies the token in lists and logs. It is not secret.
     pub id: String,
-    /// What proves possession; hexadecimal.
+    /// The secret in hexadecimal.
     pub secret: String,
     /// SHA-256 of the CA's SubjectPublicKeyInfo.
     pub ca_sha256: [u8; 32],
 }
 
-/// Why a text is no join token.
+/// Why a join token could not be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Not four parts, or not ours.
+    /// The prefix or the number of parts is wrong.
     #[error("not a join token: expected bh1.ID.SECRET.CAHASH")]
     Form,
-    /// A part is damaged.
+    /// A part is malformed.
     #[error("the join token's {part} is damaged: was it copied whole?")]
     Part {
-        /// Which one.
+        /// The name of the part.
         part: &'static str,
     },
 }
@@ -96,8 +96,8 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// Whether a join that failed so has left the token as it was for certain: nobody heard it, or it was refused for what it said.
-/// After anything else, as an answer that did not come, the token may be used.
+/// Whether a failed join definitely left the token unused, because the connection failed or the request was rejected. After any other
+/// failure, such as a lost response, the token may have been consumed.
 pub fn is_untouched(status: &Status) -> bool {
     let refused = matches!(
         status.code(),

@@ -1,17 +1,17 @@
-//! What a machine shows when it joins with a token, so that it can try again where it got no answer: the token is used by then,
-//! and only whoever shows the same may use it once more.
+//! A random secret that a machine presents with its join token, so that it can retry after a lost response. The token is consumed by then,
+//! and only a caller with the same secret may use it again.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// The file in the configuration directory. It is there until the machine is in.
+/// The name of the file in the configuration directory. It exists until the join succeeds.
 const FILE: &str = "joining";
-/// Bytes that nobody guesses.
+/// The length of the random secret.
 const SECRET_BYTES: usize = 16;
 
-/// A machine that tries to join.
+/// An attempt to join a cluster.
 #[derive(Debug)]
 pub struct Attempt {
     path: PathBuf,
@@ -20,18 +20,18 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// With the token of this id; what an earlier attempt with it showed is shown again. On disk before it returns, so that it
-    /// outlives the machine's power.
+    /// Starts an attempt with the token of this ID, reusing the secret of an earlier attempt with the same token. The secret is synced to
+    /// disk before this returns, so that it survives a power failure.
     pub fn begin(directory: &Path, token: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
         let known = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => String::new(),
-            // What is no text was not written here.
+            // This code never writes invalid UTF-8, so ignore the file.
             Err(cause) if cause.kind() == io::ErrorKind::InvalidData => String::new(),
             Err(cause) => return Err(cause),
         };
-        // A whole line, or its writing was cut off, and then nobody was shown it.
+        // A line without a newline was only partially written, so its secret was never sent.
         let known = known.strip_suffix('\n').and_then(|line| line.split_once(' '));
         if let Some((_, machine)) = known.filter(|(of, machine)| *of == token && !machine.is_empty()) {
             let machine = machine.to_owned();
@@ -60,12 +60,12 @@ impl Attempt {
         })
     }
 
-    /// What is to be shown.
+    /// Returns the secret to present.
     pub fn machine(&self) -> &str {
         &self.machine
     }
 
-    /// For certain nobody has used the token for this attempt. One before it may have.
+    /// Discards the secret after a failure that definitely left the token unused. It is kept if an earlier attempt may have used the token.
     pub fn came_to_nothing(self) -> io::Result<()> {
         match self.fresh {
             true => remove(&self.path),
@@ -74,7 +74,7 @@ impl Attempt {
     }
 }
 
-/// The machine is in: it shows this no more.
+/// Removes the secret after a successful join.
 pub fn succeeded(directory: &Path) -> io::Result<()> {
     remove(&directory.join(FILE))
 }
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(shown("a"), first);
         let mode = fs::metadata(directory.join(FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        // An earlier attempt may have used it, whatever became of this one.
+        // An earlier attempt may have consumed the token, regardless of this one's outcome.
         Attempt::begin(directory, "a").unwrap().came_to_nothing().unwrap();
         assert_eq!(shown("a"), first);
         succeeded(directory).unwrap();

@@ -1,6 +1,6 @@
-//! Words to the journal, with each value under a name of its own too (systemd, Native Journal Protocol).
+//! Logs to the systemd journal, with each value also stored as a separate field (systemd, Native Journal Protocol).
 //!
-//! tracing-journald leaves the values out of MESSAGE, which is all that `journalctl` shows when it is not asked for more.
+//! tracing-journald omits the values from MESSAGE, which is all that `journalctl` shows by default.
 
 use std::error::Error;
 use std::fmt::{Debug, Write};
@@ -13,13 +13,13 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// Before the names of our values, so that none is taken for one of the journal's own.
+/// The prefix of our field names, which avoids collisions with the journal's own fields.
 const PREFIX: &str = "BULKHEAD_";
 
-/// The way to the journal.
+/// A tracing layer that writes to the journal's socket.
 pub(crate) struct Journal {
     socket: UnixDatagram,
-    /// Of this program, for each line of `journalctl`: the kernel's name of it is cut at 15 characters.
+    /// The program name shown by `journalctl`. The kernel's process name is truncated to 15 characters.
     program: String,
 }
 
@@ -43,14 +43,14 @@ impl<S: Subscriber> Layer<S> for Journal {
         entry.add("SYSLOG_IDENTIFIER", &self.program);
         entry.add("PRIORITY", priority(about.level()));
         entry.add("TARGET", about.target());
-        // Too long for a datagram, or the journal starts anew: standard error is the journal's too, without names.
+        // The entry is too large for a datagram, or journald is restarting. Standard error also reaches the journal, without fields.
         if let Err(cause) = self.socket.send(&entry.bytes) {
             eprintln!("{text} ({cause})");
         }
     }
 }
 
-/// syslog(3).
+/// Maps a level to its syslog(3) priority.
 fn priority(level: &Level) -> &'static str {
     match *level {
         Level::ERROR => "3",
@@ -60,18 +60,18 @@ fn priority(level: &Level) -> &'static str {
     }
 }
 
-/// What is said, as it is gathered.
+/// A journal entry under construction.
 #[derive(Default)]
 struct Entry {
     message: String,
-    /// ` name=value`, each.
+    /// The values, each formatted as ` name=value`.
     values: String,
-    /// What is sent.
+    /// The encoded datagram.
     bytes: Vec<u8>,
 }
 
 impl Entry {
-    /// The form with a length, which any value fits.
+    /// Appends a field in the length-prefixed encoding, which allows any value.
     fn add(&mut self, name: &str, value: &str) {
         self.bytes.extend(name.as_bytes());
         self.bytes.push(b'\n');

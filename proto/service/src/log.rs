@@ -1,8 +1,8 @@
-//! Where the words of a service go: to the journal, each field by its own name, where standard error is the journal's; else
-//! to standard error as text.
+//! Sets up logging. If standard error is connected to the journal, logs go there with structured fields. Otherwise they are written to
+//! standard error as text.
 //!
-//! What is said is chosen by `BULKHEAD_LOG`, for example `info,agent=debug`. SIGHUP reads it again from the file that
-//! `BULKHEAD_SETTINGS` names, the EnvironmentFile of the service's unit: more can be heard of a process that must go on.
+//! `BULKHEAD_LOG` sets the filter, for example `info,agent=debug`. SIGHUP reloads it from the file named by `BULKHEAD_SETTINGS`, which is
+//! the unit's EnvironmentFile, so the log level can be changed without a restart.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -18,19 +18,19 @@ use tracing_subscriber::{Registry, fmt, reload};
 
 use crate::journal::Journal;
 
-/// The setting that chooses.
+/// The environment variable that holds the filter.
 const SETTING: &str = "BULKHEAD_LOG";
-/// Names the file that is read again.
+/// The environment variable that names the file to reload.
 const SETTINGS_FILE: &str = "BULKHEAD_SETTINGS";
 
-/// What chooses the words of a running process.
+/// A handle for reloading the log filter of a running process.
 pub struct Log {
     filter: reload::Handle<EnvFilter, Registry>,
-    /// What is said when nobody chooses.
+    /// The filter used when none is configured.
     default: &'static str,
 }
 
-/// Why the choice stays as it was.
+/// Why the filter could not be reloaded.
 #[derive(Debug, thiserror::Error)]
 enum ReloadError {
     #[error("{SETTINGS_FILE} names no file to read {SETTING} from")]
@@ -43,11 +43,11 @@ enum ReloadError {
     Gone(#[from] reload::Error),
 }
 
-/// Begins the process's log; `default` is said where `BULKHEAD_LOG` is not set, or is no filter.
+/// Initializes logging. `default` applies if `BULKHEAD_LOG` is unset or invalid.
 pub fn begin(default: &'static str) -> Log {
     let filter = EnvFilter::try_from_env(SETTING).unwrap_or_else(|_| EnvFilter::new(default));
     let (filter, handle) = reload::Layer::new(filter);
-    // Where the journal does not listen there is text, which systemd passes on to it.
+    // If the journal's socket is unavailable, fall back to text, which systemd forwards to the journal.
     let journal = is_journal().then(Journal::open).and_then(Result::ok);
     let text = journal.is_none().then(|| {
         let text = fmt::layer().with_ansi(io::stderr().is_terminal());
@@ -64,8 +64,8 @@ pub fn begin(default: &'static str) -> Log {
     }
 }
 
-/// systemd.exec(5), JOURNAL_STREAM: "device and inode numbers of the journal's file descriptor", to be compared, as standard
-/// error may have been redirected since.
+/// Compares standard error with JOURNAL_STREAM, the "device and inode numbers of the journal's file descriptor" (systemd.exec(5)). The
+/// variable alone is not enough, because standard error may have been redirected.
 fn is_journal() -> bool {
     let Ok(told) = std::env::var("JOURNAL_STREAM") else {
         return false;
@@ -78,7 +78,7 @@ fn is_journal() -> bool {
 }
 
 impl Log {
-    /// Chooses anew at each SIGHUP.
+    /// Reloads the filter on every SIGHUP.
     pub async fn follow(self) -> io::Result<Infallible> {
         let mut asked = signal(SignalKind::hangup())?;
         loop {
@@ -112,7 +112,7 @@ impl Log {
     }
 }
 
-/// What the last line `NAME=VALUE` of an EnvironmentFile says, with or without quotes around it (systemd.exec(5)).
+/// Returns the value of the last `NAME=VALUE` line in an EnvironmentFile, without surrounding quotes (systemd.exec(5)).
 fn setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let value = text
         .lines()

@@ -1,15 +1,15 @@
-//! What a service need not be told of its machine.
+//! Detects the machine's name and address, so that they need not be configured.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-/// The machine's host name, in the lower case that names of a cluster have.
+/// Returns the host name in lower case, as required for names in a cluster.
 pub fn name() -> io::Result<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     Ok(name.trim().to_lowercase())
 }
 
-/// The address that packets to `peer`, HOST:PORT, carry. Nothing is sent: connecting a UDP socket only looks up the route.
+/// Returns the source address for packets to `peer` (HOST:PORT). Connecting a UDP socket only looks up the route and sends nothing.
 pub fn address_toward(peer: &str) -> io::Result<IpAddr> {
     let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for peer in std::net::ToSocketAddrs::to_socket_addrs(peer)? {

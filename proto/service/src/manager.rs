@@ -1,5 +1,5 @@
-//! On good terms with the service manager: a service tells the one that started it, if one did, that it is ready, that it
-//! stops, that it still answers (sd_notify(3), sd_watchdog_enabled(3)); it stays small; and who sets it up has it started.
+//! Integration with the service manager: readiness, shutdown and watchdog notifications (sd_notify(3), sd_watchdog_enabled(3)), periodic
+//! release of unused memory, and starting a unit after setup.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -11,13 +11,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// When memory is given back for the first time: what only the start needs has run.
+/// The delay before memory is first released, by which time the startup code has run.
 const START: Duration = Duration::from_secs(5);
-/// How often memory is given back that work has left: seldom against what it costs, some hundred pages mapped again.
+/// How often unused memory is released. Each release costs a few hundred page faults, which is negligible at this interval.
 const GIVE_BACK_EVERY: Duration = Duration::from_secs(30);
 
-/// Gives back what work has left in memory, again and again: most of what a service holds is its own code, used once at the
-/// start or for some calls. `failed` hears why it could not.
+/// Releases unused memory periodically. Most of a service's resident memory is code that ran only at startup or for a few calls. Errors are
+/// passed to `failed`.
 pub async fn stay_small(give_back: fn() -> io::Result<()>, failed: impl Fn(io::Error)) -> Infallible {
     tokio::time::sleep(START).await;
     loop {
@@ -26,26 +26,26 @@ pub async fn stay_small(give_back: fn() -> io::Result<()>, failed: impl Fn(io::E
     }
 }
 
-/// Why a unit does not run.
+/// Why a unit could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// There is a systemd, and no way to speak to it.
+    /// systemd is running, but `systemctl` could not be executed.
     #[error("failed to run systemctl")]
     Systemctl(#[source] io::Error),
-    /// It says why.
+    /// `systemctl` reported a failure.
     #[error("systemctl {verb} {unit} failed; see `journalctl -u {unit}`: {said}")]
     Refused {
-        /// What was asked of it.
+        /// The `systemctl` subcommand.
         verb: &'static str,
-        /// Of which unit.
+        /// The name of the unit.
         unit: String,
-        /// Its words.
+        /// The standard error output of `systemctl`.
         said: String,
     },
 }
 
-/// Has systemd run `unit`, now and after each boot; one that runs already is started anew. Waits until it says that it is
-/// ready. Gives `false` where there is no systemd, or it knows no such unit.
+/// Enables `unit`, starts or restarts it, and waits until it is ready. Returns `false` if systemd is not running or the unit does not
+/// exist.
 pub fn start(unit: &str) -> Result<bool, StartError> {
     // sd_booted(3)
     if !Path::new("/run/systemd/system").is_dir() {
@@ -71,7 +71,7 @@ pub fn start(unit: &str) -> Result<bool, StartError> {
     Ok(true)
 }
 
-/// Tells the service manager; nothing to do where there is none.
+/// Sends a notification to the service manager, if there is one.
 pub fn notify(state: &str) -> io::Result<()> {
     match socket()? {
         Some(manager) => manager.send(state.as_bytes()).map(drop),
@@ -79,7 +79,7 @@ pub fn notify(state: &str) -> io::Result<()> {
     }
 }
 
-/// Where the service manager hears this process; none where there is none.
+/// Connects to the service manager's notification socket. Returns `None` if there is no service manager.
 pub fn socket() -> io::Result<Option<UnixDatagram>> {
     let path = std::env::var_os("NOTIFY_SOCKET");
     path.map(|path| connect(&path)).transpose()
@@ -95,8 +95,7 @@ fn connect(path: &OsStr) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// Says again and again that this process answers, where the manager's unit asks for it. `failed` hears why one could not
-/// be told.
+/// Sends watchdog notifications periodically if the unit enables the watchdog. Errors are passed to `failed`.
 pub async fn watchdog(failed: impl Fn(io::Error)) -> Infallible {
     let told = |name| std::env::var(name).ok();
     let Some(every) = interval(told("WATCHDOG_USEC"), told("WATCHDOG_PID"), std::process::id()) else {
@@ -104,15 +103,15 @@ pub async fn watchdog(failed: impl Fn(io::Error)) -> Infallible {
     };
     loop {
         tokio::time::sleep(every).await;
-        // A task of its own: it is done only while the runtime's workers take up tasks.
+        // Notify from a spawned task, so that the watchdog fires if the runtime's workers are stuck.
         let told = tokio::spawn(async { notify("WATCHDOG=1") }).await;
         told.unwrap_or_else(|cause| Err(io::Error::other(cause)))
             .unwrap_or_else(&failed);
     }
 }
 
-/// A third of the time after which the manager ends a process that is silent: one word may be late. None when it does not
-/// ask this process.
+/// Returns a third of the watchdog timeout, which tolerates one late notification. Returns `None` if the watchdog is not enabled for this
+/// process.
 fn interval(microseconds: Option<String>, process: Option<String>, own: u32) -> Option<Duration> {
     let whole: u64 = microseconds?.parse().ok()?;
     let ours = process.is_none_or(|process| process.parse() == Ok(own));

@@ -1,8 +1,8 @@
-//! One write for all that a connection of HTTP/2 has to say at a time.
+//! Coalesces the pending output of an HTTP/2 connection into one write.
 //!
-//! h2 flushes behind each frame of data but the smallest, so that an answer is two or three records of TLS, and as many packets. Such a flush is
-//! known by the write before it, which has the data as a second part, and is never h2's last (h2 0.4, `Streams::poll_complete`): it is put off
-//! until the next.
+//! h2 flushes after all but the smallest DATA frames, so a response takes two or three TLS records and as many packets. Such a flush
+//! follows a vectored write with the payload as its second slice, and it is never h2's final flush (h2 0.4, `Streams::poll_complete`). It
+//! is therefore deferred until the next flush.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,22 +12,22 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-/// Held back at most; more is written as it comes. Two records of TLS: beside them a further write counts little.
+/// The maximum number of buffered bytes. This is two TLS records, at which size an extra write costs comparatively little.
 const HELD_BYTES_MAX: usize = 32 << 10;
-/// Room for the trailers that follow most data.
+/// Extra capacity for the trailers that follow most DATA frames.
 const TRAILERS_BYTES: usize = 64;
 
-/// A stream below h2, and below nothing else: others mean every flush.
+/// A stream wrapper for use under h2 only. Other protocols rely on every flush.
 #[derive(Debug)]
 pub struct Corked<S> {
     stream: S,
     held: BytesMut,
-    /// The last write was a frame of data.
+    /// Whether the last write was a DATA frame.
     goes_on: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Corked<S> {
-    /// With nothing held.
+    /// Wraps `stream` with an empty buffer.
     pub fn new(stream: S) -> Self {
         Self {
             stream,

@@ -1,4 +1,4 @@
-//! Trust in a CA of which only the hash of its key is known.
+//! Verifies a server against a CA that is known only by the hash of its public key.
 
 use std::sync::Arc;
 
@@ -9,20 +9,21 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use sha2::{Digest, Sha256};
 
-/// SHA-256 of a certificate's SubjectPublicKeyInfo (RFC 5280, 4.1), as `openssl x509 -pubkey` and join tokens have it.
+/// Returns the SHA-256 of a certificate's SubjectPublicKeyInfo (RFC 5280, 4.1), as used in join tokens. The hashed structure is the one
+/// that `openssl x509 -pubkey` prints.
 pub fn spki_sha256(certificate: &CertificateDer<'_>) -> Result<[u8; 32], Error> {
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone().into_owned())?;
     Ok(hash(&roots))
 }
 
-/// The root store keeps the value of the SEQUENCE without its header, which the hash includes.
+/// The root store omits the SEQUENCE header, which has to be restored for the hash.
 fn hash(roots: &RootCertStore) -> [u8; 32] {
     let spki = roots.roots[0].subject_public_key_info.as_ref();
     let mut hasher = Sha256::new();
     hasher.update([0x30]);
     match spki.len() {
-        // X.690, 8.1.3: lengths below 128 in one byte, longer ones as the count of bytes, then the bytes.
+        // X.690, 8.1.3: a length below 128 takes one byte. A longer one is a byte count followed by the bytes.
         len @ 0..128 => hasher.update([len as u8]),
         len => {
             let bytes = len.to_be_bytes();
@@ -35,8 +36,8 @@ fn hash(roots: &RootCertStore) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// Takes as its root the certificate of the presented chain whose key has the pinned hash, then checks the chain, the
-/// name and the times as always.
+/// Uses the presented certificate whose key matches the pinned hash as the root, then verifies the chain, name and validity period as
+/// usual.
 #[derive(Debug)]
 pub(super) struct PinnedCa {
     sha256: [u8; 32],
