@@ -30,7 +30,7 @@ mod thread;
 mod watch;
 mod why;
 
-/// Off the threads that serve connections: work that takes the processor for a while.
+/// Runs CPU-intensive work off the threads that serve connections.
 #[cfg(not(test))]
 fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> tokio::task::JoinHandle<T> {
     tokio::task::spawn_blocking(work)
@@ -39,7 +39,7 @@ fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> tok
 #[cfg(test)]
 use simulated::blocking;
 
-/// An error with its causes.
+/// Formats an error with its chain of causes.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -1,4 +1,4 @@
-//! What a controller tells of its health, and its metrics.
+//! The controller's readiness check and metrics.
 
 use model::Kind;
 use prometheus_client::encoding::prometheus_text;
@@ -13,7 +13,7 @@ use crate::figures::Figures;
 use crate::raft::Node;
 use crate::session::Sessions;
 
-/// Where the figures come from.
+/// The components that the metrics are read from.
 #[derive(Clone)]
 pub(crate) struct Sources {
     pub(crate) node: Node,
@@ -35,7 +35,7 @@ impl Source for Sources {
     }
 }
 
-/// In the text format of Prometheus.
+/// Encodes the metrics in the Prometheus text format.
 fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
     let Sources {
         node,

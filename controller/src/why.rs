@@ -1,4 +1,4 @@
-//! Why an object is not as it should be: every reason, the most important first, with what to do about it. Pure.
+//! Explains why an object is not in its desired state, with the most severe reason first and a hint for each. Performs no I/O.
 
 mod admission;
 mod autoscaler;
@@ -30,14 +30,14 @@ use state::State;
 
 use crate::events::millis;
 
-/// How bad it is; the order is that of the answer.
+/// The severity of a reason. Responses are sorted in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
-    /// It will not get better by itself.
+    /// The problem needs intervention.
     Error,
-    /// Something is under way.
+    /// An operation is in progress.
     Waiting,
-    /// Good to know.
+    /// No action is needed.
     Info,
 }
 
@@ -51,15 +51,15 @@ impl Severity {
     }
 }
 
-/// What the reasons are looked for in.
+/// The inputs of a diagnosis.
 pub(crate) struct Look<'a> {
     pub(crate) state: &'a State,
-    /// Events about the object with a uid, the latest last.
+    /// Returns the events about the object with a UID, oldest first.
     pub(crate) events: &'a dyn Fn(&str) -> Vec<Event>,
     pub(crate) now_ms: i64,
 }
 
-/// One reason before it is told.
+/// A reason, before conversion to its API form.
 #[derive(Clone, Debug)]
 struct Cause {
     severity: Severity,
@@ -87,7 +87,7 @@ impl Cause {
 }
 
 impl Look<'_> {
-    /// Never empty: of an object that is as it should be this says so.
+    /// Returns at least one reason. A healthy object gets one that says so.
     pub(crate) fn reasons(&self, object: &Object) -> Vec<Reason> {
         let mut causes = self.causes(object);
         if causes.is_empty() {
@@ -142,7 +142,7 @@ impl Look<'_> {
         causes
     }
 
-    /// What is to go and waits for those whose finalizers it has.
+    /// Reports a deletion that is blocked by finalizers.
     fn kept(&self, object: &Object) -> Option<Cause> {
         let meta = object::meta(object);
         let asked = meta.deletion_timestamp.as_ref()?;
@@ -164,7 +164,7 @@ impl Look<'_> {
         ))
     }
 
-    /// What is in a namespace that goes goes too.
+    /// Reports that the object's namespace is being deleted.
     fn leaving_namespace(&self, object: &Object) -> Option<Cause> {
         if !object::try_kind(object)?.namespaced() {
             return None;
@@ -178,7 +178,7 @@ impl Look<'_> {
         Some(cause(Severity::Waiting, &subject, "Terminating", message))
     }
 
-    /// How long ago, as `3m`.
+    /// Formats the time elapsed since `time`, for example `3m`.
     fn ago(&self, time: Option<&Timestamp>) -> String {
         span(self.now_ms.saturating_sub(millis(time)))
     }
@@ -202,7 +202,7 @@ fn fine(object: &Object) -> String {
     }
 }
 
-/// A condition by its type.
+/// Finds a condition by type.
 fn condition<'a>(conditions: &'a [Condition], name: &str) -> Option<&'a Condition> {
     conditions.iter().find(|condition| condition.r#type == name)
 }
@@ -211,12 +211,12 @@ fn holds(conditions: &[Condition], name: &str) -> bool {
     condition(conditions, name).is_some_and(|condition| condition.status == "True")
 }
 
-/// A reason's word, or another where there is none.
+/// Returns `given`, or `otherwise` if it is empty.
 fn word<'a>(given: &'a str, otherwise: &'a str) -> &'a str {
     if given.is_empty() { otherwise } else { given }
 }
 
-/// A time span in its two largest units' first: `45s`, `3m`, `2h`, `5d`.
+/// Formats a duration in the largest unit that gives at least 2: `45s`, `3m`, `2h`, `5d`.
 fn span(millis: i64) -> String {
     let seconds = (millis / 1000).max(0);
     match seconds {
@@ -227,7 +227,7 @@ fn span(millis: i64) -> String {
     }
 }
 
-/// How a container ended, in a few words.
+/// Summarizes how a container terminated.
 fn end_text(ended: &ContainerStateTerminated) -> String {
     let reason = word(&ended.reason, "Error");
     let mut text = match ended.signal {
@@ -248,7 +248,7 @@ fn end_text(ended: &ContainerStateTerminated) -> String {
     text
 }
 
-/// `n1, n2, n3 and 4 more`.
+/// Lists the first five names and counts the rest, as in `n1, n2, n3, n4, n5 and 4 more`.
 fn names(all: &[String]) -> String {
     const SHOWN: usize = 5;
     let shown = all.get(..SHOWN.min(all.len())).unwrap_or_default().join(", ");

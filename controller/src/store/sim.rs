@@ -1,7 +1,7 @@
-//! A disk in memory that does what real ones may: after a crash any part of what was not synced is lost, sector by
-//! sector; a failed sync loses the pages and the next one succeeds; the disk fills up; an operation fails.
+//! An in-memory disk that models real failure modes. A crash loses an arbitrary subset of the unsynced sectors. A failed sync drops the
+//! dirty pages, and the next sync succeeds. The disk can also fill up or fail a single operation.
 //!
-//! Directory changes that were not synced survive as a prefix, in order, as journalling file systems keep them.
+//! A crash preserves a prefix of the unsynced directory changes, as journaling file systems do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,21 +10,21 @@ use std::time::Duration;
 
 use super::{Dir, File, Room};
 
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// What is to go wrong, counted in operations that change something (create, write, rename, remove, sync).
+/// The fault to inject. Operation numbers count only mutations (create, write, rename, remove, sync).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
-    /// From this operation on nothing works any more; see [`SimDir::after_crash`].
+    /// This operation and all later ones fail. See [`SimDir::after_crash`].
     CrashAt(u64),
-    /// This operation fails once, with EIO; a sync that fails loses what it was to keep.
+    /// This operation fails once with EIO. A failed sync loses its pending writes.
     FailAt(u64),
-    /// No more than this many bytes fit.
+    /// The disk holds at most this many bytes.
     Capacity(u64),
-    /// Likewise, and nobody sees it coming, as with a quota.
+    /// Like `Capacity`, but the limit is not reflected in the reported free space, as with a quota.
     Quota(u64),
 }
 
@@ -34,7 +34,7 @@ pub struct SimDir {
     disk: Arc<Disk>,
 }
 
-/// An open file of it.
+/// An open file in a [`SimDir`].
 #[derive(Clone, Debug)]
 pub struct SimFile {
     inode: usize,
@@ -44,7 +44,7 @@ pub struct SimFile {
 #[derive(Debug)]
 struct Disk {
     world: Mutex<World>,
-    /// Told when a disk that stood still does no more.
+    /// Notified when a stall ends.
     moves: Condvar,
 }
 
@@ -57,7 +57,7 @@ struct World {
     operations: u64,
     fault: Fault,
     stalled: bool,
-    /// Longest wait of a batch of writes.
+    /// The maximum latency of a batch of writes.
     latency_max: Duration,
     random: u64,
 }
@@ -77,7 +77,7 @@ enum Change {
 }
 
 impl SimDir {
-    /// An empty disk; `seed` decides what a crash keeps.
+    /// Creates an empty disk. `seed` determines which unsynced data survives a crash.
     pub fn new(fault: Fault, seed: u64) -> Self {
         let world = World {
             inodes: Vec::new(),
@@ -97,33 +97,33 @@ impl SimDir {
         Self { disk: Arc::new(disk) }
     }
 
-    /// From now on every operation that changes something waits, until the machine crashes.
+    /// Blocks every mutation from now until the machine crashes.
     pub fn stall(&self) {
         self.disk.lock().stalled = true;
     }
 
-    /// From now on this goes wrong, in place of what was to.
+    /// Replaces the fault to inject.
     pub fn set_fault(&self, fault: Fault) {
         self.lock().fault = fault;
     }
 
-    /// What is to go wrong.
+    /// Returns the fault to inject.
     pub fn fault(&self) -> Fault {
         self.lock().fault
     }
 
-    /// From now on a batch of writes takes up to this long, in simulated time.
+    /// Sets the maximum latency of a batch of writes, in simulated time.
     pub fn set_latency(&self, max: Duration) {
         self.lock().latency_max = max;
     }
 
-    /// How many operations were counted.
+    /// Returns the number of mutations so far.
     pub fn operations(&self) -> u64 {
         self.lock().operations
     }
 
-    /// The machine crashes: the disk as its next start finds it, with synced bytes and any part of the others. On this one
-    /// nothing works any more.
+    /// Simulates a crash and returns the disk as the next boot finds it, with all synced data and a random subset of the rest. All further
+    /// mutations of `self` fail.
     pub fn after_crash(&self, fault: Fault) -> Self {
         let mut world = self.lock();
         let mut names = world.durable_names.clone();
@@ -164,7 +164,7 @@ impl SimDir {
         disk
     }
 
-    /// Flips one bit of a file behind the reader's back.
+    /// Corrupts one bit of a file.
     pub fn damage(&self, name: &str, offset: usize) {
         let mut world = self.lock();
         let inode = world.names[name];
@@ -186,7 +186,7 @@ impl Disk {
         self.world.lock().expect("no holder panics")
     }
 
-    /// For an operation that changes something.
+    /// Locks the disk for a mutation, waiting while it is stalled.
     fn change(&self) -> MutexGuard<'_, World> {
         let world = self.lock();
         let moves = self.moves.wait_while(world, |world| world.stalled);
@@ -194,7 +194,7 @@ impl Disk {
     }
 }
 
-/// The pieces of a write by disk sector.
+/// Splits a write at sector boundaries.
 fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -232,7 +232,7 @@ impl Change {
 }
 
 impl World {
-    /// Xorshift: enough to choose what a crash keeps, and the same for the same seed.
+    /// Xorshift, which is deterministic for a seed and random enough to choose what survives a crash.
     fn next(&mut self) -> u64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;

@@ -1,11 +1,11 @@
-//! PodDisruptionBudgets: what lets no pod go, and which pods of a node stay for it.
+//! Explains why a PodDisruptionBudget allows no evictions, and which pods it keeps on a node.
 
 use model::{Kind, object};
 use proto::v1::{Node, Pod, PodDisruptionBudget};
 
 use super::{Cause, Look, Severity, cause};
 
-/// Pods of one node that are told.
+/// The maximum number of pods reported for one node.
 const PODS_MAX: usize = 10;
 
 impl Look<'_> {
@@ -38,13 +38,13 @@ impl Look<'_> {
         }]
     }
 
-    /// Of a node that is being emptied: pods that stay until a budget lets them go.
+    /// Reports the pods on a cordoned node whose eviction is blocked by a budget.
     pub(super) fn kept_on(&self, node: &Node) -> Vec<Cause> {
         if node.spec.as_ref().is_none_or(|spec| !spec.unschedulable) {
             return Vec::new();
         }
         let name = node.metadata.as_ref().map_or("", |meta| meta.name.as_str());
-        // Those of a DaemonSet stay anyway.
+        // A drain does not evict DaemonSet pods.
         let stays = |pod: &Pod| {
             let owners = pod.metadata.iter().flat_map(|meta| &meta.owner_references);
             owners

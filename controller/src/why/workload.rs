@@ -1,4 +1,4 @@
-//! Deployments, ReplicaSets and DaemonSets: what they say of themselves, and what keeps their pods.
+//! Diagnoses Deployments, ReplicaSets and DaemonSets from their status and their pods.
 
 use model::Kind;
 use model::object::{self, FOREGROUND};
@@ -7,9 +7,9 @@ use proto::v1::{Condition, DaemonSet, Deployment, DeploymentStatus, Object, Pod,
 
 use super::{Cause, Look, Severity, cause, condition, holds, word};
 
-/// Pods that are looked into: the reasons of one revision's pods repeat.
+/// The maximum number of pods inspected. Pods of one revision tend to fail for the same reason.
 const PODS_MAX: usize = 200;
-/// Reasons of pods that are told.
+/// The maximum number of pod reasons reported.
 pub(super) const CAUSES_MAX: usize = 20;
 
 impl Look<'_> {
@@ -82,7 +82,7 @@ impl Look<'_> {
         causes
     }
 
-    /// Of a ReplicaSet, or of another kind that does the same.
+    /// Diagnoses a ReplicaSet, or an equivalent kind converted to one.
     pub(super) fn replica_set(&self, kind: Kind, set: &ReplicaSet) -> Vec<Cause> {
         let meta = set.metadata.clone().unwrap_or_default();
         let subject = format!("{}/{}", kind.singular(), meta.name);
@@ -100,7 +100,7 @@ impl Look<'_> {
         causes
     }
 
-    /// Of a kind that has nothing of its own here: how far it says that it is, and what keeps the pods that it makes.
+    /// Diagnoses a kind without specific rules from its reported progress and the pods it owns.
     pub(super) fn any(&self, object: &Object) -> Vec<Cause> {
         let subject = object::display(object);
         let mut causes = going(&subject, object, self);
@@ -166,7 +166,7 @@ impl Look<'_> {
         self.in_numbers(failed, set)
     }
 
-    /// What a condition says once, with what is taken of a quota now.
+    /// Replaces the condition's static message with the current quota usage, if a quota is the cause.
     fn in_numbers(&self, failed: Option<Cause>, maker: &Object) -> Option<Cause> {
         let mut failed = failed?;
         if let Some(now) = self.state.keeps_from(maker) {
@@ -175,7 +175,7 @@ impl Look<'_> {
         Some(failed)
     }
 
-    /// The reasons of pods that are not ready, each once with how many pods have it.
+    /// Returns the reasons of unready pods, deduplicated and with the number of affected pods.
     pub(super) fn pods_of(&self, pods: impl Iterator<Item = Pod>) -> Vec<Cause> {
         let mut told: Vec<(Cause, usize)> = Vec::new();
         let ready = |pod: &Pod| {
@@ -219,7 +219,7 @@ fn not_made(subject: &str, conditions: &[Condition]) -> Option<Cause> {
     Some(cause(Severity::Error, subject, reason, failed.message.clone()))
 }
 
-/// An owner that waits for what it owns.
+/// Reports an owner whose deletion is waiting for its dependents.
 pub(super) fn going(subject: &str, object: &Object, look: &Look) -> Vec<Cause> {
     let meta = object::meta(object);
     let Some(asked) = &meta.deletion_timestamp else {
