@@ -1,8 +1,8 @@
-//! Our own program file, kept out of reach of containers that run as the host's root (CVE-2019-5736).
+//! Protects the runtime's executable from containers that run as host root (CVE-2019-5736).
 //!
-//! A container whose program is `#!/proc/self/exe`, by a script's first line or an interpreter's name, runs us and can
-//! open our file through /proc. In a user namespace the file belongs to an id that the container does not have. Without
-//! one it could be overwritten: then we run from a read-only mount that is nowhere attached, through which no write goes.
+//! A container can execute the runtime by naming `/proc/self/exe` in a shebang line or as an interpreter, and can then open the
+//! file through /proc. In a user namespace, the file's owner is not mapped into the container. Without a user namespace, the
+//! container could overwrite the file, so the runtime executes from a detached read-only mount.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -14,10 +14,10 @@ use sys::mount::{self, Change};
 use sys::path::{self, Resolve};
 use sys::process::{self, CStrings};
 
-/// As the program of an exec in a pod's container: not one of the image, but we ourselves, to pack and unpack its files.
+/// Special program name for an exec in a pod's container. It runs the runtime itself, to pack and unpack the container's files.
 pub const FILES: &str = "bulkhead:files";
 
-/// A copy in memory that nobody can change, to be run in a container: whoever opens it there has nothing of the host's.
+/// Returns a sealed in-memory copy of the executable, to run in a container. Opening the copy gives no access to a host file.
 pub(crate) fn copy() -> io::Result<OwnedFd> {
     let mut copy = File::from(sys::fd::memfd(c"bulkhead-runtime")?);
     io::copy(&mut File::open("/proc/self/exe")?, &mut copy)?;
@@ -25,8 +25,8 @@ pub(crate) fn copy() -> io::Result<OwnedFd> {
     Ok(copy.into())
 }
 
-/// Makes sure that we run from a read-only mount: returns when we do, else begins the program anew from one, with the same
-/// arguments, environment and descriptors. Call it before anything has been done that a second beginning would repeat.
+/// Re-executes the program from a read-only mount with the same arguments, environment and descriptors. Returns if the program
+/// already runs from one. Call it before any side effect that the re-execution would repeat.
 pub fn protect() -> io::Result<()> {
     let file = path::open(
         path::here(),

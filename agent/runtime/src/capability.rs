@@ -1,4 +1,4 @@
-//! Capabilities: names, numbers, and the set that a container starts from.
+//! Capability names and numbers, and the default set of a container.
 
 use oci_spec::runtime::{Capabilities, Capability, LinuxCapabilities};
 
@@ -49,13 +49,13 @@ pub const ALL: [(Capability, &str); 41] = [
 
 /// The number of a capability.
 pub fn number(capability: Capability) -> u32 {
-    // ALL has every variant of the enum; a test walks the names.
+    // ALL contains every variant of the enum; a test checks the names.
     ALL.iter()
         .position(|(one, _)| *one == capability)
         .map_or(u32::MAX, |index| index as u32)
 }
 
-/// The capability of a name, with or without `CAP_`, in either case.
+/// Parses a capability name, case-insensitively and with or without `CAP_`.
 pub fn parse(name: &str) -> Option<Capability> {
     let name = name.to_ascii_uppercase();
     let name = name.strip_prefix("CAP_").unwrap_or(&name);
@@ -64,7 +64,7 @@ pub fn parse(name: &str) -> Option<Capability> {
         .map(|(capability, _)| *capability)
 }
 
-/// Names of the numbers set in a mask, as /proc/PID/status gives one; unknown ones as `CAP_N`.
+/// Returns the capability names in a mask from /proc/PID/status. Unknown capabilities appear as `CAP_N`.
 pub fn names(mask: u64) -> Vec<String> {
     (0..64u32)
         .filter(|bit| mask & (1 << bit) != 0)
@@ -75,7 +75,7 @@ pub fn names(mask: u64) -> Vec<String> {
         .collect()
 }
 
-/// A set as a mask by number.
+/// Converts a set to a bit mask, indexed by capability number.
 pub fn mask(set: &Capabilities) -> u64 {
     set.iter()
         .map(|capability| number(*capability))
@@ -83,7 +83,7 @@ pub fn mask(set: &Capabilities) -> u64 {
         .fold(0, |mask, bit| mask | 1 << bit)
 }
 
-/// All that a process may ever have, in the kernel's order.
+/// Returns the bounding set of a process, sorted by capability number.
 pub(crate) fn bounding(process: &oci_spec::runtime::Process) -> Vec<Capability> {
     let set = process
         .capabilities()
@@ -94,9 +94,9 @@ pub(crate) fn bounding(process: &oci_spec::runtime::Process) -> Vec<Capability> 
     held
 }
 
-/// What this process can give to a container in its own user namespace, as a mask; in a user namespace of the container's
-/// own every capability can be given. Asking for others is no error, they are left out: a caller with somebody to tell
-/// should.
+/// Returns the mask of capabilities that this process can grant to a container in the same user namespace. A container with its
+/// own user namespace can receive every capability. Requested capabilities outside the mask are dropped without an error, so the
+/// caller should warn the user.
 pub fn grantable() -> u64 {
     let has = |number: &u32| sys::cred::has_bounding(*number);
     (0..64)
@@ -104,9 +104,11 @@ pub fn grantable() -> u64 {
         .fold(0, |mask, bit| mask | bit)
 }
 
-/// The set that a container starts from: Docker's without NET_RAW (spoofing on the pod network; ping needs only
-/// net.ipv4.ping_group_range), without MKNOD (device nodes of one's own making are of no use in a user namespace and a
-/// danger outside one) and without AUDIT_WRITE (lets a container write records into the host's audit log).
+/// The default capabilities of a container: Docker's set without the following.
+///
+/// - NET_RAW allows spoofing on the pod network; ping needs only net.ipv4.ping_group_range.
+/// - MKNOD is useless in a user namespace and dangerous outside one.
+/// - AUDIT_WRITE lets a container write to the host's audit log.
 pub const DEFAULT: [Capability; 11] = [
     Capability::Chown,
     Capability::DacOverride,
@@ -121,9 +123,9 @@ pub const DEFAULT: [Capability; 11] = [
     Capability::Setfcap,
 ];
 
-/// The five sets for a process with these capabilities: inheritable and ambient stay empty (CVE-2022-24769), so that a
-/// program gains nothing from its file's inheritable bits. A process that is not root gets them at an exec from files
-/// only; a pod that wants them ambient must say so.
+/// Builds the five capability sets of a process. The inheritable and ambient sets stay empty (CVE-2022-24769), so a program gains
+/// nothing from its file's inheritable bits. After exec, a non-root process has only file capabilities; a pod must request
+/// ambient capabilities explicitly.
 pub fn sets(capabilities: impl IntoIterator<Item = Capability>) -> LinuxCapabilities {
     let set: Capabilities = capabilities.into_iter().collect();
     let mut sets = LinuxCapabilities::default();

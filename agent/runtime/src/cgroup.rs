@@ -1,8 +1,9 @@
-//! A container's cgroups: one directory in cgroup v2, or one in each hierarchy of v1 with, where the machine mounts both,
-//! one in v2's tree for killing and freezing.
+//! Container cgroups. With cgroup v2, a cgroup is one directory. With v1, it is one directory per hierarchy, plus one in the v2
+//! tree on hybrid hosts for killing and freezing.
 //!
-//! Plain files: `Layout` finds the hierarchies once, `Cgroup` is a path below all of them. Writing limits is in `limits`,
-//! reading them back in `values`, killing, freezing and removing in `lifecycle`. A process is put into its group by itself (v1, see `Entry`) or by clone3 (v2).
+//! This module uses the cgroup files directly. `Layout` detects the hierarchies once, and a `Cgroup` is a path below all of them.
+//! `limits` writes limits, `values` reads them back, and `lifecycle` kills, freezes and removes. A process enters its cgroup by
+//! writing to `tasks` (v1, see `Entry`) or through clone3 (v2).
 
 mod ahead;
 mod block;
@@ -32,92 +33,92 @@ pub use values::{IoThrottle, Stats, Values};
 
 use crate::spec::CgroupSpec;
 
-/// Why something about a cgroup could not be done.
+/// An error from a cgroup operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CgroupError {
     /// No hierarchy is mounted.
     #[error("no cgroup hierarchy is mounted")]
     None,
-    /// The path is relative, the root, or leaves it.
+    /// The path is relative, is the root, or escapes the root.
     #[error("cgroup path {} must be absolute, not the root, and without '..' and NUL", .path.display())]
     Path {
-        /// The path.
+        /// The rejected path.
         path: PathBuf,
     },
-    /// A file or directory of the kernel's refused.
+    /// An operation on a cgroup file or directory failed.
     #[error("failed to {action} {}{}", .path.display(), .value.as_ref().map(|value| format!(" ({value})")).unwrap_or_default())]
     File {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On which file.
+        /// The file or directory.
         path: PathBuf,
-        /// What was to be written.
+        /// The value to write, if any.
         value: Option<String>,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// Already used more than the new limit.
+    /// The current usage exceeds the new limit.
     #[error("rejecting {what} limit {limit}: {usage} bytes are in use")]
     InUse {
         /// `memory`, or `memory+swap`.
         what: &'static str,
-        /// What was asked.
+        /// The requested limit, in bytes.
         limit: i64,
-        /// What is charged now.
+        /// The current usage, in bytes.
         usage: u64,
     },
-    /// Processes of others would be the container's, or it could not start.
+    /// The cgroup contains unrelated processes, or is frozen so that the container could not start.
     #[error("{reason}: {}", .path.display())]
     Taken {
-        /// The group.
+        /// The cgroup path.
         path: PathBuf,
-        /// Why.
+        /// The reason why the cgroup is unusable.
         reason: &'static str,
     },
-    /// Asked for in the words of another version of cgroups.
+    /// A `unified` setting was requested on a cgroup v1 host.
     #[error("invalid configuration: unified {name} needs cgroup v2")]
     Unified {
-        /// The file.
+        /// The name of the cgroup file.
         name: String,
     },
-    /// The machine has no such limit.
+    /// The host does not support the limit.
     #[error("this machine cannot limit {what}")]
     Unsupported {
         /// The field of the specification.
         what: String,
     },
-    /// Processes stayed after the time allowed.
+    /// The cgroup still had processes after the timeout.
     #[error("cgroup {} still has processes after {waited_ms} ms", .path.display())]
     Busy {
-        /// The group.
+        /// The cgroup directory.
         path: PathBuf,
-        /// How long was waited.
+        /// The time waited, in milliseconds.
         waited_ms: u128,
     },
 }
 
 impl CgroupError {
-    /// Whether it is for want of rights.
+    /// Whether the cause is a missing permission or a read-only file system.
     pub fn is_denied(&self) -> bool {
         matches!(self, CgroupError::File { source, .. }
             if matches!(source.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem))
     }
 }
 
-/// The controllers that pods use; a machine's others are enabled for the groups that ask for a limit of theirs.
+/// The controllers that pods use. Other controllers are enabled only for cgroups that set one of their limits.
 const CONTROLLERS: [&str; 5] = ["cpuset", "cpu", "io", "memory", "pids"];
 
-/// How a process gets into a group: v1's `tasks` files, to which the child writes itself, and v2's directory for clone3.
+/// The descriptors that a process needs to enter a cgroup: the `tasks` files for v1, and the directory for clone3 for v2.
 #[derive(Debug)]
 pub struct Entry {
-    /// Open for writing; the single-threaded child writes "0" to each, which takes no lock of the kernel's.
+    /// Open for writing. The single-threaded child writes "0" to each file, which avoids a kernel lock.
     pub tasks: Vec<OwnedFd>,
     /// For `CLONE_INTO_CGROUP`.
     pub unified: Option<OwnedFd>,
 }
 
-/// A group: the same path below every hierarchy.
+/// A cgroup, identified by the same path in every hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
     layout: Layout,
@@ -126,13 +127,13 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// Makes the group where it is missing, with its parents, and sets its limits. After an error the directories that
-    /// this call made are gone again.
+    /// Creates the cgroup and its parents if they are missing, and sets its limits. On error, removes the directories that this
+    /// call created.
     pub fn create(layout: &Layout, spec: &CgroupSpec) -> Result<Cgroup, CgroupError> {
         Self::create_of(layout, spec, None)
     }
 
-    /// The same, of a group that was made ahead where there is one.
+    /// Like `create`, but uses a pre-created cgroup if one is available.
     pub(crate) fn create_of(
         layout: &Layout,
         spec: &CgroupSpec,
@@ -147,8 +148,8 @@ impl Cgroup {
             Ok(()) => Ok(group),
             Err(error) => {
                 for path in made.iter().rev() {
-                    // The first error is the one to tell. These directories are empty and ours, so this cannot fail but
-                    // by somebody else's doing, who then owns them.
+                    // Report the original error. These directories are new and empty, so removal fails only if another process
+                    // has started to use them, and that process then owns them.
                     drop(fs::remove_dir(path));
                 }
                 Err(error)
@@ -156,8 +157,8 @@ impl Cgroup {
         }
     }
 
-    /// Sets the limits of a group that systemd made: in v2 the whole of it, in v1 its own hierarchy and those that the
-    /// limits in its unit need; the others are made here. What this call made is gone again after an error.
+    /// Sets the limits of a cgroup that systemd created. With v1, systemd creates only its own hierarchy and the hierarchies that
+    /// the unit's limits need, so this call creates the rest. On error, removes the directories that this call created.
     pub fn adopt(layout: &Layout, spec: &CgroupSpec) -> Result<Cgroup, CgroupError> {
         if !layout.is_v2() {
             return Self::create(layout, spec);
@@ -167,7 +168,7 @@ impl Cgroup {
         Ok(group)
     }
 
-    /// Names a group that may exist.
+    /// Returns a handle for a cgroup, which need not exist.
     pub fn open(layout: &Layout, path: &Path) -> Result<Cgroup, CgroupError> {
         let refuse = || CgroupError::Path {
             path: path.to_owned(),
@@ -176,7 +177,7 @@ impl Cgroup {
         let normal = inside
             .components()
             .all(|part| matches!(part, Component::Normal(_)));
-        // No file of the kernel's has one in its name: nothing could be made there, nor removed.
+        // File names cannot contain NUL, so such a cgroup could be neither created nor removed.
         let nul = inside.as_os_str().as_bytes().contains(&0);
         if !normal || nul || inside.as_os_str().is_empty() {
             return Err(refuse());
@@ -192,22 +193,22 @@ impl Cgroup {
         Path::new("/").join(&self.path)
     }
 
-    /// The hierarchies that it is in.
+    /// Returns the hierarchies that contain the cgroup.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// A group directly below.
+    /// Returns a handle for a direct child cgroup.
     pub fn child(&self, name: &str) -> Result<Cgroup, CgroupError> {
         Self::open(&self.layout, &self.path().join(name))
     }
 
-    /// Whether it exists in any hierarchy.
+    /// Whether the cgroup exists in any hierarchy.
     pub fn exists(&self) -> bool {
         self.directories().iter().any(|directory| directory.exists())
     }
 
-    /// Its directory in each hierarchy.
+    /// Returns the cgroup's directory in each hierarchy.
     pub fn directories(&self) -> Vec<PathBuf> {
         self.layout
             .mounts()
@@ -216,7 +217,7 @@ impl Cgroup {
             .collect()
     }
 
-    /// Its directory where a controller is.
+    /// Returns the cgroup's directory in the hierarchy of a controller.
     pub fn controller(&self, name: &str) -> Option<PathBuf> {
         self.layout.controller(name).map(|mount| mount.join(&self.path))
     }
@@ -228,7 +229,8 @@ impl Cgroup {
     fn make(&self, next: Option<Next>, made: &mut Vec<PathBuf>) -> Result<(), CgroupError> {
         for mount in self.layout.mounts() {
             let cpuset = !self.layout.is_v2() && self.layout.controller("cpuset") == Some(mount);
-            // Mostly all above it stands. In v2 each of those has to pass its controllers on, which is looked at below.
+            // Fast path: the ancestors usually exist. With v2, every ancestor must enable its controllers; the loop below checks
+            // that.
             let own = mount.join(&self.path);
             let taken = next.filter(|next| Some(mount) != self.layout.unified() && next.take(&own));
             if taken.is_some() || (!self.layout.is_v2() && fs::create_dir(&own).is_ok()) {
@@ -265,7 +267,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Has a controller that few ask for, where v2 has it, down to this group. v1's need nothing.
+    /// Enables a rarely used v2 controller, if available, in every ancestor of this cgroup. Does nothing on v1.
     fn enable(&self, controller: &str) -> Result<(), CgroupError> {
         let Layout::V2 { mount } = &self.layout else {
             return Ok(());
@@ -278,12 +280,12 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Changes limits of a living group; absent ones stay.
+    /// Updates the limits of an existing cgroup. Unspecified limits stay unchanged.
     pub fn update(&self, resources: &oci_spec::runtime::LinuxResources) -> Result<(), CgroupError> {
         self.set(resources, limits::When::Later)
     }
 
-    /// Opens what a new member needs.
+    /// Opens the descriptors that a new process needs to enter the cgroup.
     pub fn entry(&self) -> Result<Entry, CgroupError> {
         let unified = match self.unified() {
             Some(path) => {
@@ -301,10 +303,10 @@ impl Cgroup {
         Ok(Entry { tasks, unified })
     }
 
-    /// Where a further process of the group must go. v2 lets none into a group that has divided its controllers among
-    /// groups below (cgroup-v2.rst, No Internal Process Constraint), as an init system in a container does: then to where
-    /// `member`, its first process, is. Likewise when the group is gone: a container that sees the host's groups may have
-    /// moved itself to another.
+    /// Returns the cgroup for an exec process. v2 forbids processes in a cgroup that has enabled controllers for its children
+    /// (cgroup-v2.rst, No Internal Process Constraint), as an init system in a container does. In that case, the result is the
+    /// current cgroup of `member`, the container's init process. The same applies if this cgroup was removed: a container that
+    /// sees the host's cgroups may have moved itself.
     pub fn place_beside(&self, member: i32) -> Result<Cgroup, CgroupError> {
         let Layout::V2 { mount } = &self.layout else {
             return Ok(self.clone());
@@ -319,11 +321,11 @@ impl Cgroup {
         let follows = |own: &&Path| divided.is_none() || own.starts_with(self.path());
         match own.map(Path::new).filter(follows) {
             Some(own) => Self::open(&self.layout, own),
-            None => Ok(self.clone()), // it has gone, or is elsewhere: the kernel's refusal tells that best
+            None => Ok(self.clone()), // exited or moved elsewhere: let the kernel report the error
         }
     }
 
-    /// How many processes the kernel has killed here for want of memory.
+    /// Returns the number of OOM kills in this cgroup.
     pub fn oom_kills(&self) -> Result<u64, CgroupError> {
         let (file, key) = if self.layout.is_v2() {
             ("memory.events", "oom_kill")
@@ -337,8 +339,9 @@ impl Cgroup {
         Ok(values::keyed(&text, key).unwrap_or(0))
     }
 
-    /// A descriptor that becomes readable at an out-of-memory event: v1's eventfd (which also fires when the group goes:
-    /// ask `oom_kills`). v2 has none; its `memory.events` raises POLLPRI and a watcher of exits reads it at the end.
+    /// Returns a v1 eventfd that becomes readable on an OOM event. It also fires when the cgroup is removed, so check
+    /// `oom_kills`. Returns `None` on v2, where `memory.events` raises POLLPRI and the exit watcher reads that file after the
+    /// exit.
     pub fn oom_events(&self) -> Result<Option<OwnedFd>, CgroupError> {
         if self.layout.is_v2() {
             return Ok(None);
@@ -368,7 +371,7 @@ fn number(fd: BorrowedFd<'_>) -> i32 {
 
 const O_DIRECTORY: i32 = nix::fcntl::OFlag::O_DIRECTORY.bits();
 
-/// Enables controllers for the children of a v2 group, as far as the group has them and is ours to divide.
+/// Enables controllers for the children of a v2 cgroup, if the controllers are available and the caller has permission.
 fn enable_controllers(directory: &Path, controllers: &[&str]) -> Result<(), CgroupError> {
     let have = read(&directory.join("cgroup.controllers"))?;
     let on = read(&directory.join("cgroup.subtree_control"))?;
@@ -382,8 +385,8 @@ fn enable_controllers(directory: &Path, controllers: &[&str]) -> Result<(), Cgro
         return Ok(());
     }
     match write(&directory.join("cgroup.subtree_control"), &missing.join(" ")) {
-        // Above what was delegated to a user (cgroup-v2.rst, Delegation) he has what others enabled. A limit that lacks its
-        // file for that says so itself.
+        // Above a delegated subtree (cgroup-v2.rst, Delegation), a user cannot enable controllers. If a controller is missing as
+        // a result, setting its limit reports the error.
         Err(error) if error.is_denied() => Ok(()),
         result => result,
     }
@@ -391,7 +394,7 @@ fn enable_controllers(directory: &Path, controllers: &[&str]) -> Result<(), Cgro
 
 const CPUSET: [&str; 2] = ["cpuset.cpus", "cpuset.mems"];
 
-/// A new v1 cpuset is empty and takes no task: it gets what its parent has. False where that has nothing itself.
+/// Copies the parent's cpuset to a new v1 cpuset, which is empty and accepts no task. Returns false if the parent is also empty.
 fn begin_cpuset(directory: &Path) -> Result<bool, CgroupError> {
     for file in CPUSET {
         match read(&directory.with_file_name(file))?.trim() {
@@ -402,7 +405,7 @@ fn begin_cpuset(directory: &Path) -> Result<bool, CgroupError> {
     Ok(true)
 }
 
-/// The same of one that may have something.
+/// Copies the parent's cpuset values into the files that are still empty.
 fn inherit_cpuset(parent: &Path, directory: &Path) -> Result<(), CgroupError> {
     for file in CPUSET {
         let own = directory.join(file);
@@ -422,8 +425,8 @@ fn open(path: &Path, options: &fs::OpenOptions) -> Result<fs::File, CgroupError>
     })
 }
 
-/// The text of a file of the kernel's, whose size nobody knows before: into room for most of them, as each further read
-/// makes the kernel write the text again.
+/// Reads a cgroup file of unknown size. The initial buffer fits most files, because every additional read makes the kernel
+/// generate the content again.
 fn text(path: &Path) -> io::Result<String> {
     const ROOM: usize = 8 << 10;
     let mut text = String::with_capacity(ROOM);
@@ -431,7 +434,7 @@ fn text(path: &Path) -> io::Result<String> {
     Ok(text)
 }
 
-/// Process ids of a million processes, or all that a container could put into its groups.
+/// Maximum size of a cgroup file. Enough for a million PIDs, or as many as a container could put into its cgroups.
 const TEXT_MAX: u64 = 16 << 20;
 
 fn read(path: &Path) -> Result<String, CgroupError> {
@@ -461,12 +464,12 @@ fn read_if_there(path: &Path) -> Result<Option<String>, CgroupError> {
 
 const ENODEV: i32 = nix::errno::Errno::ENODEV as i32;
 
-/// One write, as the kernel wants; never makes the file.
+/// Writes the value in a single write(2), as the kernel requires. Never creates the file.
 fn write(path: &Path, value: &str) -> Result<(), CgroupError> {
     write_by(&mut None, path, value)
 }
 
-/// As `write`, by a file that stays open for the next value.
+/// Like `write`, but keeps the file open for the next value.
 fn write_by(file: &mut Option<fs::File>, path: &Path, value: &str) -> Result<(), CgroupError> {
     let fail = |source| CgroupError::File {
         action: "write",
@@ -483,7 +486,7 @@ fn write_by(file: &mut Option<fs::File>, path: &Path, value: &str) -> Result<(),
         .map_err(fail)
 }
 
-/// As `write`; false when there is no such file.
+/// Like `write`, but returns false if the file does not exist.
 fn write_if_there(path: &Path, value: &str) -> Result<bool, CgroupError> {
     match write(path, value) {
         Ok(()) => Ok(true),

@@ -1,7 +1,8 @@
-//! One container, built along one path: `start` for the monitor, `create` and `release` for the OCI command line.
+//! Container creation. The monitor calls `start`, and the OCI command line calls `create` and `release`; both use the same code.
 //!
-//! The parent prepares (`plan`): the root file system, /dev and the volumes as detached trees, every string and table. The
-//! child (`child`) enters the cgroups and namespaces, attaches, and becomes the program. `report` is what it says.
+//! The parent (`plan`) prepares the root file system, /dev and the volumes as detached mount trees, and allocates every string
+//! and table. The child (`child`) enters the cgroups and namespaces, attaches the mounts and executes the program. `report`
+//! defines the child's messages to the parent.
 
 mod become_process;
 mod child;
@@ -56,20 +57,20 @@ use crate::cgroup::Cgroup;
 use crate::sandbox::Sandbox;
 use crate::spec::{ContainerSpec, Rootfs};
 
-/// A directory that every host has, covered for a moment in a container's own mount namespace.
+/// A directory that exists on every host. It is a temporary mount point in the container's own mount namespace.
 pub(crate) const PLACE: &std::ffi::CStr = c"/usr";
 
 /// Standard streams of a process.
 #[derive(Debug)]
 pub enum Stdio {
-    /// Input, output, error output. Ours are closed once the process has its own.
+    /// stdin, stdout and stderr. The caller's copies are closed once the process has inherited them.
     Fds([OwnedFd; 3]),
-    /// A terminal made in the container's own devpts. Its master comes over this socket (`sys::socket::recv_fds`), as the
-    /// OCI command line's console socket has it.
+    /// A pseudoterminal in the container's devpts. The master is sent over the socket (`sys::socket::recv_fds`), as with the
+    /// console socket of the OCI command line.
     Terminal {
         /// Connected unix socket.
         socket: OwnedFd,
-        /// First size.
+        /// The initial window size.
         size: Option<Size>,
         /// Lines end with a bare newline.
         bare_newlines: bool,
@@ -77,7 +78,7 @@ pub enum Stdio {
 }
 
 impl Stdio {
-    /// Input, output and error output on /dev/null.
+    /// Connects stdin, stdout and stderr to /dev/null.
     pub fn null() -> io::Result<Stdio> {
         let open = || {
             Ok::<OwnedFd, io::Error>(
@@ -91,7 +92,7 @@ impl Stdio {
         Ok(Stdio::Fds([open()?, open()?, open()?]))
     }
 
-    /// Copies of our own streams.
+    /// Duplicates the caller's standard streams.
     pub fn inherit() -> io::Result<Stdio> {
         Ok(Stdio::Fds([
             sys::fd::dup_above(io::stdin().as_fd(), 3)?,
@@ -101,71 +102,71 @@ impl Stdio {
     }
 }
 
-/// What the caller decides beside the specification.
+/// Caller options that are not part of the specification.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options<'a> {
-    /// Where compiled seccomp profiles are kept; none compiles each time.
+    /// Cache directory for compiled seccomp profiles. With `None`, the profile is compiled every time.
     pub seccomp_cache: Option<&'a Path>,
-    /// Of a further process: [`ContainerSpec::default_seccomp`].
+    /// For an exec process: [`ContainerSpec::default_seccomp`].
     pub default_seccomp: bool,
-    /// This many descriptors from 3 on are passed to the program, but for those with close-on-exec.
+    /// Number of descriptors, starting at 3, to pass to the program. Descriptors with close-on-exec are not passed.
     pub preserve_fds: u32,
     /// Stay in the caller's session keyring.
     pub keep_keyring: bool,
-    /// Directory to which relative paths of the configuration (root, bind sources) are relative; none: the current one.
+    /// Base directory for relative paths in the configuration (root, bind sources). Defaults to the current directory.
     pub bundle: Option<&'a Path>,
-    /// The kernel's list of mounts (/proc/PID/mountinfo) shall have the order of the configuration, at some 0.1 ms for each
-    /// bind mount behind a new file system. They are made in that order in any case.
+    /// Make /proc/PID/mountinfo list the mounts in configuration order. This costs about 0.1 ms for each bind mount that follows
+    /// a new file system. Mounts are always attached in that order.
     pub in_order: bool,
-    /// The environment is the configuration's alone, without a HOME from the image.
+    /// Use only the configured environment, and do not add HOME from the image.
     pub bare_environment: bool,
-    /// Of a further process: the container's personality, as the kernel has it.
+    /// For an exec process: the container's personality, as a kernel value.
     pub personality: Option<u64>,
-    /// The container has no mount namespace of its own, its root is reached by its process alone: for `exec`.
+    /// For `exec`: the container has no mount namespace of its own, so its root is reachable only through its process.
     pub shared_mounts: bool,
-    /// SIGKILL for the process when its parent, the caller, dies.
+    /// Send SIGKILL to the process when its parent, the caller, dies.
     pub die_with_parent: bool,
-    /// The caller is in the container's user namespace already, in a mount namespace that this one owns.
+    /// The caller is already in the container's user namespace, and in a mount namespace owned by that user namespace.
     pub inside_user: bool,
-    /// The container waits and is never released: its configuration names no program.
+    /// The configuration specifies no program, so the container waits and is never released.
     pub no_program: bool,
-    /// What is executed instead of the first argument: as execv(3), path and argv[0] apart.
+    /// The file to execute instead of the first argument. As in execv(3), the path is separate from `argv[0]`.
     pub program: Option<&'a str>,
-    /// Not a file of the container is executed, but a copy of the caller's own program.
+    /// Execute a copy of the caller's executable instead of a file in the container.
     pub own_program: bool,
-    /// The container's state as the OCI specification has it, for the supervisor of a seccomp profile with notifications;
-    /// a `pid` of 0 becomes the new process's. None refuses such profiles.
+    /// The container's OCI state, which is sent to the supervisor of a seccomp profile with notifications. A `pid` of 0 is
+    /// replaced by the new PID. With `None`, such profiles are rejected.
     pub state: Option<&'a serde_json::Value>,
 }
 
-/// A process of ours, our child.
+/// A running child process.
 #[derive(Debug)]
 pub struct Running {
-    /// Its process id, as our own PID namespace has it.
+    /// The PID in the caller's PID namespace.
     pub pid: i32,
-    /// Names it also after its end; readable once it has ended; `sys::process::wait` reaps it.
+    /// Identifies the process even after it exits, and becomes readable at exit. `sys::process::wait` reaps the process.
     pub pidfd: OwnedFd,
 }
 
 /// A container that is built and waits for `release`.
 #[derive(Debug)]
 pub struct Created {
-    /// Its first process.
+    /// The container's init process.
     pub running: Running,
     /// The FIFO whose other end the process waits on.
     pub fifo: PathBuf,
 }
 
-/// Why a process could not be started; nothing of it is left.
+/// An error from starting a process. The failed start leaves no resources behind.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The specification asks for what cannot be.
+    /// The specification is invalid.
     #[error("invalid {field}: {reason}")]
     Invalid {
         /// Path of the field in the OCI configuration.
         field: String,
-        /// What is wrong with it.
+        /// The reason why the value is invalid.
         reason: String,
     },
     /// A volume's file system cannot be idmapped into the container's user namespace.
@@ -176,10 +177,10 @@ pub enum StartError {
     Idmap {
         /// The volume.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// The same of an image's layer.
+    /// An image layer's file system cannot be idmapped into the container's user namespace.
     #[error(
         "{} cannot be idmapped here: its file system has no idmapped mounts; give it a copy owned by the pod's ids",
         .path.display()
@@ -187,62 +188,62 @@ pub enum StartError {
     IdmapLayer {
         /// The layer.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// The program cannot be executed; in the words that engines look for.
+    /// The program cannot be executed. The message uses the wording that container engines match.
     #[error("exec: {program:?}: {reason}")]
     Program {
-        /// As in the specification.
+        /// The program name from the specification.
         program: String,
         /// `executable file not found in $PATH`, `no such file or directory`, `permission denied`, ...
         reason: String,
-        /// The kernel's number for that; no `source`, as `reason` says the same.
+        /// The error number. There is no `source`, because it would repeat `reason`.
         errno: i32,
     },
-    /// Something on the host's side.
+    /// An operation on the host failed.
     #[error("failed to {action}{}", .path.as_ref().map(|path| format!(" {}", path.display())).unwrap_or_default())]
     Host {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// With which file.
+        /// The affected file, if any.
         path: Option<PathBuf>,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// A step inside.
+    /// A setup step in the child failed.
     #[error("failed to {action}")]
     Step {
-        /// What was tried, with its object.
+        /// The failed operation and its object.
         action: String,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// The process ended before it could become the program: killed from outside, or out of memory.
+    /// The process died before exec: it was killed externally or ran out of memory.
     #[error("the process ended before it became the program (code {code}); is its memory limit too small?")]
     Died {
         /// Exit code, 128 plus the signal.
         code: i32,
     },
-    /// A hook refused.
+    /// A hook failed.
     #[error("{0}")]
     Hook(String),
-    /// Seccomp profile.
+    /// The seccomp profile could not be prepared.
     #[error("failed to prepare the seccomp profile")]
     Seccomp(#[from] crate::seccomp::SeccompError),
-    /// Class of service.
+    /// The Intel RDT class of service could not be prepared.
     #[error("failed to prepare Intel RDT")]
     Rdt(#[from] crate::rdt::RdtError),
-    /// Cgroup.
+    /// The cgroup could not be entered.
     #[error("failed to enter the cgroup")]
     Cgroup(#[from] crate::cgroup::CgroupError),
-    /// User namespace of its own.
+    /// The container's user namespace could not be created.
     #[error("failed to make the user namespace")]
     Users(#[source] crate::sandbox::SandboxError),
 }
 
 impl StartError {
-    /// What a shell would exit with: 127 not found, 126 not executable; none when it is no fault of the program.
+    /// Returns the shell exit code: 127 if the program was not found, 126 if it is not executable, `None` for other errors.
     pub fn exit_code(&self) -> Option<i32> {
         match self {
             StartError::Program { errno, .. } if *errno == libc::ENOENT => Some(127),
@@ -260,11 +261,11 @@ fn host(action: &'static str) -> impl FnOnce(io::Error) -> StartError {
     }
 }
 
-/// What a caller does with the process id when the namespaces stand and before the root is entered (`createRuntime`);
-/// its error ends the container.
+/// A callback that receives the PID after the namespaces exist and before the root is entered (`createRuntime`). An error
+/// terminates the container.
 pub type Hooks<'a> = dyn FnMut(i32) -> Result<(), String> + 'a;
 
-/// Builds a container and runs its process; returns once exec has happened, or with the reason why not.
+/// Creates a container and runs its process. Returns after a successful exec, or with the error that prevented it.
 pub fn start(
     spec: &ContainerSpec,
     sandbox: Option<&Sandbox>,
@@ -275,7 +276,7 @@ pub fn start(
     run(spec, sandbox, cgroup, stdio, options, None)
 }
 
-/// `start`, with hooks before the root is entered.
+/// Like `start`, but runs hooks before the root is entered.
 pub fn run(
     spec: &ContainerSpec,
     sandbox: Option<&Sandbox>,
@@ -288,7 +289,7 @@ pub fn run(
     launch_with(plan, spec, options, hooks)
 }
 
-/// Builds a container whose process waits until somebody calls `release` on `fifo`, also from another process.
+/// Creates a container whose process waits until `release` is called on `fifo`, possibly by another process.
 pub fn create(
     spec: &ContainerSpec,
     sandbox: Option<&Sandbox>,
@@ -313,7 +314,7 @@ pub fn create(
     .map_err(io::Error::from)
     .map_err(fail("make the FIFO"))?;
     let result = (|| {
-        // Both ends in the process: its read never sees an end of file, and `release` finds nobody once it is dead.
+        // The container holds both ends, so its read never returns EOF, and `release` finds no reader after it dies.
         let release = fs::OpenOptions::new()
             .read(true)
             .write(true)
@@ -347,8 +348,8 @@ fn launch_with(
     if let Some(root) = &mut plan.root {
         root.hooks = true;
         if let (Rootfs::Bundle, Some(told)) = (&spec.rootfs, spec.config.root()) {
-            // Hooks in the container's mount namespace look for its root where the configuration says, and for
-            // themselves on the host.
+            // Hooks in the container's mount namespace expect the root at the configured path, and their own executables at the
+            // host paths.
             let bundle = options.bundle.unwrap_or(Path::new("."));
             root.place = rootfs::c_path(&bundle.join(told.path()))?;
         }
@@ -356,33 +357,33 @@ fn launch_with(
     launch(plan, &describe(spec), hooks)
 }
 
-/// Why a created container could not be released.
+/// An error from releasing a created container.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReleaseError {
-    /// It has ended, or was released already.
+    /// The container has exited or was already released.
     #[error("cannot start a container that has stopped or runs already")]
     Gone,
-    /// The FIFO.
+    /// An operation on the FIFO failed.
     #[error("failed to write {}", .path.display())]
     Fifo {
-        /// Its path.
+        /// The FIFO's path.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// A container that was let go: the FIFO, open for writing, whose other end its process closes by exec.
+/// A released container. Holds the write end of the FIFO; the container's exec closes the read end.
 #[derive(Debug)]
 pub struct Released(fs::File);
 
 impl Released {
-    /// Waits until the process is the program, or has ended.
+    /// Waits until the process has executed its program or has exited.
     pub fn wait(&self) -> io::Result<()> {
         use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
         loop {
-            // Nothing asked for: the end of the last reader is always told, as POLLERR.
+            // No events are requested: POLLERR is always reported when the last reader closes.
             match poll(
                 &mut [PollFd::new(self.0.as_fd(), PollFlags::empty())],
                 PollTimeout::NONE,
@@ -394,7 +395,7 @@ impl Released {
     }
 }
 
-/// Lets a created container's process become its program, and removes the FIFO.
+/// Lets a created container execute its program, and removes the FIFO.
 pub fn release(fifo: &Path) -> Result<Released, ReleaseError> {
     let fail = |source| ReleaseError::Fifo {
         path: fifo.to_owned(),
@@ -406,13 +407,13 @@ pub fn release(fifo: &Path) -> Result<Released, ReleaseError> {
         .open(fifo)
     {
         Ok(file) => file,
-        // ENXIO: nobody has it open for reading.
+        // ENXIO: the FIFO has no reader.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENOENT)) => {
             return Err(ReleaseError::Gone);
         }
         Err(error) => return Err(fail(error)),
     };
-    // Removed first: of two callers only one goes on.
+    // Remove the FIFO first, so that only one of two concurrent callers proceeds.
     fs::remove_file(fifo).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => ReleaseError::Gone,
         _ => fail(error),
@@ -422,7 +423,7 @@ pub fn release(fifo: &Path) -> Result<Released, ReleaseError> {
 }
 
 impl Created {
-    /// `release`, by who created it.
+    /// Calls `release` from the process that created the container.
     pub fn start(self) -> Result<Running, ReleaseError> {
         release(&self.fifo)?;
         Ok(self.running)
@@ -441,7 +442,7 @@ fn describe(spec: &ContainerSpec) -> Names {
     }
 }
 
-/// A descriptor of at least 3, as the numbers below become the program's streams.
+/// Returns a descriptor numbered 3 or higher, because 0 to 2 become the program's standard streams.
 pub(crate) fn above_stdio(fd: OwnedFd) -> io::Result<OwnedFd> {
     if fd.as_raw_fd() > 2 {
         Ok(fd)

@@ -1,7 +1,9 @@
-//! Groups that are made before their names are known. With v1 a pod and its container take twenty directories, a seventh of their
-//! start; and v1 renames a group within its parent (Linux, kernel/cgroup/cgroup-v1.c, `cgroup1_rename`). v2 takes two, and renames none.
+//! Pre-created cgroups. With v1, a pod and its container need twenty directories, which take a seventh of the start time. v1 can
+//! rename a cgroup within its parent (Linux, kernel/cgroup/cgroup-v1.c, `cgroup1_rename`), so the directories can be created
+//! before their names are known. v2 needs only two directories and does not support renaming.
 //!
-//! Nobody holds them: who renames one has it. No process enters one before that, and they go with the group above them.
+//! A pre-created cgroup has no owner until a caller claims it by renaming it. No process enters it before that. It is removed
+//! together with its parent.
 
 use std::fs;
 use std::io::ErrorKind::{AlreadyExists, NotFound};
@@ -9,7 +11,7 @@ use std::path::Path;
 
 use super::{Cgroup, CgroupError, Layout};
 
-/// Files that most starts write. The kernel makes the inode of each when it is first looked up.
+/// Files that most container starts write. The kernel creates the inode of each on the first lookup.
 const FILES: [&str; 12] = [
     "tasks",
     "cpu.shares",
@@ -25,12 +27,12 @@ const FILES: [&str; 12] = [
     "pids.max",
 ];
 
-/// Whom a group waits for.
+/// The intended use of a pre-created cgroup.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Next {
-    /// Beside those of other pods.
+    /// A sibling of the other pod cgroups.
     Pod,
-    /// In that of its pod.
+    /// A child of the pod's cgroup.
     Container,
 }
 
@@ -42,19 +44,20 @@ impl Next {
         }
     }
 
-    /// The name of what waits in it.
+    /// Returns the name of the pre-created child cgroup, if any.
     pub(super) fn below(self) -> Option<&'static str> {
         matches!(self, Self::Pod).then_some(Self::Container.name())
     }
 
-    /// Makes it this directory; whether there was one. Whatever else is wrong, mkdir(2) says next.
+    /// Renames the pre-created cgroup to `directory` and returns whether that succeeded. The mkdir(2) that follows reports any
+    /// other problem.
     pub(super) fn take(self, directory: &Path) -> bool {
         fs::rename(directory.with_file_name(self.name()), directory).is_ok()
     }
 }
 
 impl Cgroup {
-    /// Has groups wait below this one for the next pod and its first container.
+    /// Pre-creates cgroups below this one for the next pod and its first container.
     pub fn make_ahead(&self) -> Result<(), CgroupError> {
         let Layout::V1 { hierarchies, .. } = &self.layout else {
             return Ok(());
@@ -63,7 +66,7 @@ impl Cgroup {
             let mut path = hierarchy.mount.join(&self.path);
             for next in [Next::Pod, Next::Container] {
                 path.push(next.name());
-                // Not found: the first pod makes what is above, or one has just taken it.
+                // NotFound: the first pod has not created the parent yet, or a pod has just claimed it.
                 if let Err(source) = fs::create_dir(&path)
                     && !matches!(source.kind(), AlreadyExists | NotFound)
                 {
@@ -79,7 +82,7 @@ impl Cgroup {
                         .is_none_or(|(controller, _)| hierarchy.controllers.contains(controller))
                 };
                 for file in FILES.into_iter().filter(is_here) {
-                    // Whoever needs one that is missing says so.
+                    // A missing file is reported by the code that needs it.
                     drop(fs::metadata(path.join(file)));
                 }
             }

@@ -1,26 +1,25 @@
-//! Limits of block I/O.
+//! Block I/O limits.
 
 use oci_spec::runtime::{LinuxBlockIo, LinuxThrottleDevice};
 
 use super::{Cgroup, CgroupError, write};
 
-/// v2's weight (1..10000) for v1's of block I/O (10..1000), as runc and crun convert.
+/// Converts a v1 block I/O weight (10..1000) to a v2 weight (1..10000), as runc and crun do.
 fn io_weight(weight: u16) -> u64 {
     1 + (u64::from(weight.clamp(10, 1000)) - 10) * 9_999 / 990
 }
 
-/// A weight as it is written: the files that may take it, the first that is there does; none for what there is no such file
-/// of.
+/// A weight to write. The first existing file in `files` receives it; `files` is empty if the setting is unsupported.
 struct Weight {
     what: &'static str,
     files: &'static [&'static str],
-    /// Major and minor number; none for all others.
+    /// Major and minor number; `None` for the default weight.
     device: Option<(i64, i64)>,
     weight: u16,
 }
 
 impl Weight {
-    /// What goes into one of the files. BFQ takes v1's figures under v2 too.
+    /// Formats the line to write to `file`. BFQ uses the v1 range on v2 too.
     fn line(&self, file: &str) -> String {
         let weight = match file {
             "io.weight" => io_weight(self.weight),
@@ -33,7 +32,7 @@ impl Weight {
     }
 }
 
-/// All weights that are asked for. BFQ's own files are there only where BFQ is loaded; `leaf_weight` was CFQ's.
+/// Returns all requested weights. The BFQ files exist only if BFQ is loaded; `leaf_weight` belonged to CFQ.
 fn weights(block: &LinuxBlockIo, v2: bool) -> Vec<Weight> {
     let (own, of_device, leaf, leaf_of_device): (&[_], &[_], &[_], &[_]) = match v2 {
         true => (
@@ -51,7 +50,7 @@ fn weights(block: &LinuxBlockIo, v2: bool) -> Vec<Weight> {
     };
     let mut all = Vec::new();
     let mut add = |what, files, device, weight: Option<u16>| {
-        // As runc and crun: 0 is not to be changed.
+        // As in runc and crun, 0 means unchanged.
         if let Some(weight) = weight.filter(|weight| *weight != 0) {
             all.push(Weight {
                 what,
@@ -146,7 +145,7 @@ mod tests {
         assert_eq!(io_weight(1), 1);
     }
 
-    /// runtime-spec 1.2, config-linux.md, Block IO: a weight of a device overrides that of all.
+    /// runtime-spec 1.2, config-linux.md, Block IO: a per-device weight overrides the default weight.
     #[test]
     fn weights_of_devices_name_them_and_come_after_that_of_all() {
         let block = json!({"weight": 100, "leafWeight": 0, "weightDevice": [
@@ -183,7 +182,7 @@ mod tests {
             lines(true, 1)[..2],
             [pair("io.weight", "910"), pair("io.weight", "8:16 4950")]
         );
-        // v2 has no leaves.
+        // v2 has no leaf weights.
         assert_eq!(lines(true, 0)[2].0, "");
     }
 }

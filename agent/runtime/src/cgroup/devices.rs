@@ -1,16 +1,16 @@
-//! Device rules: a line each for v1, a small program for v2. The last rule that fits decides.
+//! Device rules: one line per rule for v1, an eBPF program for v2. The last matching rule wins.
 
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType, LinuxResources};
 use sys::bpf::Instruction;
 
 use super::CgroupError;
 
-/// Largest number of a device, of both its parts (linux/kdev_t.h: 12 and 20 bits).
+/// Largest major and minor device numbers (linux/kdev_t.h: 12 and 20 bits).
 const MAJOR_MAX: i64 = (1 << 12) - 1;
 const MINOR_MAX: i64 = (1 << 20) - 1;
 
-/// Refuses rules that would be read as others: a number beyond what the program compares, a letter that is no access; and
-/// limits that say nothing.
+/// Rejects rules that would be misinterpreted (a device number out of range, an unknown access letter) and limits that set no
+/// value.
 pub(crate) fn examine(resources: &LinuxResources) -> Result<(), CgroupError> {
     for (index, rule) in resources.devices().iter().flatten().enumerate() {
         let refuse = |part: &str| {
@@ -49,7 +49,7 @@ pub(crate) fn examine(resources: &LinuxResources) -> Result<(), CgroupError> {
     Ok(())
 }
 
-/// A rule as v1's `devices.allow` and `devices.deny` take it.
+/// Formats a rule for the v1 files `devices.allow` and `devices.deny`.
 pub(super) fn line(rule: &LinuxDeviceCgroup) -> String {
     let kind = match rule.typ() {
         Some(LinuxDeviceType::B) => "b",
@@ -95,7 +95,7 @@ fn op(code: u8, to: u8, from: u8, offset: i16, immediate: i32) -> Instruction {
     }
 }
 
-/// The program for v2: 1 lets the access through, 0 refuses it.
+/// Compiles the eBPF program for v2. The program returns 1 to allow the access and 0 to deny it.
 pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDeviceCgroup>) -> Vec<Instruction> {
     // r2 type, r3 access, r4 major, r5 minor
     let mut program = vec![
@@ -106,7 +106,7 @@ pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDevice
         op(LOAD_WORD, 4, 1, 4, 0),
         op(LOAD_WORD, 5, 1, 8, 0),
     ];
-    // The last rule that fits decides: test them from the last.
+    // The last matching rule wins, so test the rules in reverse order.
     for rule in rules.rev() {
         let mut tests = Vec::new();
         match rule.typ() {
@@ -132,7 +132,7 @@ pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDevice
         };
         let mut block = Vec::new();
         if access != ACCESS_ALL {
-            // Allowed only when nothing beyond the rule is asked; refused when anything in it is.
+            // An allow rule matches only if it covers all requested access; a deny rule matches if it covers any.
             block.push(op(MOVE, 0, 3, 0, 0));
             block.push(op(
                 AND_IMMEDIATE,
@@ -147,7 +147,7 @@ pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDevice
             ));
             tests.push((if rule.allow() { JUMP_NOT_EQUAL } else { JUMP_EQUAL }, 0, 0));
         }
-        // Each test jumps over what follows it in this rule: the later tests, the access lines and the verdict.
+        // A failed test jumps over the rest of this rule: the later tests, the access instructions and the verdict.
         let simple = tests.len() - usize::from(access != ACCESS_ALL);
         let verdict = 2;
         let total = tests.len() + block.len() + verdict;
@@ -167,11 +167,11 @@ pub(super) fn program<'a>(rules: impl DoubleEndedIterator<Item = &'a LinuxDevice
         lines.push(op(EXIT, 0, 0, 0, 0));
         program.extend(lines);
         if tests.is_empty() {
-            // It fits everything; the verifier refuses what would stand behind it.
+            // This rule matches everything, and the verifier rejects unreachable instructions.
             return program;
         }
     }
-    // No rule fits: allowed, as in a group without a program.
+    // No rule matches: allow, as in a cgroup without a program.
     program.push(op(MOVE_IMMEDIATE, 0, 0, 0, 1));
     program.push(op(EXIT, 0, 0, 0, 0));
     program
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// The few instructions that `program` emits.
+    /// Interprets the instructions that `program` emits.
     fn run(program: &[Instruction], kind: i32, access: i32, major: i32, minor: i32) -> bool {
         let mut registers = [0i64; 11];
         let mut at = 0usize;
@@ -225,7 +225,7 @@ mod tests {
         assert!(!run(&program, TYPE_BLOCK, read | write, 254, 0));
         assert!(!run(&program, TYPE_BLOCK, read, 254, 7));
         assert!(!run(&program, TYPE_CHAR, read, 10, 200));
-        // The kernel's verifier takes it too.
+        // The kernel's verifier must accept the program too.
         match sys::bpf::load_device_program(&program) {
             Ok(_) => {}
             Err(error) if error.raw_os_error() == Some(nix::libc::EPERM) => {

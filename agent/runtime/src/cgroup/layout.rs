@@ -1,37 +1,37 @@
-//! Which hierarchies a machine has, and where.
+//! Detection of the host's cgroup hierarchies and their mount points.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::CgroupError;
 
-/// One mounted hierarchy of v1.
+/// A mounted v1 hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hierarchy {
-    /// Where it is mounted.
+    /// The mount point.
     pub mount: PathBuf,
-    /// Its controllers, or `name=NAME` for one without.
+    /// The controllers, or `name=NAME` for a named hierarchy without controllers.
     pub controllers: BTreeSet<String>,
 }
 
-/// Which hierarchies the machine has.
+/// The cgroup hierarchies of the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// cgroup v2 alone.
+    /// Only cgroup v2.
     V2 {
-        /// Where it is mounted.
+        /// The mount point.
         mount: PathBuf,
     },
-    /// cgroup v1, with v2's tree beside it on hybrid machines.
+    /// cgroup v1, plus the v2 tree on hybrid hosts.
     V1 {
         /// Every v1 hierarchy.
         hierarchies: Vec<Hierarchy>,
-        /// v2's tree; it carries no limits of ours.
+        /// The mount point of the v2 tree. The runtime sets no limits there.
         unified: Option<PathBuf>,
     },
 }
 
-/// Names that /proc/self/mountinfo gives as super options of v1 mounts and that are no controllers.
+/// Superblock options of v1 mounts in /proc/self/mountinfo that are not controllers.
 const V1_OPTIONS: [&str; 8] = [
     "rw",
     "ro",
@@ -50,7 +50,7 @@ impl Layout {
         Self::parse(&super::read(path)?)
     }
 
-    /// No hierarchy at all: of a container that stays where its creator is. Every limit is refused.
+    /// An empty layout, for a container that stays in its creator's cgroup. Every limit is rejected.
     pub fn none() -> Layout {
         Layout::V1 {
             hierarchies: Vec::new(),
@@ -58,7 +58,7 @@ impl Layout {
         }
     }
 
-    /// The hierarchies in the text of a mountinfo file (proc_pid_mountinfo(5)).
+    /// Parses the hierarchies from a mountinfo file (proc_pid_mountinfo(5)).
     pub fn parse(mountinfo: &str) -> Result<Layout, CgroupError> {
         let mut hierarchies: Vec<Hierarchy> = Vec::new();
         let mut unified = None;
@@ -90,7 +90,7 @@ impl Layout {
                 _ => {}
             }
         }
-        // A lone `name=systemd` beside v2 limits nothing: such a machine is v2.
+        // A named hierarchy such as `name=systemd` enforces no limits. A host with only that and v2 counts as v2.
         let limiting = hierarchies
             .iter()
             .any(|one| one.controllers.iter().any(|name| !name.starts_with("name=")));
@@ -101,12 +101,12 @@ impl Layout {
         }
     }
 
-    /// Whether limits are v2's.
+    /// Whether limits use cgroup v2.
     pub fn is_v2(&self) -> bool {
         matches!(self, Layout::V2 { .. })
     }
 
-    /// Every mount, v2's last.
+    /// Returns all mount points, with v2 last.
     pub(super) fn mounts(&self) -> Vec<&Path> {
         match self {
             Layout::V2 { mount } => vec![mount],
@@ -118,7 +118,7 @@ impl Layout {
         }
     }
 
-    /// The mount that has a controller.
+    /// Returns the mount point of a controller.
     pub fn controller(&self, name: &str) -> Option<&Path> {
         match self {
             Layout::V2 { mount } => Some(mount),
@@ -129,7 +129,7 @@ impl Layout {
         }
     }
 
-    /// v2's tree, for killing and freezing.
+    /// Returns the mount point of the v2 tree, which is used for killing and freezing.
     pub(super) fn unified(&self) -> Option<&Path> {
         match self {
             Layout::V2 { mount } => Some(mount),

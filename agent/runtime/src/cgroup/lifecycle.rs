@@ -1,4 +1,4 @@
-//! The processes of a group: listing, killing and freezing them, and removing the group once they are gone.
+//! Lists, kills and freezes the processes of a cgroup, and removes the cgroup after they exit.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,18 +11,18 @@ use nix::libc::{EBUSY, ENOTEMPTY, EOPNOTSUPP, ESRCH, SIGKILL};
 
 use super::{Cgroup, CgroupError, read, read_if_there, write, write_if_there};
 
-/// Most entries listed of one group, and most depth below it: a container that makes more has our refusal, not our memory.
+/// Maximum entries listed per cgroup, and maximum nesting depth. They bound the memory that a container can make the runtime use.
 const LISTED_MAX: usize = 1 << 20;
 const DEPTH_MAX: usize = 64;
-/// How long a freeze may take: a process in an uninterruptible sleep holds it up.
+/// Timeout for a freeze. A process in uninterruptible sleep delays it.
 const STATE_WAIT: Duration = Duration::from_secs(5);
-/// How long killed processes have to go before those that came since are looked for.
+/// Time for killed processes to exit before the next round kills any new processes.
 const KILL_AGAIN: Duration = Duration::from_millis(100);
-/// Between two looks at a state of which the kernel sends no word.
+/// Polling interval for states that have no kernel notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Cgroup {
-    /// Process ids in the group and below.
+    /// Returns the PIDs in the cgroup and its descendants.
     pub fn pids(&self) -> Result<Vec<i32>, CgroupError> {
         let mut pids = BTreeSet::new();
         for directory in self.directories() {
@@ -33,15 +33,15 @@ impl Cgroup {
         Ok(pids.into_iter().collect())
     }
 
-    /// SIGKILL for every process in the group and below, frozen ones too. They may take a moment to go.
+    /// Sends SIGKILL to every process in the cgroup and its descendants, including frozen ones. Does not wait for them to exit.
     pub fn kill(&self) -> Result<(), CgroupError> {
         if let Some(unified) = self.unified()
             && write_if_there(&unified.join("cgroup.kill"), "1")?
         {
-            // v2 killed all in its own tree; a member of a v1 group alone is found below.
+            // This killed every process in the v2 tree. The code below finds processes that are only in a v1 cgroup.
         }
         if !self.layout.is_v2() {
-            // Frozen first, or a process that forks as fast as we read would never be caught.
+            // Freeze first; otherwise a process that forks fast enough could escape forever.
             let pids = self.pids()?;
             if pids.is_empty() {
                 return Ok(());
@@ -49,7 +49,7 @@ impl Cgroup {
             if self.unified().is_none() {
                 self.freezer_v1("FROZEN")?;
             }
-            // 0 is one that our PID namespace does not show: to kill(2) it would be our own group.
+            // PID 0 is a process outside this PID namespace. kill(2) would interpret it as the caller's process group.
             for pid in self.pids()?.into_iter().filter(|pid| *pid > 0) {
                 match sys::process::kill(pid, SIGKILL) {
                     Err(error) if error.raw_os_error() != Some(ESRCH) => {
@@ -63,15 +63,15 @@ impl Cgroup {
                     _ => {}
                 }
             }
-            // A frozen process takes its SIGKILL only when thawed.
+            // A frozen process handles SIGKILL only after it is thawed.
             self.freezer_v1("THAWED")?;
             self.take_back()?;
         }
         Ok(())
     }
 
-    /// Moves members that somebody has put into another group of v1's freezer into ours, which is thawed: if that one is
-    /// frozen they would never end.
+    /// Moves processes that were put into another v1 freezer cgroup back into this thawed one. If the other cgroup is frozen,
+    /// they would never exit.
     fn take_back(&self) -> Result<(), CgroupError> {
         let Some(freezer) = self.controller("freezer").filter(|path| path.exists()) else {
             return Ok(());
@@ -80,11 +80,11 @@ impl Cgroup {
         for group in below(&freezer)? {
             ours.extend(members(&group)?);
         }
-        // 0, as in `kill`, would be ourselves.
+        // Skip PID 0, as in `kill`: it would mean the calling process.
         let others = |pid: &i32| *pid > 0 && !ours.contains(pid);
         for pid in self.pids()?.into_iter().filter(others) {
             match write_if_there(&freezer.join("cgroup.procs"), &pid.to_string()) {
-                // It has ended.
+                // The process has exited.
                 Err(CgroupError::File { source, .. }) if source.raw_os_error() == Some(ESRCH) => {}
                 result => drop(result?),
             }
@@ -92,12 +92,12 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Stops every process in the group and below until `thaw`.
+    /// Freezes every process in the cgroup and its descendants until `thaw`.
     pub fn freeze(&self) -> Result<(), CgroupError> {
         self.set_frozen(true)
     }
 
-    /// Lets them run again.
+    /// Resumes the frozen processes.
     pub fn thaw(&self) -> Result<(), CgroupError> {
         self.set_frozen(false)
     }
@@ -122,7 +122,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// False when there is no freezer.
+    /// Sets the v1 freezer state. Returns false if there is no freezer.
     fn freezer_v1(&self, state: &str) -> Result<bool, CgroupError> {
         let Some(directory) = self.controller("freezer") else {
             return Ok(false);
@@ -143,7 +143,7 @@ impl Cgroup {
         Ok(true)
     }
 
-    /// Whether its processes are stopped.
+    /// Whether the cgroup is frozen.
     pub fn is_frozen(&self) -> Result<bool, CgroupError> {
         if self.layout.is_v2() {
             let path = self.layout.mounts()[0].join(&self.path).join("cgroup.events");
@@ -157,9 +157,9 @@ impl Cgroup {
         }
     }
 
-    /// Refuses a group that others are in or that is frozen (runtime-spec 1.2, config-linux.md, Control groups: a runtime may
-    /// check and "MUST generate an error if such a check fails"). It would end them together with the container. In
-    /// runc's words.
+    /// Rejects a cgroup that is frozen or has processes, which would be killed together with the container. The messages match
+    /// runc's. See runtime-spec 1.2, config-linux.md, Control groups: a runtime may check and "MUST generate an error if such a
+    /// check fails".
     pub fn check_unused(&self) -> Result<(), CgroupError> {
         let taken = |reason| {
             let path = self.path();
@@ -177,7 +177,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Looks again until it is so; the kernel tells nobody about these changes. Bounded by STATE_WAIT.
+    /// Polls until `reached` returns true, for at most STATE_WAIT. The kernel sends no notification for these changes.
     fn wait_until(
         &self,
         action: &'static str,
@@ -199,11 +199,11 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Removes the group and all below it, waiting for processes that are on their way out. Absent ones are no error.
+    /// Removes the cgroup and its descendants, waiting for exiting processes. A missing cgroup is not an error.
     pub fn remove(&self, patience: Duration) -> Result<(), CgroupError> {
         let begin = Instant::now();
         for directory in self.directories() {
-            // Most have nothing below.
+            // Fast path: most cgroups have no children.
             if remove_free(&directory)? {
                 continue;
             }
@@ -222,15 +222,15 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Ends every process in the group and removes it.
+    /// Kills every process in the cgroup and removes the cgroup.
     pub fn end(&self, patience: Duration) -> Result<(), CgroupError> {
-        // Mostly all have ended already.
+        // Fast path: usually all processes have already exited.
         let mut removed = self.remove(Duration::ZERO);
         let begin = Instant::now();
         while let Err(CgroupError::Busy { .. }) = removed
             && begin.elapsed() < patience
         {
-            // Again and again: who was about to enter when we looked was not there to be killed.
+            // Repeat the kill, because a process may have entered the cgroup after the previous round.
             self.kill()?;
             removed = self.remove(KILL_AGAIN);
         }
@@ -243,7 +243,7 @@ impl Cgroup {
         while path.pop() && path != top && path != Path::new("/") {
             for directory in Self::open(&self.layout, &path)?.directories() {
                 if !remove_free(&directory)? {
-                    // Somebody else's child or process.
+                    // The parent has another child cgroup or a process.
                     return Ok(());
                 }
             }
@@ -252,7 +252,7 @@ impl Cgroup {
     }
 }
 
-/// Removes a group that has no processes and none below it; whether it is gone.
+/// Removes a cgroup if it has no processes and no children. Returns whether the cgroup is now absent.
 fn remove_free(group: &Path) -> Result<bool, CgroupError> {
     match fs::remove_dir(group) {
         Ok(()) => Ok(true),
@@ -267,10 +267,10 @@ fn remove_free(group: &Path) -> Result<bool, CgroupError> {
     }
 }
 
-/// Waits until a member of a group has ended, or a moment when none can be named.
+/// Waits until one process of the cgroup exits, or sleeps briefly if no PID is listed.
 fn wait_for_members(group: &Path, patience: Duration) -> Result<(), CgroupError> {
     let Some(pid) = members(group)?.into_iter().find(|pid| *pid > 0) else {
-        // The last thread is past its exit but not out of the group: the kernel does not say when.
+        // The last thread has exited but has not left the cgroup yet. The kernel sends no notification for that.
         std::thread::sleep(POLL_INTERVAL);
         return Ok(());
     };
@@ -283,11 +283,11 @@ fn wait_for_members(group: &Path, patience: Duration) -> Result<(), CgroupError>
                 value: None,
                 source,
             }),
-        Err(_) => Ok(()), // It has gone since.
+        Err(_) => Ok(()), // The process has already exited.
     }
 }
 
-/// The processes of one group. A group of threads refuses to list them (EOPNOTSUPP); the domain above it has them all
+/// Lists the processes of one cgroup. A threaded cgroup fails with EOPNOTSUPP; its threaded domain lists all of its processes
 /// (cgroup-v2.rst, Threads).
 fn members(group: &Path) -> Result<Vec<i32>, CgroupError> {
     let text = match read_if_there(&group.join("cgroup.procs")) {
@@ -299,7 +299,7 @@ fn members(group: &Path) -> Result<Vec<i32>, CgroupError> {
     Ok(pids.take(LISTED_MAX).collect())
 }
 
-/// The directory and every group below it, parents first.
+/// Returns the directory and all descendant cgroups, parents first.
 fn below(directory: &Path) -> Result<Vec<PathBuf>, CgroupError> {
     let mut found = vec![directory.to_owned()];
     let mut next = 0;

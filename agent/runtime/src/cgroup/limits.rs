@@ -1,4 +1,4 @@
-//! Limits of the OCI specification written into the kernel's files.
+//! Writes OCI resource limits to the cgroup files.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 
 use super::{Cgroup, CgroupError, devices, read_if_there, write, write_by};
 
-/// Whether the group is new: device rules can only be replaced as a whole before it has children.
+/// Whether the cgroup is new. Device rules can be replaced only before the cgroup has children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum When {
     /// By `Cgroup::create`.
@@ -16,8 +16,8 @@ pub(super) enum When {
     Later,
 }
 
-/// v2's weight (1..10000) for v1's shares (2..262144), as runc and crun convert: a curve through both ends and through both
-/// defaults, or who asks for nothing would weigh more than who asks for a whole CPU.
+/// Converts v1 shares (2..262144) to a v2 weight (1..10000), as runc and crun do. The curve maps the minimum, the maximum and the
+/// default to their counterparts. Otherwise, a container without a CPU request would outweigh one that requests a whole CPU.
 pub fn weight_of_shares(shares: u64) -> u64 {
     match shares {
         ..=2 => 1,
@@ -30,7 +30,7 @@ pub fn weight_of_shares(shares: u64) -> u64 {
     }
 }
 
-/// How the kernel's v2 files write "no limit".
+/// Formats a limit for v2, where `max` means unlimited.
 fn or_max(value: i64) -> String {
     if value < 0 {
         "max".into()
@@ -59,7 +59,7 @@ impl Cgroup {
             }
         }
         if let Some(pids) = resources.pids() {
-            // runtime-spec 1.2, config-linux.md, PIDs: -1 is no limit; runc and crun take 0 for that too.
+            // runtime-spec 1.2, config-linux.md, PIDs: -1 means unlimited. runc and crun treat 0 the same way.
             let value = if pids.limit() <= 0 {
                 "max".to_owned()
             } else {
@@ -93,13 +93,13 @@ impl Cgroup {
         self.set_rare(resources)
     }
 
-    /// A file of a controller; `Unsupported` where the machine lacks the controller.
+    /// Returns the path of a controller's file, or `Unsupported` if the host lacks it.
     pub(super) fn file(&self, controller: &str, name: &str) -> Result<PathBuf, CgroupError> {
         let path = self.controller(controller).map(|directory| directory.join(name));
         path.filter(|path| path.exists()).ok_or_else(|| unsupported(name))
     }
 
-    /// Writes one. Its way is gone once, as that takes the kernel longer than the writing.
+    /// Writes a controller's file. Resolves the path only once, because the lookup takes longer than the write.
     pub(super) fn put(&self, controller: &str, name: &str, value: &str) -> Result<(), CgroupError> {
         let directory = self.controller(controller).ok_or_else(|| unsupported(name))?;
         match write(&directory.join(name), value) {
@@ -157,7 +157,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Two files of v1: with either first, what holds in between may be more than the parent has, and is refused with EINVAL.
+    /// Sets period and quota, which are two files in v1. In either order, the intermediate state may exceed the parent's limit
+    /// and fail with EINVAL.
     fn set_quota_v1(&self, period: Option<u64>, quota: Option<i64>) -> Result<(), CgroupError> {
         let set_period = || match period {
             Some(period) => self.put("cpu", "cpu.cfs_period_us", &period.to_string()),
@@ -179,8 +180,8 @@ impl Cgroup {
     fn set_memory_v1(&self, memory: &LinuxMemory) -> Result<(), CgroupError> {
         let limit = memory.limit().filter(|limit| *limit != 0);
         self.check_before(memory)?;
-        // A limit without a word about swap allows none on top, where swap is accounted; no limit leaves none of the sum, as
-        // with runc: the sum never lies below the part.
+        // A memory limit without a swap setting allows no additional swap, if swap accounting is on. As in runc, unlimited
+        // memory also lifts the memory+swap limit, which can never be below the memory limit.
         let swap = memory.swap().filter(|swap| *swap != 0);
         let swap = swap.or(limit.filter(|limit| *limit < 0));
         let limit_file = self.file("memory", "memory.limit_in_bytes")?;
@@ -193,7 +194,7 @@ impl Cgroup {
                 let old = read_if_there(&swap_file)?
                     .and_then(|text| text.trim().parse::<i64>().ok())
                     .unwrap_or(-1);
-                // The sum never lies below the part: raise it first, lower it last.
+                // The memory+swap limit can never be below the memory limit, so raise it first and lower it last.
                 let raising = swap < 0 || (old >= 0 && swap > old);
                 if raising {
                     write(&swap_file, &swap.to_string())?;
@@ -234,7 +235,7 @@ impl Cgroup {
         if let Some(swap) = swap.or(limit.filter(|limit| *limit < 0)) {
             let value = match (swap, limit) {
                 (..0, _) => "max".to_owned(),
-                // v1's figure is memory and swap together; v2's is swap alone.
+                // The v1 value is memory plus swap; the v2 value is only swap.
                 (_, Some(limit)) if limit > 0 && swap >= limit => (swap - limit).to_string(),
                 _ => {
                     return Err(CgroupError::Unsupported {
@@ -243,7 +244,8 @@ impl Cgroup {
                 }
             };
             match self.file("memory", "memory.swap.max") {
-                // As runc: where swap is not accounted none is limited anyway, and engines ask for one of these unasked.
+                // As in runc, ignore these values without swap accounting: swap cannot be limited, and engines send them by
+                // default.
                 Err(CgroupError::Unsupported { .. }) if matches!(value.as_str(), "max" | "0") => {}
                 file => write(&file?, &value)?,
             }
@@ -263,7 +265,7 @@ impl Cgroup {
     }
 
     fn set_devices(&self, rules: &[oci_spec::runtime::LinuxDeviceCgroup]) -> Result<(), CgroupError> {
-        // Engines list what they add; the specification's default devices (config-linux.md, Default Devices) are ours.
+        // Engines list only additional devices. The runtime adds the defaults (config-linux.md, Default Devices).
         let defaults = crate::defaults::device_rules();
         let all = rules.iter().chain(&defaults);
         if self.layout.is_v2() {
@@ -314,7 +316,7 @@ mod tests {
         }
     }
 
-    /// The kernel has memory.swap.max only where it accounts for swap.
+    /// memory.swap.max exists only if swap accounting is enabled.
     #[test]
     fn a_limit_of_swap_that_limits_none_needs_no_accounting() {
         let mount = tempfile::tempdir().unwrap();

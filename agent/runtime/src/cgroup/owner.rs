@@ -1,4 +1,4 @@
-//! The owner of a container's group: with cgroup v2 an init system in a container may divide its own group.
+//! Cgroup ownership. With cgroup v2, an init system in a container can manage its own subtree.
 
 use std::fs;
 use std::io;
@@ -9,13 +9,13 @@ use oci_spec::runtime::{LinuxIdMapping, LinuxNamespaceType, Spec};
 
 use super::{Cgroup, CgroupError, Layout};
 
-/// Which files of a group its owner needs, as the kernel tells.
+/// The kernel's list of the files that the owner of a delegated cgroup needs.
 const DELEGATE: &str = "/sys/kernel/cgroup/delegate";
 /// runtime-spec 1.2, config-linux.md, Cgroup ownership: if there is no such file "the runtime MUST fall back to" these.
 const FILES: &str = "cgroup.procs\ncgroup.subtree_control\ncgroup.threads\n";
 
-/// Host id of the one who shall own the group. The same section: only with a cgroup namespace of the container's own and
-/// where its mount of `cgroup` on /sys/fs/cgroup is not read-only.
+/// Returns the host UID that should own the cgroup. Per config-linux.md, Cgroup ownership, there is an owner only if the
+/// container has its own cgroup namespace and a writable `cgroup` mount on /sys/fs/cgroup.
 pub fn wanted(config: &Spec) -> Option<u32> {
     let linux = config.linux().as_ref()?;
     let own = |kind: LinuxNamespaceType| {
@@ -36,7 +36,7 @@ pub fn wanted(config: &Spec) -> Option<u32> {
         .as_ref()
         .map_or(0, |process| process.user().uid());
     if !own(LinuxNamespaceType::User) {
-        // Without a map it is the host's id; in a namespace of somebody else's making nobody says what it is there.
+        // Without a user namespace, the UID is a host UID. For a joined user namespace, the mapping is unknown.
         let joined = linux
             .namespaces()
             .iter()
@@ -47,7 +47,7 @@ pub fn wanted(config: &Spec) -> Option<u32> {
     host_id(linux.uid_mappings().as_deref().unwrap_or_default(), uid)
 }
 
-/// What a container's id is on the host.
+/// Maps a container ID to the host ID.
 pub(crate) fn host_id(maps: &[LinuxIdMapping], id: u32) -> Option<u32> {
     maps.iter().find_map(|map| {
         let offset = id
@@ -57,7 +57,7 @@ pub(crate) fn host_id(maps: &[LinuxIdMapping], id: u32) -> Option<u32> {
     })
 }
 
-/// The files that go to the owner, by the text of `DELEGATE`.
+/// Returns the files to chown, given the content of `DELEGATE`.
 fn files(told: Option<&str>) -> Vec<&str> {
     told.unwrap_or(FILES)
         .lines()
@@ -88,7 +88,7 @@ fn give(directory: &Path, files: &[&str], uid: u32) -> Result<(), CgroupError> {
 }
 
 impl Cgroup {
-    /// Gives the group to a user, with cgroup v2; v1 is not safe to delegate.
+    /// Delegates the cgroup to a user. Does nothing on v1, where delegation is unsafe.
     pub fn give_to(&self, uid: u32) -> Result<(), CgroupError> {
         let Layout::V2 { mount } = self.layout() else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! What v2 has beyond limits: memory that is left to a group, and processes that end together. v1's soft limit needs no parent,
-//! and who is killed there is for the group's owner to look after (`oom_events`).
+//! Memory protection and group OOM kills in cgroup v2. In v1, the soft limit does not depend on the parent, and the cgroup's
+//! owner must kill the remaining processes after an OOM kill (`oom_events`).
 
 use std::fs;
 use std::io;
@@ -7,13 +7,13 @@ use std::path::Path;
 
 use super::{Cgroup, CgroupError, Layout, read_if_there, write_if_there};
 
-/// Others, whose groups have the same parent, may write its sum beside us: it is looked at again so many times.
+/// Maximum attempts to update a parent's sum. Owners of sibling cgroups may write it concurrently.
 const ATTEMPTS_MAX: u32 = 100;
 
 impl Cgroup {
-    /// Has memory protected for what is below the group. "The effective low boundary is limited by memory.low values of all
-    /// ancestor cgroups" (Linux, Documentation/admin-guide/cgroup-v2.rst), and a new group has none: each above gets what
-    /// those below it have together. Nothing for v1.
+    /// Sets `memory.low` for the cgroup. "The effective low boundary is limited by memory.low values of all ancestor cgroups"
+    /// (Linux, Documentation/admin-guide/cgroup-v2.rst), and the default is zero, so each ancestor is set to the sum of its
+    /// children. Does nothing on v1.
     pub fn protect(&self, bytes: u64) -> Result<(), CgroupError> {
         if let Layout::V2 { mount } = &self.layout {
             write_if_there(&mount.join(&self.path).join(LOW), &bytes.to_string())?;
@@ -21,7 +21,7 @@ impl Cgroup {
         self.protect_above()
     }
 
-    /// Adds up anew what the groups above protect, as after the end of this one.
+    /// Recomputes `memory.low` of the ancestors, for example after this cgroup is removed.
     pub fn protect_above(&self) -> Result<(), CgroupError> {
         let Layout::V2 { mount } = &self.layout else {
             return Ok(());
@@ -31,7 +31,7 @@ impl Cgroup {
             let directory = mount.join(group);
             let mut written = None;
             for _ in 0..ATTEMPTS_MAX {
-                // After writing too: of several who write, the last finds what all have changed.
+                // Recompute after writing too, so that the last of several concurrent writers sees every change.
                 let sum = sum_below(&directory)?;
                 if written == Some(sum) {
                     break;
@@ -48,7 +48,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// What is really protected: no more than of any group above.
+    /// Returns the effective protection: the minimum of this cgroup and its ancestors.
     pub(super) fn protected(&self) -> Result<Option<u64>, CgroupError> {
         let Layout::V2 { mount } = &self.layout else {
             return Ok(None);
@@ -65,8 +65,8 @@ impl Cgroup {
         Ok(least.filter(|low| *low > 0))
     }
 
-    /// Has the kernel kill all processes of the group when it kills one for want of memory (memory.oom.group). False where it has
-    /// no such file: v1, and machines that account for no memory.
+    /// Makes an OOM kill terminate all processes of the cgroup (memory.oom.group). Returns false if the file does not exist: on
+    /// v1, and on hosts without memory accounting.
     pub fn end_together(&self) -> Result<bool, CgroupError> {
         match &self.layout {
             Layout::V2 { mount } => write_if_there(&mount.join(&self.path).join("memory.oom.group"), "1"),
@@ -110,13 +110,13 @@ fn sum_below(directory: &Path) -> Result<u64, CgroupError> {
 mod tests {
     use super::*;
 
-    /// A tree as v2 has it, of plain files.
+    /// Simulates a v2 tree with regular files.
     fn tree(groups: &[&str]) -> (tempfile::TempDir, Layout) {
         let top = tempfile::tempdir().unwrap();
         for group in groups {
             let directory = top.path().join(group);
             fs::create_dir_all(&directory).unwrap();
-            // Of one length with what follows: unlike the kernel's, a plain file keeps the rest.
+            // Later values must have equal length: unlike a cgroup file, a regular file keeps the tail of a longer value.
             fs::write(directory.join(LOW), "").unwrap();
             fs::write(directory.join("memory.oom.group"), "0").unwrap();
         }

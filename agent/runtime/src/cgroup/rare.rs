@@ -1,4 +1,4 @@
-//! Limits that few ask for and few machines have: huge pages, network classes and priorities, RDMA.
+//! Rarely used and rarely supported limits: huge pages, network classes and priorities, RDMA.
 
 use oci_spec::runtime::{LinuxMemory, LinuxResources};
 
@@ -19,8 +19,8 @@ impl Cgroup {
             self.enable("hugetlb")?;
             let limit = page.limit().to_string();
             self.put("hugetlb", &format!("{name}.{suffix}"), &limit)?;
-            // What is reserved is not yet used, and would end the process at the first touch; kernels before 5.7 have no
-            // such file.
+            // Limit reservations too. They do not count as usage, and an excess would kill the process on first access. Kernels
+            // before 5.7 lack this file.
             if let Ok(reserved) = self.file("hugetlb", &format!("{name}.rsvd.{suffix}")) {
                 write(&reserved, &limit)?;
             }
@@ -47,7 +47,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// As `file`, of a controller that v2 has not.
+    /// Like `file`, for a controller that exists only in v1.
     fn file_v1(&self, controller: &str, name: &str) -> Result<std::path::PathBuf, CgroupError> {
         if self.layout.is_v2() {
             return Err(CgroupError::Unsupported {
@@ -57,14 +57,14 @@ impl Cgroup {
         self.file(controller, name)
     }
 
-    /// runtime-spec 1.2, config-linux.md, Memory, checkBeforeUpdate: a limit below what is in use is refused instead of
-    /// ending processes.
+    /// Rejects a limit below the current usage, which would otherwise cause OOM kills (runtime-spec 1.2, config-linux.md, Memory,
+    /// checkBeforeUpdate).
     pub fn check_before(&self, memory: &LinuxMemory) -> Result<(), CgroupError> {
         if memory.check_before_update() != Some(true) {
             return Ok(());
         }
         let usage = self.stats()?.memory_usage;
-        // The sum first, as with runc: where it is too low, so is its part.
+        // As in runc, check memory+swap first: if it is too low, the memory limit is too.
         for (what, limit) in [("memory+swap", memory.swap()), ("memory", memory.limit())] {
             if let Some(limit) = limit.filter(|limit| *limit > 0 && usage > limit.unsigned_abs()) {
                 return Err(CgroupError::InUse { what, limit, usage });

@@ -1,34 +1,34 @@
-//! What the kernel says of a group: limits as they hold, usage, counters.
+//! Reads the effective limits, usage and counters of a cgroup.
 
 use super::{Cgroup, CgroupError, read_if_there};
 
-/// Limits as read back; none where there is no limit or no such file.
+/// Limits read from the kernel. A field is `None` if there is no limit or the file does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Values {
     /// Microseconds of CPU time in a period.
     pub cpu_quota_us: Option<u64>,
-    /// The period.
+    /// The CPU period, in microseconds.
     pub cpu_period_us: Option<u64>,
-    /// v1's shares.
+    /// CPU shares (v1).
     pub cpu_shares: Option<u64>,
-    /// v2's weight.
+    /// CPU weight (v2).
     pub cpu_weight: Option<u64>,
     /// Hard limit of memory, in bytes.
     pub memory_max: Option<u64>,
-    /// Soft limit: protected (v2 `memory.low`, the least of the group's and of those above) or given back first (v1
-    /// `memory.soft_limit_in_bytes`), in bytes.
+    /// Soft memory limit, in bytes. In v2, the minimum `memory.low` of the cgroup and its ancestors. In v1,
+    /// `memory.soft_limit_in_bytes`, above which memory is reclaimed first.
     pub memory_low: Option<u64>,
-    /// Whether all processes go when the kernel kills one for want of memory; v1 does not know.
+    /// Whether an OOM kill terminates all processes; `None` on v1.
     pub oom_group: Option<bool>,
-    /// Memory and swap together (v1) or swap alone (v2), in bytes.
+    /// Limit of memory plus swap (v1) or of only swap (v2), in bytes.
     pub swap_max: Option<u64>,
-    /// Most tasks.
+    /// Maximum number of tasks.
     pub pids_max: Option<u64>,
     /// Block I/O throttles.
     pub io: Vec<IoThrottle>,
-    /// CPUs.
+    /// The allowed CPUs.
     pub cpus: Option<String>,
-    /// Memory nodes.
+    /// The allowed memory nodes.
     pub mems: Option<String>,
 }
 
@@ -39,28 +39,28 @@ pub struct IoThrottle {
     pub device: (u64, u64),
     /// `rbps`, `wbps`, `riops` or `wiops`.
     pub kind: &'static str,
-    /// Bytes or operations a second.
+    /// Bytes or operations per second.
     pub rate: u64,
 }
 
-/// Usage.
+/// Resource usage of a cgroup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// CPU time used, in microseconds.
     pub cpu_usage_us: u64,
-    /// Periods in which it was held back.
+    /// Number of throttled CPU periods.
     pub cpu_throttled_periods: u64,
-    /// Time held back, in microseconds.
+    /// Total throttled time, in microseconds.
     pub cpu_throttled_us: u64,
     /// Memory charged, page cache included, in bytes.
     pub memory_usage: u64,
-    /// Memory not given back easily: usage without inactive file pages, in bytes.
+    /// Working set: usage minus inactive file pages, in bytes.
     pub memory_working_set: u64,
-    /// Most memory ever charged, in bytes.
+    /// Peak memory usage, in bytes.
     pub memory_peak: Option<u64>,
-    /// Tasks.
+    /// Number of tasks.
     pub pids: u64,
-    /// Processes killed for want of memory.
+    /// Number of OOM kills.
     pub oom_kills: u64,
     /// Bytes read from and written to block devices.
     pub io_bytes: (u64, u64),
@@ -83,7 +83,7 @@ impl Cgroup {
         }
     }
 
-    /// A file of one number; none for `max`, -1, v1's "no limit" and an absent file.
+    /// Reads a file that contains one number. Returns `None` for `max`, -1, the v1 "no limit" value and a missing file.
     fn number(&self, controller: &str, name: &str) -> Result<Option<u64>, CgroupError> {
         let value = self
             .text(controller, name)?
@@ -91,7 +91,7 @@ impl Cgroup {
         Ok(value.filter(|value| *value < V1_UNLIMITED))
     }
 
-    /// The limits that hold.
+    /// Reads the effective limits.
     pub fn values(&self) -> Result<Values, CgroupError> {
         let mut values = Values {
             pids_max: self.number("pids", "pids.max")?,
@@ -142,7 +142,7 @@ impl Cgroup {
         Ok(values)
     }
 
-    /// Usage now.
+    /// Reads the current usage.
     pub fn stats(&self) -> Result<Stats, CgroupError> {
         let mut stats = Stats {
             oom_kills: self.oom_kills()?,
@@ -192,7 +192,7 @@ impl Cgroup {
         Ok(stats)
     }
 
-    /// Most memory ever charged, in bytes; none where the kernel does not say (v2 before 5.19).
+    /// Returns the peak memory usage in bytes, or `None` if the kernel does not report it (v2 before 5.19).
     pub fn memory_peak(&self) -> Result<Option<u64>, CgroupError> {
         let name = if self.layout().is_v2() {
             "memory.peak"
@@ -208,7 +208,7 @@ fn device_number(text: &str) -> Option<(u64, u64)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-/// Lines as `254:0 rbps=1048576 wbps=max riops=max wiops=max`.
+/// Parses lines such as `254:0 rbps=1048576 wbps=max riops=max wiops=max`.
 fn io_max(text: &str) -> Vec<IoThrottle> {
     let mut found = Vec::new();
     for line in text.lines() {

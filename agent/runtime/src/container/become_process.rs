@@ -1,5 +1,5 @@
-//! The last part of the way from clone to exec, in the child: nothing here allocates. Streams, labels, limits, ids,
-//! capabilities, filter, program.
+//! The child's last steps before exec: standard streams, labels, rlimits, IDs, capabilities, seccomp filter and exec. This code
+//! must not allocate.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -14,14 +14,14 @@ use super::recipe::{Plan, ProcessPlan};
 use super::report::{Failure, Record, Step, at};
 use super::streams::connect_stdio;
 
-/// Becomes the process.
+/// Applies the process settings and executes the program.
 pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_>) -> Result<(), Failure> {
     let plan = &whole.process;
     connect_stdio(plan, terminal)?;
     write_labels(whole)?;
-    // Until exec we are still the runtime, with the host's files open, and others may see us: an exec or a hook while
-    // we wait for the release, everybody where the PID namespace is the host's. None of them may look into us once we
-    // have no more rights than they (as CVE-2016-9962, CVE-2019-5736).
+    // Until exec, this process is still the runtime and has host files open. It is visible to an exec or a hook while it waits
+    // for the release, and to every process if it shares the host's PID namespace. They must not be able to inspect it after it
+    // drops privileges (see CVE-2016-9962, CVE-2019-5736).
     at(Step::Ready, 4, process::set_dumpable(false))?;
     for (index, limit) in plan.limits.iter().enumerate() {
         at(Step::Limit, index, cred::setrlimit(*limit))?;
@@ -36,10 +36,10 @@ pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_
         at(Step::MemoryPolicy, 0, policy.apply())?;
     }
     if let Some(scheduler) = plan.scheduler {
-        // Before the rights for it go with the ids and capabilities.
+        // This needs privileges that are dropped with the IDs and capabilities below.
         at(Step::Scheduler, 0, schedule::set_scheduler(scheduler))?;
     }
-    // As root first, as the user may lack the right to pass a parent; as the user below, if only he may.
+    // Try as root first, because the user may lack search permission on a parent. Retry below in case only the user has access.
     let entered = path::chdir(&plan.directory);
     if plan.no_new_privs {
         at(Step::NoNewPrivs, 0, process::set_no_new_privs())?;
@@ -60,7 +60,7 @@ pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_
         at(Step::Capabilities, 102, cred::raise_ambient(*capability))?;
     }
     if plan.die_with_parent {
-        // After the last change of ids and capabilities, each of which forgets it (prctl(2), PR_SET_PDEATHSIG).
+        // Must follow the last change of IDs and capabilities, because each change clears it (prctl(2), PR_SET_PDEATHSIG).
         at(Step::Ids, 5, process::set_parent_death_signal(nix::libc::SIGKILL))?;
     }
     match entered {
@@ -69,7 +69,7 @@ pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_
         }
         result => at(Step::Directory, 0, result)?,
     }
-    // CVE-2024-21626: /proc/self/fd/N as a working directory would be a directory of the host's.
+    // CVE-2024-21626: a working directory of /proc/self/fd/N would be a host directory.
     if !at(Step::Directory, 1, path::cwd_is_inside())? {
         return at(
             Step::DirectoryOutside,
@@ -77,34 +77,36 @@ pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_
             Err(io::Error::from_raw_os_error(EACCES)),
         );
     }
-    // Before the program is looked for: its path, or that of its interpreter, may lead through /proc/self/fd/N to the host,
-    // and close-on-exec comes after that (CVE-2024-21626). Nor shall who may trace everybody in the container find anything
-    // of the host's while we wait. What stays closes itself: these two, so that an exec that fails can still be told, and
-    // below them, beside what is passed on, our own fillers of numbers that are free.
-    // Who brings its program along is a further process, which waits for no release.
+    // Close descriptors before the program lookup. The path of the program or its interpreter could reach the host through
+    // /proc/self/fd/N, and close-on-exec applies only after the lookup (CVE-2024-21626). A process that can ptrace everything in
+    // the container must also find no host descriptor during the wait.
+    //
+    // The runtime's remaining descriptors are close-on-exec: these two, which allow reporting a failed exec, and the
+    // placeholders for unused numbers among the preserved descriptors. Only an exec process has `file`, and it never has
+    // `release`.
     let other = plan.release.as_ref().or(plan.file.as_ref());
     let keep = [other.map_or(status, AsFd::as_fd), status];
     at(Step::CloseFds, 0, fd::close_but(3 + plan.preserve_fds, keep))?;
-    // Who has none to be waits for a release that does not come.
+    // A container without a program waits for a release that never comes.
     let program = match plan.candidates.is_empty() {
         true => c"",
         false => search(&plan.candidates)?,
     };
     path::umask(plan.umask);
     if plan.release.is_some() {
-        // Who waits is to be ended as any program is, also as the first of its PID namespace.
+        // A waiting process must terminate on these signals like any program, even as PID 1 of its namespace.
         let signals = [nix::libc::SIGHUP, nix::libc::SIGINT, nix::libc::SIGTERM];
         at(Step::Signals, 1, process::exit_on_signals(&signals))?;
     }
-    // From the filter on only calls that every profile of a program's life allows, as old as Linux: profiles are lists of
-    // what is allowed, and older ones have no openat2, faccessat2 or close_range.
+    // After the filter is loaded, use only old syscalls that every practical profile allows. Profiles are allowlists, and older
+    // ones lack openat2, faccessat2 and close_range.
     if plan.listener {
-        // Here, as the parent of a container that waits for its release is gone afterwards.
+        // Load the filter now: the parent must receive the listener, and it exits while the container waits for its release.
         load_filter(plan, status)?;
     }
     if let Some(release) = &plan.release {
         at(Step::Ready, 0, Record::Ready.send(status))?;
-        // The parent listens no more.
+        // The parent no longer reads the status socket.
         at(Step::Ready, 5, fd::close(status))?;
         let mut byte = [0];
         if at(Step::Ready, 1, fd::read(release.as_fd(), &mut byte))? == 0 {
@@ -129,8 +131,8 @@ pub(super) fn run(whole: &Plan, terminal: Option<OwnedFd>, status: BorrowedFd<'_
 
 const SYS_ADMIN: u64 = 1 << 21;
 
-/// The capabilities until the filter is loaded. Without no_new_privs its load takes CAP_SYS_ADMIN (seccomp(2)), which is
-/// then only permitted: nothing before the load may use it.
+/// Returns the capabilities to hold until the filter is loaded. Without no_new_privs, loading needs CAP_SYS_ADMIN (seccomp(2)).
+/// It is added only to the permitted set, so that no earlier step can use it.
 fn until_filter(plan: &ProcessPlan) -> cred::CapSets {
     let mut sets = plan.capabilities;
     if plan.seccomp.is_some() && !plan.no_new_privs {
@@ -139,12 +141,12 @@ fn until_filter(plan: &ProcessPlan) -> cred::CapSets {
     sets
 }
 
-/// Loads the filter, if any; one that asks a supervisor has a listener, which goes to the parent.
+/// Loads the seccomp filter, if any. If the filter uses notifications, sends its listener to the parent.
 fn load_filter(plan: &ProcessPlan, status: BorrowedFd<'_>) -> Result<(), Failure> {
     let Some((program, flags)) = &plan.seccomp else {
         return Ok(());
     };
-    // The process's own right to it spares the calls, which the filter may refuse.
+    // If the process has CAP_SYS_ADMIN anyway, skip the capset calls, which the filter may deny.
     let lacks = !plan.no_new_privs && plan.capabilities.effective & SYS_ADMIN == 0;
     if lacks {
         let mut sets = until_filter(plan);
@@ -175,8 +177,8 @@ fn write_labels(whole: &Plan) -> Result<(), Failure> {
     if whole.process.labels.is_empty() {
         return Ok(());
     }
-    // The files of a process that nobody may trace belong to the host's root. We have every capability still, so nobody
-    // in the container may trace us in this moment.
+    // The /proc files of a non-dumpable process belong to host root. This process still has all capabilities, so no process in
+    // the container can ptrace it while it is dumpable.
     at(Step::Label, 0, process::set_dumpable(true))?;
     for (index, (name, value)) in whole.process.labels.iter().enumerate() {
         // Through the host's verified procfs (CVE-2019-16884, CVE-2019-19921, CVE-2025-52881).
@@ -189,7 +191,7 @@ fn write_labels(whole: &Plan) -> Result<(), Failure> {
     at(Step::Label, 0, process::set_dumpable(false))
 }
 
-/// The first candidate that can be executed, as execvp(3) chooses.
+/// Returns the first executable candidate, as execvp(3) does.
 fn search(candidates: &[CString]) -> Result<&CStr, Failure> {
     let mut refused = None;
     for (index, candidate) in candidates.iter().enumerate() {

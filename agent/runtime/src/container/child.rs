@@ -1,5 +1,6 @@
-//! What runs between clone and exec. Nothing here allocates or takes a lock: all strings and tables were made before, a
-//! failure is a record to the parent. The order is the kernel's; each step says what holds it in its place.
+//! The code that runs between clone and exec. It must not allocate or take a lock: the parent prepares all strings and tables,
+//! and the child reports a failure as a record. The kernel dictates the order, and each step documents the reason for its
+//! position.
 
 mod ids;
 mod mounts;
@@ -23,10 +24,10 @@ use super::recipe::{Plan, RootPlan};
 use super::report::{Failure, Record, Step, at};
 use super::streams::open_terminal;
 
-/// The first child: what is done with the host's rights, then joining.
+/// The intermediate child. It runs the steps that need host privileges, then joins the namespaces.
 pub(crate) fn first(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
     let result = begin(plan).and_then(|()| {
-        // With the host's rights, while the file is still ours: the kernel asks who opened it.
+        // Open the file while this process has host privileges and still owns it: the kernel checks the opener's credentials.
         let offsets = match &plan.time {
             Some(_) => Some(at(
                 Step::TimeNamespace,
@@ -41,7 +42,7 @@ pub(crate) fn first(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
             )?),
             None => None,
         };
-        // CVE-2016-9962: before we become visible to anybody in the namespaces, nobody may trace us or open our files.
+        // CVE-2016-9962: forbid ptrace and access to open files before this process becomes visible in the namespaces.
         at(Step::JoinNamespace, 0, process::set_dumpable(false))?;
         for (index, (namespace, kind)) in plan.joins.iter().enumerate() {
             at(
@@ -51,7 +52,7 @@ pub(crate) fn first(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
             )?;
         }
         if let Some(root) = &plan.chroot {
-            // Joining a mount namespace has made its root ours.
+            // Joining a mount namespace has changed the root directory to the namespace's root.
             at(Step::JoinNamespace, 100, path::fchdir(root.as_fd()))?;
             at(Step::JoinNamespace, 101, path::chroot_here())?;
         }
@@ -59,7 +60,8 @@ pub(crate) fn first(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
             become_root(plan)?;
         }
         if let (Some(offsets), Some(text)) = (offsets, &plan.time) {
-            // For children only, and after joining: it belongs to the container's user namespace.
+            // The time namespace applies only to children. Create it after joining, so that the container's user namespace owns
+            // it.
             at(Step::TimeNamespace, 1, process::unshare(CLONE_NEWTIME))?;
             if !text.is_empty() {
                 at(
@@ -69,7 +71,7 @@ pub(crate) fn first(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
                 )?;
             }
         }
-        // CLONE_PARENT: the container is our parent's child. Its exit signal is then ours, so 0 must be given.
+        // CLONE_PARENT makes the container a child of the runtime. It inherits this process's exit signal, so pass 0.
         let args = CloneArgs {
             flags: plan.clone_flags | CLONE_PARENT,
             exit_signal: 0,
@@ -81,7 +83,7 @@ pub(crate) fn first(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
     conclude(result, status)
 }
 
-/// The container's process when it needs no first one.
+/// Runs the container's process when no intermediate child is needed.
 pub(crate) fn only(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
     let begun = begin(plan).and_then(|()| match &plan.ids {
         Some(_) => await_ids(plan, status).and_then(|()| at(Step::Clone, 1, process::unshare(plan.unshare))),
@@ -93,7 +95,7 @@ pub(crate) fn only(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
     }
 }
 
-/// libc has none for this target.
+/// The libc crate lacks this constant for this target.
 const CLONE_NEWTIME: i32 = 0x80;
 const CLONE_PARENT: u64 = nix::libc::CLONE_PARENT as u64;
 
@@ -102,7 +104,8 @@ fn conclude(result: Result<(), Failure>, status: BorrowedFd<'_>) -> i32 {
         Ok(()) => 0,
         Err(failure) => {
             if Record::Failed(failure).send(status).is_err() {
-                // The parent has gone or no longer listens (a container created long ago): its log is all there is.
+                // The parent has exited or no longer reads (the container was created earlier), so only the log can report the
+                // failure.
                 fd::complain(b"bulkhead-runtime: failed to start the process\n");
             }
             127
@@ -110,17 +113,18 @@ fn conclude(result: Result<(), Failure>, status: BorrowedFd<'_>) -> i32 {
     }
 }
 
-/// With the host's rights.
+/// Runs the steps that need host privileges.
 fn begin(plan: &Plan) -> Result<(), Failure> {
     if let Some(cpus) = &plan.initial_cpus {
         at(Step::Affinity, 0, cpus.apply())?;
     }
-    // First of all: what we do is charged to the container. "0" is the writer; it takes no lock (Linux 5.5 and later).
+    // Enter the cgroup first, so that all work is charged to the container. "0" means the writer and takes no lock (Linux 5.5
+    // and later).
     for (index, tasks) in plan.entry.tasks.iter().enumerate() {
         at(Step::EnterCgroup, index, fd::write(tasks.as_fd(), b"0"))?;
     }
     if let Some(cpus) = &plan.final_cpus {
-        // After the cgroup, whose cpuset would have set its own.
+        // Must follow entering the cgroup, whose cpuset overwrites the affinity.
         at(Step::Affinity, 1, cpus.apply())?;
     }
     if let Some(value) = &plan.oom_score_adj {
@@ -153,10 +157,10 @@ fn second(plan: &Plan, status: BorrowedFd<'_>) -> i32 {
 
 fn build(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), Failure> {
     at(Step::Signals, 0, process::reset_signals())?;
-    // Ours until here: files below must have the modes they are made with.
+    // Clear the inherited umask, so that the files created below get exactly the requested modes.
     path::umask(0);
     if plan.cgroup_namespace {
-        // After entering the groups, or /proc/self/cgroup shows paths outside for ever.
+        // Must follow entering the cgroups; otherwise /proc/self/cgroup permanently shows paths outside the namespace.
         at(
             Step::CgroupNamespace,
             0,
@@ -166,7 +170,7 @@ fn build(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), Failure> {
     if plan.process.new_keyring {
         join_keyring(plan)?;
     }
-    // A session of its own: no terminal of the caller's to push characters into (TIOCSTI).
+    // Start a new session, so that the container cannot inject input into the caller's terminal (TIOCSTI).
     at(Step::Stdio, 0, process::setsid())?;
     let terminal = match &plan.root {
         Some(root) => enter_root(root, plan, status)?,
@@ -175,28 +179,29 @@ fn build(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), Failure> {
     run(plan, terminal, status)
 }
 
-/// A session keyring of its own, with the label of the process: keycreate(7) holds for keys that are made from then on, and
-/// for us alone, as the program's begin with none.
+/// Joins a new session keyring with the process's label. keycreate(7) applies to keys created afterwards. It is reset here,
+/// because the program must start without a key label.
 fn join_keyring(plan: &Plan) -> Result<(), Failure> {
     const KEYCREATE: &CStr = c"thread-self/attr/keycreate";
     let Some(label) = &plan.process.key_label else {
         return at(Step::Keyring, 0, cred::join_new_session_keyring());
     };
-    // Through the host's verified procfs, as all labels. It is the first use of one: who names a wrong label reads of it here.
+    // Like all labels, this uses the host's verified procfs. This is the first use of the label, so an invalid label fails here.
     at(
         Step::Label,
         0,
         write_file(plan.proc.as_fd(), KEYCREATE, label.to_bytes()),
     )?;
     at(Step::Keyring, 0, cred::join_new_session_keyring())?;
-    // An empty line is none.
+    // An empty line clears the label.
     at(Step::Keyring, 0, write_file(plan.proc.as_fd(), KEYCREATE, b"\n"))
 }
 
-/// Builds the container's root and makes it ours. Returns the terminal's slave.
+/// Sets up the container's root file system and enters it. Returns the terminal's slave.
 fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<Option<OwnedFd>, Failure> {
     if !plan.shared {
-        // Before the first mount: none of ours may reach the host. MS_SLAVE keeps the host's unmounts coming.
+        // Must precede the first mount, so that no mount propagates to the host. With MS_SLAVE, the host's unmounts still
+        // arrive.
         at(
             Step::Propagation,
             0,
@@ -219,9 +224,10 @@ fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<O
     )?;
     let root = plan.root.as_fd();
     for target in &plan.writable {
-        // Mounts of their own, which the root's change below does not reach. Before the others, which may lie in them.
+        // Separate mounts stay writable when the root becomes read-only below. They come first, because other mounts may be
+        // inside.
         let place = at(Step::ReadonlyRoot, 1, make_target(root, target, true))?;
-        // A link may lead to the root itself: a writable copy of all would stand where `..` finds it.
+        // A symlink may point to the root itself. That would create a writable copy of the whole root, reachable through `..`.
         let (there, top) = (path::stat(place.as_fd()), path::stat(root));
         let (there, top) = (at(Step::ReadonlyRoot, 4, there)?, at(Step::ReadonlyRoot, 4, top)?);
         if (there.device, there.inode) == (top.device, top.inode) {
@@ -240,9 +246,9 @@ fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<O
     }
     mounts::all(root, whole.proc.as_fd(), &plan.mounts)?;
     let terminal = open_terminal(&whole.process.stdio, Some(root))?;
-    // As runc and crun: an image need not have it. A place where none can be made is told by chdir.
+    // As in runc and crun, the image need not contain the working directory. If creation fails, chdir reports the error.
     drop(make_target(root, &plan.directory, true));
-    // The host's /dev/null and an own empty tmpfs: nothing the image could have put there (CVE-2025-31133).
+    // Mask with the host's /dev/null and a new empty tmpfs, never with a file from the image (CVE-2025-31133).
     mask(root, &plan.masked)?;
     for (index, target) in plan.readonly.iter().enumerate() {
         make_readonly(root, target, index)?;
@@ -258,16 +264,16 @@ fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<O
             );
         }
     }
-    // After the hooks: those of an interface are there once somebody has brought it (net.ipv4.conf.eth0.rp_filter).
+    // Must follow the hooks: an interface's sysctls (net.ipv4.conf.eth0.rp_filter) exist only after a hook adds the interface.
     for (index, (name, value)) in plan.sysctls.iter().enumerate() {
-        // Through the host's verified procfs, not the container's (CVE-2025-52881); namespaced ones are still its own.
+        // Use the host's verified procfs, not the container's (CVE-2025-52881). Namespaced sysctls still apply to the container.
         at(
             Step::Sysctl,
             index,
             write_file(whole.proc.as_fd(), name, value.to_bytes()),
         )?;
     }
-    // proc and sysfs stand: the kernel compares new ones with the host's, which go with the pivot.
+    // proc and sysfs must be mounted by now: the kernel compares new mounts with the host's, which the pivot detaches.
     at(Step::Pivot, 0, path::fchdir(root))?;
     if plan.shared {
         at(Step::Pivot, 4, path::chroot_here())?;
@@ -284,7 +290,7 @@ fn enter_root(plan: &RootPlan, whole: &Plan, status: BorrowedFd<'_>) -> Result<O
         at(Step::ReadonlyRoot, 0, mount::change(root, change, false))?;
     }
     if let Some((propagation, recursive)) = plan.root_propagation {
-        // After the pivot, which refuses a shared root.
+        // Must follow pivot_root, which rejects a shared root.
         let change = Change {
             propagation,
             ..Change::default()

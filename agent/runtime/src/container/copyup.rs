@@ -1,5 +1,5 @@
-//! `tmpcopyup`: a tmpfs that begins with what the image has at its place. Owners are copied as numbers of the host's, so
-//! that they mean the same inside a user namespace.
+//! `tmpcopyup`: a tmpfs that is initialized with the image's files at its mount point. Owners are copied as host IDs, so they are
+//! unchanged inside a user namespace.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -17,14 +17,14 @@ use super::options::MountOptions;
 use super::program::invalid;
 use crate::cgroup::host_id;
 
-/// Most files copied: what the image has there is somebody else's choice, and all of it becomes memory.
+/// Maximum number of copied files. The image is untrusted, and every copied file uses memory.
 const ENTRIES_MAX: usize = 100_000;
-/// Deepest directory.
+/// Maximum directory depth.
 const DEPTH_MAX: usize = 64;
 
-/// What the options say of the uppermost directory; the rest is as in the image.
+/// Owner and mode of the top directory from the mount options. Unspecified values come from the image.
 pub(super) struct Top {
-    /// Of the host's, or `KEEP`.
+    /// A host ID, or `KEEP`.
     uid: u32,
     gid: u32,
     mode: Option<u32>,
@@ -44,7 +44,7 @@ impl Top {
                 return Ok(KEEP);
             };
             let id: Option<u32> = text.parse().ok();
-            // Of a user namespace that others have made the maps are not told.
+            // The ID maps of a joined user namespace are unknown.
             let mapped = !maps.is_empty() || context.users.is_some();
             let id = id.and_then(|id| if mapped { host_id(maps, id) } else { Some(id) });
             let unknown = format!("{name}={text} is no id that linux.{name}Mappings has");
@@ -53,13 +53,13 @@ impl Top {
         Ok(Top {
             uid: owner("uid", context.uid_mappings)?,
             gid: owner("gid", context.gid_mappings)?,
-            // What is no number the file system itself has refused by the time that it counts.
+            // The file system rejects a non-numeric mode before this value is used.
             mode: told("mode").and_then(|mode| u32::from_str_radix(mode, 8).ok()),
         })
     }
 
     pub(super) fn apply(&self, tree: BorrowedFd<'_>) -> io::Result<()> {
-        // The tree is an O_PATH descriptor, of which no mode can be changed.
+        // The tree is an O_PATH descriptor, which does not support fchmod.
         let flags = libc::O_RDONLY | libc::O_DIRECTORY;
         let top = path::open(tree, c".", flags, 0, Resolve::NoLinks)?;
         path::chown(top.as_fd(), c"", self.uid, self.gid)?;
@@ -70,7 +70,7 @@ impl Top {
     }
 }
 
-/// Copies what lies at `place` below `root` into the new file system; nothing when there is no such directory.
+/// Copies the directory `place` below `root` into the new file system. Does nothing if the directory does not exist.
 pub(super) fn copy(root: BorrowedFd<'_>, place: &CStr, into: BorrowedFd<'_>) -> io::Result<()> {
     let flags = libc::O_RDONLY | libc::O_DIRECTORY;
     let from = match path::open(root, place, flags, 0, Resolve::InRoot) {
@@ -130,7 +130,7 @@ fn tree(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, left: &mut usi
     own(into, &path::stat(from)?)
 }
 
-/// Owner first: a change of owner takes the set-id bits away.
+/// Sets the owner before the mode, because chown clears the setuid and setgid bits.
 fn own(file: BorrowedFd<'_>, stat: &path::Stat) -> io::Result<()> {
     path::chown(file, c"", stat.uid, stat.gid)?;
     path::chmod(file, stat.mode & 0o7777)

@@ -1,4 +1,4 @@
-//! Device nodes: in the /dev that we make, or where the configuration puts them in the image's own files.
+//! Creates device nodes in the container's /dev, or at the configured paths in the root file system.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, CString};
@@ -13,7 +13,7 @@ use sys::path::{self, Resolve};
 
 use super::mounts::{Context, clean, fill};
 
-/// A node, or the same one that is there already.
+/// Creates a device node. Accepts an existing node of the same type and number.
 pub(super) fn node(
     dir: BorrowedFd<'_>,
     name: &CStr,
@@ -35,17 +35,17 @@ pub(super) fn node(
     path::chown(dir, name, uid, gid)
 }
 
-/// A node to be bound from the host, which the caller may not make: in a user namespace nobody may.
+/// A device node to bind-mount from the host because mknod is not permitted, as in any user namespace.
 #[derive(Debug)]
 pub(super) struct Bound {
-    /// Where, from the container's root.
+    /// The path in the container.
     pub(super) place: PathBuf,
     kind: u32,
     device: u64,
 }
 
 impl Bound {
-    /// The host's node of the same path and number, as a tree of its own.
+    /// Clones the host's node, which must have the same path and number, as a detached mount.
     pub(super) fn tree(&self) -> io::Result<OwnedFd> {
         let name = CString::new(self.place.as_os_str().as_encoded_bytes())?;
         let file = path::open(path::here(), &name, libc::O_PATH, 0, Resolve::Free)?;
@@ -60,7 +60,7 @@ impl Bound {
     }
 }
 
-/// A device's node, or that it is to be bound.
+/// Creates a device node, or adds it to `bound` if mknod is not permitted.
 pub(super) fn node_or_bound(
     dir: BorrowedFd<'_>,
     name: &CStr,
@@ -77,14 +77,14 @@ pub(super) fn node_or_bound(
                 kind: node.mode & libc::S_IFMT,
                 device: node.device,
             });
-            // What it is to be bound over, now: the /dev around it may become read-only.
+            // Create the mount point now, because /dev may become read-only.
             self::node(dir, name, libc::S_IFREG, 0, node.uid, node.gid)
         }
         made => made,
     }
 }
 
-/// What mknod(2) and chown(2) are told.
+/// Arguments for mknod(2) and chown(2).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Node {
     pub(super) mode: u32,
@@ -93,7 +93,7 @@ pub(super) struct Node {
     pub(super) gid: u32,
 }
 
-/// What is there already need not be made.
+/// Treats `AlreadyExists` as success.
 pub(super) fn there(made: io::Result<()>) -> io::Result<()> {
     match made {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -101,7 +101,7 @@ pub(super) fn there(made: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Makes one below a directory, with the directories on the way; no link on it is followed.
+/// Creates a device node and its parent directories below `below`, without following symlinks.
 pub(super) fn make(
     below: BorrowedFd<'_>,
     inside: &Path,
@@ -151,13 +151,13 @@ pub(super) fn make(
     node_or_bound(dir.as_fd(), last, clean(device.path()), node, &context.bound)
 }
 
-/// Devices that the configuration puts elsewhere than into /dev, and all of them where nothing is mounted on /dev: in the
-/// root file system itself. A /dev that is somebody else's, by a bind mount, is left as it is.
+/// Creates device nodes in the root file system itself: the devices outside /dev, and all devices if nothing is mounted on /dev.
+/// A bind-mounted /dev is left unchanged.
 pub(super) fn outside(mounts: &[Mount], context: &Context<'_>) -> io::Result<()> {
     let mounted = mounts
         .iter()
         .any(|mount| clean(mount.destination()) == Path::new("/dev"));
-    let old = path::umask(0); // the nodes are for everybody
+    let old = path::umask(0); // all users need access to the nodes
     let made = (|| {
         if !mounted {
             there(path::mkdir(context.root, c"dev", 0o755))?;

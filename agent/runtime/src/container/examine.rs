@@ -1,4 +1,4 @@
-//! What of a configuration can be checked without making anything: the same functions that `plan` takes its parts from.
+//! Validates a configuration without side effects, using the same functions as `plan`.
 
 use oci_spec::runtime::Spec;
 
@@ -8,7 +8,7 @@ use super::{StartError, interfaces, scheduling};
 use super::{mounts, places};
 use crate::{cgroup, rdt, seccomp};
 
-/// Refuses by its field what no container can be made from, before there is a directory, a cgroup or a process.
+/// Rejects an invalid configuration and names the field, before any directory, cgroup or process is created.
 pub fn examine(config: &Spec) -> Result<(), StartError> {
     if let Some(process) = config.process() {
         scheduling::scheduler(process)?;
@@ -34,7 +34,7 @@ pub fn examine(config: &Spec) -> Result<(), StartError> {
     }
     places::all_covered("linux.maskedPaths", linux.masked_paths())?;
     places::all_covered("linux.readonlyPaths", linux.readonly_paths())?;
-    // Whether there is a network namespace to move them to is known when it has been opened.
+    // Whether a target network namespace exists is known only after the namespaces are opened.
     interfaces::plan(linux, true)?;
     if let Some(resources) = linux.resources() {
         cgroup::examine(resources)?;

@@ -1,4 +1,4 @@
-//! Words for what a child on its way to exec could not do.
+//! Error messages for the child's failures before exec.
 
 use std::io;
 
@@ -15,7 +15,7 @@ pub(crate) struct Names {
     pub(crate) directory: String,
 }
 
-/// Words for a child's failures, kept when the plan itself goes.
+/// The data needed to describe a child's failure after the plan is dropped.
 #[derive(Default)]
 pub(super) struct Explain {
     names: Names,
@@ -62,7 +62,7 @@ impl Explain {
         let action = match failure.step {
             Step::Find | Step::Exec => {
                 let reason = match failure.errno {
-                    // It was found just before: what the kernel misses is what it names to run it (execve(2), ENOENT).
+                    // The program was just found, so the missing file is its interpreter (execve(2), ENOENT).
                     libc::ENOENT if matches!(failure.step, Step::Exec) => format!(
                         "exec {}: no such file or directory: the interpreter that the program names is not in the container",
                         self.names.program
@@ -125,7 +125,7 @@ impl Explain {
                 let resource = self.limits.get(index).copied().unwrap_or_default();
                 format!("set the resource limit {}", program::rlimit_name(resource))
             }
-            // sched_setattr(2), EPERM: a deadline is kept on all CPUs of the system, or not at all.
+            // sched_setattr(2), EPERM: SCHED_DEADLINE requires an affinity that includes all CPUs.
             Step::Scheduler if failure.errno == libc::EPERM => {
                 "set the scheduler (takes CAP_SYS_NICE; with SCHED_DEADLINE the process scheduler can't be used together \
                  with AllowedCPUs)"

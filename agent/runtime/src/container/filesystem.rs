@@ -1,5 +1,5 @@
-//! A file system that only a member of the container's namespaces can make. Runs between clone and exec: nothing here
-//! allocates.
+//! Creates file systems that must be created inside the container's namespaces. This code runs between clone and exec and must
+//! not allocate.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -9,7 +9,7 @@ use nix::libc;
 use sys::mount::{self, Change, FsContext};
 use sys::path::{self, Resolve};
 
-/// Makes it, detached; `label` is for its root directory.
+/// Creates a detached mount. `label` is the SELinux label of its root directory.
 pub(super) fn make(
     fstype: &CStr,
     options: &[(CString, Option<CString>)],
@@ -25,12 +25,12 @@ pub(super) fn make(
     }
     let tree = context.mount(attributes)?;
     if let Some(label) = label {
-        // The tree is an O_PATH descriptor, which takes no attributes.
+        // The tree is an O_PATH descriptor, which does not support setting xattrs.
         let flags = libc::O_RDONLY | libc::O_DIRECTORY;
         let root = path::open(tree.as_fd(), c".", flags, 0, Resolve::NoLinks)?;
         match path::set_xattr(root.as_fd(), c"security.selinux", label.to_bytes()) {
-            // Of an IPC namespace made in the same clone(2) as its user namespace the root belongs to an id that the
-            // container does not have: nobody in it may label it.
+            // If the IPC namespace was created in the same clone(2) as its user namespace, the root directory's owner is
+            // unmapped, and no process in the container can label it.
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             result => result?,
         }
@@ -38,9 +38,9 @@ pub(super) fn make(
     Ok(tree)
 }
 
-/// Makes an overlay, detached, by mount(2): fsconfig(2) takes at most 255 bytes of a value, which engines' lists of layers
-/// exceed. Such a mount has a place from the beginning: one in an empty file system that covers `target` meanwhile, where
-/// nobody else can come.
+/// Creates a detached overlay mount. Uses mount(2), because fsconfig(2) limits a value to 255 bytes and the layer lists of
+/// engines are longer. mount(2) needs a mount point, so this temporarily covers `target` with an empty tmpfs that no other
+/// process can reach.
 pub(super) fn overlay(
     source: Option<&CStr>,
     options: &CStr,

@@ -1,4 +1,4 @@
-//! The cgroup hierarchies as a container sees them.
+//! Mounts the cgroup hierarchies in a container.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -16,7 +16,7 @@ use super::recipe::{MountPlan, What};
 use super::rootfs::c_path;
 use crate::cgroup::Layout;
 
-/// The container's own part of the cgroup tree; without a cgroup namespace all of v2's.
+/// Plans the mounts of the container's cgroup subtree. On v2 without a cgroup namespace, mounts the whole tree.
 pub(super) fn mount(
     mount: &Mount,
     options: &MountOptions,
@@ -42,7 +42,7 @@ pub(super) fn mount(
             }
         } else {
             let directory = match context.cgroup.layout() {
-                // As runc: it is where /proc/self/cgroup then says, which is a path from the host's root.
+                // As in runc, mount the whole tree, because /proc/self/cgroup then shows a path from the host's root.
                 Layout::V2 { .. } => host.to_owned(),
                 Layout::V1 { .. } => {
                     host.join(context.cgroup.path().strip_prefix("/").unwrap_or(Path::new("")))

@@ -1,4 +1,4 @@
-//! Volumes whose ids are mapped.
+//! Idmapped volume mounts.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::options::MountOptions;
 use super::program::invalid;
 use crate::sandbox::{self, IdMaps};
 
-/// Maps the ids of a volume when the mount asks: by `idmap` or `ridmap`, with its own mappings or else the container's.
+/// Idmaps a volume if the mount requests it (`idmap` or `ridmap`). Uses the mount's mappings, or else the container's.
 pub(super) fn idmap(
     field: &str,
     source: &Path,
@@ -55,7 +55,7 @@ pub(super) fn id_maps(uids: &[LinuxIdMapping], gids: &[LinuxIdMapping]) -> IdMap
     }
 }
 
-/// Whether a mount is to have the ids of the container's own user namespace, which must then stand before it is made.
+/// Whether any mount is idmapped to the container's user namespace, which must then be created before the mount.
 pub(super) fn needs_users(mounts: &[Mount]) -> bool {
     mounts.iter().any(|mount| {
         let mapped = mount.uid_mappings().as_ref().is_some_and(|maps| !maps.is_empty());

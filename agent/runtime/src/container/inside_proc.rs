@@ -1,5 +1,5 @@
-//! What may be mounted on /proc and below it. Programs believe what they read there, and write there what they may do next:
-//! it has to be the kernel's (CVE-2019-16884, CVE-2019-19921). As runc (libcontainer/rootfs_linux.go, checkProcMount).
+//! Restricts mounts on and below /proc. Programs trust the data they read there and write their security settings there, so the
+//! files must be the kernel's (CVE-2019-16884, CVE-2019-19921). Follows runc (libcontainer/rootfs_linux.go, checkProcMount).
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,7 +14,7 @@ use super::program::invalid;
 use super::recipe::{MountPlan, What};
 use super::report::{Failure, Step, at};
 
-/// What others stand in for: lxcfs for figures of the machine, engines for the last two.
+/// Files that may be mounted over. lxcfs replaces the host statistics, and engines replace the last two.
 const FILES: [&[u8]; 11] = [
     b"cpuinfo",
     b"diskstats",
@@ -32,7 +32,7 @@ const FILES: [&[u8]; 11] = [
 pub(super) const INSIDE: &str = "cannot be mounted because it is inside /proc";
 pub(super) const NOT_PROC: &str = "cannot be mounted because it is not of type proc";
 
-/// The rest of a path from the root, without a slash before it, that is /proc (nothing then) or below.
+/// For a root-relative path without a leading slash, returns the part below /proc. The result is empty for /proc itself.
 fn inside(path: &[u8]) -> Option<&[u8]> {
     match path.strip_prefix(b"proc")? {
         [] => Some(&[]),
@@ -41,7 +41,7 @@ fn inside(path: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Refuses what a mount's own words tell of it.
+/// Validates a mount using only its configured destination and type.
 pub(super) fn examine(field: &str, mount: &Mount, kind: &str) -> Result<(), StartError> {
     let place = target(mount.destination(), Resolve::InRoot, None)?;
     let refuse = |reason| {
@@ -49,7 +49,7 @@ pub(super) fn examine(field: &str, mount: &Mount, kind: &str) -> Result<(), Star
         Err(invalid(field, format!("\"{shown}\" {reason}")))
     };
     match place.prefixes.last().and_then(|path| inside(path.to_bytes())) {
-        // A bind's source is looked at when it is open.
+        // The source of a bind mount is checked after it is opened.
         Some([]) if !matches!(kind, "proc" | "bind") => refuse(NOT_PROC),
         Some(file) if !file.is_empty() && !FILES.contains(&file) => refuse(INSIDE),
         _ => Ok(()),
@@ -58,8 +58,8 @@ pub(super) fn examine(field: &str, mount: &Mount, kind: &str) -> Result<(), Star
 
 pub(super) const PATH_BYTES: usize = libc::PATH_MAX as usize;
 
-/// Refuses it of the place that was found, to which links of the image may have led. Runs between clone and exec: nothing here
-/// allocates. `top`: the `whereabouts` of the root.
+/// Validates the resolved target, which symlinks in the image may have redirected. `top` is the `whereabouts` of the root. Runs
+/// between clone and exec and must not allocate.
 pub(super) fn check(
     proc: BorrowedFd<'_>,
     top: &[u8],
@@ -83,7 +83,7 @@ pub(super) fn check(
         }
         Step::NotProc
     } else {
-        // /proc/net is a link to the process's own: what was asked for counts too.
+        // /proc/net is a symlink into the process's directory, so check the requested path too.
         let asked = plan
             .target
             .prefixes

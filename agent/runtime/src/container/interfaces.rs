@@ -1,4 +1,4 @@
-//! `linux.netDevices`: interfaces of ours moved into the container's network namespace, with their addresses.
+//! `linux.netDevices`: moves network interfaces and their addresses into the container's network namespace.
 //!
 //! rtnetlink(7): a message is a header, a fixed part and attributes, each aligned to four bytes.
 
@@ -23,7 +23,7 @@ pub(crate) struct Interface {
     inside: CString,
 }
 
-/// Most interfaces of one container, each of which may have as many addresses.
+/// Maximum number of interfaces per container.
 const COUNT_MAX: usize = 256;
 
 /// net/core/dev.c, dev_valid_name; runtime-spec 1.2.1, config-linux.md, Network Devices.
@@ -40,7 +40,7 @@ fn check(field: &str, name: &str) -> Result<CString, StartError> {
     c_string(field, name)
 }
 
-/// What the configuration asks for; `own` says whether there is a network namespace to move to.
+/// Validates and returns the configured interfaces. `own` is true if the container has a network namespace to move them to.
 pub(super) fn plan(linux: &Linux, own: bool) -> Result<Vec<Interface>, StartError> {
     let mut interfaces: Vec<Interface> = Vec::new();
     for (name, device) in linux.net_devices().iter().flatten() {
@@ -81,7 +81,7 @@ const ACK: u16 = 4;
 const DUMP: u16 = 0x300;
 const CREATE: u16 = 0x400;
 const HEADER_BYTES: usize = 16;
-/// Where the number of the interface stands in a message of ours: both kinds have it there.
+/// Offset of the interface index. It is the same in link and address messages.
 const INDEX_AT: usize = HEADER_BYTES + 4;
 const IFLA_IFNAME: u16 = 3;
 const IFLA_NET_NS_FD: u16 = 28;
@@ -89,7 +89,7 @@ const IFA_LABEL: u16 = 3;
 const IFA_CACHEINFO: u16 = 6;
 const IFA_FLAGS: u16 = 8;
 const IFA_F_PERMANENT: u32 = 0x80;
-/// Answers of a dump come in parts of at most this.
+/// Maximum size of one part of a dump response.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 fn message(kind: u16, flags: u16, fixed: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
@@ -126,7 +126,7 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Sends one request and takes the kernel's answer to it. Does not allocate.
+/// Sends one request and reads the kernel's response. Does not allocate.
 fn ask(socket: BorrowedFd<'_>, request: &[u8]) -> io::Result<()> {
     socket::send(socket, request)?;
     let mut answer = [0; 1024];
@@ -139,7 +139,7 @@ fn ask(socket: BorrowedFd<'_>, request: &[u8]) -> io::Result<()> {
     }
 }
 
-/// The requests that give an interface its addresses again: a move takes them away.
+/// Returns the requests that restore an interface's addresses, because moving the interface removes them.
 fn addresses(socket: BorrowedFd<'_>, index: u32) -> io::Result<Vec<Vec<u8>>> {
     socket::send(socket, &message(RTM_GETADDR, REQUEST | DUMP, &[0; 8], &[]))?;
     let mut kept = Vec::new();
@@ -166,7 +166,7 @@ fn addresses(socket: BorrowedFd<'_>, index: u32) -> io::Result<Vec<Vec<u8>>> {
     }
 }
 
-/// The request for an address that was listed; none for one that is not permanent or not of global scope.
+/// Builds the request that restores a listed address. Returns `None` unless the address is permanent and has global scope.
 fn again(listed: &[u8]) -> Option<Vec<u8>> {
     let fixed: [u8; 8] = *listed.first_chunk()?;
     let [_, _, flags, scope, ..] = fixed;
@@ -177,7 +177,7 @@ fn again(listed: &[u8]) -> Option<Vec<u8>> {
         let value = rest.get(4..usize::from(length))?;
         match kind {
             IFA_FLAGS => all_flags = u32_at(value, 0)?,
-            // The label is the old name's; how long it lasts is told by being permanent.
+            // The label contains the old name, and a permanent address needs no lifetime.
             IFA_LABEL | IFA_CACHEINFO => {}
             _ => attributes.push((kind, value)),
         }
@@ -217,12 +217,12 @@ fn give_one(interface: &Interface, pid: i32) -> io::Result<()> {
     )?;
     let up = libc::IFF_UP as u32;
     requests.push(message(RTM_NEWLINK, REQUEST | ACK, &link(0, up, up), &[]));
-    // In there, by a child: we stay where we are.
+    // A child enters the namespace, so that this process stays in its own.
     let body = || {
         let mut inside = || -> io::Result<()> {
             process::setns(namespace.as_fd(), libc::CLONE_NEWNET)?;
             let socket = socket::netlink_route()?;
-            // The number may be another there.
+            // The interface index may differ in the new namespace.
             let index = socket::interface_index(&interface.inside)?.to_ne_bytes();
             for request in &mut requests {
                 if let Some(place) = request.get_mut(INDEX_AT..INDEX_AT + 4) {
@@ -234,7 +234,7 @@ fn give_one(interface: &Interface, pid: i32) -> io::Result<()> {
         };
         match inside() {
             Ok(()) => 0,
-            // An exit code carries eight bits, and errno of these calls fits.
+            // An exit code has eight bits, which is enough for the errno of these calls.
             Err(error) => error
                 .raw_os_error()
                 .filter(|code| (1..=255).contains(code))
@@ -300,7 +300,7 @@ mod tests {
         assert_eq!(again(&listed(253, 0x80)), None);
         assert_eq!(again(&listed(0, 0)), None);
         for length in 0..listed(0, 0x80).len() {
-            again(&listed(0, 0x80)[..length]); // cut anywhere, it does not panic
+            again(&listed(0, 0x80)[..length]); // must not panic on truncated input
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The parent's side from clone to exec: it makes the process, and hears what that says until it is the program.
+//! The parent's side from clone to exec: spawns the process and reads its status records until the exec.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,10 +14,10 @@ use super::recipe::Plan;
 use super::report::{self, Record};
 use super::{Hooks, Running, StartError, child, host, interfaces};
 
-/// What a process said before its helper had introduced it.
+/// A record from the container's process that arrived before the helper reported the PID.
 type Early = (Record, Option<OwnedFd>);
 
-/// Runs a plan. Whatever goes wrong, no process is left.
+/// Runs a plan. On error, no process is left behind.
 pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Result<Running, StartError> {
     let (ours, theirs) = socket::seqpacket_pair().map_err(host("make a socket pair"))?;
     let first = plan.needs_first();
@@ -38,7 +38,7 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
         }
     });
     let child = spawned.map_err(host("start a process in the container's cgroup"))?;
-    // Our copies would keep the container's mounts alive and its ends of pipes open.
+    // The parent's copies would keep the container's mounts alive and its pipe ends open.
     drop(theirs);
     let explain = Explain::of(&plan, names);
     if let Some(ids) = &plan.ids {
@@ -62,8 +62,8 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
     } else {
         child
     };
-    drop(layers); // only now the helper has surely closed its copies
-    // Our own child and not reaped, so the number is still its.
+    drop(layers); // the helper has closed its copies by now
+    // The process is an unreaped child, so its PID cannot have been reused.
     let running = match process::pidfd_open(pid) {
         Ok(pidfd) => Running { pid, pidfd },
         Err(error) => {
@@ -93,8 +93,8 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
     }
 }
 
-/// The id of the container's process, of which its helper tells before it ends. The process runs beside the helper and
-/// may speak first: what it has said is kept in `early`.
+/// Returns the PID of the container's process, which the helper reports before it exits. Both processes run concurrently, so
+/// records that arrive before the PID are stored in `early`.
 fn introduced(
     ours: &OwnedFd,
     helper: i32,
@@ -110,7 +110,7 @@ fn introduced(
             Some(record) => early.push_back(record),
             None => break,
         }
-        // The helper has ended: its word is here by now, or never comes.
+        // The helper has exited, so its record is either queued already or will never arrive.
         let more = sys::fd::wait_readable(ours.as_fd(), Some(Duration::ZERO));
         if !more.map_err(host("hear from a helper process"))? {
             break;
@@ -123,7 +123,7 @@ fn introduced(
     })
 }
 
-/// Follows a child until it is ready or has become the program.
+/// Handles the child's records until it is ready or has executed the program.
 fn follow(
     ours: &OwnedFd,
     mut early: VecDeque<Early>,
@@ -153,7 +153,7 @@ fn follow(
             Some(Record::Ready) => return Ok(()),
             Some(Record::Exec) => at_exec = true,
             Some(Record::Failed(failure)) => return Err(explain.error(failure)),
-            // Its end closed by exec; or by its death, which is then the program's.
+            // The exec closed the socket. If the process died instead, that counts as the program's exit.
             None if at_exec => return Ok(()),
             Some(Record::Pid(_)) | None => return Err(StartError::Died { code: 0 }),
         }

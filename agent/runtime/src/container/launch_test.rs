@@ -1,6 +1,6 @@
 use super::*;
 
-/// A helper that ends with this exit code and is not reaped yet.
+/// Spawns a helper that exits with `code`, and does not reap it.
 fn helper(code: i32) -> i32 {
     let args = CloneArgs {
         flags: 0,

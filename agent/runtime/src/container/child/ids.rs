@@ -1,4 +1,4 @@
-//! Becoming somebody in the container's user namespace.
+//! Switches to an identity in the container's user namespace.
 
 use std::ffi::CStr;
 use std::io;
@@ -10,7 +10,7 @@ use sys::{cred, fd, process};
 use super::super::recipe::Plan;
 use super::super::report::{Failure, Step, at};
 
-/// In a user namespace of our own, of which the parent has yet to map the ids.
+/// Waits until the parent has written the ID maps of the new user namespace, then becomes root in it.
 pub(super) fn await_ids(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), Failure> {
     let mut byte = [0];
     if at(Step::MapIds, 0, fd::read(status, &mut byte))? == 0 {
@@ -20,13 +20,13 @@ pub(super) fn await_ids(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), Failu
             Err(io::Error::from_raw_os_error(nix::libc::ECANCELED)),
         );
     }
-    // As in `first`: until the program runs, nobody may trace us or open our files.
+    // As in `first`: forbid ptrace and access to open files until exec.
     at(Step::JoinNamespace, 0, process::set_dumpable(false))?;
     become_root(plan)
 }
 
-/// Root of the container's user namespace, or who is there instead; without the groups of whoever called, unless he may
-/// not leave them.
+/// Becomes root of the container's user namespace, or the first mapped ID if root is unmapped. Drops the caller's supplementary
+/// groups unless setgroups is denied.
 pub(super) fn become_root(plan: &Plan) -> Result<(), Failure> {
     if plan.process.groups.is_some() {
         at(Step::BecomeRoot, 0, cred::setgroups(&[]))?;
@@ -43,15 +43,15 @@ pub(super) fn become_root(plan: &Plan) -> Result<(), Failure> {
     )
 }
 
-/// Takes id 0, or where the namespace does not map that the first that it maps: who has none can make no files. The
-/// capabilities stay, as only who was root inside loses them by that (capabilities(7)).
+/// Switches to ID 0, or to the first mapped ID if 0 is unmapped, because a process with an unmapped ID cannot create files. The
+/// process keeps its capabilities: only a change away from the namespace's root drops them (capabilities(7)).
 fn become_first(plan: &Plan, map: &CStr, set: fn(u32) -> io::Result<()>) -> io::Result<()> {
     match set(0) {
         Err(error) if error.raw_os_error() == Some(nix::libc::EINVAL) => {}
         result => return result,
     }
     let map = path::open(plan.proc.as_fd(), map, nix::libc::O_RDONLY, 0, Resolve::Free)?;
-    // Its first number, in ten columns (user_namespaces(7)).
+    // The first number of the map is ten columns wide (user_namespaces(7)).
     let mut text = [0; 16];
     let length = fd::read(map.as_fd(), &mut text)?;
     let first: Option<u32> = std::str::from_utf8(&text[..length])

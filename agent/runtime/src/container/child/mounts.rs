@@ -1,4 +1,4 @@
-//! What is mounted in the container's root, hidden there, or made read-only. Nothing here allocates.
+//! Mounts, masked paths and read-only paths in the container's root. This code must not allocate.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -12,7 +12,7 @@ use super::super::report::{Failure, Step, at};
 use super::super::{filesystem, inside_proc};
 use super::target::{find, make_target, make_within};
 
-/// In their order. `proc` is the host's.
+/// Applies all mounts in order. `proc` is the host's procfs.
 pub(super) fn all(root: BorrowedFd<'_>, proc: BorrowedFd<'_>, plans: &[MountPlan]) -> Result<(), Failure> {
     let mut top = [0; inside_proc::PATH_BYTES];
     let top = at(
@@ -113,7 +113,7 @@ fn one(
     }
 }
 
-/// Attaches a tree; `propagation` is 0 where nobody asks for one.
+/// Attaches a mount tree. A `propagation` of 0 leaves the propagation type unchanged.
 fn attach(
     tree: BorrowedFd<'_>,
     target: BorrowedFd<'_>,
@@ -131,8 +131,8 @@ fn attach(
     at(Step::ChangeMount, index, mount::change(tree, change, false))
 }
 
-/// Puts a copy in the place of an attached tree. Linux 6.8 and later list mounts by when they were made, and many read
-/// their order from that list.
+/// Replaces an attached tree with a copy. Linux 6.8 and later list mounts by creation time, and many programs infer the mount
+/// order from that list.
 fn replace(proc: BorrowedFd<'_>, tree: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let copy = mount::clone_tree(tree, c"", true)?;
     mount::detach_fd(proc, tree)?;
@@ -152,7 +152,7 @@ pub(super) fn mask(root: BorrowedFd<'_>, targets: &[Target]) -> Result<(), Failu
         };
         let stat = at(Step::Mask, index, path::stat(place.as_fd()))?;
         let tree = if !stat.is_dir() {
-            // The path is the host's: the pivot comes later.
+            // This is the host's /dev/null, because pivot_root comes later.
             let null = at(
                 Step::Mask,
                 index,

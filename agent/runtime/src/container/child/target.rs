@@ -1,4 +1,4 @@
-//! Places in the container's root: found, or made where the image has none. Nothing here allocates.
+//! Opens mount targets in the container's root, and creates them if the image lacks them. This code must not allocate.
 
 use std::ffi::CStr;
 use std::io;
@@ -10,7 +10,7 @@ use sys::path::{self, Resolve};
 use super::super::devices::there;
 use super::super::recipe::Target;
 
-/// Finds a place; the directory, file or link must be there.
+/// Opens an existing target.
 pub(super) fn find(root: BorrowedFd<'_>, target: &Target) -> io::Result<OwnedFd> {
     let whole = target.prefixes.last().map_or(c".", |path| path.as_c_str());
     let found = path::open(root, whole, O_PATH, 0, target.resolve)?;
@@ -22,14 +22,14 @@ pub(super) fn find(root: BorrowedFd<'_>, target: &Target) -> io::Result<OwnedFd>
     Ok(found)
 }
 
-/// Finds a place, making what is missing of it: directories, at the end a directory or an empty file.
+/// Opens a target and creates its missing components. The last component is a directory or an empty file.
 pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool) -> io::Result<OwnedFd> {
     match find(root, target) {
         Err(error) if error.raw_os_error() == Some(ENOENT) => {}
         result => return result,
     }
     let last = target.names.len().saturating_sub(1);
-    // Mostly the last step alone is missing.
+    // Fast path: usually only the last component is missing.
     let directory_at = |path| path::open(root, path, O_PATH | O_DIRECTORY, 0, target.resolve);
     let (mut parent, there) = match last
         .checked_sub(1)
@@ -52,7 +52,7 @@ pub(super) fn make_target(root: BorrowedFd<'_>, target: &Target, directory: bool
     Ok(parent)
 }
 
-/// Makes the last step of a place, a directory, in the one above it, which becomes the working directory; its name there.
+/// Creates the target's last component as a directory in `above`, changes into `above`, and returns the component's name.
 pub(super) fn make_within<'a>(above: Option<&OwnedFd>, target: &'a Target) -> io::Result<&'a CStr> {
     let (above, name) = above
         .zip(target.names.last())
@@ -62,7 +62,7 @@ pub(super) fn make_within<'a>(above: Option<&OwnedFd>, target: &'a Target) -> io
     Ok(name)
 }
 
-/// Opens `whole`, which is `name` in `parent`, and makes it if it is missing; none for a link that leads nowhere.
+/// Opens `whole`, which is `name` in `parent`, and creates it if it is missing. Returns `None` for a dangling symlink.
 fn open_or_make(
     root: BorrowedFd<'_>,
     whole: &CStr,
@@ -71,8 +71,8 @@ fn open_or_make(
     name: &CStr,
     file: bool,
 ) -> io::Result<Option<OwnedFd>> {
-    // Always from the root: a link on the way is taken as the container would take it, and made by descriptor, so that
-    // nobody can move the place away between the look and the making (CVE-2024-45310).
+    // Always resolve from the root, so that symlinks resolve as they do in the container. Create relative to a descriptor, so
+    // that no process can swap the path between the check and the creation (CVE-2024-45310).
     match path::open(root, whole, O_PATH, 0, resolve) {
         Err(error) if error.raw_os_error() == Some(ENOENT) => {}
         found => return found.map(Some),
@@ -91,8 +91,8 @@ fn open_or_make(
     }
 }
 
-/// Makes what a link leads to, as an image has them to what only its running system makes: /etc/resolv.conf where
-/// systemd-resolved is.
+/// Creates the target of a dangling symlink. Images link to files that exist only at run time, such as /etc/resolv.conf with
+/// systemd-resolved.
 fn make_behind(root: BorrowedFd<'_>, link: &CStr, file: bool) -> io::Result<()> {
     let mut way = Way {
         bytes: [0; PATH_BYTES],
@@ -107,19 +107,19 @@ fn make_behind(root: BorrowedFd<'_>, link: &CStr, file: bool) -> io::Result<()> 
     Err(io::Error::from_raw_os_error(ELOOP))
 }
 
-/// As many as the kernel follows (path_resolution(7)).
+/// The kernel's limit on followed symlinks (path_resolution(7)).
 const LINKS_MAX: u32 = 40;
 const PATH_BYTES: usize = PATH_MAX as usize;
 
 /// A path from the container's root.
 struct Way {
-    /// With a NUL at the end.
+    /// NUL-terminated.
     bytes: [u8; PATH_BYTES],
     length: usize,
 }
 
 impl Way {
-    /// Makes what is missing of it. False at a link that leads nowhere: its target then stands in its place.
+    /// Creates the missing components. At a dangling symlink, substitutes the link's target into the path and returns false.
     fn make(&mut self, root: BorrowedFd<'_>, file: bool) -> io::Result<bool> {
         let mut parent = path::open(root, c".", O_PATH | O_DIRECTORY, 0, Resolve::InRoot)?;
         let mut begin = 0;
@@ -133,7 +133,7 @@ impl Way {
             let rest = &self.bytes[begin..self.length];
             let end = begin + rest.iter().position(|byte| *byte == b'/').unwrap_or(rest.len());
             let last = self.bytes[end..self.length].iter().all(|byte| *byte == b'/');
-            // The path ends here for a moment.
+            // Temporarily terminate the path after this component.
             let after = std::mem::replace(&mut self.bytes[end], 0);
             let (whole, name) = (c_str(&self.bytes)?, c_str(&self.bytes[begin..])?);
             let found = open_or_make(root, whole, Resolve::InRoot, parent.as_fd(), name, file && last)?;
@@ -150,8 +150,8 @@ impl Way {
         }
     }
 
-    /// Puts a link's target in the link's place. It is followed in the root: an absolute one begins there, and no `..`
-    /// leads out.
+    /// Replaces a symlink component with its target. Resolution stays in the container's root: an absolute target starts there,
+    /// and `..` cannot escape.
     fn replace(&mut self, begin: usize, end: usize, target: &[u8]) -> io::Result<()> {
         let begin = if target.starts_with(b"/") { 0 } else { begin };
         let behind = begin + target.len();
