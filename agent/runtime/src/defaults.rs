@@ -1,4 +1,4 @@
-//! What a pod's container starts from: mounts, masks, devices, namespaces, process. The agent fills in the rest.
+//! Defaults for a pod's container: mounts, masked paths, devices, namespaces and process. The agent adds the rest.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use oci_spec::runtime::{
 
 use crate::capability;
 
-/// Hidden from containers: what tells of the host or reaches its hardware.
+/// Paths that are masked because they expose host information or hardware.
 pub const MASKED: [&str; 13] = [
     "/proc/acpi",
     "/proc/asound",
@@ -26,7 +26,7 @@ pub const MASKED: [&str; 13] = [
     "/sys/fs/selinux",
 ];
 
-/// To be read only, also by root.
+/// Paths that are read-only, even for root.
 pub const READONLY: [&str; 5] = [
     "/proc/bus",
     "/proc/fs",
@@ -48,14 +48,13 @@ pub const DEVICES: [(&str, u32, u32); 6] = [
 /// PATH of a process whose environment has none.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Files that a program may have open unless it raises its limit itself: those that wait by select(2) can't have more, and some
-/// close or look at all that they might have.
+/// Soft limit of open files. select(2) cannot handle more, and some programs iterate over every possible descriptor.
 const OPEN_FILES: u64 = 1_024;
-/// So far it may raise it.
+/// Hard limit of open files.
 const OPEN_FILES_MAX: u64 = 524_288;
 
-/// The limit of open files, as systemd gives it to services (systemd-system.conf(5), DefaultLimitNOFILE=) and engines pass it on:
-/// not what their own is. `most` is what can be given.
+/// Returns RLIMIT_NOFILE as systemd sets it for services (systemd-system.conf(5), DefaultLimitNOFILE=) and as engines pass it to
+/// containers, instead of inheriting the caller's limit. Both values are capped at `most`.
 pub fn open_files(most: u64) -> PosixRlimit {
     let limit = PosixRlimitBuilder::default()
         .typ(PosixRlimitType::RlimitNofile)
@@ -64,7 +63,7 @@ pub fn open_files(most: u64) -> PosixRlimit {
     limit.build().expect("every field is there")
 }
 
-/// The deny-all rule to begin a list of device rules with; `device_rules` follow it of themselves.
+/// The deny-all rule that starts a list of device rules. `device_rules` are appended automatically.
 pub fn deny_all_devices() -> LinuxDeviceCgroup {
     let mut rule = LinuxDeviceCgroup::default();
     rule.set_allow(false)
@@ -73,8 +72,8 @@ pub fn deny_all_devices() -> LinuxDeviceCgroup {
     rule
 }
 
-/// What every container may do with devices: use the default ones and terminals. Making nodes of others is allowed by
-/// the device group, as image tools do it; using them is not.
+/// Device rules for every container: it may use the default devices and terminals. It may also create nodes for other devices, as
+/// image tools do, but may not use them.
 pub fn device_rules() -> Vec<LinuxDeviceCgroup> {
     let rule = |kind, major: Option<i64>, minor: Option<i64>, access: &str| {
         let mut rule = LinuxDeviceCgroup::default();
@@ -153,14 +152,14 @@ pub fn mounts() -> Vec<Mount> {
     ]
 }
 
-/// A container of a pod: its own mount, PID and cgroup namespaces, the others its sandbox's; the default mounts, masks,
-/// capabilities and seccomp profile, no new privileges. The agent sets arguments, environment, user, resources, volumes.
-/// A pod that shares a PID namespace takes `LinuxNamespaceType::Pid` out of the list.
+/// The default configuration of a pod's container. It has its own mount, PID and cgroup namespaces and uses the sandbox's other
+/// namespaces. It has the default mounts, masked paths, capabilities and seccomp profile, and no_new_privs. The agent sets
+/// arguments, environment, user, resources and volumes, and removes `LinuxNamespaceType::Pid` if the pod shares a PID namespace.
 pub fn spec() -> Spec {
     spec_with(Some(crate::seccomp::default_profile(&capability::DEFAULT)))
 }
 
-/// The same with another profile, or none.
+/// Like `spec`, with a different seccomp profile or none.
 pub fn spec_with(seccomp: Option<LinuxSeccomp>) -> Spec {
     let namespace = |kind| {
         let mut namespace = LinuxNamespace::default();

@@ -1,4 +1,4 @@
-//! A further process in a running container.
+//! Runs an additional process in a running container.
 
 use std::fs;
 use std::io;
@@ -15,15 +15,15 @@ use crate::container::{self, Names, Options, Running, StartError, Stdio, Within}
 /// The container to enter.
 #[derive(Clone, Copy, Debug)]
 pub struct ExecTarget<'a> {
-    /// Its first process.
+    /// The PID of the container's init process.
     pub pid: i32,
-    /// The same by descriptor, so that a reused number cannot lead elsewhere.
+    /// A pidfd for the same process, which protects against PID reuse.
     pub pidfd: BorrowedFd<'a>,
 }
 
-/// Runs a process in a container, as our child: its namespaces in one step, its cgroup, and whatever `process` and
-/// `seccomp` say, which the caller takes from the container's own configuration. The terminal, if `stdio` is one, is made
-/// in the container's devpts.
+/// Runs a child process in a container. The process joins all namespaces in one step, enters the cgroup, and applies `process`
+/// and `seccomp`, which the caller takes from the container's configuration. If `stdio` is a terminal, it is created in the
+/// container's devpts.
 pub fn exec(
     target: ExecTarget<'_>,
     process: &Process,
@@ -36,7 +36,7 @@ pub fn exec(
     exec_within(target, process, seccomp, &cgroup, stdio, options)
 }
 
-/// `exec`, into this very cgroup or not at all.
+/// Like `exec`, but enters exactly this cgroup, without a fallback.
 pub fn exec_within(
     target: ExecTarget<'_>,
     process: &Process,
@@ -54,7 +54,7 @@ pub fn exec_within(
     };
     let (kinds, user) = kinds(target.pid).map_err(host("look at the container's namespaces"))?;
     if kinds & libc::CLONE_NEWNS == 0 && !options.shared_mounts {
-        // The caller's root would be the process's.
+        // Otherwise the process would get the caller's root.
         return Err(host("enter the container's mount namespace")(
             io::Error::from_raw_os_error(libc::ESRCH),
         ));
@@ -71,7 +71,7 @@ pub fn exec_within(
     plan.joins_user = user;
     plan.process.personality = options.personality;
     (plan.initial_cpus, plan.final_cpus) = match container::exec_cpus(process)? {
-        // The caller's are nobody's wish, as in `container::plan`.
+        // Do not inherit the caller's affinity, as in `container::plan`.
         (None, None) => (None, Some(Cpus::all())),
         told => told,
     };
@@ -102,8 +102,8 @@ pub fn exec_within(
 
 const CLONE_NEWTIME: i32 = 0x80;
 
-/// Which of its namespaces are not ours; whether its user namespace is among them. setns(2) refuses our own user
-/// namespace.
+/// Returns the `CLONE_NEW*` flags of the namespaces in which `pid` differs from the caller, and whether they include the user
+/// namespace. setns(2) rejects joining the caller's own user namespace.
 pub fn kinds(pid: i32) -> io::Result<(i32, bool)> {
     let mut kinds = 0;
     for (name, flag) in [
@@ -118,7 +118,7 @@ pub fn kinds(pid: i32) -> io::Result<(i32, bool)> {
     ] {
         let own = match fs::metadata(format!("/proc/self/ns/{name}")) {
             Ok(own) => own.ino(),
-            // A kernel without this kind.
+            // The kernel lacks this namespace type.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error),
         };
@@ -130,7 +130,7 @@ pub fn kinds(pid: i32) -> io::Result<(i32, bool)> {
 }
 
 impl<'a> ExecTarget<'a> {
-    /// The container of a process that we hold.
+    /// Returns the target for a running container.
     pub fn of(running: &'a Running) -> ExecTarget<'a> {
         ExecTarget {
             pid: running.pid,

@@ -1,7 +1,7 @@
-//! What a container really has, read from the kernel's own files, beside what it was to have.
+//! Reads a container's actual isolation from the kernel and compares it with the specification.
 //!
-//! `observe` reads and decides nothing; `compare` decides and reads nothing. A row that is not `isolated` says that the
-//! kernel and the specification differ.
+//! `observe` only reads, and `compare` is pure. A row that is not `isolated` means that the kernel state differs from the
+//! specification.
 
 mod compare;
 
@@ -20,47 +20,47 @@ pub use compare::{Row, compare};
 use crate::cgroup::{Cgroup, CgroupError, Values};
 use crate::spec::ContainerSpec;
 
-/// Why a container could not be looked at.
+/// An error from inspecting a container.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InspectError {
-    /// It has ended.
+    /// The process has exited.
     #[error("process {pid} has ended")]
     Gone {
-        /// Its process id.
+        /// The PID.
         pid: i32,
     },
-    /// A file of the kernel's.
+    /// A kernel file could not be read.
     #[error("failed to read {}", .path.display())]
     File {
-        /// Its path.
+        /// The file's path.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// Its cgroup.
+    /// The cgroup could not be read.
     #[error("failed to read the cgroup")]
     Cgroup(#[from] CgroupError),
 }
 
-/// The namespaces looked at, by the kernel's names for them.
+/// The inspected namespaces, by their names in /proc/PID/ns.
 pub const NAMESPACES: [&str; 7] = ["user", "mnt", "uts", "ipc", "pid", "net", "cgroup"];
 
 /// A namespace of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Namespace {
-    /// Its number.
+    /// The namespace's inode number.
     pub inode: u64,
-    /// Whether the observer is in it too: then it is the host's.
+    /// Whether the observer is in the same namespace, which makes it the host's.
     pub host: bool,
 }
 
-/// One mount of a container, innermost last.
+/// One line of a container's mountinfo. The innermost mount is listed last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountLine {
-    /// Which part of its file system is mounted.
+    /// The mounted directory within the file system.
     pub root: String,
-    /// Where.
+    /// The mount point.
     pub point: PathBuf,
     /// Options of the mount.
     pub options: BTreeSet<String>,
@@ -68,46 +68,46 @@ pub struct MountLine {
     pub fstype: String,
 }
 
-/// What the kernel says of a container's first process.
+/// The kernel's state of a container's init process.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Observed {
-    /// By kind.
+    /// The namespaces, by type.
     pub namespaces: BTreeMap<&'static str, Namespace>,
-    /// First id inside, first on the host, how many.
+    /// Ranges of first container ID, first host ID and count.
     pub uid_map: Vec<(u32, u32, u32)>,
-    /// As `uid_map`.
+    /// The GID ranges, in the format of `uid_map`.
     pub gid_map: Vec<(u32, u32, u32)>,
     /// 0 none, 1 strict, 2 filters.
     pub seccomp_mode: u32,
-    /// How many filters; none where the kernel does not say (before 5.9).
+    /// Number of seccomp filters; `None` if the kernel does not report it (before 5.9).
     pub seccomp_filters: Option<u32>,
-    /// The process can gain nothing by exec.
+    /// The process cannot gain privileges through exec.
     pub no_new_privs: bool,
-    /// Masks by number.
+    /// The effective capabilities, as a bit mask.
     pub effective: u64,
-    /// Masks by number.
+    /// The permitted capabilities, as a bit mask.
     pub permitted: u64,
-    /// Masks by number.
+    /// The bounding set, as a bit mask.
     pub bounding: u64,
     /// The security module's label; none where there is no module.
     pub label: Option<String>,
-    /// The specification's SELinux label in the kernel's spelling; none where the kernel does not know it.
+    /// The specification's SELinux label in the kernel's canonical form; `None` if the kernel rejects it.
     pub label_specified: Option<String>,
-    /// Paths in the hierarchies that the process is in, in the kernel's order.
+    /// The cgroup paths of the process in all hierarchies.
     pub cgroups: BTreeSet<String>,
-    /// Where its group is expected.
+    /// The expected cgroup path.
     pub cgroup_expected: PathBuf,
-    /// Whether limits are cgroup v2's.
+    /// Whether limits use cgroup v2.
     pub cgroup_v2: bool,
-    /// The limits that hold.
+    /// The effective limits.
     pub limits: Values,
-    /// All its mounts.
+    /// All mounts of the process.
     pub mounts: Vec<MountLine>,
-    /// Those of the specification's masked and read-only paths that do not exist inside.
+    /// The specification's masked and read-only paths that do not exist in the container.
     pub absent: BTreeSet<String>,
 }
 
-/// Reads everything about a container's first process.
+/// Reads the state of a container's init process.
 pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observed, InspectError> {
     let file = |name: &str| PathBuf::from(format!("/proc/{pid}/{name}"));
     let read = |name: &str| fs::read_to_string(file(name)).map_err(|source| gone_or(pid, file(name), source));
@@ -140,7 +140,7 @@ pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observ
     };
     let label = match fs::read_to_string(file("attr/current")) {
         Ok(label) => Some(label.trim_end_matches(['\0', '\n']).to_owned()),
-        // EINVAL: no module answers.
+        // EINVAL: no security module is active.
         Err(_) => None,
     };
     Ok(Observed {
@@ -172,9 +172,10 @@ pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observ
     })
 }
 
-/// A label as the kernel spells it: of `s0:c3,c2,c1` it makes `s0:c1.c3`. None where it has no such label, or no SELinux.
+/// Returns the kernel's canonical form of a label, for example `s0:c1.c3` for `s0:c3,c2,c1`. Returns `None` if the label is
+/// invalid or SELinux is disabled.
 fn spelled(label: &str) -> Option<String> {
-    // Answers in the same open file (Linux, security/selinux/selinuxfs.c, selinux_transaction_write).
+    // The response is read from the same open file (Linux, security/selinux/selinuxfs.c, selinux_transaction_write).
     let mut file = fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -186,7 +187,7 @@ fn spelled(label: &str) -> Option<String> {
     Some(answer.trim_end_matches('\0').to_owned())
 }
 
-/// The kernel answers with at most a page.
+/// The kernel's response is at most one page.
 const LABEL_BYTES_MAX: u64 = 4096;
 
 fn gone_or(pid: i32, path: PathBuf, source: io::Error) -> InspectError {
@@ -227,7 +228,7 @@ pub(crate) fn mount_lines(text: &str) -> Vec<MountLine> {
         .collect()
 }
 
-/// Which of the paths that the specification covers the container does not have at all.
+/// Returns the masked and read-only paths that do not exist in the container.
 fn absent(pid: i32, spec: &ContainerSpec) -> Result<BTreeSet<String>, InspectError> {
     let mut absent = BTreeSet::new();
     let Some(linux) = spec.config.linux() else {
@@ -260,7 +261,7 @@ fn absent(pid: i32, spec: &ContainerSpec) -> Result<BTreeSet<String>, InspectErr
     Ok(absent)
 }
 
-/// A path of /proc/PID/mountinfo with its octal escapes undone (proc_pid_mountinfo(5)).
+/// Decodes the octal escapes in a path from /proc/PID/mountinfo (proc_pid_mountinfo(5)).
 pub fn unescape(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let raw = text.as_bytes();

@@ -1,12 +1,16 @@
-//! One container: namespaces, cgroups, seccomp, mounts, labels, lifecycle.
+//! The container runtime library: namespaces, cgroups, seccomp, mounts, security labels and lifecycle.
 //!
-//! The agent's pods and the command line of `oci` go through this library. It knows nothing of clusters: no
-//! proto, no tokio. `spec` says what a pod and a container are to be; `sandbox` makes a pod's shared parts, `container`
-//! one container, `exec` a further process in it; `cgroup` limits, counts and kills; `inspect` reads back from the kernel
-//! what came of it; `monitor` owns a pod's containers.
+//! Both the agent's pods and the `oci` command line use this library. It has no cluster concepts and depends on neither proto nor
+//! tokio.
 //!
-//! Always: a failed call leaves no process, mount, cgroup or descriptor behind; what was not asked for is not given; what
-//! cannot be enforced is refused.
+//! - `spec` describes pods and containers.
+//! - `sandbox` creates a pod's shared resources, `container` creates a container, and `exec` runs a process in one.
+//! - `cgroup` limits, measures and kills processes.
+//! - `inspect` reads the resulting state back from the kernel.
+//! - `monitor` owns a pod's containers.
+//!
+//! Invariants: a failed call leaves no process, mount, cgroup or descriptor behind. A container gets no privilege that was not
+//! requested. A setting that cannot be enforced is rejected.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

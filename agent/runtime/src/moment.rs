@@ -1,12 +1,12 @@
-//! Errors of the moment: the machine lacks something just now, and the same call may succeed later. Nothing is to be concluded from
-//! one, least of all for good.
+//! Transient errors: the host temporarily lacks a resource, and the same call may succeed later. Callers must not base a decision
+//! on such an error, especially a permanent one.
 
 use std::io;
 use std::path::Path;
 
 use nix::libc;
 
-/// Whether a system call that failed so may succeed when it is made again.
+/// Whether the error is transient, so that a retry may succeed.
 pub fn passes(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(passes_errno)
 }
@@ -26,7 +26,7 @@ pub(crate) fn passes_errno(errno: i32) -> bool {
     )
 }
 
-/// What a file holds. None when it is not there or can't be read at all: only an error of the moment is one.
+/// Reads a file. Returns `None` if it is missing or permanently unreadable; only transient errors are returned as errors.
 pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),

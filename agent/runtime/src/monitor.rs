@@ -1,10 +1,10 @@
-//! The pod monitor: one small single-threaded process that is the parent of its pod's containers.
+//! The pod monitor: a small single-threaded process that is the parent of a pod's containers.
 //!
-//! It holds the pod's namespaces and its containers' standard streams, writes their logs, collects their ends, and
-//! answers on `monitor.sock` in its directory (`protocol`). Agents come and go; it stays. It restarts nothing on its own.
-//! Where to start: `run`, then `server` (the loop) and `request` (what each request does).
+//! The monitor holds the pod's namespaces and the containers' standard streams, writes their logs, collects their exit statuses,
+//! and serves `monitor.sock` in its directory (`protocol`). It survives agent restarts and never restarts a container by itself.
+//! Start reading at `run`, then `server` (the event loop) and `request` (the request handlers).
 
-/// As the standard library's, which panics when it cannot write: a full /run would end the monitor, and its pod.
+/// Like the standard `eprintln!`, but ignores write errors. A panic on a full /run would terminate the monitor and its pod.
 macro_rules! eprintln {
     ($($word:tt)*) => {
         drop(::std::io::Write::write_fmt(
@@ -56,24 +56,24 @@ use crate::spec::SandboxSpec;
 use fence::Fence;
 use server::{Server, step};
 
-/// The allocator's setting (mallopt(3) has none for it) in the environment of a monitor that is to be small: without
-/// caches of freed pieces, each of which keeps the page that it lies in.
+/// An environment variable that reduces a monitor's memory use (mallopt(3) has no equivalent). It disables glibc's cache of freed
+/// chunks, each of which keeps its page resident.
 pub const ALLOCATOR: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0");
-/// What the pod is to be, in the monitor's directory.
+/// The pod's specification file, in the monitor's directory.
 pub const SPEC: &str = "sandbox.json";
-/// Where the monitor answers, in its directory.
+/// The monitor's socket, in its directory.
 pub const SOCKET: &str = "monitor.sock";
-/// The socket before it answers.
+/// The socket's temporary name until it accepts connections.
 const SOCKET_NEW: &str = "monitor.sock.new";
-/// What a monitor writes to its standard output, once, when it answers.
+/// Written once to standard output when the monitor is ready to serve requests.
 pub const READY: &[u8] = b"ready\n";
-/// The monitor's own words.
+/// The monitor's own log file.
 pub const LOG: &str = "monitor.log";
-/// Largest `sandbox.json`: a pod's names, limits and sysctls are a few hundred bytes.
+/// Maximum size of `sandbox.json`. A pod's names, limits and sysctls take a few hundred bytes.
 const SPEC_BYTES_MAX: u64 = 1 << 20;
 
-/// The monitor's whole life: returns when the pod was ended and removed. The process must be single-threaded and fresh
-/// (started by exec). Its standard output gets `READY` and is closed.
+/// Runs the monitor until the pod has been terminated and removed. The process must be single-threaded and freshly executed.
+/// Writes `READY` to standard output and then closes it.
 pub fn run(directory: &Path) -> Result<(), MonitorError> {
     let spec = read_spec(directory)?;
     if spec.users.is_none() {
@@ -82,24 +82,24 @@ pub fn run(directory: &Path) -> Result<(), MonitorError> {
     Process::new()?.serve(directory, spec, None)
 }
 
-/// What a monitor is before it has a pod.
+/// The monitor's state before it has a pod.
 struct Process {
-    /// Where `READY` goes.
+    /// The descriptor that receives `READY`.
     told: OwnedFd,
     layout: Layout,
 }
 
 impl Process {
     fn new() -> Result<Self, MonitorError> {
-        // Whoever started the agent may have some. An exec keeps ours where the container forbids to change them, in a user
-        // namespace that its first process has made.
+        // Drop supplementary groups inherited from the agent. An exec process keeps the monitor's groups if the container's init
+        // process has created a user namespace that denies setgroups.
         match sys::cred::setgroups(&[]) {
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             result => result.map_err(step("leave the groups"))?,
         }
-        // A session of our own: signals to the agent's are not for us.
+        // Start a new session, so that signals to the agent's session do not reach the monitor.
         match sys::process::setsid() {
-            // EPERM: we lead a group already, as one does whom the agent has started that way.
+            // EPERM: the agent has already started the monitor as a process group leader.
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             result => result.map_err(step("begin a session"))?,
         }
@@ -123,7 +123,7 @@ impl Process {
         };
         drop(spec);
         let server = Server::new(directory, sandbox, signals, fence)?;
-        // Who started us may have ended meanwhile; its successor finds the socket.
+        // The agent may have exited in the meantime; the next agent finds the socket.
         drop(sys::fd::write(told.as_fd(), READY));
         drop(told);
         server.run()
@@ -143,7 +143,7 @@ fn read_spec(directory: &Path) -> Result<SandboxSpec, MonitorError> {
     serde_json::from_str(&text).map_err(|source| MonitorError::Spec { path, source })
 }
 
-/// Leaves the agent's streams and working directory.
+/// Detaches from the agent's standard streams and working directory.
 fn become_daemon(directory: &Path) -> Result<(), MonitorError> {
     let path = directory.join(LOG);
     let fail = |source| MonitorError::File {
@@ -166,11 +166,11 @@ fn become_daemon(directory: &Path) -> Result<(), MonitorError> {
     for (fd, number) in streams {
         sys::fd::dup_onto(fd, number).map_err(step("redirect the standard streams"))?;
     }
-    // A directory that is unmounted or removed some day is not to be kept by us.
+    // Do not keep a directory busy that may be unmounted or removed later.
     std::env::set_current_dir("/").map_err(step("leave the working directory"))
 }
 
-/// A directory's path short enough for a socket's name in it (108 bytes, unix(7)).
+/// A path to a directory that is short enough to hold a socket name (108 bytes, unix(7)).
 pub(crate) struct ShortPath {
     path: PathBuf,
     _directory: Option<File>,
@@ -182,7 +182,7 @@ impl ShortPath {
     }
 }
 
-/// Longest directory named as it is: 107 bytes less the socket's name.
+/// Longest directory path that is used directly: 107 bytes minus the socket's name.
 const DIRECTORY_BYTES_MAX: usize = 80;
 
 pub(crate) fn short_path(directory: &Path) -> io::Result<ShortPath> {
@@ -204,13 +204,13 @@ fn raw(fd: BorrowedFd<'_>) -> i32 {
     fd.as_raw_fd()
 }
 
-/// An error and its causes in one line.
+/// Formats an error and its causes on one line.
 pub fn chain<E: std::error::Error + ?Sized>(error: &E) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let said = error.to_string();
-        // Libraries' errors may end with their own cause.
+        // Some libraries already append the cause to their message.
         if !text.ends_with(&said) {
             text.push_str(": ");
             text.push_str(&said);

@@ -1,9 +1,9 @@
-//! Names of containers: they become file names, cgroup names and words on command lines.
+//! Validates container IDs, which are used as file names, cgroup names and command line arguments.
 
-/// Longest container id, so that it fits a file name with our suffixes.
+/// Maximum length of a container ID, so that it fits in a file name together with the runtime's suffixes.
 const BYTES_MAX: usize = 200;
 
-/// Accepts letters, digits and `_ + - .`, not beginning with a dot or a dash; else says what is wrong.
+/// Accepts letters, digits and `_ + - .`, without a leading dot or dash. Otherwise returns the reason.
 pub fn check(id: &str) -> Result<(), &'static str> {
     if id.is_empty() {
         return Err("is empty");

@@ -1,7 +1,7 @@
-//! Intel RDT: the class of service (CLOS) of a container, a directory of the resctrl file system. Plain files, as the kernel's
-//! Documentation/arch/x86/resctrl.rst has them.
+//! Intel RDT: a container's class of service (CLOS), which is a directory in the resctrl file system. This module uses the files
+//! described in the kernel's Documentation/arch/x86/resctrl.rst.
 //!
-//! `Group::find` decides and looks, `make` makes what is missing, `enter` takes the process in, `remove` undoes `make`.
+//! `Group::find` resolves the class, `make` creates missing directories, `enter` adds a process, and `remove` undoes `make`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,31 +13,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::inspect::mount_lines;
 
-/// Why a class of service cannot be had.
+/// An error from setting up a class of service.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RdtError {
-    /// The configuration asks for what cannot be.
+    /// The configuration is invalid.
     #[error("linux.intelRdt.{field}: {reason}")]
     Invalid {
-        /// Which part.
+        /// The invalid field.
         field: &'static str,
-        /// What is wrong with it.
+        /// The reason why the value is invalid.
         reason: String,
     },
     /// No resctrl file system is mounted.
     #[error("linux.intelRdt: no resctrl file system is mounted here")]
     None,
-    /// The kernel refused.
+    /// An operation on a resctrl file failed.
     #[error("failed to {action} {}{told}", .path.display())]
     File {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On which file.
+        /// The file or directory.
         path: PathBuf,
-        /// What resctrl itself says of it; empty, or with what separates it.
+        /// resctrl's own error message with a leading separator, or empty.
         told: String,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
 }
@@ -53,15 +53,15 @@ fn invalid(field: &'static str, reason: impl Into<String>) -> RdtError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Group {
-    /// Of the class.
+    /// The directory of the class.
     directory: PathBuf,
-    /// It was not there before: it is ours to remove.
+    /// The class did not exist before, so the runtime must remove it.
     made: bool,
-    /// Of the container's own counters.
+    /// The directory of the container's monitoring group.
     monitoring: Option<PathBuf>,
 }
 
-/// Refuses what no machine could do.
+/// Rejects a configuration that is invalid on any host.
 pub fn examine(rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
     if let Some(name) = rdt.clos_id() {
         check_name("closID", name)?;
@@ -69,7 +69,7 @@ pub fn examine(rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
     lines(rdt).map(drop)
 }
 
-/// One directory of resctrl's. Its own are called `info`, `mon_data` and `mon_groups`.
+/// Validates a resctrl directory name. `info`, `mon_data` and `mon_groups` are reserved.
 fn check_name(field: &'static str, name: &str) -> Result<(), RdtError> {
     let own = matches!(name, "" | "." | ".." | "info" | "mon_data" | "mon_groups");
     if own || name.contains(['/', '\n', '\0']) {
@@ -81,7 +81,7 @@ fn check_name(field: &'static str, name: &str) -> Result<(), RdtError> {
     Ok(())
 }
 
-/// The lines for `schemata`, in the order of writing; none leaves that file alone.
+/// Returns the lines for `schemata` in write order. An empty list leaves the file unchanged.
 fn lines(rdt: &LinuxIntelRdt) -> Result<Vec<String>, RdtError> {
     let bandwidth = rdt.mem_bw_schema().as_deref();
     // runtime-spec 1.2, config-linux.md, IntelRdt: `memBwSchema` "MUST start with `MB:` and MUST NOT contain newlines".
@@ -101,7 +101,7 @@ fn lines(rdt: &LinuxIntelRdt) -> Result<Vec<String>, RdtError> {
         }
     }
     lines.extend(bandwidth.map(str::to_owned));
-    // Since 1.3, and in its words last: of two values for one cache the later one holds.
+    // The `schemata` field (since 1.3) is written last, as specified. Of two values for one cache, the later one wins.
     lines.extend(rdt.schemata().iter().flatten().cloned());
     for line in &lines {
         if line.contains('\n') || parse(line).is_none() {
@@ -114,8 +114,8 @@ fn lines(rdt: &LinuxIntelRdt) -> Result<Vec<String>, RdtError> {
     Ok(lines)
 }
 
-/// A line of `schemata`: the resource, and the value of each cache or domain. Masks are of base 16, percentages and rates of
-/// bandwidth of base 10; the kernel pads both.
+/// Parses a `schemata` line into the resource and the value per cache or domain. Masks are hexadecimal, and bandwidth percentages
+/// and rates are decimal. The kernel pads both.
 fn parse(line: &str) -> Option<(String, BTreeMap<u32, u64>)> {
     let (resource, list) = line.split_once(':')?;
     let radix = if resource.trim() == "MB" || resource.trim() == "SMBA" {
@@ -134,7 +134,7 @@ fn parse(line: &str) -> Option<(String, BTreeMap<u32, u64>)> {
     Some((resource.trim().to_owned(), values.collect::<Option<_>>()?))
 }
 
-/// The first line that says something else than what holds, if any.
+/// Returns the first wanted line that differs from the current schemata, if any.
 fn differs<'a>(wanted: &'a [String], holds: &str) -> Option<&'a String> {
     let mut now: BTreeMap<(String, u32), u64> = BTreeMap::new();
     for (resource, values) in holds.lines().filter_map(parse) {
@@ -153,7 +153,7 @@ fn differs<'a>(wanted: &'a [String], holds: &str) -> Option<&'a String> {
     })
 }
 
-/// Where resctrl is mounted, by the text of a mountinfo file.
+/// Finds the resctrl mount point in the content of a mountinfo file.
 fn mounted(mountinfo: &str) -> Option<PathBuf> {
     let lines = mount_lines(mountinfo);
     lines
@@ -163,7 +163,7 @@ fn mounted(mountinfo: &str) -> Option<PathBuf> {
 }
 
 impl Group {
-    /// The class that a configuration asks for, for the container `id`; nothing is made.
+    /// Resolves the configured class for the container `id`. Creates nothing.
     pub fn find(rdt: &LinuxIntelRdt, id: &str) -> Result<Group, RdtError> {
         let path = Path::new("/proc/self/mountinfo");
         let text = fs::read_to_string(path).map_err(fail("read", path))?;
@@ -210,7 +210,7 @@ impl Group {
         })
     }
 
-    /// Makes what `find` has not found. After an error the caller calls `remove`.
+    /// Creates the directories that `find` found missing. On error, the caller must call `remove`.
     pub fn make(&self, rdt: &LinuxIntelRdt) -> Result<(), RdtError> {
         let lines = lines(rdt)?;
         let schemata = self.directory.join("schemata");
@@ -227,19 +227,19 @@ impl Group {
             }
         }
         if let Some(path) = &self.monitoring {
-            // A class made by hand without monitoring groups in its file system has no directory for them.
+            // This fails if the file system has no monitoring support, because the class then has no `mon_groups` directory.
             fs::create_dir(path).map_err(fail("make", path))?;
         }
         Ok(())
     }
 
-    /// Writes what is asked for, and nothing where nothing is.
+    /// Writes the lines to `schemata`. Does nothing if there are none.
     fn write_schemata(&self, lines: &[String]) -> Result<(), RdtError> {
         if lines.is_empty() {
             return Ok(());
         }
         let path = self.directory.join("schemata");
-        // The kernel takes lines with their end alone, all in one write.
+        // The kernel accepts only newline-terminated lines, all in one write.
         let text = format!("{}\n", lines.join("\n"));
         fs::write(&path, text).map_err(|source| RdtError::File {
             action: "write",
@@ -254,7 +254,7 @@ impl Group {
         self.write_schemata(&lines(rdt)?)
     }
 
-    /// Takes a process in; those that it makes afterwards follow it.
+    /// Adds a process to the class. Its future children inherit the class.
     pub fn enter(&self, pid: i32) -> Result<(), RdtError> {
         for directory in [Some(&self.directory), self.monitoring.as_ref()]
             .into_iter()
@@ -271,7 +271,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes what `make` made, if it is there. A class of a name of its own may have others in it by now.
+    /// Removes the directories that `make` created, if they exist. Keeps a named class that other processes have joined.
     pub fn remove(&self) -> Result<(), RdtError> {
         if let Some(path) = &self.monitoring {
             remove_dir(path)?;
@@ -290,12 +290,12 @@ impl Group {
         remove_dir(&self.directory)
     }
 
-    /// What resctrl says of the last error, in its own file.
+    /// Returns resctrl's description of the last error, from `info/last_cmd_status`.
     fn told(&self) -> String {
         let root = self.directory.parent().unwrap_or(&self.directory);
         let text = fs::read_to_string(root.join("info/last_cmd_status"));
         match text.as_deref().map(str::trim) {
-            Ok("" | "ok") | Err(_) => String::new(), // a kernel without that file says nothing
+            Ok("" | "ok") | Err(_) => String::new(), // older kernels lack the file
             Ok(text) => format!(" ({text})"),
         }
     }

@@ -1,4 +1,4 @@
-//! A directory stands in for resctrl: its files are ordinary ones here, and go when the test removes them.
+//! A directory simulates resctrl. Its files are regular files, which the tests must remove themselves.
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -13,7 +13,7 @@ fn said(error: RdtError) -> String {
     error.to_string()
 }
 
-/// A class that somebody made before, with what the kernel shows of it.
+/// Creates an existing class with the files that the kernel would show.
 fn prepared(root: &TempDir) -> PathBuf {
     let class = root.path().join("gold");
     fs::create_dir_all(class.join("mon_groups")).unwrap();
@@ -93,7 +93,7 @@ fn a_container_without_a_class_of_a_name_has_one_of_its_own() {
     assert!(!own.join("schemata").exists());
     group.enter(77).unwrap();
     assert_eq!(fs::read_to_string(own.join("tasks")).unwrap(), "77");
-    // As the kernel has it once the process has ended.
+    // Simulate the state after the process has exited.
     fs::remove_file(own.join("tasks")).unwrap();
     group.remove().unwrap();
     assert!(!own.exists());
@@ -112,7 +112,8 @@ fn a_container_without_a_class_of_a_name_has_one_of_its_own() {
     assert!(taken.contains("somebody else's"), "{taken}");
 }
 
-/// With `closID`: made with a schema where it is missing, compared with it where it is there, and without one it must be.
+/// With `closID`, a missing class is created from the schema and an existing class is compared with it. Without a schema, the
+/// class must exist.
 #[test]
 fn a_class_of_a_name_is_made_compared_or_missed() {
     let root = tempfile::tempdir().unwrap();
@@ -130,7 +131,7 @@ fn a_class_of_a_name_is_made_compared_or_missed() {
     group.make(&bare).unwrap();
     group.enter(78).unwrap();
     assert_eq!(fs::read_to_string(class.join("tasks")).unwrap(), "78");
-    // Not ours: neither its values nor itself.
+    // An existing class is neither changed nor removed.
     group.remove().unwrap();
     assert_eq!(fs::read_to_string(class.join("schemata")).unwrap(), before);
     let silver = rdt(json!({ "closID": "silver", "memBwSchema": "MB:0=20" }));
@@ -138,7 +139,7 @@ fn a_class_of_a_name_is_made_compared_or_missed() {
     group.make(&silver).unwrap();
     let class = root.path().join("silver");
     assert_eq!(fs::read_to_string(class.join("schemata")).unwrap(), "MB:0=20\n");
-    // Somebody else's process is in it by now.
+    // Another process has joined the class.
     group.enter(79).unwrap();
     group.remove().unwrap();
     assert!(class.exists());

@@ -1,5 +1,5 @@
-//! The mounts of the configuration, prepared: bind sources and /dev as trees made here, the others as recipes for the
-//! child, which alone is in the namespaces that proc, sysfs, mqueue and devpts belong to.
+//! Prepares the configured mounts. The parent creates bind mounts and /dev as detached trees. Other mounts become instructions
+//! for the child, because only the child is in the namespaces that proc, sysfs, mqueue and devpts belong to.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::CString;
@@ -22,16 +22,16 @@ use super::rootfs::{self, c_path};
 use super::{StartError, copyup, devices, hierarchies, host, inside_proc};
 use crate::cgroup::Cgroup;
 
-/// Most mounts of one container, layers of cgroups included: a table that every later clone copies.
+/// Maximum mounts per container, including cgroup hierarchies. Every later clone copies the mount table.
 pub const MOUNTS_MAX: usize = 1024;
 
-/// What the mounts depend on.
+/// The inputs for planning mounts.
 pub(super) struct Context<'a> {
     /// The container's root file system.
     pub(super) root: BorrowedFd<'a>,
-    /// The container's user namespace, where it stands already, and the host id of its root.
+    /// The container's user namespace, if it already exists.
     pub(super) users: Option<BorrowedFd<'a>>,
-    /// It has one, or will have.
+    /// The container has or will have a user namespace.
     pub(super) in_users: bool,
     pub(super) root_uid: u32,
     pub(super) root_gid: u32,
@@ -40,21 +40,21 @@ pub(super) struct Context<'a> {
     pub(super) devices: &'a [LinuxDevice],
     pub(super) terminal: bool,
     pub(super) bundle: &'a Path,
-    /// SELinux label of file systems made for the container.
+    /// SELinux label of the file systems created for the container.
     pub(super) label: Option<&'a str>,
-    /// Devices that could not be made and are to be bound, in the order of `plan`'s mounts.
+    /// Devices that mknod could not create and that must be bind-mounted, in the order of `plan`'s mounts.
     pub(super) bound: RefCell<Vec<devices::Bound>>,
-    /// What [`dev_ahead`] made for these ids.
+    /// The /dev that [`dev_ahead`] pre-created for these IDs.
     pub(super) dev_ahead: Cell<Option<OwnedFd>>,
-    /// Places of read-only binds in which the child may make places for others: they are closed last.
+    /// Read-only bind mounts in which the child may need to create other mount points. They become read-only last.
     pub(super) nesting: Vec<PathBuf>,
-    /// The kernel's list of mounts shall have the configuration's order.
+    /// mountinfo must list the mounts in configuration order.
     pub(super) in_order: bool,
-    /// No network namespace of its own: sysfs shows the host's and may be refused.
+    /// The container uses the host's network namespace, so sysfs shows the host's interfaces and mounting it may be denied.
     pub(super) host_network: bool,
-    /// No IPC namespace of its own: its message queues are the host's.
+    /// The container uses the host's IPC namespace and message queues.
     pub(super) host_ipc: bool,
-    /// As the configuration has them.
+    /// The ID mappings from the configuration.
     pub(super) uid_mappings: &'a [LinuxIdMapping],
     pub(super) gid_mappings: &'a [LinuxIdMapping],
 }
@@ -65,7 +65,7 @@ impl Context<'_> {
     }
 }
 
-/// Refuses what no machine could mount, without looking at any file.
+/// Rejects mounts that are invalid on any host. Does not access the file system.
 pub(super) fn examine(mounts: &[Mount]) -> Result<(), StartError> {
     if mounts.len() > MOUNTS_MAX {
         return Err(invalid("mounts", format!("more than {MOUNTS_MAX}")));
@@ -87,7 +87,7 @@ pub(super) fn examine(mounts: &[Mount]) -> Result<(), StartError> {
     Ok(())
 }
 
-/// What a mount needs to be one; its type.
+/// Validates a mount and returns its type.
 fn check<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a str, StartError> {
     let kind = kind(field, mount, options)?;
     inside_proc::examine(field, mount, kind)?;
@@ -105,8 +105,8 @@ fn kind<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a
     if mount.source().is_none() {
         return Err(invalid(field, "a bind mount without a source"));
     }
-    // What has a value is the file system's (`size=`, `mode=`): it is there already, and mount(2) ignores such data when
-    // it binds. A word that nobody knows may be a misspelt restriction.
+    // Options with a value (`size=`, `mode=`) configure a file system, and mount(2) ignores them for a bind mount. An unknown
+    // option without a value may be a misspelled restriction.
     let unknown = |(key, value): &&(String, Option<String>)| {
         value.is_none() && !options::OF_FILE_SYSTEMS.contains(&key.as_str())
     };
@@ -116,7 +116,7 @@ fn kind<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a
     Ok("bind")
 }
 
-/// Prepares all mounts, in their order.
+/// Prepares all mounts in order.
 pub(super) fn plan(mounts: &[Mount], context: &Context<'_>) -> Result<Vec<MountPlan>, StartError> {
     devices::outside(mounts, context).map_err(host("make device nodes"))?;
     let mut plans = Vec::new();
@@ -183,7 +183,7 @@ fn nests(mount: &Mount, context: &Context<'_>) -> bool {
     context.nesting.contains(&place)
 }
 
-/// Takes the devices that are to be bound, after the mount that they lie on.
+/// Plans the pending device bind mounts. Call it after planning the mount that contains them.
 fn bound(context: &Context<'_>, plans: &mut Vec<MountPlan>) -> Result<(), StartError> {
     for device in context.bound.take() {
         let tree = device.tree().map_err(|source| StartError::Host {
@@ -208,7 +208,7 @@ pub(super) fn clean(path: &Path) -> PathBuf {
     path.components().collect()
 }
 
-/// A tmpfs that begins with what the image has there.
+/// Plans a tmpfs that is initialized with the image's files at its mount point.
 fn copied(
     field: &str,
     mount: &Mount,
@@ -250,7 +250,7 @@ fn copied(
     })
 }
 
-/// A file system that the child makes.
+/// Plans a file system that the child creates.
 fn new(
     field: &str,
     mount: &Mount,
@@ -267,7 +267,7 @@ fn new(
             "sysfs needs a network namespace of the container's user namespace; bind /sys",
         ));
     }
-    // A procfs elsewhere than where masks and label writes look for it would be a fake for all that trust the path
+    // Forbid symlinks. If procfs were redirected away from the path that masks and label writes use, that path could be a fake
     // (CVE-2023-27561, CVE-2019-19921).
     let resolve = if matches!(kind, "proc" | "sysfs") {
         Resolve::NoLinks
@@ -288,7 +288,7 @@ fn new(
         ));
     }
     if kind == "tmpfs" && !options.data.iter().any(|(key, _)| key == "mode") {
-        // As runc: that of the directory it covers.
+        // As in runc, use the mode of the covered directory.
         let place = target(mount.destination(), resolve, None)?;
         let whole = place.prefixes.last().map_or(c".", |path| path.as_c_str());
         if let Ok(found) = path::open(context.root, whole, libc::O_PATH | libc::O_DIRECTORY, 0, resolve) {
@@ -303,9 +303,9 @@ fn new(
             "tmpfs" | "devpts" | "ramfs" => {
                 data.push((c"context".to_owned(), Some(string(field, label)?)));
             }
-            // Its file system is there with its IPC namespace, and a context at a later mount is EINVAL ("same superblock,
-            // different security settings", Linux security/selinux/hooks.c, selinux_set_mnt_opts). Queues take the type
-            // of the directory. The host's own is not ours to change.
+            // The superblock already exists with the IPC namespace, so a later `context` option fails with EINVAL ("same
+            // superblock, different security settings", Linux security/selinux/hooks.c, selinux_set_mnt_opts). Label the
+            // directory instead; queues inherit its type. Never relabel the host's mqueue.
             "mqueue" if !context.host_ipc && options.change.set & mount::MOUNT_ATTR_RDONLY == 0 => {
                 root_label = Some(string(field, label)?);
             }
@@ -324,15 +324,15 @@ fn new(
     })
 }
 
-/// Nothing lies below a new mount: recursive attributes are its own.
+/// A new mount has no submounts, so recursive attributes apply only to the mount itself.
 fn attributes(options: &MountOptions) -> u64 {
     options.recursive.set & !options.change.clear | options.change.set
 }
 
-/// Its options are one text, as mount(2) takes them.
+/// Plans an overlay mount. The options are joined into one string for mount(2).
 fn overlay(field: &str, mount: &Mount, options: &MountOptions) -> Result<MountPlan, StartError> {
     let all = options.data.iter().map(|(key, value)| match value {
-        // The quotes that `options::parse` took, for the commas of SELinux's categories.
+        // Restore the quotes that `options::parse` removed, because SELinux categories contain commas.
         Some(value) if key.ends_with("context") => format!("{key}=\"{value}\""),
         Some(value) => format!("{key}={value}"),
         None => key.clone(),
@@ -357,7 +357,7 @@ pub(super) fn string(field: &str, value: &str) -> Result<CString, StartError> {
     CString::new(value).map_err(|_| invalid(field, "NUL byte"))
 }
 
-/// A host's file or directory.
+/// Plans a bind mount of a host file or directory.
 fn bind(
     field: &str,
     mount: &Mount,
@@ -406,7 +406,7 @@ fn bind(
         };
         mount::change(tree.as_fd(), writable, false).map_err(failed("set the options of"))?;
     }
-    // Private unless asked: a container's mounts below a volume are nobody else's matter.
+    // Private by default, so that the container's mounts below a volume do not propagate.
     let (propagation, recursive) = options.propagation.unwrap_or((libc::MS_PRIVATE, true));
     let unbindable = (propagation == libc::MS_UNBINDABLE).then_some(recursive);
     if unbindable.is_none() {
@@ -428,7 +428,7 @@ fn bind(
     })
 }
 
-/// A tmpfs that belongs to whoever is root inside.
+/// Configures a tmpfs that is owned by the container's root user.
 fn tmpfs(
     mount: &Mount,
     options: &MountOptions,
@@ -437,11 +437,11 @@ fn tmpfs(
 ) -> io::Result<FsContext> {
     let tmpfs = FsContext::open(c"tmpfs")?;
     if let Some(source) = mount.source() {
-        // A name and no more, which the kernel's list of mounts shows.
+        // The source is only a name that appears in mountinfo.
         tmpfs.string(c"source", &CString::new(source.as_os_str().as_bytes())?)?;
     }
     for (key, value) in &options.data {
-        // Ours below: as whoever is root inside.
+        // The owner is set below, to the container's root user.
         if key == "uid" || key == "gid" {
             continue;
         }
@@ -458,7 +458,7 @@ fn tmpfs(
     Ok(tmpfs)
 }
 
-/// /dev: a tmpfs of ours with nodes made on the detached tree, so that they work in a user namespace too.
+/// Creates /dev as a tmpfs. The parent creates the nodes on the detached tree, so that they also work in a user namespace.
 fn dev(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> Result<OwnedFd, StartError> {
     let is_plain = context.label.is_none() && !context.terminal && context.devices.is_empty();
     if let Some(tree) = context
@@ -473,7 +473,7 @@ fn dev(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> Result<O
         tmpfs.mount(options.change.set & !mount::MOUNT_ATTR_NODEV & !mount::MOUNT_ATTR_RDONLY)
     };
     let tree = make().map_err(host("make /dev"))?;
-    let old = path::umask(0); // the nodes are for everybody
+    let old = path::umask(0); // all users need access to the nodes
     let filled = fill(tree.as_fd(), context);
     path::umask(old);
     filled.map_err(host("fill /dev"))?;
@@ -497,7 +497,7 @@ pub(super) fn fill(dev: BorrowedFd<'_>, context: &Context<'_>) -> io::Result<()>
     }
     for device in context.devices {
         if let Ok(inside) = device.path().strip_prefix("/dev") {
-            // A default device, which here is a link to the container's own.
+            // ptmx is a default device, and is already a symlink into the container's devpts.
             if inside == Path::new("ptmx") {
                 continue;
             }
@@ -507,7 +507,7 @@ pub(super) fn fill(dev: BorrowedFd<'_>, context: &Context<'_>) -> io::Result<()>
     Ok(())
 }
 
-/// What every /dev has.
+/// Creates the default devices, symlinks and directories of /dev.
 fn fill_defaults(
     dev: BorrowedFd<'_>,
     (uid, gid): (u32, u32),
@@ -540,12 +540,13 @@ fn fill_defaults(
     Ok(())
 }
 
-/// The /dev of most containers, made before one is known, for a root with this id on the host. None where devices would have to be bound.
+/// Pre-creates the default /dev for a container whose root user has the host ID `root`. Returns `None` if devices would have to
+/// be bind-mounted.
 pub(crate) fn dev_ahead(root: u32) -> io::Result<Option<OwnedFd>> {
     let (mount, bound) = (crate::defaults::dev(), RefCell::default());
     let options = options::parse(mount.options().as_deref().unwrap_or_default());
     let tree = tmpfs(&mount, &options, (root, root), None)?.mount(options.change.set)?;
-    let old = path::umask(0); // the nodes are for everybody
+    let old = path::umask(0); // all users need access to the nodes
     let filled = fill_defaults(tree.as_fd(), (root, root), &bound);
     path::umask(old);
     filled.map(|()| bound.into_inner().is_empty().then_some(tree))

@@ -1,4 +1,4 @@
-//! Seccomp notifications: the descriptor on which a supervisor answers the filter's questions, handed to it.
+//! Seccomp notifications: sends the filter's listener descriptor to the supervisor.
 
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -12,7 +12,7 @@ use super::program::invalid;
 use super::{Options, StartError};
 use crate::seccomp;
 
-/// Whom to give the descriptor, and what to say with it.
+/// The supervisor's socket path, and the metadata to send with the descriptor.
 #[derive(Debug)]
 pub(crate) struct Notify {
     path: PathBuf,
@@ -21,7 +21,7 @@ pub(crate) struct Notify {
 }
 
 impl Notify {
-    /// Of a profile with notifications.
+    /// Returns `None` if the profile does not use notifications.
     pub(super) fn of(profile: &LinuxSeccomp, options: &Options<'_>) -> Result<Option<Notify>, StartError> {
         let Some(path) = seccomp::listener(profile)? else {
             return Ok(None);
@@ -39,7 +39,7 @@ impl Notify {
         }))
     }
 
-    /// runtime-spec 1.2, config-linux.md, The Container Process State: one JSON text with the descriptor `seccompFd`.
+    /// Sends one JSON document with the descriptor `seccompFd` (runtime-spec 1.2, config-linux.md, The Container Process State).
     pub(super) fn hand_over(mut self, pid: i32, listener: BorrowedFd<'_>) -> Result<(), StartError> {
         if self.state["pid"] == 0 {
             self.state["pid"] = pid.into();
@@ -56,10 +56,10 @@ impl Notify {
             let path = Some(self.path.clone());
             move |source| StartError::Host { action, path, source }
         };
-        // In runc's words, which its users look for.
+        // The message matches runc's, because its users search for it.
         let mut agent = UnixStream::connect(&self.path).map_err(fail("connect with seccomp agent"))?;
         let (first, rest) = text.as_bytes().split_at(1);
-        // The descriptor comes with the first byte, whatever the size of the rest.
+        // Send the descriptor with the first byte, regardless of the size of the rest.
         sys::socket::send_fds(agent.as_fd(), first, &[listener])
             .map_err(fail("hand the seccomp listener to"))?;
         agent

@@ -1,4 +1,4 @@
-//! Mount options of the OCI configuration: what each means for the mount, and what is left for the file system.
+//! Parses OCI mount options into mount attributes and file system data.
 
 use sys::mount::{
     Change, MOUNT_ATTR_ATIME_BITS, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME,
@@ -8,22 +8,22 @@ use sys::mount::{
 
 use nix::libc;
 
-/// Options, sorted by what they concern.
+/// Mount options, grouped by purpose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountOptions {
     /// `bind` or `rbind`.
     pub bind: bool,
-    /// `rbind`: with all mounted below.
+    /// `rbind`: include all submounts.
     pub recursive_bind: bool,
-    /// Of this mount.
+    /// Attributes of only this mount.
     pub change: Change,
-    /// Of it and all below (`rro` and its kin).
+    /// Attributes of this mount and all submounts (`rro` and similar).
     pub recursive: Change,
-    /// `MS_*`, and whether for all below too.
+    /// The `MS_*` propagation type, and whether it is recursive.
     pub propagation: Option<(u64, bool)>,
     /// `idmap` or `ridmap` (true).
     pub idmap: Option<bool>,
-    /// Start a tmpfs with what the image has there.
+    /// Initialize a tmpfs with the image's files at the mount point.
     pub copy_up: bool,
     /// For the file system: `key` or `key=value`.
     pub data: Vec<(String, Option<String>)>,
@@ -40,12 +40,12 @@ fn clear(change: &mut Change, bits: u64) {
 }
 
 fn atime(change: &mut Change, bits: u64) {
-    // mount_setattr(2): the access time modes are one field, to be cleared whole.
+    // mount_setattr(2): the access time modes form one field, which must be cleared as a whole.
     change.set = change.set & !MOUNT_ATTR_ATIME_BITS | bits;
     change.clear |= MOUNT_ATTR_ATIME_BITS;
 }
 
-/// Applies an attribute's name to a change; false when it is none.
+/// Applies a named attribute to `change`. Returns false if the name is not an attribute.
 fn attribute(name: &str, change: &mut Change) -> bool {
     match name {
         "ro" => set(change, MOUNT_ATTR_RDONLY),
@@ -68,7 +68,7 @@ fn attribute(name: &str, change: &mut Change) -> bool {
     true
 }
 
-/// Every option that means the same on each mount: what `features` tells.
+/// Returns the options that apply to any file system, as reported by `features`.
 pub fn mount_options() -> Vec<&'static str> {
     let mut names = OF_FILE_SYSTEMS.to_vec();
     names.extend(PLAIN);
@@ -81,7 +81,7 @@ pub fn mount_options() -> Vec<&'static str> {
     names
 }
 
-/// The file system's own flags, which the kernel's `fsconfig` takes of any.
+/// Superblock flags that `fsconfig` accepts for any file system.
 pub(super) const OF_FILE_SYSTEMS: [&str; 5] = ["dirsync", "lazytime", "mand", "nomand", "sync"];
 
 const PLAIN: [&str; 21] = [
@@ -107,7 +107,7 @@ const PLAIN: [&str; 21] = [
     "noiversion",
     "iversion",
 ];
-/// Attributes of a mount, and of it and all below.
+/// Mount attributes and their recursive forms.
 const ATTRIBUTES: [(&str, &str); 18] = [
     ("ro", "rro"),
     ("rw", "rrw"),
@@ -129,16 +129,16 @@ const ATTRIBUTES: [(&str, &str); 18] = [
     ("nostrictatime", "rnostrictatime"),
 ];
 
-/// Sorts the options; those that no table knows are the file system's.
+/// Parses the options. Unknown options become file system data.
 pub fn parse(options: &[String]) -> MountOptions {
     let mut parsed = MountOptions::default();
     for option in &unquoted(options) {
         match option.as_str() {
-            // Versions of inodes are counted always where they can be: by XFS and Btrfs ever since, by ext4 since Linux 6.1,
-            // by tmpfs since 6.6; the new mount API has no word for them.
+            // Inode versions are always on where supported: in XFS and Btrfs, in ext4 since Linux 6.1, and in tmpfs since 6.6.
+            // The new mount API has no flag for them.
             "" | "defaults" | "remount" | "loud" | "silent" | "nolazytime" | "async" | "iversion"
             | "noiversion" => {}
-            // Engines' own words for volumes, which they have carried out when they call us, and leave in the list.
+            // Volume options that engines apply themselves but leave in the list.
             "copy" | "nocopy" | "z" | "Z" | "U" => {}
             "bind" => parsed.bind = true,
             "rbind" => (parsed.bind, parsed.recursive_bind) = (true, true),
@@ -166,9 +166,8 @@ pub fn parse(options: &[String]) -> MountOptions {
     parsed
 }
 
-/// Quotes are for mount(2), where all options are one text, and keep a value's own commas: SELinux's categories have some.
-/// Engines split there all the same: what belongs together is put together, and its quotes go. One that nothing closes is a
-/// letter as any.
+/// Rejoins quoted values and removes the quotes. For mount(2), quotes protect commas in a value, such as SELinux categories, but
+/// engines split the options at those commas anyway. An unclosed quote is an ordinary character.
 fn unquoted(options: &[String]) -> Vec<String> {
     let last = options.iter().rposition(|option| option.ends_with('"'));
     let mut whole = Vec::with_capacity(options.len());
@@ -276,7 +275,7 @@ mod tests {
             options.data,
             [("size".into(), Some("64k".into())), ("newinstance".into(), None)]
         );
-        // `relatime` is no recursive `elatime`, `rw` no recursive `w`.
+        // `relatime` must not parse as a recursive `elatime`, nor `rw` as a recursive `w`.
         assert_eq!(of(&["relatime"]).change.set, MOUNT_ATTR_RELATIME);
         assert!(of(&["rw"]).data.is_empty());
     }

@@ -1,4 +1,4 @@
-//! Places in the container's root, as the configuration names them: where something is mounted, masked or made read-only.
+//! Target paths in the container's root for mounts, masked paths and read-only paths.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -10,15 +10,15 @@ use super::program::invalid;
 use super::recipe::Target;
 use super::rootfs::c_path;
 
-/// Most masked or read-only paths of one container; engines list some dozens.
+/// Maximum masked or read-only paths per container. Engines list a few dozen.
 const COVERED_MAX: usize = 1024;
-/// Deepest place of a mount: each directory on the way is a path of its own in the plan.
+/// Maximum depth of a mount target. The plan stores a separate path for each ancestor directory.
 pub const DEPTH_MAX: usize = 128;
 
-/// A place in the container's root. `..` is resolved here: it can name nothing above the root anyway.
+/// Builds a target in the container's root. `..` is resolved lexically; it cannot escape the root.
 pub(super) fn target(destination: &Path, resolve: Resolve, magic: Option<i64>) -> Result<Target, StartError> {
     let refuse = |reason: String| {
-        // Its beginning says which it is.
+        // A prefix of the path is enough to identify it.
         let shown: String = destination.to_string_lossy().chars().take(64).collect();
         Err(invalid(format!("the place {shown:?}"), reason))
     };
@@ -53,7 +53,7 @@ pub(super) fn target(destination: &Path, resolve: Resolve, magic: Option<i64>) -
     Ok(target)
 }
 
-/// A place to mask or make read-only. Below /proc and /sys it must lie on a real procfs or sysfs (CVE-2023-28642).
+/// Builds a masked or read-only target. A path below /proc must be on a real procfs (CVE-2023-28642).
 fn covered(path: &str) -> Result<Target, StartError> {
     if !path.starts_with('/') {
         return Err(invalid(path, "must be absolute"));
@@ -66,7 +66,7 @@ fn covered(path: &str) -> Result<Target, StartError> {
     target(Path::new(path), Resolve::InRoot, magic)
 }
 
-/// A list of such places.
+/// Builds a list of masked or read-only targets.
 pub(super) fn all_covered(field: &str, list: &Option<Vec<String>>) -> Result<Vec<Target>, StartError> {
     let list = list.as_deref().unwrap_or_default();
     if list.len() > COVERED_MAX {

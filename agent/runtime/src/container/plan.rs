@@ -1,4 +1,4 @@
-//! From the specification to a `Plan`: everything read, opened and checked before the first process is made.
+//! Builds a `Plan` from the specification. Every input is read, opened and validated before the container's process is spawned.
 
 use std::ffi::CString;
 use std::fs;
@@ -21,10 +21,11 @@ use sys::schedule::Cpus;
 
 use crate::spec::{ContainerSpec, IdRange, NESTING, Rootfs, WRITABLE};
 
-/// libc has none for this target.
+/// The libc crate lacks this constant for this target.
 const CLONE_NEWTIME: i32 = 0x80;
 
-/// Namespaces in the order of joining: a user namespace last, as setns of the others takes rights over their owners.
+/// Namespaces in joining order. The user namespace is last, because setns into the others needs privileges in their owning user
+/// namespaces.
 const KINDS: [(LinuxNamespaceType, i32); 8] = [
     (LinuxNamespaceType::Mount, libc::CLONE_NEWNS),
     (LinuxNamespaceType::Network, libc::CLONE_NEWNET),
@@ -40,12 +41,12 @@ const KINDS: [(LinuxNamespaceType, i32); 8] = [
 enum UserNamespace {
     None,
     Joined(OwnedFd),
-    /// Made with the container's process.
+    /// Created together with the container's process.
     Own(IdMaps),
 }
 
 impl UserNamespace {
-    /// Makes it now, for what needs it before there is a process.
+    /// Creates the user namespace now, for steps that need it before the process exists.
     fn make(&mut self) -> Result<(), StartError> {
         if let UserNamespace::Own(ids) = self {
             *self = UserNamespace::Joined(sandbox::make_user_namespace(ids).map_err(StartError::Users)?);
@@ -57,13 +58,13 @@ impl UserNamespace {
 struct Namespaces {
     joins: Vec<(OwnedFd, i32)>,
     user: UserNamespace,
-    /// Host ids of root inside, or of who is there instead.
+    /// Host UID and GID of the container's root, or of the first mapped ID if root is unmapped.
     root: (u32, u32),
     range: Option<IdRange>,
     made: u64,
 }
 
-/// Prepares everything.
+/// Builds the complete plan for a container.
 pub(super) fn plan(
     spec: &ContainerSpec,
     sandbox: Option<&Sandbox>,
@@ -180,8 +181,8 @@ pub(super) fn plan(
     }
     let own_network = own(libc::CLONE_NEWNET) || namespaces.joins_other(linux, libc::CLONE_NEWNET)?;
     let interfaces = interfaces::plan(linux, own_network)?;
-    // An overlay's options are paths of the host's, which the child follows when the root is in place: then none may lead
-    // into it. Not for all, as who is root of a user namespace may lack the right to come to the bundle.
+    // An overlay's options are host paths, which the child resolves after attaching the root, so the root must not cover them.
+    // Use the bundle's path only in these cases, because the root user of a user namespace may lack access to the bundle.
     let is_overlay = |mount: &Mount| mount.typ().as_deref() == Some("overlay");
     let place = match config.root() {
         Some(root) if shared || (listed.iter().any(is_overlay) && root.path() != Path::new("/")) => {
@@ -237,7 +238,7 @@ pub(super) fn plan(
             "needs a time namespace of the container's own",
         ));
     }
-    // crun's word for it, which podman's `--group-add keep-groups` gives.
+    // crun's annotation, which podman sets for `--group-add keep-groups`.
     let annotations = config.annotations().as_ref();
     if annotations.is_some_and(|all| {
         all.get("run.oci.keep_original_groups")
@@ -249,14 +250,15 @@ pub(super) fn plan(
         plan.process.memory_policy = Some(scheduling::memory_policy(policy)?);
     }
     plan.process.personality = scheduling::personality(linux)?;
-    // Those of its group: the caller's own, as a service manager may have set them, are not for containers. As runc.
+    // As in runc, use all CPUs of the cgroup. The caller's affinity, which a service manager may have set, must not be
+    // inherited.
     plan.final_cpus = Some(Cpus::all());
     plan.interfaces = interfaces;
     plan.joins = namespaces.joins;
     plan.inside_user = options.inside_user;
     plan.clone_flags = made;
     if !plan.raise.is_empty() || plan.oom_score_adj.is_some() {
-        // Takes the host's rights, which a process that is made in a user namespace never had.
+        // These steps need host privileges, which a process spawned in a new user namespace never has.
         namespaces.user.make()?;
     }
     match namespaces.user {
@@ -266,7 +268,7 @@ pub(super) fn plan(
             plan.joins.push((user, libc::CLONE_NEWUSER));
         }
         UserNamespace::Own(ids) => {
-            // A PID namespace is for children only.
+            // unshare(2) of a PID namespace applies only to children, so it must be a clone flag.
             let pid = made & libc::CLONE_NEWPID as u64;
             plan.clone_flags = libc::CLONE_NEWUSER as u64 | pid;
             plan.unshare = (made & !pid) as i32;
@@ -278,7 +280,8 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// Paths in an annotation of our own. An engine copies annotations of images into the configurations that it writes.
+/// Returns the paths listed in a Bulkhead annotation. Ignored for bundles, because engines copy image annotations into their
+/// configurations.
 fn listed_by(config: &Spec, annotation: &str, rootfs: &Rootfs) -> Vec<String> {
     let text = match rootfs {
         Rootfs::Overlay { .. } => config.annotations().as_ref().and_then(|all| all.get(annotation)),
@@ -289,12 +292,12 @@ fn listed_by(config: &Spec, annotation: &str, rootfs: &Rootfs) -> Vec<String> {
 
 fn writable(listed: Vec<String>) -> Result<Vec<Target>, StartError> {
     let mut targets = places::all_covered(WRITABLE, &Some(listed))?;
-    // The root cannot be mounted on itself: it would no longer be what the pivot enters.
+    // Do not mount the root on itself: the pivot would then enter a different mount.
     targets.retain(|target| !target.names.is_empty());
     Ok(targets)
 }
 
-/// What the specification may ask for and we do not have: refused, never ignored.
+/// Rejects unsupported fields instead of ignoring them.
 pub(super) fn refuse_unsupported(config: &Spec, linux: &Linux) -> Result<(), StartError> {
     let user = linux
         .namespaces()
@@ -315,7 +318,7 @@ pub(super) fn refuse_unsupported(config: &Spec, linux: &Linux) -> Result<(), Sta
 }
 
 impl Namespaces {
-    /// Whether the configuration itself names a namespace of this kind by path, and that is not ours.
+    /// Whether the configuration joins, by path, a namespace of this kind other than the caller's.
     fn joins_other(&self, linux: &Linux, kind: i32) -> Result<bool, StartError> {
         let Some((typ, _)) = KINDS.iter().find(|(_, flag)| *flag == kind) else {
             return Ok(false);
@@ -344,7 +347,7 @@ pub(super) fn check_namespaces(linux: &Linux) -> Result<&[LinuxNamespace], Start
         if listed[..index].iter().any(|other| other.typ() == one.typ()) {
             return Err(invalid(format!("linux.namespaces[{index}]"), "listed twice"));
         }
-        // Engines write an empty one for none.
+        // Engines write an empty path to mean no path.
         let path = one.path().as_ref().filter(|path| !path.as_os_str().is_empty());
         if path.is_some_and(|path| !path.is_absolute()) {
             return Err(invalid(
@@ -414,7 +417,7 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
         match join {
             Some(namespace) if kind == LinuxNamespaceType::User => {
                 if found.root == (0, 0) && listed.iter().any(|one| one.typ() == kind) {
-                    // One that somebody else made and mapped.
+                    // The namespace was created and mapped by another process.
                     found.root = sandbox::root_of(&namespace).map_err(StartError::Users)?;
                 }
                 found.user = UserNamespace::Joined(namespace);
@@ -430,7 +433,8 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
     Ok(found)
 }
 
-/// Host id of root, or where that is not mapped of the first that is: the child builds as that (`child::ids`).
+/// Returns the host ID of root, or of the first mapped ID if root is unmapped. The child sets up the container as that ID
+/// (`child::ids`).
 fn host_id(maps: &[(u32, u32, u32)]) -> Result<u32, StartError> {
     let some = || maps.iter().filter(|(_, _, count)| *count > 0);
     some()
@@ -449,7 +453,7 @@ fn open_namespace(path: &Path) -> Result<OwnedFd, StartError> {
     Ok(file.into())
 }
 
-/// Of the tree that is ours until the pivot: what of the host's mounts still reaches it.
+/// Returns the propagation type of the mount namespace until the pivot. It controls whether host mount events still arrive.
 fn propagation(name: Option<&str>) -> Result<u64, StartError> {
     Ok(match name.unwrap_or_default() {
         "" | "rslave" | "slave" | "shared" | "rshared" => libc::MS_SLAVE,
@@ -467,8 +471,8 @@ fn slave(name: Option<&str>) -> bool {
     matches!(name, Some("slave" | "rslave"))
 }
 
-/// Of the root file system in the end. Deviation: a shared one is shared among what the container mounts and binds, not
-/// with the host; nothing that a container mounts outside of a volume that says so shows there.
+/// Returns the final propagation type of the root file system. Deviation: a shared root is shared only among the container's own
+/// mounts, not with the host. A container's mount appears on the host only below a volume that requests it.
 fn root_propagation(name: Option<&str>) -> Option<(u64, bool)> {
     match name? {
         "shared" => Some((libc::MS_SHARED, false)),

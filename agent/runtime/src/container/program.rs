@@ -1,4 +1,4 @@
-//! The process of the specification as a recipe: program, environment, user, rights, limits, streams.
+//! Plans the container's process: program, environment, user, privileges, rlimits and standard streams.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -29,7 +29,7 @@ pub(super) fn invalid(field: impl Into<String>, reason: impl Into<String>) -> St
     }
 }
 
-/// Whether this machine labels processes and files.
+/// Whether SELinux is enabled on this host.
 pub fn selinux_enabled() -> bool {
     Path::new("/sys/fs/selinux/enforce").exists()
 }
@@ -46,7 +46,8 @@ pub(crate) fn has_variable(process: &Process, name: &str) -> bool {
     variable(process, name).is_some_and(|value| !value.is_empty())
 }
 
-/// Each variable once, with its last value: environ(7) leaves open which of two counts, and programs take the first.
+/// Deduplicates variables and keeps the last value. environ(7) does not define which duplicate applies, and programs use the
+/// first.
 fn last_of_each<'a>(environment: impl Iterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
     let name = |entry: &'a str| entry.split_once('=').map_or(entry, |(name, _)| name);
     let mut entries: Vec<&str> = Vec::new();
@@ -70,10 +71,10 @@ fn variable<'a>(process: &'a Process, name: &str) -> Option<&'a str> {
         .find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// The image's word for a user's home; "/" when it has none.
+/// Returns the user's home directory from the image's /etc/passwd, or "/" if there is none.
 pub(crate) fn home(root: BorrowedFd<'_>, uid: u32) -> Result<String, StartError> {
     let fallback = "/".to_owned();
-    // No such file, or one that cannot be what it says: the image's own fault and no reason to refuse it.
+    // A missing or invalid /etc/passwd is no reason to reject the image.
     let Ok(found) = path::open(root, c"etc/passwd", libc::O_PATH, 0, Resolve::InRoot) else {
         return Ok(fallback);
     };
@@ -83,9 +84,9 @@ pub(crate) fn home(root: BorrowedFd<'_>, uid: u32) -> Result<String, StartError>
     {
         return Ok(fallback);
     }
-    // Only now: a container with MKNOD may have put a device there. To open one can be to use it (a watchdog, a tape),
-    // and we are outside of the group that would refuse it.
-    // O_NONBLOCK: nor is a lease (fcntl(2)) of the container's on the file waited for.
+    // Open the file only after the type check: a container with MKNOD may have put a device there. Opening a device (a watchdog,
+    // a tape) can have side effects, and this process is outside the cgroup that would deny it. O_NONBLOCK avoids waiting for a
+    // file lease (fcntl(2)) that the container holds.
     let file = fs::OpenOptions::new()
         .read(true)
         .custom_flags(libc::O_NONBLOCK)
@@ -107,22 +108,22 @@ pub(crate) fn home(root: BorrowedFd<'_>, uid: u32) -> Result<String, StartError>
         .map_or(fallback, str::to_owned))
 }
 
-/// Of a file that the image controls.
+/// Read limit for /etc/passwd, which the image controls.
 const PASSWD_BYTES_MAX: u64 = 1 << 20;
 
-/// Whose user namespace a process is in.
+/// The kind of user namespace that a process is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Within {
-    /// The host's.
+    /// The host's user namespace.
     Host,
-    /// One of its own, or its pod's.
+    /// The container's or the pod's user namespace.
     Own,
-    /// The same, made without root: nobody in it may change the groups that he came with.
+    /// A rootless user namespace, in which setgroups is denied and processes keep their inherited groups.
     Grouped,
 }
 
 impl Within {
-    /// Of a process by its number, or `self`.
+    /// Determines the kind for `pid`, which is a number or `self`.
     pub(crate) fn of(pid: &str, own: bool) -> io::Result<Within> {
         let groups = fs::read_to_string(format!("/proc/{pid}/setgroups"))?;
         Ok(match (own, groups.trim()) {
@@ -145,7 +146,7 @@ fn groups(told: Option<&[u32]>, within: Within) -> Result<Option<Vec<u32>>, Star
     }
 }
 
-/// The part that a further process in a running container has too. Namespaces and root are empty.
+/// Plans the part that containers and exec processes have in common. The namespaces and the root stay empty.
 pub(crate) fn plan_process(
     process: &Process,
     profile: Option<&LinuxSeccomp>,
@@ -263,7 +264,7 @@ pub(crate) fn plan_process(
     })
 }
 
-/// Where the program may lie: as execvp(3), with the PATH of the process itself.
+/// Returns the candidate paths of the program, as execvp(3) does, using the PATH of the new process.
 fn candidates(process: &Process, program: &str) -> Result<Vec<CString>, StartError> {
     if program.contains('/') {
         return Ok(vec![c_string("process.args", program)?]);
@@ -275,7 +276,7 @@ fn candidates(process: &Process, program: &str) -> Result<Vec<CString>, StartErr
         .collect()
 }
 
-/// What to write, unless it is what we have already.
+/// Returns the value to write, or `None` if it is unset or equal to the inherited value.
 fn oom_score_adj(process: &Process) -> Result<Option<CString>, StartError> {
     let Some(value) = process.oom_score_adj() else {
         return Ok(None);
@@ -293,7 +294,7 @@ fn oom_score_adj(process: &Process) -> Result<Option<CString>, StartError> {
 
 type Bits = (CapSets, Vec<u32>, Vec<u32>);
 
-/// The sets to give, the numbers to take out of the bounding set, the ambient ones.
+/// Returns the capability sets, the capabilities to drop from the bounding set, and the ambient capabilities.
 fn capabilities(sets: Option<&LinuxCapabilities>, in_user_namespace: bool) -> Result<Bits, StartError> {
     let mask = |set: Option<&oci_spec::runtime::Capabilities>| set.map_or(0, capability::mask);
     let bounding = mask(sets.and_then(|sets| sets.bounding().as_ref()));
@@ -313,17 +314,17 @@ fn capabilities(sets: Option<&LinuxCapabilities>, in_user_namespace: bool) -> Re
         let Ok(ours) = cred::has_bounding(number) else {
             break; // EINVAL: the kernel has no capability of this number.
         };
-        // A process that enters a user namespace gets every capability in it, also those that we have lost ourselves.
+        // A process that enters a user namespace gets every capability in it, including those that the caller lacks.
         have |= u64::from(ours || in_user_namespace) << number;
         if bounding & 1 << number == 0 {
             unbound.push(number);
         }
     }
-    // runtime-spec 1.2, config.md, Linux Process: "Runtimes SHOULD NOT fail if the container configuration requests
-    // capabilities that cannot be granted". `capability::grantable` lets a caller say so.
+    // runtime-spec 1.2, config.md, Linux Process: "Runtimes SHOULD NOT fail if the container configuration requests capabilities
+    // that cannot be granted". A caller can use `capability::grantable` to warn about them.
     let (effective, permitted) = (effective & have, permitted & have);
     let inheritable = inheritable & have;
-    // Ambient needs both; a set that lacks one of them has none to raise.
+    // An ambient capability must be both permitted and inheritable.
     let ambient = ambient & permitted & inheritable;
     let ambient = (0..64).filter(|bit| ambient & 1 << bit != 0).collect();
     Ok((
@@ -337,7 +338,7 @@ fn capabilities(sets: Option<&LinuxCapabilities>, in_user_namespace: bool) -> Re
     ))
 }
 
-/// Hard limits to raise with the host's rights, and all limits as they are to be in the end.
+/// Returns the hard limits to raise with host privileges, and the final values of all limits.
 pub(super) fn limits(process: &Process) -> Result<(Vec<Rlimit>, Vec<Rlimit>), StartError> {
     let mut raise = Vec::new();
     let mut limits: Vec<Rlimit> = Vec::new();
@@ -421,8 +422,8 @@ pub(super) fn rlimit_name(resource: u32) -> &'static str {
         .map_or("?", |(_, _, name)| name)
 }
 
-/// The labels that the process gets at its exec. Where a security module is off there is nothing that could enforce one:
-/// an SELinux label is then left out, as every runtime does; an AppArmor profile that was asked for is refused.
+/// Returns the security labels for the exec. If SELinux is disabled, its label is ignored, as in other runtimes. If AppArmor is
+/// disabled, a requested profile is rejected.
 fn labels(process: &Process) -> Result<Vec<(CString, CString)>, StartError> {
     let mut labels = Vec::new();
     if let Some(label) = key_label(process)? {
@@ -446,7 +447,7 @@ fn labels(process: &Process) -> Result<Vec<(CString, CString)>, StartError> {
     Ok(labels)
 }
 
-/// The SELinux label of the process, which its keyring has too.
+/// Returns the SELinux label of the process, which also applies to its keyring.
 fn key_label(process: &Process) -> Result<Option<CString>, StartError> {
     let label = process.selinux_label().as_deref();
     label
@@ -455,7 +456,7 @@ fn key_label(process: &Process) -> Result<Option<CString>, StartError> {
         .transpose()
 }
 
-/// Opens the host's procfs and makes sure that it is one.
+/// Opens the host's /proc and verifies that it is the root of a procfs.
 pub(crate) fn open_proc() -> io::Result<OwnedFd> {
     let proc = path::open(
         path::here(),

@@ -1,4 +1,4 @@
-//! What the child carries out: made whole by the parent, so that the child need not allocate.
+//! The plan that the child executes. The parent builds all of it, so that the child need not allocate.
 
 use std::ffi::CString;
 use std::os::fd::OwnedFd;
@@ -15,56 +15,56 @@ use super::notify::Notify;
 use crate::cgroup::Entry;
 use crate::sandbox::IdMaps;
 
-/// A place below the container's root, component by component so that what is missing can be made.
+/// A path in the container's root, split into components so that missing ones can be created.
 #[derive(Debug)]
 pub(crate) struct Target {
     /// `a`, `a/b`, `a/b/c`.
     pub(crate) prefixes: Vec<CString>,
     /// `a`, `b`, `c`.
     pub(crate) names: Vec<CString>,
-    /// How links on the way are taken.
+    /// How symlinks in the path are resolved.
     pub(crate) resolve: Resolve,
-    /// The magic number of the file system it must lie on, for places below /proc and /sys.
+    /// The required file system magic number, for paths below /proc.
     pub(crate) magic: Option<i64>,
 }
 
-/// What is mounted.
+/// The kind of mount.
 #[derive(Debug)]
 pub(crate) enum What {
-    /// A tree that the parent made.
+    /// A detached tree that the parent created.
     Tree {
         tree: OwnedFd,
         directory: bool,
-        /// Set last, as such a mount cannot be copied: MS_UNBINDABLE, and whether of all below too.
+        /// Set MS_UNBINDABLE, recursively if true. This happens last, because an unbindable mount cannot be cloned.
         unbindable: Option<bool>,
-        /// The child has made a mount before this one: it takes a copy, which is the younger of the two.
+        /// The child creates a mount before this one, so it attaches a fresh clone, which mountinfo then lists later.
         again: bool,
     },
-    /// A file system that only a member of the container's namespaces can make.
+    /// A file system that must be created inside the container's namespaces.
     New {
         fstype: CString,
         options: Vec<(CString, Option<CString>)>,
         attributes: u64,
         propagation: u64,
-        /// SELinux label of its root directory, where an option cannot say it.
+        /// SELinux label of the root directory, for cases where a mount option cannot set it.
         label: Option<CString>,
     },
-    /// The same, right in the last `New` one. That holds nothing of the image's, so that its place can be named: one mount(2) does
-    /// in half of the time what takes eight calls by descriptors.
+    /// Like `New`, but directly inside the last `New` mount. That mount contains no image files, so mounting by path is safe. One
+    /// mount(2) takes half the time of the eight descriptor-based calls.
     Within {
         fstype: CString,
         options: CString,
         /// `MS_*`.
         flags: u64,
     },
-    /// An overlay, whose list of layers is more than the newer calls take.
+    /// An overlay, whose layer list is too long for the new mount API.
     Overlay {
         source: Option<CString>,
         options: CString,
         attributes: u64,
         propagation: u64,
     },
-    /// A change of what is there already.
+    /// A change to the attributes of an existing mount.
     Change { change: Change, recursive: bool },
 }
 
@@ -75,28 +75,28 @@ pub(crate) struct MountPlan {
     pub(crate) what: What,
 }
 
-/// The container's view of the file system and what else belongs to its namespaces.
+/// The container's root file system, mounts and other namespace settings.
 #[derive(Debug)]
 pub(crate) struct RootPlan {
-    /// Detached.
+    /// A detached mount tree.
     pub(crate) root: OwnedFd,
-    /// What an overlay was made of, and no longer needs. Who closes the last descriptor of such a tree waits for all processors (Linux,
-    /// fs/namespace.c, `dissolve_on_fput`), 0.15 ms and more for each: the parent does, while the child builds.
+    /// The overlay's layer trees, which are no longer needed. Closing the last descriptor of a tree waits for all CPUs (Linux,
+    /// fs/namespace.c, `dissolve_on_fput`) and takes at least 0.15 ms, so the parent closes them while the child sets up.
     pub(crate) layers: Vec<OwnedFd>,
-    /// The mount namespace is not the container's own: its root is left where it is attached, and entered by chroot.
+    /// The container has no mount namespace of its own. Its root stays attached and is entered with chroot.
     pub(crate) shared: bool,
-    /// An existing directory of the host's, covered in the container's mount namespace until the pivot.
+    /// An existing host directory on which the root is attached, in the container's mount namespace, until the pivot.
     pub(crate) place: CString,
-    /// Directories that stay writable when the root does not.
+    /// Directories that stay writable when the root is read-only.
     pub(crate) writable: Vec<Target>,
     pub(crate) mounts: Vec<MountPlan>,
-    /// The process's working directory, to be made where the image has none.
+    /// The working directory, which is created if the image lacks it.
     pub(crate) directory: Target,
     pub(crate) masked: Vec<Target>,
     pub(crate) readonly: Vec<Target>,
     pub(crate) readonly_root: bool,
     pub(crate) propagation: u64,
-    /// Of the root in the end, `MS_*` and whether of all below too; none leaves it as it was made.
+    /// The root's final `MS_*` propagation type, and whether it is recursive. `None` leaves it unchanged.
     pub(crate) root_propagation: Option<(u64, bool)>,
     pub(crate) loopback: bool,
     pub(crate) hostname: Option<CString>,
@@ -117,18 +117,18 @@ pub(crate) enum StdioPlan {
     },
 }
 
-/// The process itself.
+/// The settings of the process.
 #[derive(Debug)]
 pub(crate) struct ProcessPlan {
     pub(crate) candidates: Vec<CString>,
-    /// The program, where it is none of the container's.
+    /// The executable, if it is not a file in the container.
     pub(crate) file: Option<OwnedFd>,
     pub(crate) arguments: CStrings,
     pub(crate) environment: CStrings,
     pub(crate) directory: CString,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// None keeps the caller's: asked for, or in a user namespace of one's own making, where they cannot be changed.
+    /// `None` keeps the caller's groups, either by request or because a rootless user namespace denies setgroups.
     pub(crate) groups: Option<Vec<u32>>,
     pub(crate) umask: u32,
     pub(crate) limits: Vec<Rlimit>,
@@ -137,28 +137,28 @@ pub(crate) struct ProcessPlan {
     /// Class and level.
     pub(crate) io_priority: Option<(u16, u16)>,
     pub(crate) memory_policy: Option<MemoryPolicy>,
-    /// Capabilities to take out of the bounding set.
+    /// Capabilities to drop from the bounding set.
     pub(crate) unbound: Vec<u32>,
     pub(crate) capabilities: CapSets,
     pub(crate) ambient: Vec<u32>,
     pub(crate) no_new_privs: bool,
-    /// SIGKILL at the death of the caller of `start`.
+    /// Send SIGKILL to the process when the caller of `start` dies.
     pub(crate) die_with_parent: bool,
     pub(crate) seccomp: Option<(Vec<sys::seccomp::Instruction>, u32)>,
-    /// The filter asks a supervisor: its listener goes to the parent.
+    /// The filter uses notifications, so its listener is sent to the parent.
     pub(crate) listener: bool,
-    /// File below /proc/thread-self and what to write: the label of the next exec.
+    /// Pairs of a file below /proc/thread-self and a value, which set the labels of the next exec.
     pub(crate) labels: Vec<(CString, CString)>,
     pub(crate) stdio: StdioPlan,
     pub(crate) preserve_fds: u32,
     pub(crate) new_keyring: bool,
     /// SELinux label of the new keyring.
     pub(crate) key_label: Option<CString>,
-    /// Readable once the process may begin; none to begin at once.
+    /// Becomes readable when the process may exec. With `None`, it execs immediately.
     pub(crate) release: Option<OwnedFd>,
 }
 
-/// Everything.
+/// The complete plan for a container or an exec process.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) entry: Entry,
@@ -166,40 +166,41 @@ pub(crate) struct Plan {
     pub(crate) proc: OwnedFd,
     pub(crate) oom_score_adj: Option<CString>,
     pub(crate) raise: Vec<Rlimit>,
-    /// Where a further process runs before and after it enters the cgroup.
+    /// CPU affinity of an exec process before and after it enters the cgroup.
     pub(crate) initial_cpus: Option<Cpus>,
     pub(crate) final_cpus: Option<Cpus>,
-    /// With the kinds; a user namespace last, as joining the others takes the host's rights or those of their owner.
+    /// Namespaces to join, with their `CLONE_NEW*` flags. The user namespace is last, because joining the others needs privileges
+    /// on the host or in their owning user namespace.
     pub(crate) joins: Vec<(OwnedFd, i32)>,
-    /// For the parent, whom to give a listener.
+    /// Used by the parent: the recipient of the seccomp listener.
     pub(crate) notify: Option<Notify>,
-    /// For the parent, what to move into the network namespace before the hooks.
+    /// Used by the parent: the interfaces to move into the network namespace before the hooks run.
     pub(crate) interfaces: Vec<Interface>,
-    /// A user namespace is among `joins`: ids must be set to be anybody.
+    /// `joins` includes a user namespace, so the child must switch to mapped IDs.
     pub(crate) joins_user: bool,
-    /// The caller is in the container's user namespace, under whatever id.
+    /// The caller is already in the container's user namespace, with any ID.
     pub(crate) inside_user: bool,
-    /// Of the user namespace that the container's process is made in: the parent writes them while it waits.
+    /// ID maps of the new user namespace. The parent writes them while the child waits.
     pub(crate) ids: Option<IdMaps>,
-    /// `CLONE_NEW*` of what it leaves once its ids are mapped: made at once with the user namespace, message queues and
-    /// interfaces would belong to nobody.
+    /// `CLONE_NEW*` flags to unshare after the IDs are mapped. If these namespaces were created together with the user namespace,
+    /// their message queues and interfaces would have an unmapped owner.
     pub(crate) unshare: i32,
     /// `CLONE_NEW*` of the container's process.
     pub(crate) clone_flags: u64,
-    /// A time namespace to make, with what /proc/PID/timens_offsets takes.
+    /// Create a time namespace and write this to /proc/PID/timens_offsets.
     pub(crate) time: Option<CString>,
     pub(crate) cgroup_namespace: bool,
     pub(crate) root: Option<RootPlan>,
-    /// Of a further process, a root that is not that of the mount namespace it joins.
+    /// For an exec process: the container's root, if it differs from the root of the joined mount namespace.
     pub(crate) chroot: Option<OwnedFd>,
     pub(crate) process: ProcessPlan,
 }
 
 impl Plan {
-    /// Whether a first process must join namespaces and make the container's process as its sibling: setns of a user
-    /// namespace comes before making the others, and of a PID namespace is for children only.
+    /// Whether an intermediate child must join namespaces and then spawn the container's process as its sibling. A user namespace
+    /// must be joined before other namespaces are created, and joining a PID namespace applies only to children.
     pub(crate) fn needs_first(&self) -> bool {
-        // Clocks are moved before the namespace has its first process.
+        // Clock offsets must be set before the first process enters the time namespace.
         !self.joins.is_empty() || self.time.is_some() || self.chroot.is_some()
     }
 }

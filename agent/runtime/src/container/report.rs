@@ -1,10 +1,10 @@
-//! What a child on its way to exec tells its parent: small records over a socket, and the words for its failures.
+//! The status records that the child sends to its parent over a socket before exec.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-/// What a child was doing. Its number goes over the socket.
+/// A setup step of the child. The discriminant is sent over the socket.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -109,7 +109,7 @@ impl Step {
     ];
 }
 
-/// A step that failed: which, on which of its objects, and the kernel's number for why.
+/// A failed step, with the index of the affected object and the errno.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) step: Step,
@@ -117,7 +117,7 @@ pub(crate) struct Failure {
     pub(crate) errno: i32,
 }
 
-/// Names the step of a failed call.
+/// Attaches the step and index to the error of a failed call.
 pub(crate) fn at<T>(step: Step, index: usize, result: io::Result<T>) -> Result<T, Failure> {
     result.map_err(|error| Failure {
         step,
@@ -128,25 +128,25 @@ pub(crate) fn at<T>(step: Step, index: usize, result: io::Result<T>) -> Result<T
 
 const EIO: i32 = nix::errno::Errno::EIO as i32;
 
-/// One message of the child's.
+/// A message from the child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record {
-    /// The first child has made the container's process, with this id, and ends.
+    /// The intermediate child has spawned the container's process with this PID and exits.
     Pid(i32),
-    /// The container's namespaces stand, its root is not yet entered: hooks may run; answer with one byte.
+    /// The namespaces exist and the root is not yet entered, so hooks can run. The parent replies with one byte.
     Hooks,
-    /// All is prepared; the process waits to be released.
+    /// Setup is complete and the process waits to be released.
     Ready,
-    /// The filter's listener comes with this.
+    /// The seccomp listener is attached to this message.
     Listener,
     /// The next call is exec.
     Exec,
-    /// It could not be done, and the child ends.
+    /// A step failed and the child exits.
     Failed(Failure),
 }
 
-/// How long a pod's process may be silent on its way to exec. Others in its PID namespace may send it SIGSTOP, and the
-/// pod's monitor, which waits for it, must not stop with it.
+/// Maximum wait for the next record from a pod's process. Another process in its PID namespace may send it SIGSTOP, which must
+/// not block the pod's monitor forever.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Bytes of a record: kind, step, two unused, then two little-endian numbers.
@@ -192,12 +192,12 @@ impl Record {
         sys::socket::send(socket, &self.encode())
     }
 
-    /// With a descriptor.
+    /// Sends the record with a descriptor.
     pub(crate) fn send_with(self, socket: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
         sys::socket::send_fds(socket, &self.encode(), &[fd])
     }
 
-    /// The next record, with the descriptor that came with it; none when every holder of the other end has gone.
+    /// Receives the next record and its descriptor, if any. Returns `None` when all copies of the peer socket are closed.
     pub(crate) fn receive(socket: BorrowedFd<'_>) -> io::Result<Option<(Record, Option<OwnedFd>)>> {
         let mut bytes = [0; RECORD_BYTES];
         match sys::socket::recv_fds(socket, &mut bytes)? {
@@ -209,7 +209,7 @@ impl Record {
         }
     }
 
-    /// `receive`, waiting at most `patience` (none: for ever).
+    /// Like `receive`, with the timeout `patience` (`None`: no timeout).
     pub(crate) fn receive_within(
         socket: BorrowedFd<'_>,
         patience: Option<Duration>,

@@ -35,7 +35,8 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StartE
     }
 }
 
-/// A detached copy of the directory's mount and all below: private, or what the host mounts there later shows.
+/// Clones the directory's mount and its submounts as a detached tree. With `slave`, later host mounts propagate into the tree;
+/// otherwise it is private.
 pub(crate) fn bundle(directory: &Path, slave: bool) -> Result<OwnedFd, StartError> {
     if !fs::metadata(directory)
         .map_err(failed("open the root file system", directory))?
@@ -55,7 +56,7 @@ pub(crate) fn bundle(directory: &Path, slave: bool) -> Result<OwnedFd, StartErro
     Ok(tree)
 }
 
-/// Nothing that is mounted below may show on the host.
+/// Makes a tree private, so that mounts below it do not propagate to the host.
 pub(crate) fn private(tree: BorrowedFd<'_>) -> io::Result<()> {
     mount::change(
         tree,
@@ -67,8 +68,9 @@ pub(crate) fn private(tree: BorrowedFd<'_>) -> io::Result<()> {
     )
 }
 
-/// An overlay, `volatile`: without it every end of a container syncs the whole disk beneath. Whoever keeps `upper` must
-/// discard it after a power cut. With it come the trees of its layers ([`RootPlan::layers`](super::recipe::RootPlan::layers)).
+/// Creates an overlay and also returns its layer trees ([`RootPlan::layers`](super::recipe::RootPlan::layers)). The overlay is
+/// `volatile`; otherwise every container exit would sync the whole underlying disk. The owner of `upper` must therefore discard
+/// it after a power failure.
 pub(crate) fn overlay(
     lowers: &[PathBuf],
     upper: &Path,
@@ -100,7 +102,7 @@ pub(crate) fn overlay(
     let root = users.map_or(0, |(_, range)| range.map_or(0, |range| range.start));
     let directory = fs::File::open(upper).map_err(failed("open the upper layer", upper))?;
     path::chown(directory.as_fd(), c"", root, root).map_err(failed("give away the upper layer", upper))?;
-    // "/" shows with the upper directory's mode; the topmost layer's is what the image means.
+    // "/" gets the mode of the upper directory, so copy the mode of the image's top layer.
     let mode = fs::metadata(&lowers[0])
         .map_err(failed("open the layer", &lowers[0]))?
         .mode()
@@ -116,7 +118,7 @@ pub(crate) fn overlay(
     Ok((tree?, layers))
 }
 
-/// Whether a layer's files already belong to the pod's ids: the agent's copy for file systems without idmapped mounts.
+/// Whether the layer is already owned by the pod's IDs. The agent creates such copies on file systems without idmapped mounts.
 fn shifted(lower: &Path, range: Option<IdRange>) -> Result<bool, StartError> {
     let owner = fs::metadata(lower)
         .map_err(failed("open the layer", lower))?
@@ -124,7 +126,7 @@ fn shifted(lower: &Path, range: Option<IdRange>) -> Result<bool, StartError> {
     Ok(range.is_some_and(|range| owner == range.start))
 }
 
-/// Whether it is what overlayfs said before 6.5 and 6.13, when it took neither `lowerdir+` nor descriptors.
+/// Whether the error indicates an overlayfs without support for `lowerdir+` (before 6.5) or descriptors (before 6.13).
 fn older_kernel(error: &StartError) -> bool {
     let StartError::Host { source, .. } = error else {
         return false;
@@ -145,7 +147,7 @@ fn by_descriptors(
         for layer in layers {
             overlay.fd(c"lowerdir+", layer.as_fd())?;
         }
-        // Descriptors here too: a string is at most 255 bytes.
+        // Use descriptors here too, because a string value is limited to 255 bytes.
         overlay.fd(c"upperdir", fs::File::open(upper)?.as_fd())?;
         overlay.fd(c"workdir", fs::File::open(work)?.as_fd())?;
         overlay.flag(c"volatile")?;
@@ -158,8 +160,8 @@ fn by_descriptors(
     overlay.mount(attributes).map_err(host("make an overlay"))
 }
 
-/// The way of older kernels: a child attaches the layers in a mount namespace of its own, mounts by path, and hands a
-/// detached copy back.
+/// Fallback for older kernels: a child attaches the layers in its own mount namespace, mounts the overlay by path, and sends back
+/// a detached clone.
 fn by_paths(
     layers: &[OwnedFd],
     upper: &Path,
@@ -233,10 +235,11 @@ fn by_paths(
     }
 }
 
-/// mount(2): its options are at most one page.
+/// mount(2) accepts at most one page of options.
 pub(super) const OPTIONS_MAX: usize = 4096;
 
-/// Puts the directory, as this mount namespace has it, at the number of one opened elsewhere, which overlayfs refuses.
+/// Reopens a directory in this mount namespace under the same descriptor number. overlayfs rejects directories that were opened
+/// in another mount namespace.
 fn reopen(path: &CString, number: BorrowedFd<'_>) -> io::Result<()> {
     let own = path::open(
         path::here(),
@@ -248,7 +251,7 @@ fn reopen(path: &CString, number: BorrowedFd<'_>) -> io::Result<()> {
     sys::fd::dup_onto(own.as_fd(), std::os::fd::AsRawFd::as_raw_fd(&number))
 }
 
-/// In a mount namespace of its own, without allocating.
+/// Mounts the overlay in the child's own mount namespace. Does not allocate.
 fn scratch(layers: &[OwnedFd], names: &[CString], options: &CString) -> io::Result<OwnedFd> {
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     let scratch = FsContext::open(c"tmpfs")?.mount(0)?;
@@ -280,7 +283,7 @@ mod tests {
         path
     }
 
-    /// Kernels before 6.13 take the second way; it works on later ones too, so that it is tested everywhere.
+    /// Kernels before 6.13 use the path-based fallback. It also works on later kernels, so it is tested everywhere.
     #[test]
     fn both_ways_of_making_an_overlay_show_the_layers() {
         let temp = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! When and where the process runs: `scheduler`, `ioPriority`, `execCPUAffinity`, `memoryPolicy`, `timeOffsets`.
+//! Scheduling and clock settings: `scheduler`, `ioPriority`, `execCPUAffinity`, `memoryPolicy`, `timeOffsets`.
 
 use std::ffi::CString;
 
@@ -18,7 +18,7 @@ fn policy(policy: LinuxSchedulerPolicy) -> Option<u32> {
         LinuxSchedulerPolicy::SchedFifo => Some(1),
         LinuxSchedulerPolicy::SchedRr => Some(2),
         LinuxSchedulerPolicy::SchedBatch => Some(3),
-        // Reserved in the kernel and never made.
+        // Reserved in the kernel but never implemented.
         LinuxSchedulerPolicy::SchedIso => None,
         LinuxSchedulerPolicy::SchedIdle => Some(5),
         LinuxSchedulerPolicy::SchedDeadline => Some(6),
@@ -32,7 +32,7 @@ fn flag(flag: LinuxSchedulerFlag) -> Option<u64> {
         LinuxSchedulerFlag::SchedFlagDLOverrun => Some(0x04),
         LinuxSchedulerFlag::SchedFlagKeepPolicy => Some(0x08),
         LinuxSchedulerFlag::SchedFlagKeepParams => Some(0x10),
-        // The specification has no field for the values that they announce.
+        // The specification has no field for the clamp values that these flags require.
         LinuxSchedulerFlag::SchedFlagUtilClampMin | LinuxSchedulerFlag::SchedFlagUtilClampMax => None,
     }
 }
@@ -76,7 +76,7 @@ pub(super) fn io_priority(process: &Process) -> Result<Option<(u16, u16)>, Start
     Ok(Some((class, level)))
 }
 
-/// Numbers as `0-3,7`, fewer than `most`.
+/// Parses a list such as `0-3,7`. Every number must be below `most`.
 fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartError> {
     let wrong = || invalid(field, format!("{text:?} is no list of numbers below {most}"));
     let mut found = Vec::new();
@@ -84,7 +84,7 @@ fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartErro
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let first: usize = first.trim().parse().map_err(|_| wrong())?;
         let last: usize = last.trim().parse().map_err(|_| wrong())?;
-        // As many as there are: a longer list says the same again, and would be held whole.
+        // Bound the length too: a list with more than `most` entries contains duplicates and would only use memory.
         if first > last || last >= most || found.len() + (last - first) >= most {
             return Err(wrong());
         }
@@ -93,8 +93,8 @@ fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartErro
     Ok(found)
 }
 
-/// CPUs of a further process before and after it enters the container's cgroup (runtime-spec 1.2, config.md, Linux
-/// Process: "not applicable to the container's init process").
+/// Returns the CPU affinity of an exec process before and after it enters the container's cgroup (runtime-spec 1.2, config.md,
+/// Linux Process: "not applicable to the container's init process").
 pub(crate) fn exec_cpus(process: &Process) -> Result<(Option<Cpus>, Option<Cpus>), StartError> {
     let Some(told) = process.exec_cpu_affinity() else {
         return Ok((None, None));
@@ -137,7 +137,7 @@ pub(super) fn memory_policy(told: &LinuxMemoryPolicy) -> Result<MemoryPolicy, St
     MemoryPolicy::new(mode, nodes).ok_or_else(|| invalid(field, "too many"))
 }
 
-/// What /proc/PID/timens_offsets takes; empty without offsets.
+/// Formats the offsets for /proc/PID/timens_offsets. The result is empty if there are none.
 pub(super) fn time_offsets(linux: &Linux) -> Result<CString, StartError> {
     let mut lines = String::new();
     for (clock, offset) in linux.time_offsets().iter().flatten() {
@@ -154,7 +154,7 @@ pub(super) fn time_offsets(linux: &Linux) -> Result<CString, StartError> {
     c_string("linux.timeOffsets", &lines)
 }
 
-/// The execution domain by the kernel's number.
+/// Returns the kernel's number for the execution domain.
 pub fn personality(linux: &Linux) -> Result<Option<u64>, StartError> {
     let Some(personality) = linux.personality() else {
         return Ok(None);

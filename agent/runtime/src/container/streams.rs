@@ -1,4 +1,4 @@
-//! The process's standard streams, in the child: nothing here allocates.
+//! Sets up the standard streams in the child. This code must not allocate.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -10,8 +10,8 @@ use sys::{fd, mount, path, socket, tty};
 use super::recipe::{ProcessPlan, StdioPlan};
 use super::report::{Failure, Step, at};
 
-/// Makes a terminal in the container's own devpts, hands its master over, and with `root` mounts its slave on
-/// /dev/console. Without `root` we are inside already.
+/// Opens a pseudoterminal in the container's devpts and sends the master over the socket. With `root`, also mounts the slave on
+/// /dev/console. Without `root`, the process must already be inside the container's root.
 pub(super) fn open_terminal(
     stdio: &StdioPlan,
     root: Option<BorrowedFd<'_>>,
@@ -44,7 +44,7 @@ pub(super) fn open_terminal(
         at(Step::Console, 7, tty::set_bare_newlines(slave.as_fd()))?;
     }
     if let Some(root) = root {
-        // By descriptors on both sides, and no link at the end (CVE-2025-52565).
+        // Use descriptors for source and target, and do not follow a final symlink (CVE-2025-52565).
         match path::open(root, c"dev/console", O_PATH | O_NOFOLLOW, 0, Resolve::NoLinks) {
             Ok(console) => {
                 let tree = at(Step::Console, 3, mount::clone_tree(slave.as_fd(), c"", false))?;
@@ -54,7 +54,7 @@ pub(super) fn open_terminal(
             Err(error) => return at(Step::Console, 5, Err(error)),
         }
     }
-    // go-runc's and conmon's receivers take the message's text as the terminal's name.
+    // go-runc and conmon use the message text as the terminal's name.
     at(
         Step::Console,
         6,
@@ -63,7 +63,7 @@ pub(super) fn open_terminal(
     Ok(Some(slave))
 }
 
-/// Puts the streams at their numbers.
+/// Duplicates the streams onto descriptors 0 to 2.
 pub(super) fn connect_stdio(plan: &ProcessPlan, terminal: Option<OwnedFd>) -> Result<(), Failure> {
     match (&plan.stdio, terminal) {
         (StdioPlan::Fds(fds), _) => {
@@ -74,7 +74,7 @@ pub(super) fn connect_stdio(plan: &ProcessPlan, terminal: Option<OwnedFd>) -> Re
         }
         (StdioPlan::Terminal { .. }, Some(slave)) => {
             at(Step::Stdio, 2, tty::set_controlling(slave.as_fd()))?;
-            // A terminal of ours alone; a device of the host's is never given away.
+            // Safe, because this terminal was created for the container. Never chown a host device.
             at(
                 Step::Stdio,
                 3,
@@ -95,15 +95,15 @@ pub(super) fn connect_stdio(plan: &ProcessPlan, terminal: Option<OwnedFd>) -> Re
     Ok(())
 }
 
-/// An engine's pipe belongs to its root, with mode 0600: who is somebody else could write to it, but not open /dev/stderr.
-/// As runc and crun; files and devices stay their owner's.
+/// Chowns a pipe or socket to the container's user, as runc and crun do. An engine's pipe is owned by root with mode 0600, so
+/// another user could write to it but not open /dev/stderr. Files and devices keep their owner.
 fn give_pipe(stream: BorrowedFd<'_>, uid: u32) -> io::Result<()> {
     let stat = path::stat(stream)?;
     if !stat.is_pipe_or_socket() || stat.uid == uid {
         return Ok(());
     }
     match path::chown(stream, c"", uid, GROUP_KEEP) {
-        // The user namespace lacks the user or the owner, or a named pipe lies where nothing can be changed.
+        // The user or the owner is unmapped in the user namespace, or a named pipe is on a read-only file system.
         Err(error) if matches!(error.raw_os_error(), Some(EINVAL | EPERM | EROFS)) => Ok(()),
         result => result,
     }

@@ -1,4 +1,4 @@
-//! Expected against observed, layer by layer.
+//! Compares the expected and observed state of each isolation layer.
 
 use std::path::Path;
 
@@ -12,13 +12,13 @@ use crate::spec::{ContainerSpec, OOM_GROUP, PidShare, SandboxSpec, Share};
 /// One layer of isolation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Which.
+    /// The name of the layer.
     pub layer: &'static str,
-    /// What the specification says.
+    /// The value in the specification.
     pub expected: String,
-    /// What the kernel says.
+    /// The value that the kernel reports.
     pub observed: String,
-    /// Whether what the kernel has is at least what was asked for.
+    /// Whether the observed isolation is at least as strict as requested.
     pub isolated: bool,
 }
 
@@ -31,7 +31,7 @@ fn row(layer: &'static str, expected: impl Into<String>, observed: impl Into<Str
     }
 }
 
-/// Rows in the order in which a person asks: who it is, what it sees, what it may do, what it may use.
+/// Returns one row per layer, in reading order: identity, visibility, privileges, resources.
 pub fn compare(spec: &ContainerSpec, sandbox: Option<&SandboxSpec>, observed: &Observed) -> Vec<Row> {
     let mut rows = namespaces(spec, sandbox, observed);
     rows.push(uid_map(spec, sandbox, observed));
@@ -181,7 +181,7 @@ fn privileges(spec: &ContainerSpec, observed: &Observed, rows: &mut Vec<Row>) {
             .collect::<Vec<_>>()
             .join(","),
     };
-    // A program may give up what it had, and gain by exec what the bounding set allows; never more.
+    // A program may drop capabilities, or gain those in the bounding set through exec, but never more.
     let within = observed.bounding & !bounding == 0
         && (observed.effective | observed.permitted) & !(permitted | bounding) == 0;
     rows.push(row(
@@ -207,7 +207,7 @@ fn number(value: Option<u64>) -> String {
     value.map_or("max".to_owned(), |value| value.to_string())
 }
 
-/// A limit of the specification: absent, zero and negative ones are none.
+/// Normalizes a limit from the specification: absent, zero and negative values mean no limit.
 fn wanted(value: Option<i64>) -> Option<u64> {
     value
         .and_then(|value| u64::try_from(value).ok())
@@ -224,7 +224,7 @@ fn pages(value: Option<u64>) -> Option<u64> {
 fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) {
     let seen = &observed.limits;
     let expected = observed.cgroup_expected.to_string_lossy().into_owned();
-    // Below the group all of its limits hold too: that is where an init system puts itself.
+    // The limits also apply to descendant cgroups, where an init system moves itself.
     let within = |path: &String| Path::new(path).starts_with(&expected);
     let inside = !observed.cgroups.is_empty() && observed.cgroups.iter().all(within);
     let paths: Vec<&str> = observed.cgroups.iter().map(String::as_str).collect();
@@ -266,8 +266,8 @@ fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) 
         Some(low) => format!("{} soft {low}", number(limit)),
         None => number(limit),
     };
-    // Soft limits of v1 are deprecated (Documentation/admin-guide/cgroup-v1/memory.rst, section 7), and newer kernels take the number and
-    // keep none. Nothing can be done about that, and nobody is kept from anything by one.
+    // v1 soft limits are deprecated (Documentation/admin-guide/cgroup-v1/memory.rst, section 7), and newer kernels accept the
+    // value but ignore it. The runtime cannot change that, and a soft limit provides no isolation.
     let has_none = seen.oom_group.is_none() && seen.memory_low.is_none();
     let is_left = low.is_none() || has_none || pages(low) == pages(seen.memory_low);
     let same = pages(limit) == pages(seen.memory_max) && is_left;
@@ -293,7 +293,7 @@ fn limits(resources: &LinuxResources, observed: &Observed, rows: &mut Vec<Row>) 
     rows.push(row("block io", io_text(&io), io_text(&seen.io), io == seen.io));
 }
 
-/// What the kernel ends for want of memory; it says so of v2's groups alone.
+/// Compares whether an OOM kill terminates one process or all. The kernel reports this only for v2.
 fn out_of_memory(spec: &ContainerSpec, observed: &Observed) -> Option<Row> {
     let seen = observed.limits.oom_group?;
     let annotations = spec.config.annotations().as_ref();
@@ -342,7 +342,7 @@ fn io_text(list: &[IoThrottle]) -> String {
     parts.join(", ")
 }
 
-/// The mount that shows at a path: the last of the longest point that is a prefix.
+/// Returns the mount that is visible at `path`: the last one with the longest matching mount point.
 fn shown<'a>(mounts: &'a [MountLine], path: &Path) -> Option<&'a MountLine> {
     mounts
         .iter()

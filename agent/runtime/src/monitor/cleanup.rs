@@ -1,4 +1,4 @@
-//! What is left of a pod whose monitor died without a `Shutdown`.
+//! Cleans up a pod whose monitor died without a `Shutdown`.
 
 use std::fs;
 use std::io;
@@ -9,28 +9,28 @@ use super::{SOCKET, SOCKET_NEW};
 use crate::cgroup::{Cgroup, CgroupError, Layout};
 use crate::spec::SandboxSpec;
 
-/// How long killed processes may take to go: a non-volatile overlay's last unmount can wait for the disk.
+/// Timeout for killed processes to exit. The last unmount of a non-volatile overlay can wait for the disk.
 const WAIT: Duration = Duration::from_secs(10);
 
-/// Why something of a dead pod is still there.
+/// An error from cleaning up a pod.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CleanupError {
-    /// Its processes or its cgroup.
+    /// The processes could not be killed, or the cgroup could not be removed.
     #[error("failed to end what is left in the pod's cgroup")]
     Cgroup(#[from] CgroupError),
-    /// A file.
+    /// A file could not be removed.
     #[error("failed to remove {}", .path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// Kills everything in the pod's cgroup, removes the cgroup with all below it, and the monitor's socket in `directory`.
-/// For use after the monitor's death; may be repeated. The directory itself, with the log, is the agent's.
+/// Kills every process in the pod's cgroup, then removes the cgroup, its descendants and the monitor's socket in `directory`.
+/// Call it after the monitor has died; it is idempotent. The agent removes the directory and the log.
 pub fn cleanup(spec: &SandboxSpec, directory: &Path) -> Result<(), CleanupError> {
     let layout = Layout::detect()?;
     let cgroup = Cgroup::open(&layout, &spec.cgroup.path)?;

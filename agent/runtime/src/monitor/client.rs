@@ -1,4 +1,4 @@
-//! A blocking client of a monitor, for tests and tools. The agent has its own, asynchronous, over `frame`.
+//! A blocking monitor client for tests and tools. The agent has its own asynchronous client, built on `frame`.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -10,28 +10,28 @@ use super::frame::{self, FrameError, HEADER_BYTES, Stream};
 use super::protocol::{PodState, Reply, Request};
 use crate::spec::ContainerSpec;
 
-/// Why a request was not answered as hoped.
+/// An error from a monitor request.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The connection.
+    /// The connection failed.
     #[error("failed to talk to the monitor")]
     Io(#[from] io::Error),
-    /// The answer was no message.
+    /// The response is malformed.
     #[error("the monitor's answer is malformed")]
     Frame(#[from] FrameError),
-    /// It could not be done.
+    /// The monitor reported a failure.
     #[error("{reason}: {message}")]
     Failed {
-        /// A word in CamelCase.
+        /// A CamelCase reason.
         reason: String,
-        /// The causes.
+        /// The chain of causes.
         message: String,
     },
-    /// An answer to another question.
+    /// The response does not match the request.
     #[error("the monitor answered {reply:?}")]
     Unexpected {
-        /// The answer.
+        /// The response.
         reply: Box<Reply>,
     },
 }
@@ -50,14 +50,14 @@ impl Client {
         })
     }
 
-    /// Sends a request whose answer comes with that of the next: `Request::Hold`.
+    /// Sends a request without waiting for a response. Used for `Request::Hold`, whose response follows the next request.
     pub fn tell(&mut self, request: &Request) -> Result<(), ClientError> {
         let mut bytes = Vec::new();
         frame::encode_json(request, &mut bytes)?;
         Ok(self.stream.write_all(&bytes)?)
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends a request and waits for the response.
     pub fn ask(&mut self, request: &Request) -> Result<Reply, ClientError> {
         self.tell(request)?;
         Ok(frame::decode_json(&read_frame(&mut self.stream)?)?)
@@ -77,7 +77,7 @@ impl Client {
         }
     }
 
-    /// The pod's state, when it differs from `seen` or after `wait`.
+    /// Returns the pod's state as soon as its revision differs from `seen`, or after `wait`.
     pub fn state(&mut self, seen: Option<u64>, wait: Duration) -> Result<PodState, ClientError> {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         self.state_of(&Request::State { seen, wait_ms })
@@ -88,7 +88,7 @@ impl Client {
         self.state_of(&Request::Start { spec: Box::new(spec) })
     }
 
-    /// Signals a container's first process.
+    /// Signals a container's init process.
     pub fn signal(&mut self, id: &str, signal: i32) -> Result<(), ClientError> {
         self.done(&Request::Signal {
             id: id.to_owned(),
@@ -101,12 +101,12 @@ impl Client {
         self.done(&Request::Kill { id: id.to_owned() })
     }
 
-    /// Removes an ended container.
+    /// Removes an exited container.
     pub fn remove(&mut self, id: &str) -> Result<(), ClientError> {
         self.done(&Request::Remove { id: id.to_owned() })
     }
 
-    /// Runs a process in a container, once for each name.
+    /// Runs a hook process in a container, at most once per name.
     pub fn hook(
         &mut self,
         id: &str,
@@ -122,17 +122,17 @@ impl Client {
         })
     }
 
-    /// Containers of a pod with a fence may run until then, in milliseconds since the machine started.
+    /// Allows the containers of a fenced pod to run until `until_ms`, in milliseconds since boot.
     pub fn renew(&mut self, until_ms: u64) -> Result<(), ClientError> {
         self.done(&Request::Renew { until_ms })
     }
 
-    /// Ends the monitor and all that it has.
+    /// Terminates the pod and the monitor.
     pub fn shutdown(&mut self) -> Result<(), ClientError> {
         self.done(&Request::Shutdown)
     }
 
-    /// Makes this connection the stream of an exec'd process or of a container (`Request::Exec`, `Request::Attach`).
+    /// Turns this connection into the stream of an exec process or a container (`Request::Exec`, `Request::Attach`).
     pub fn stream(mut self, request: &Request) -> Result<Session, ClientError> {
         match self.ask(request)? {
             Reply::Streaming => Ok(Session { stream: self.stream }),
@@ -165,7 +165,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Sends input, a new size, or (empty input) the end of input.
+    /// Sends input or a resize. Empty input closes stdin.
     pub fn send(&mut self, frame: &Stream) -> Result<(), ClientError> {
         let mut bytes = Vec::new();
         frame.encode(&mut bytes)?;
@@ -177,7 +177,7 @@ impl Session {
         Ok(Stream::decode(&read_frame(&mut self.stream)?)?)
     }
 
-    /// Another handle of the same stream, to send from one thread while another receives.
+    /// Clones the handle, so that one thread can send while another receives.
     pub fn try_clone(&self) -> io::Result<Session> {
         Ok(Session {
             stream: self.stream.try_clone()?,

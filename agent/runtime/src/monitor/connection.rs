@@ -1,4 +1,4 @@
-//! One agent's connection: its frames in, its bounded output, and what it is used for now.
+//! A client connection: its incoming frames, its bounded output buffer and its current mode.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use super::frame::{self, Decoder, FrameError};
 use super::protocol::{Ended, Reply};
 
-/// Output held for a reader that is slow. Beyond it nothing more is produced for this connection: an exec's pipes fill and
-/// its process waits; an attached reader, who must not stop the container, is dropped.
+/// Maximum output buffered for a slow client. At the limit, an exec process blocks on its full pipes. An attached client is
+/// disconnected instead, because it must not block the container.
 pub(super) const OUT_BYTES_MAX: usize = 256 << 10;
 
-/// What a connection is used for.
+/// The current use of a connection.
 #[derive(Debug)]
 pub(super) enum Mode {
-    /// Requests, one after the other.
+    /// Sequential requests.
     Requests,
     /// A long poll for a state other than `seen`.
     Waiting { seen: u64, until: Instant },
@@ -23,9 +23,9 @@ pub(super) enum Mode {
     Exec(u64),
     /// The stream of a container.
     Attach(u64),
-    /// It asked for the end and is told when all is gone.
+    /// The client requested a shutdown and receives the response after the pod is removed.
     Shutdown,
-    /// Nothing more is read; it is closed when its output has gone out.
+    /// No more input is read. The connection closes after its output is sent.
     Closing,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Connection {
     out: Vec<u8>,
     sent: usize,
     pub(super) mode: Mode,
-    /// What epoll was last told to wait for.
+    /// The current epoll interest: readable, writable.
     pub(super) interest: (bool, bool),
 }
 
@@ -60,7 +60,7 @@ impl Connection {
         self.stream.as_fd()
     }
 
-    /// Output not yet taken by the other side.
+    /// Returns the number of output bytes not yet sent.
     pub(super) fn pending(&self) -> usize {
         self.out.len() - self.sent
     }
@@ -70,7 +70,7 @@ impl Connection {
         self.pending() < OUT_BYTES_MAX
     }
 
-    /// Reads once; false when the other side has left.
+    /// Reads once. Returns false if the peer has disconnected.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         match self.stream.read(buffer) {
             Ok(0) => Ok(false),
@@ -90,12 +90,12 @@ impl Connection {
         }
     }
 
-    /// The next whole frame.
+    /// Returns the next complete frame, if any.
     pub(super) fn frame(&mut self) -> Result<Option<Vec<u8>>, FrameError> {
         self.decoder.next()
     }
 
-    /// The same, waiting for so long.
+    /// Waits up to `time` for the next complete frame.
     pub(super) fn frame_within(&mut self, time: Duration) -> io::Result<Vec<u8>> {
         let end = Instant::now() + time;
         loop {
@@ -120,13 +120,13 @@ impl Connection {
         frame::encode_chunk(kind, bytes, &mut self.out)
     }
 
-    /// The last frame of a stream; what is still to be sent is, then the connection is closed.
+    /// Queues the last frame of a stream. The connection closes after the pending output is sent.
     pub(super) fn end(&mut self, ended: Ended) -> Result<(), FrameError> {
         self.mode = Mode::Closing;
         frame::Stream::Exit(ended).encode(&mut self.out)
     }
 
-    /// Sends as much as the other side takes now.
+    /// Sends as much output as possible without blocking.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         while self.sent < self.out.len() {
             match self.stream.write(&self.out[self.sent..]) {
@@ -147,7 +147,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the rest, waiting for a slow reader for so long.
+    /// Sends the remaining output, with a write timeout of `time`.
     pub(super) fn flush_within(&mut self, time: Duration) -> io::Result<()> {
         self.stream.set_nonblocking(false)?;
         self.stream.set_write_timeout(Some(time))?;

@@ -1,4 +1,4 @@
-//! A container that the monitor owns: its streams, its log, its end.
+//! A container that the monitor owns: its streams, log and exit status.
 
 use std::borrow::Cow;
 use std::io;
@@ -27,19 +27,19 @@ use crate::sandbox::Sandbox;
 use crate::spec::{CgroupSpec, ContainerSpec, OOM_GROUP};
 use crate::{binary, moment};
 
-/// How long after a process's end its pipes are read on when somebody else (a daemon of its own) keeps them open.
+/// How long to keep reading the pipes after a process exits, if another process (such as a daemon it spawned) holds them open.
 pub(super) const DRAIN: Duration = Duration::from_millis(250);
-/// How long a container's last processes may take to go at removal.
+/// Timeout for a container's remaining processes to exit during removal.
 const REMOVE_WAIT: Duration = Duration::from_secs(10);
 
-/// Directory of compiled seccomp filters, in the monitor's environment; without it each start compiles its own.
+/// Environment variable that names the cache directory for compiled seccomp filters. If it is unset, every start compiles its
+/// filter.
 pub const SECCOMP_CACHE: &str = "BULKHEAD_SECCOMP_CACHE";
 
-/// Reason of a start that failed because an image's layers can't be idmapped here: with copies that the pod's ids own it
-/// goes well.
+/// Failure reason when the image's layers cannot be idmapped on this host. A retry succeeds with copies that the pod's IDs own.
 pub const NEEDS_COPY: &str = "LayerNotIdmapped";
 
-/// How containers of a pod are started: they die with their monitor, which alone has their streams and reaps them.
+/// Start options for a pod's containers. They die with the monitor, because only the monitor holds their streams and reaps them.
 pub(super) fn options() -> Options<'static> {
     static CACHE: OnceLock<Option<PathBuf>> = OnceLock::new();
     let cache = CACHE.get_or_init(|| std::env::var_os(SECCOMP_CACHE).map(PathBuf::from));
@@ -50,7 +50,7 @@ pub(super) fn options() -> Options<'static> {
     }
 }
 
-/// Why a container does not run; nothing of it is left.
+/// An error from starting a container. The failed start leaves no resources behind.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OwnError {
     #[error(transparent)]
@@ -64,14 +64,14 @@ pub(super) enum OwnError {
 }
 
 impl OwnError {
-    /// The word that Kubernetes has for it, if it has one.
+    /// Returns the failure reason, using the Kubernetes name if there is one.
     pub(super) fn reason(&self) -> &'static str {
         match self {
-            // The machine lacks something just now: nothing is known of the program, which is tried again.
+            // A transient host error does not indicate a problem with the program, so the start is retried.
             OwnError::Start(StartError::Program { errno, .. }) if moment::passes_errno(*errno) => {
                 "RunContainerError"
             }
-            // The program: what the container was told to run, not how it was built.
+            // The container's program failed, not the container's setup.
             OwnError::Start(StartError::Program { .. } | StartError::Died { .. }) => "StartError",
             OwnError::Start(StartError::Step { .. }) => "RunContainerError",
             OwnError::Start(StartError::IdmapLayer { source, .. }) if !moment::passes(source) => NEEDS_COPY,
@@ -93,7 +93,7 @@ pub(super) struct Owned {
     pub(super) running: Running,
     pub(super) cgroup: Cgroup,
     started_ms: i64,
-    /// `Program` as JSON: parsed, a seccomp profile of hundreds of names is many times as large, and it is read seldom.
+    /// `Program` as JSON. It is rarely read, and a parsed seccomp profile with hundreds of names is many times larger.
     program: Vec<u8>,
     host_user: (u32, u32),
     terminal: bool,
@@ -103,18 +103,18 @@ pub(super) struct Owned {
     log: Option<LogWriter>,
     stdout_tail: Tail,
     stderr_tail: Tail,
-    /// Keys of connections that follow its output.
+    /// Keys of the attached connections.
     pub(super) followers: Vec<u64>,
     pub(super) hooks: Vec<Hook>,
     stop_signal: i32,
-    /// Of a container whose processes go together when v1's kernel kills one.
+    /// On cgroup v1, kills all processes of the container after an OOM kill.
     together: Option<Together>,
-    /// It was ended because nobody said in time that it may run on.
+    /// The container was terminated because its fence was not renewed in time.
     fenced: bool,
     phase: Phase,
 }
 
-/// What a further process in the container inherits from its configuration.
+/// The settings that an exec process inherits from the container's configuration.
 #[derive(Serialize, Deserialize)]
 struct Program<'a> {
     process: Option<Cow<'a, Process>>,
@@ -125,7 +125,7 @@ struct Program<'a> {
 #[derive(Debug)]
 enum Phase {
     Running,
-    /// Its first process was reaped; its pipes are read until they end or `until`.
+    /// The init process was reaped. The pipes are read until EOF or `until`.
     Draining {
         ended: Ended,
         finished_ms: i64,
@@ -135,7 +135,7 @@ enum Phase {
 }
 
 impl Owned {
-    /// Starts it; with `released`, once that has returned.
+    /// Starts the container. If `released` is set, the program runs only after that callback returns.
     pub(super) fn start(
         spec: ContainerSpec,
         sandbox: &Sandbox,
@@ -175,7 +175,7 @@ impl Owned {
     ) -> Result<Owned, OwnError> {
         let annotations = spec.config.annotations().as_ref();
         let ends_together = annotations.is_some_and(|all| all.contains_key(OOM_GROUP));
-        // Where the kernel does not do it, we do.
+        // If the kernel lacks group OOM kills, the monitor emulates them.
         let watches_memory = ends_together && !cgroup.end_together()?;
         let process = spec.config.process().as_ref();
         let seccomp = spec
@@ -289,8 +289,8 @@ impl Owned {
         }
     }
 
-    /// Reads once from a stream into the log and the tails; how many bytes of `buffer` are new, none when there was
-    /// nothing now.
+    /// Reads once from a stream into the log and the tail. Returns the number of bytes in `buffer`, or `None` if no data was
+    /// available.
     pub(super) fn read(&mut self, output: Output, buffer: &mut [u8], watch: &mut Watch) -> Option<usize> {
         let read = self.source(output).as_ref()?.read(buffer);
         match read {
@@ -318,7 +318,7 @@ impl Owned {
         }
     }
 
-    /// Terminal's new size.
+    /// Resizes the terminal.
     pub(super) fn resize(&self, columns: u16, rows: u16) -> io::Result<()> {
         match (&self.stdout, self.terminal) {
             (Some(master), true) => sys::tty::set_size(master.fd(), container::Size { columns, rows }),
@@ -326,7 +326,7 @@ impl Owned {
         }
     }
 
-    /// Takes input for the process.
+    /// Queues input for the process.
     pub(super) fn feed(&mut self, bytes: &[u8], watch: &mut Watch) {
         if let Some(input) = &mut self.input {
             input.push(bytes);
@@ -334,7 +334,7 @@ impl Owned {
         }
     }
 
-    /// Goes on writing input.
+    /// Writes pending input.
     pub(super) fn feed_on(&mut self, watch: &mut Watch) {
         if let Some(input) = &mut self.input
             && !input.write(watch)
@@ -344,7 +344,7 @@ impl Owned {
         }
     }
 
-    /// Runs a further process in it.
+    /// Runs an exec process in the container.
     pub(super) fn exec(&self, args: Vec<String>, stdio: Stdio) -> Result<Running, StartError> {
         let invalid = |reason: String| StartError::Invalid {
             field: "process".to_owned(),
@@ -381,7 +381,7 @@ impl Owned {
         )
     }
 
-    /// The host's ids of its user.
+    /// Returns the host UID and GID of the container's user.
     pub(super) fn host_user(&self) -> (u32, u32) {
         self.host_user
     }
@@ -397,7 +397,7 @@ impl Owned {
         }
     }
 
-    /// When `finish` or `look_for_kills` is due, if they wait only for time.
+    /// Returns the next time that `finish` or `look_for_kills` must run, if any.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Draining { until, .. } => Some(until),
@@ -425,7 +425,7 @@ impl Owned {
         }
     }
 
-    /// Its first process was reaped.
+    /// Records that the init process was reaped.
     pub(super) fn ended(&mut self, ended: Ended, now: Instant) {
         assert!(self.is_running(), "a process ends once");
         let finished_ms = Timestamp::now().as_millisecond();
@@ -434,13 +434,13 @@ impl Owned {
             finished_ms,
             until: now + DRAIN,
         };
-        // Without a PID namespace of its own, others of it may have survived.
+        // Without a private PID namespace, other processes of the container may have survived.
         if let Err(error) = self.cgroup.kill() {
             eprintln!("failed to end the rest of container {}: {error}", self.id);
         }
     }
 
-    /// Reports the end once all output is there; true when it is new.
+    /// Records the exit once all output is read. Returns true if the state changed.
     pub(super) fn finish(&mut self, now: Instant, watch: &mut Watch) -> bool {
         let Phase::Draining {
             ended,
@@ -492,12 +492,12 @@ impl Owned {
         Ok(Some(OomKill {
             kills,
             victim,
-            // Its pod may have been resized since it began.
+            // Read the current limit, because the pod may have been resized since the start.
             limit: self.cgroup.values()?.memory_max,
         }))
     }
 
-    /// Stops reading and writing its streams.
+    /// Closes the container's streams.
     fn close(&mut self, watch: &mut Watch) {
         for source in [self.stdout.take(), self.stderr.take()].into_iter().flatten() {
             source.close(watch);
@@ -510,7 +510,7 @@ impl Owned {
         }
     }
 
-    /// Removes what it leaves in the kernel.
+    /// Removes the container's cgroup.
     pub(super) fn remove(&self) -> Result<(), CgroupError> {
         self.cgroup.remove(REMOVE_WAIT)
     }
@@ -522,7 +522,7 @@ impl Owned {
         }
     }
 
-    /// It may run no longer.
+    /// Terminates the container because its fence has expired.
     pub(super) fn fence(&mut self, kill: bool) {
         self.fenced = true;
         let ended = match kill {
@@ -544,7 +544,7 @@ impl Owned {
     }
 }
 
-/// A fact for the record that cannot be had is told in the log, not made up.
+/// Logs an error and returns `None`, so that an unavailable value is omitted instead of guessed.
 fn told<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
@@ -555,17 +555,17 @@ fn told<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T
     }
 }
 
-/// Kills and reaps a process that has just been started and cannot be kept.
+/// Kills and reaps a newly started process after a setup failure.
 pub(super) fn end(running: &Running) {
     let ended = sys::process::pidfd_send_signal(running.pidfd.as_fd(), libc::SIGKILL)
         .and_then(|()| sys::process::wait(running.pidfd.as_fd()));
     told("end a process", ended);
 }
 
-/// The host's ids of a container's user.
+/// Maps a container's UID and GID to host IDs.
 fn host_ids(sandbox: &Sandbox, (uid, gid): (u32, u32)) -> (u32, u32) {
     match sandbox.users() {
-        // Beyond the range it maps to nobody: the start itself will say so.
+        // An ID outside the range is unmapped; the start reports that error.
         Some(range) => (range.start.saturating_add(uid), range.start.saturating_add(gid)),
         None => (uid, gid),
     }

@@ -1,5 +1,5 @@
-//! A process run in a container on a client's behalf: its streams go over the client's connection, its end is told last. A hook has
-//! no client: the last of what it writes is kept.
+//! An exec process that runs in a container for a client. Its streams use the client's connection, and its exit status is the
+//! last frame. A hook has no client, so the monitor keeps the tail of its output.
 
 use std::fs;
 use std::io;
@@ -17,14 +17,14 @@ use super::protocol::{self, stream};
 use super::watch::{Input, Read, Source, Watch};
 use crate::container::{Running, Size};
 
-/// Processes of one exec that a kill by time looks at: more than a probe ever has; the rest goes with the container.
+/// Maximum descendants killed when an exec times out. This exceeds the needs of any probe; the rest die with the container.
 const TREE_MAX: usize = 4096;
 
 /// One exec'd process.
 #[derive(Debug)]
 pub(super) struct Exec {
     pub(super) key: u64,
-    /// Its client's connection; none once the client has left, and of a hook.
+    /// The client's connection; `None` for a hook or after the client has disconnected.
     pub(super) client: Option<u64>,
     pub(super) hook: Option<HookOf>,
     pub(super) running: Running,
@@ -32,10 +32,10 @@ pub(super) struct Exec {
     pub(super) stdout: Option<Source>,
     pub(super) stderr: Option<Source>,
     pub(super) input: Option<Input>,
-    /// When it is killed.
+    /// The time at which the process is killed.
     pub(super) deadline: Option<Instant>,
     pub(super) timed_out: bool,
-    /// Set once it was reaped: how it ended, and until when its pipes are read.
+    /// Set after the process is reaped: its exit status, and the deadline for draining its pipes.
     pub(super) ended: Option<(Ended, Instant)>,
 }
 
@@ -47,8 +47,8 @@ impl Exec {
         }
     }
 
-    /// Reads once from a stream to the client, or leaves it in the pipe while the client is slow; whether it gave
-    /// something.
+    /// Forwards one read from a stream to the client. Leaves the data in the pipe while the client is slow. Returns whether data
+    /// was read.
     pub(super) fn read(
         &mut self,
         output: Output,
@@ -82,7 +82,7 @@ impl Exec {
         }
     }
 
-    /// Reads once from a hook's stream; whether it gave something.
+    /// Reads once from a hook's stream. Returns whether data was read.
     pub(super) fn keep(&mut self, output: Output, buffer: &mut [u8], watch: &mut Watch) -> bool {
         let Some(source) = self.source(output) else {
             return false;
@@ -104,7 +104,7 @@ impl Exec {
         }
     }
 
-    /// Reads its output on, or not for now. What was left in a pipe gets its time after the process's end anew.
+    /// Resumes or pauses reading the output. While a slow client keeps it paused, `result` extends the drain deadline.
     pub(super) fn arm(&mut self, on: bool, watch: &mut Watch) {
         for source in [&mut self.stdout, &mut self.stderr].into_iter().flatten() {
             if let Err(error) = source.arm(on, watch) {
@@ -113,7 +113,7 @@ impl Exec {
         }
     }
 
-    /// Takes input for the process.
+    /// Queues input for the process.
     pub(super) fn feed(&mut self, bytes: &[u8], watch: &mut Watch) {
         if let Some(input) = &mut self.input {
             input.push(bytes);
@@ -121,7 +121,7 @@ impl Exec {
         }
     }
 
-    /// Goes on writing input.
+    /// Writes pending input.
     pub(super) fn feed_on(&mut self, watch: &mut Watch) {
         if let Some(input) = &mut self.input
             && !input.write(watch)
@@ -131,7 +131,7 @@ impl Exec {
         }
     }
 
-    /// Terminal's new size.
+    /// Resizes the terminal.
     pub(super) fn resize(&self, columns: u16, rows: u16) -> io::Result<()> {
         match (&self.stdout, self.terminal) {
             (Some(master), true) => sys::tty::set_size(master.fd(), Size { columns, rows }),
@@ -139,7 +139,7 @@ impl Exec {
         }
     }
 
-    /// The client has left: hang up. With a terminal, closing its master does; without, the signal is all there is.
+    /// Hangs up after the client has disconnected. Closing a terminal's master does that; without a terminal, only SIGHUP does.
     pub(super) fn hang_up(&mut self, watch: &mut Watch) {
         self.client = None;
         self.close(watch);
@@ -148,7 +148,7 @@ impl Exec {
         }
     }
 
-    /// Closes our ends of its streams.
+    /// Closes the monitor's ends of the streams.
     pub(super) fn close(&mut self, watch: &mut Watch) {
         for source in [self.stdout.take(), self.stderr.take()].into_iter().flatten() {
             source.close(watch);
@@ -158,15 +158,15 @@ impl Exec {
         }
     }
 
-    /// Its time is over: kills it and all it has started.
+    /// Kills the process and its descendants after a timeout.
     pub(super) fn time_out(&mut self) {
         self.timed_out = true;
         self.deadline = None;
         let tree = descendants(self.running.pid);
-        // Its own process first, which else could see a child's end and go on.
+        // Kill the process first; otherwise it could observe a child's death and continue.
         signal_group(&self.running, libc::SIGKILL);
         for pid in tree {
-            // A number taken from /proc a moment ago; one that has gone since is no error.
+            // The PID was just read from /proc. A process that has exited since is not an error.
             if let Err(error) = sys::process::kill(pid, libc::SIGKILL)
                 && error.raw_os_error() != Some(libc::ESRCH)
             {
@@ -175,16 +175,16 @@ impl Exec {
         }
     }
 
-    /// It was reaped.
+    /// Records that the process was reaped.
     pub(super) fn ended(&mut self, ended: Ended, now: Instant) {
         self.ended = Some((ended, now + DRAIN));
         self.deadline = None;
     }
 
-    /// How it ended, once all its output was read; `slow` while the client does not take it.
+    /// Returns the exit status once all output is read. `slow` means that the client's output buffer is full.
     pub(super) fn result(&mut self, slow: bool, now: Instant) -> Option<protocol::Ended> {
         let (ended, until) = self.ended.as_mut()?;
-        // Whoever ends a container takes its hooks along; that it ended is heard a moment later.
+        // Killing a container also kills its hooks. Wait briefly, because the container's exit is observed slightly later.
         let is_taken_along = self.hook.is_some() && matches!(ended, Ended::Signaled(libc::SIGKILL));
         if is_taken_along && !self.timed_out && now < *until {
             return None;
@@ -204,15 +204,15 @@ impl Exec {
         })
     }
 
-    /// When it next wants attention.
+    /// Returns the next deadline.
     pub(super) fn due(&self) -> Option<Instant> {
         self.deadline.or(self.ended.map(|(_, until)| until))
     }
 }
 
-/// Signals the process and the group that it leads (each exec begins a session).
+/// Signals the process and its process group (each exec starts a session).
 fn signal_group(running: &Running, signal: i32) {
-    // Not reaped by us yet, so neither number can be another's.
+    // The process is not reaped yet, so neither ID can have been reused.
     for target in [-running.pid, running.pid] {
         if let Err(error) = sys::process::kill(target, signal)
             && error.raw_os_error() != Some(libc::ESRCH)
@@ -222,7 +222,7 @@ fn signal_group(running: &Running, signal: i32) {
     }
 }
 
-/// Host process ids of everything that a process has started and that has not been orphaned.
+/// Returns the host PIDs of a process's descendants, except orphans.
 fn descendants(pid: i32) -> Vec<i32> {
     let mut found = vec![pid];
     let mut next = 0;
@@ -233,7 +233,7 @@ fn descendants(pid: i32) -> Vec<i32> {
             continue;
         };
         for thread in threads.flatten() {
-            // Gone meanwhile: nothing to kill.
+            // The thread has exited, so there is nothing to kill.
             let Ok(children) = fs::read_to_string(thread.path().join("children")) else {
                 continue;
             };

@@ -1,7 +1,7 @@
-//! The fence of a pod that must not run twice: its containers run only while somebody moves their end on, and end by
-//! themselves when nobody does, whatever became of the agent.
+//! The fence of a pod that must not run twice. Its containers run only while the agent keeps extending their deadline. When the
+//! deadline passes, the monitor terminates them, regardless of the agent's state.
 //!
-//! Times are milliseconds since the machine started, the time in which it slept included.
+//! Times are milliseconds since boot, including time spent suspended.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,42 +14,43 @@ use super::request::failed;
 use super::server::Server;
 use crate::spec::FenceSpec;
 
-/// How long after SIGKILL to send it again.
+/// Interval between repeated SIGKILLs.
 const KILL_AGAIN_MS: u64 = 200;
-/// How long after the time for SIGKILL the kernel kills the monitor, and with it what it is the parent of: a monitor that
-/// starts or removes something else meanwhile, hangs or was stopped does not do it itself.
+/// Delay after the SIGKILL deadline until the kernel kills the monitor, and with it the containers. This covers a monitor that is
+/// stopped, hung, or busy with another start or removal.
 const LAST_RESORT_MS: u64 = 1_000;
 
-/// What is due now.
+/// The action that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Due {
     Nothing,
-    /// Containers are to be asked to end.
+    /// Send the stop signal to the containers.
     End,
-    /// What is left is to be killed.
+    /// Kill the remaining containers.
     Kill,
 }
 
-/// Until when containers may run, and what follows. Pure.
+/// The state machine for the fence deadline. It performs no I/O.
 #[derive(Clone, Copy, Debug, Default)]
 struct Limit {
     grace_ms: u64,
-    /// Containers may run until then; 0: nobody has said so yet.
+    /// Containers may run until this time; 0 before the first renewal.
     until: u64,
-    /// They have been asked to end.
+    /// Set once the containers have received the stop signal.
     ending: Option<Ending>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Ending {
-    /// What is left then is killed. What was told to end is not told otherwise: another pod may wait for exactly that.
+    /// The time at which remaining containers are killed. A renewal cannot cancel a termination, because another pod may be
+    /// waiting for it.
     kill_at: u64,
-    /// When to kill, next.
+    /// The time of the next SIGKILL.
     next: u64,
 }
 
 impl Limit {
-    /// Never earlier than it was.
+    /// Extends the deadline; never shortens it.
     fn renew(&mut self, until: u64) {
         self.until = self.until.max(until);
     }
@@ -58,7 +59,7 @@ impl Limit {
         self.ending.is_none() && now < self.until
     }
 
-    /// What is due, if something runs. Each answer is to be carried out.
+    /// Returns the action that is due. The caller must execute every returned action.
     fn due(&mut self, runs: bool, now: u64) -> Due {
         if !runs {
             self.ending = None;
@@ -89,7 +90,7 @@ impl Limit {
         }
     }
 
-    /// When something is due next, if something runs.
+    /// Returns the time of the next action, assuming that a container is running.
     fn next(&self) -> u64 {
         self.ending.map_or(self.until, |ending| ending.next)
     }
@@ -115,7 +116,7 @@ impl Fence {
         })
     }
 
-    /// Readable when something is due.
+    /// Becomes readable when an action is due.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.timer.as_fd()
     }
@@ -129,7 +130,7 @@ impl Fence {
 }
 
 impl Server {
-    /// Containers of the pod may run until then.
+    /// Allows the pod's containers to run until `until_ms`.
     pub(super) fn renew(&mut self, until_ms: u64) -> Reply {
         let Some(fence) = &mut self.fence else {
             return failed(
@@ -142,7 +143,8 @@ impl Server {
         Reply::Done
     }
 
-    /// Why nothing may start now. If it may, the kernel watches over its end already while it starts.
+    /// Returns a failure if the fence forbids a start now. Otherwise arms the timers, so that the kernel enforces the deadline
+    /// even during the start.
     pub(super) fn refuse_start(&self) -> Option<Reply> {
         let fence = self.fence.as_ref()?;
         if !fence.limit.may_start(boottime_ms()) {
@@ -153,7 +155,7 @@ impl Server {
         armed.map(|error| failed("CreateContainerError", format!("failed to set a timer: {error}")))
     }
 
-    /// Ends what may run no longer.
+    /// Terminates the containers if the fence has expired.
     pub(super) fn tick_fence(&mut self) {
         let runs = self.containers.iter().any(Owned::is_running);
         let Some(fence) = &mut self.fence else { return };
@@ -172,7 +174,7 @@ impl Server {
     }
 }
 
-/// Why a container did not start, or ended.
+/// The reason reported when the fence prevents a start or terminates a container.
 pub const FENCED: &str = "Fenced";
 
 #[cfg(test)]
@@ -235,8 +237,8 @@ mod tests {
     }
 
     proptest! {
-        /// However late and seldom it is asked: what runs began before a time that was allowed, and whatever runs longer than
-        /// the grace period after that is being killed, by us or by the kernel.
+        /// However late and rarely `due` is called, a container starts only before the deadline. The monitor or the kernel kills
+        /// any container that outlives the deadline plus the grace period.
         #[test]
         fn nothing_runs_beyond_the_grace_unkilled(
             grace in 0_u64..200,

@@ -1,15 +1,15 @@
-//! Frames on `monitor.sock`: taking them apart as bytes arrive, and putting them together. Pure, so that the monitor, the
-//! blocking client and the agent's asynchronous one share them.
+//! Encodes and incrementally decodes frames on `monitor.sock`. This module does no I/O, so the monitor, the blocking client and
+//! the agent's asynchronous client share it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::protocol::{Ended, FRAME_BYTES_MAX, stream};
 
-/// Bytes of the length before each frame.
+/// Size of the length prefix of each frame.
 pub const HEADER_BYTES: usize = 4;
 
-/// Most output in one stream frame: what one read of a pipe takes.
+/// Maximum output per stream frame, which is the size of one pipe read.
 pub const CHUNK_BYTES_MAX: usize = 16 << 10;
 
 const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize, "the length field is a u32");
@@ -18,28 +18,28 @@ const _: () = assert!(
     "a chunk with its kind byte is a legal frame"
 );
 
-/// Why bytes are no frame; the connection they came on has no future.
+/// An invalid frame. The connection cannot be used afterwards.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// Longer than either side accepts.
+    /// The frame exceeds the size limit.
     #[error("a frame of {bytes} bytes is longer than the {FRAME_BYTES_MAX} allowed")]
     TooLong {
-        /// Its length as told by its header, or as it would be.
+        /// The length from the header, or of the payload to encode.
         bytes: usize,
     },
-    /// Not the JSON expected here.
+    /// The payload is not the expected JSON message.
     #[error("a frame is not the message expected here")]
     Json {
-        /// What is wrong with it.
+        /// The JSON error.
         source: serde_json::Error,
     },
     /// A stream frame without a kind, of an unknown kind, or with a payload of the wrong length.
     #[error("a stream frame of kind {kind:?} with {bytes} bytes is malformed")]
     Stream {
-        /// Its first byte, if it has one.
+        /// The kind byte, if present.
         kind: Option<u8>,
-        /// Length of what follows.
+        /// The length after the kind byte.
         bytes: usize,
     },
 }
@@ -70,27 +70,27 @@ fn checked(bytes: usize) -> Result<u32, FrameError> {
     u32::try_from(bytes).map_err(|_| FrameError::TooLong { bytes })
 }
 
-/// What a header announces: the payload's length.
+/// Returns the payload length from a header.
 pub fn decode_header(header: [u8; HEADER_BYTES]) -> Result<usize, FrameError> {
     let bytes = u32::from_le_bytes(header) as usize;
     checked(bytes)?;
     Ok(bytes)
 }
 
-/// One frame of an exec's or attach's stream.
+/// One frame of an exec or attach stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stream {
-    /// Input; empty closes it.
+    /// Standard input. An empty payload closes it.
     Stdin(Vec<u8>),
-    /// Output.
+    /// Standard output.
     Stdout(Vec<u8>),
-    /// Error output.
+    /// Standard error.
     Stderr(Vec<u8>),
     /// The terminal's new size.
     Resize {
-        /// Characters in a row.
+        /// Number of columns.
         columns: u16,
-        /// Rows.
+        /// Number of rows.
         rows: u16,
     },
     /// The last frame.
@@ -119,7 +119,7 @@ impl Stream {
         }
     }
 
-    /// Appends it as a frame.
+    /// Appends the encoded frame to `into`.
     pub fn encode(&self, into: &mut Vec<u8>) -> Result<(), FrameError> {
         match self {
             Stream::Stdin(bytes) => encode_chunk(stream::STDIN, bytes, into),
@@ -138,7 +138,7 @@ impl Stream {
     }
 }
 
-/// Appends a stream frame without a copy of its payload before.
+/// Appends a stream frame without an intermediate copy of its payload.
 pub fn encode_chunk(kind: u8, bytes: &[u8], into: &mut Vec<u8>) -> Result<(), FrameError> {
     let length = checked(bytes.len() + 1)?;
     into.extend_from_slice(&length.to_le_bytes());
@@ -147,19 +147,19 @@ pub fn encode_chunk(kind: u8, bytes: &[u8], into: &mut Vec<u8>) -> Result<(), Fr
     Ok(())
 }
 
-/// Takes frames out of bytes as they come.
+/// An incremental frame decoder.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: Vec<u8>,
 }
 
 impl Decoder {
-    /// Adds what was read.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next whole frame's payload, `None` until more bytes come.
+    /// Returns the payload of the next complete frame, or `None` if more bytes are needed.
     #[expect(
         clippy::should_implement_trait,
         reason = "an iterator's `None` is its end; here more bytes may come"
@@ -178,7 +178,7 @@ impl Decoder {
         Ok(Some(frame))
     }
 
-    /// Bytes held back.
+    /// Returns the number of buffered bytes.
     pub fn held(&self) -> usize {
         self.buffer.len()
     }

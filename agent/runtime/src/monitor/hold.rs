@@ -1,6 +1,7 @@
-//! A start in two steps: the container is built while its pod's network is, and its program runs once the asker says so.
+//! A two-step start: the container is created while the pod's network is being set up, and its program runs when the client
+//! releases it.
 //!
-//! The monitor does nothing else meanwhile. So it holds only where nothing else needs it: no container's output, no fence.
+//! The monitor blocks during the hold. It therefore accepts a hold only if the pod has no other container and no fence.
 
 use std::time::Duration;
 
@@ -10,9 +11,10 @@ use super::protocol::{Reply, Request};
 use super::request::failed;
 use super::server::Server;
 
-/// Reason of a held start that did not come about, by no fault of the container: `Request::Start` may follow.
+/// Failure reason for a held start that was abandoned through no fault of the container. The client may retry with
+/// `Request::Start`.
 pub const NOT_RELEASED: &str = "NotReleased";
-/// Longest that a container is held. Signals, and whoever else asks, wait as long.
+/// Maximum duration of a hold. Signals and other clients wait that long too.
 const HELD_MAX: Duration = Duration::from_secs(5);
 
 impl Server {
@@ -27,7 +29,7 @@ impl Server {
     }
 }
 
-/// Waits for `Request::Release`; anything else gives the container up.
+/// Waits for `Request::Release`. Any other event aborts the start.
 pub(super) fn released(asker: Option<&mut Connection>) -> Result<(), String> {
     let word = asker
         .ok_or("who held the container has left")?

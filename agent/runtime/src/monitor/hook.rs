@@ -1,5 +1,5 @@
-//! Hooks: processes that an agent has run in a container after its start and before its end. They are the monitor's, so that an agent
-//! that is away finds at its return what has been done, and nothing is done twice.
+//! Lifecycle hooks: processes that run in a container after it starts or before it stops. The monitor owns them, so a restarted
+//! agent sees their results and no hook runs twice.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use super::request::{Streams, failed};
 use super::server::Server;
 use super::tail::{self, Tail};
 
-/// Hooks of one container: one after its start and one before its end.
+/// Maximum hooks per container: postStart and preStop.
 const HOOKS_MAX: usize = 2;
 
-/// Whose hook a process is.
+/// Identifies the hook that an exec process runs.
 #[derive(Debug)]
 pub(super) struct HookOf {
     /// Key of the container.
@@ -21,7 +21,7 @@ pub(super) struct HookOf {
 }
 
 impl Server {
-    /// Runs one, unless it was asked for before.
+    /// Runs a hook, unless one with this name was already requested.
     pub(super) fn hook(
         &mut self,
         id: &str,
@@ -65,7 +65,7 @@ impl Server {
         Reply::State(self.state())
     }
 
-    /// Notes how a hook has ended, for whoever asks.
+    /// Records a hook's result in the pod's state.
     pub(super) fn hook_ended(&mut self, of: &HookOf, ended: Ended) {
         let container = self.containers.iter_mut().find(|one| one.key == of.container);
         let hooks = container.into_iter().flat_map(|container| &mut container.hooks);

@@ -1,6 +1,6 @@
-//! A container's log in the CRI format, one file that is rotated by size. Writing never blocks the container and never
-//! fails it: lines that a full disk refuses are dropped, counted, and told of in the log when there is room again. A log that
-//! can't be rotated stays within its limits all the same, and tells what it lost for that.
+//! Writes a container's log in the CRI format, with rotation by size. Writing never blocks or fails the container. On a full
+//! disk, lines are dropped and counted, and the count is logged when space is available again. If rotation fails, the log still
+//! stays within its limits and records that lines were dropped.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,18 +11,18 @@ use jiff::Timestamp;
 
 use crate::spec::LogSpec;
 
-/// Longest piece of a line in one log line, as in other CRI implementations; log shippers join the pieces marked `P`.
+/// Maximum content of one log line, as in other CRI implementations. Log shippers join the partial lines marked `P`.
 pub const LINE_BYTES_MAX: usize = 16 << 10;
-/// Room that a rotated file never goes below, so that one line always fits and rotation cannot spin.
+/// Minimum file size limit, so that one line always fits and rotation cannot loop.
 const FILE_BYTES_MIN: u64 = 2 * LINE_BYTES_MAX as u64;
-/// Mode of log files: the operator's group of the directory may read.
+/// Mode of log files. The directory's group (the operator's) can read them.
 const FILE_MODE: u32 = 0o640;
-/// Room for our own words in a file that is full otherwise.
+/// Extra space for the monitor's notices in an otherwise full file.
 const WORDS_BYTES_MAX: u64 = 1 << 10;
-/// Memory that an idle stream may keep for its next partial line.
+/// Buffer capacity that an idle stream may keep for its next partial line.
 const IDLE_BYTES_MAX: usize = 512;
 
-/// Which of a container's streams.
+/// An output stream of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Standard output.
@@ -40,7 +40,7 @@ impl Output {
     }
 }
 
-/// Why a log could not be opened.
+/// An error from opening a log.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to open log {}", .path.display())]
 pub struct LogError {
@@ -56,15 +56,15 @@ pub struct LogWriter {
     file: File,
     /// Bytes in `file`.
     size: u64,
-    /// The line begun but not ended, for each stream.
+    /// The incomplete last line of each stream.
     stdout: Vec<u8>,
     stderr: Vec<u8>,
     lost: Lost,
-    /// The last rotation failed, which was told.
+    /// The last rotation failed, and the failure was logged.
     is_stuck: bool,
 }
 
-/// Lines that could not be written since the last that could.
+/// Lines dropped since the last successful write.
 #[derive(Debug, Default)]
 struct Lost {
     lines: u64,
@@ -72,7 +72,7 @@ struct Lost {
 }
 
 impl LogWriter {
-    /// Opens the log, appending to what is there; its directory must exist.
+    /// Opens the log for appending. Its directory must exist.
     pub fn open(mut spec: LogSpec) -> Result<Self, LogError> {
         spec.bytes_max = spec.bytes_max.max(FILE_BYTES_MIN);
         spec.files_max = spec.files_max.max(1);
@@ -93,7 +93,7 @@ impl LogWriter {
         })
     }
 
-    /// Takes what was read from a stream. Whole lines are written at once, the rest waits for its end.
+    /// Logs data from a stream. Complete lines are written immediately, and an incomplete line is buffered.
     pub fn write(&mut self, output: Output, bytes: &[u8], now: Timestamp) {
         let mut rest = bytes;
         let mut pending = std::mem::take(self.pending(output));
@@ -129,7 +129,7 @@ impl LogWriter {
         self.append(batch, now);
     }
 
-    /// The stream has ended: writes the line that has no end, marked as partial.
+    /// Writes the buffered incomplete line, marked as partial. Call it when the stream closes.
     pub fn flush(&mut self, output: Output, now: Timestamp) {
         let pending = std::mem::take(self.pending(output));
         if pending.is_empty() {
@@ -151,7 +151,7 @@ impl LogWriter {
         }
     }
 
-    /// Writes the batch and rotates when a line of `bytes` more would pass the limit.
+    /// Writes the batch and rotates if another line of length `bytes` would exceed the limit.
     fn make_room(&mut self, batch: &mut Batch, bytes: usize, now: Timestamp) {
         let line = (bytes + PREFIX_BYTES_MAX) as u64;
         if self.size + batch.bytes.len() as u64 + line <= self.spec.bytes_max {
@@ -176,12 +176,12 @@ impl LogWriter {
                 lost
             }
             Err(error) => {
-                // Once, not with each line: our own log lies in memory.
+                // Log only once, not per line, because the monitor's own log is stored in memory.
                 if !self.is_stuck {
                     eprintln!("failed to rotate {}: {error}", self.spec.path.display());
                 }
                 self.is_stuck = true;
-                // The file goes on from its beginning. Where not even that can be had, `put` takes no more.
+                // Truncate the file and continue. If that also fails, `put` rejects further lines.
                 self.file.set_len(0).is_ok().then(|| {
                     self.size = 0;
                     error
@@ -232,7 +232,7 @@ impl LogWriter {
         }
     }
 
-    /// Appends all of `bytes` or none: half a line would be read as somebody's line.
+    /// Appends all of `bytes` or nothing, because readers would mistake a truncated line for real output.
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.size + bytes.len() as u64 > self.spec.bytes_max + WORDS_BYTES_MAX {
             return Err(io::Error::other("the log is full and can't be rotated"));
@@ -249,13 +249,12 @@ impl LogWriter {
         }
     }
 
-    /// Gives the file a time stamp for a suffix and begins a new one, after removing the oldest beyond `files_max`. Where none
-    /// can be made any more, the oldest that there is becomes the new one, and the cause is returned. After an error the
-    /// log has the file that it had.
+    /// Removes the oldest files beyond `files_max`, renames the log with a timestamp suffix, and creates a new file. If creation
+    /// fails, reuses the oldest rotated file and returns the cause. On error, the log keeps its previous file.
     fn rotate(&mut self, now: Timestamp) -> io::Result<Option<io::Error>> {
         let keep = self.spec.files_max as usize - 1;
         let old = rotated(&self.spec.path)?;
-        // Before there is one more: files that can't be removed would become ever more.
+        // Remove first; otherwise the number of files would grow without bound when removal fails.
         for path in old.iter().take((old.len() + 1).saturating_sub(keep.max(1))) {
             remove(path)?;
         }
@@ -263,7 +262,7 @@ impl LogWriter {
         name.push(now.strftime(".%Y%m%d-%H%M%S.%9f").to_string());
         let name = PathBuf::from(name);
         match fs::rename(&self.spec.path, &name) {
-            // Somebody removed it to have room: written on, it would grow unseen.
+            // The file was deleted to free space. Continue with a new one, because the deleted file would grow invisibly.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
@@ -289,7 +288,7 @@ impl LogWriter {
     }
 }
 
-/// Empties the oldest of the rotated files and gives it the log's name: that takes no inode, of which the disk may have none.
+/// Truncates the oldest rotated file and renames it to `path`. This works even if the disk has no free inodes.
 fn take_oldest(path: &Path) -> io::Result<File> {
     let oldest = rotated(path)?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
     let file = OpenOptions::new().append(true).open(&oldest)?;
@@ -298,7 +297,7 @@ fn take_oldest(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Removes a file; fine when it is not there.
+/// Removes a file. A missing file is not an error.
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -342,7 +341,7 @@ pub fn rotated(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Time stamp with nanoseconds, stream, tag, three spaces and the line's end.
+/// Bytes added to each line: nanosecond timestamp, stream, tag, three spaces and newline.
 const PREFIX_BYTES_MAX: usize = 30 + 6 + 1 + 3 + 1;
 
 struct Batch {
@@ -481,7 +480,7 @@ mod tests {
         assert!(fs::metadata(&path).unwrap().len() > 0);
     }
 
-    /// Numbered lines, twenty at a time, with `step` microseconds between them.
+    /// Writes `steps` batches of twenty numbered lines, one microsecond apart.
     fn fill(log: &mut LogWriter, steps: i64) {
         let line = "x".repeat(100);
         for step in 0..steps {
@@ -502,7 +501,7 @@ mod tests {
     fn without_inodes_a_log_stays_within_its_limits_and_loses_its_oldest_lines() {
         use std::os::fd::AsRawFd;
         let disk = sys::mount::FsContext::open(c"tmpfs").unwrap();
-        // One is the directory's.
+        // The root directory uses one inode.
         disk.string(c"nr_inodes", c"3").unwrap();
         let disk = disk.mount(0).unwrap();
         let directory = PathBuf::from(format!("/proc/self/fd/{}", disk.as_raw_fd()));
@@ -530,7 +529,7 @@ mod tests {
     #[test]
     fn a_log_that_cannot_be_renamed_begins_anew_in_its_file() {
         let directory = tempfile::tempdir().unwrap();
-        // With a time stamp behind it, longer than names can be (NAME_MAX).
+        // With a timestamp suffix, the name exceeds NAME_MAX.
         let spec = LogSpec {
             path: directory.path().join("n".repeat(250)),
             bytes_max: FILE_BYTES_MIN,
@@ -548,7 +547,7 @@ mod tests {
             "{text}"
         );
         assert!(text.ends_with(" 1999\n"));
-        // One that can't be emptied either takes no more.
+        // A file that cannot be truncated either accepts no more lines.
         log.file = OpenOptions::new().write(true).open("/dev/null").unwrap();
         fill(&mut log, 100);
         assert!(log.size <= FILE_BYTES_MIN + WORDS_BYTES_MAX);

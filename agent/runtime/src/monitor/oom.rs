@@ -1,4 +1,4 @@
-//! Who was killed for want of memory: the cgroup counts, the kernel's log names. And who goes with it.
+//! OOM kills: finds the victim's name in the kernel log (the cgroup only counts kills), and emulates group kills on cgroup v1.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read};
@@ -10,23 +10,24 @@ use std::time::{Duration, Instant};
 use super::watch::{Member, Watch};
 use crate::cgroup::{Cgroup, CgroupError};
 
-/// v1 tells that memory is short before it kills, and may report to a slow console in between: so long is looked whether it did.
+/// How long to poll for a kill after an OOM event. v1 sends the event before the kill, and may print to a slow console in
+/// between.
 const LOOK: Duration = Duration::from_secs(10);
-/// Between two looks.
+/// The polling interval.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
-/// Ends all of a container of which v1's kernel kills one process, as v2's does by itself (memory.oom.group). Of a kill because
-/// the whole machine is short of memory v1 does not tell.
+/// Emulates v2's memory.oom.group on v1: kills the whole container after the kernel kills one process. v1 sends no event for a
+/// host-wide OOM kill.
 #[derive(Debug)]
 pub(super) struct Together {
     event: OwnedFd,
     token: u64,
-    /// The next look, and when it is given up.
+    /// The time of the next poll, and the time to stop polling.
     looking: Option<(Instant, Instant)>,
 }
 
 impl Together {
-    /// Waits for the kernel's word; none where it accounts for no memory.
+    /// Subscribes to OOM events. Returns `None` if the kernel has no memory accounting.
     pub(super) fn new(
         cgroup: &Cgroup,
         member: Member,
@@ -50,7 +51,7 @@ impl Together {
         }))
     }
 
-    /// Memory is short.
+    /// Handles an OOM event by starting to poll.
     pub(super) fn told(&mut self, now: Instant) -> io::Result<()> {
         sys::fd::read(self.event.as_fd(), &mut [0; 8])?;
         self.looking = Some((now, now + LOOK));
@@ -61,7 +62,7 @@ impl Together {
         self.looking.map(|(next, _)| next)
     }
 
-    /// Looks when it is time; true once the container's processes were killed.
+    /// Polls if a poll is due. Returns true once the container's processes have been killed.
     pub(super) fn look(&mut self, cgroup: &Cgroup, now: Instant) -> Result<bool, CgroupError> {
         let Some((next, until)) = self.looking.filter(|(next, _)| now >= *next) else {
             return Ok(false);
@@ -80,9 +81,9 @@ impl Together {
     }
 }
 
-/// Longest record of /dev/kmsg (the kernel's CONSOLE_EXT_LOG_MAX); a read into less fails.
+/// Maximum size of a /dev/kmsg record (the kernel's CONSOLE_EXT_LOG_MAX). A read into a smaller buffer fails.
 const RECORD_BYTES_MAX: usize = 8 << 10;
-/// Records looked at: more than the kernel's ring holds by default, so that a flood cannot keep us here.
+/// Maximum records to scan, so that a log flood cannot block the monitor. The default ring buffer holds fewer.
 const RECORDS_MAX: usize = 20_000;
 
 /// Name of the process that the kernel last killed in `cgroup` (a path below the hierarchy's root) or below it.
@@ -103,7 +104,7 @@ pub(super) fn victim(cgroup: &Path) -> io::Result<Option<String>> {
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            // Overwritten while we read: the next read goes on with the oldest that is left.
+            // Records were overwritten during the scan. The next read continues with the oldest remaining one.
             Err(error) if error.raw_os_error() == Some(nix::libc::EPIPE) => {}
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
@@ -112,9 +113,8 @@ pub(super) fn victim(cgroup: &Path) -> io::Result<Option<String>> {
     Ok(name)
 }
 
-/// Reads one record, as
-/// `oom-kill:constraint=CONSTRAINT_MEMCG,...,oom_memcg=/a,task_memcg=/a/b,task=name,pid=7,uid=0` (mm/oom_kill.c,
-/// dump_oom_summary). A name may hold commas, so it is taken from behind.
+/// Parses a record such as `oom-kill:constraint=CONSTRAINT_MEMCG,...,oom_memcg=/a,task_memcg=/a/b,task=name,pid=7,uid=0`
+/// (mm/oom_kill.c, dump_oom_summary). The name may contain commas, so its end is found from the right.
 fn victim_in<'a>(record: &'a str, cgroup: &Path) -> Option<&'a str> {
     let (_, text) = record.split_once("oom-kill:constraint=")?;
     let (_, rest) = text.split_once(",task_memcg=")?;

@@ -1,61 +1,61 @@
-//! What an agent and a pod's monitor say to each other on `monitor.sock`: frames of a 4-byte little-endian length and
-//! that many bytes. The first frame of a connection is a JSON `Request`; the answer is a JSON `Reply`. After
-//! `Request::Exec` and `Request::Attach` were answered with `Reply::Streaming`, the connection carries `Stream` frames
-//! (one kind byte, then the payload) until the exit frame. All other requests may follow each other on one connection.
+//! The protocol between an agent and a pod's monitor on `monitor.sock`. Each frame is a 4-byte little-endian length followed by
+//! that many bytes. The first frame of a connection is a JSON `Request`, and the response is a JSON `Reply`. After
+//! `Reply::Streaming` to `Request::Exec` or `Request::Attach`, the connection carries `Stream` frames (one kind byte, then the
+//! payload) until the exit frame. All other requests can be sent sequentially on one connection.
 //!
-//! The protocol is level-triggered: `State` answers with everything, at once or when it differs from `seen`, so that an
-//! agent that was away misses nothing.
+//! The protocol is level-triggered: `State` returns the complete state, immediately or once it differs from `seen`, so a
+//! restarted agent misses nothing.
 
 use serde::{Deserialize, Serialize};
 
 use crate::spec::ContainerSpec;
 
-/// Largest frame either side accepts; a larger one ends the connection.
+/// Maximum frame size in both directions. A larger frame closes the connection.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Version of this protocol; a monitor outlives upgrades of its agent.
 pub const VERSION: u32 = HOLDS;
-/// From this version on monitors know `Request::Hook`; others end a connection that asks for it.
+/// The first version that supports `Request::Hook`. Older monitors close the connection on that request.
 pub const HOOKS: u32 = 2;
-/// The same of `Request::Hold`.
+/// The first version that supports `Request::Hold`.
 pub const HOLDS: u32 = 3;
 
-/// What an agent asks.
+/// A request from an agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Request {
-    /// The pod's state: at once when its revision is not `seen`, else when it changes, at the latest after `wait_ms`.
+    /// Return the pod's state: immediately if its revision differs from `seen`, otherwise on the next change or after `wait_ms`.
     State {
-        /// Revision that the asker has; none for "answer at once".
+        /// The last revision that the client has seen. `None` requests an immediate response.
         seen: Option<u64>,
         /// How long to wait for a change, in milliseconds.
         wait_ms: u32,
     },
-    /// Make and start a container. Idempotent by `spec.id`: one that exists already is answered with its state.
+    /// Create and start a container. Idempotent by `spec.id`: if the container exists, the monitor returns the current state.
     Start {
-        /// What to start.
+        /// The container's specification.
         spec: Box<ContainerSpec>,
     },
-    /// `Start`, but the program runs only once `Release` follows on this connection; the answer is one for both. With anything else, the
-    /// end of the connection too, nothing is left of the container but a used writable layer, and the reason is [`super::NOT_RELEASED`].
+    /// Like `Start`, but the program runs only after `Release` arrives on this connection. One response covers both requests. Any
+    /// other request, or a disconnect, fails the start with [`super::NOT_RELEASED`] and leaves only a used writable layer behind.
     Hold {
-        /// What to start.
+        /// The container's specification.
         spec: Box<ContainerSpec>,
     },
-    /// Lets the container run that this connection holds. It has no answer of its own, and does nothing after a `Hold` that failed.
+    /// Run the container that this connection holds. Has no response of its own, and does nothing after a failed `Hold`.
     Release,
-    /// Send a signal to a container's first process; no error when it has ended.
+    /// Send a signal to a container's init process. Succeeds if the process has already exited.
     Signal {
         /// The container's id.
         id: String,
         /// Signal number.
         signal: i32,
     },
-    /// SIGKILL for everything in the container's cgroup.
+    /// Send SIGKILL to every process in the container's cgroup.
     Kill {
         /// The container's id.
         id: String,
     },
-    /// Forget an ended container and remove its cgroup and mounts. Idempotent.
+    /// Remove an exited container with its cgroup and mounts. Idempotent.
     Remove {
         /// The container's id.
         id: String,
@@ -64,42 +64,43 @@ pub enum Request {
     Exec {
         /// The container's id.
         id: String,
-        /// Program and arguments. The program [`crate::binary::FILES`] the monitor brings along; an older one does not find it.
+        /// Program and arguments. The monitor provides the program [`crate::binary::FILES`]; older monitors report it as not
+        /// found.
         args: Vec<String>,
         /// Connect standard input.
         stdin: bool,
-        /// Give it a terminal.
+        /// Allocate a terminal.
         tty: bool,
-        /// The terminal's size from its start on; none where nobody knows it, as an older agent.
+        /// The initial terminal size; `None` if it is unknown or the agent is older.
         #[serde(default)]
         size: Option<TerminalSize>,
         /// Kill it after this time, in milliseconds (probes); none for no limit.
         timeout_ms: Option<u64>,
     },
-    /// Run a process in a running container, once for each name, whoever asks and how often: it goes on when the asker leaves. How it
-    /// ends stands in `ContainerState::hooks`.
+    /// Run a process in a running container, at most once per name regardless of repeated requests. It keeps running if the
+    /// client disconnects. `ContainerState::hooks` reports the result.
     Hook {
         /// The container's id.
         id: String,
-        /// As `preStop`.
+        /// The hook's name, such as `preStop`.
         name: String,
         /// Program and arguments.
         args: Vec<String>,
         /// Kill it after this time, in milliseconds; none for no limit.
         timeout_ms: Option<u64>,
     },
-    /// Follow a running container's output from now on; its input too when it was started with `stdin`.
+    /// Stream a running container's new output. Also connects its input if it was started with `stdin`.
     Attach {
         /// The container's id.
         id: String,
     },
-    /// Containers of a pod with a fence may run until this time; an earlier one than before changes nothing. What was told to end
-    /// because the time before was over ends all the same.
+    /// Allow the containers of a fenced pod to run until this time. An earlier time than the current deadline is ignored. A
+    /// termination that has already begun continues.
     Renew {
-        /// Milliseconds since the machine started (CLOCK_BOOTTIME).
+        /// Milliseconds since boot (CLOCK_BOOTTIME).
         until_ms: u64,
     },
-    /// End the monitor: kill what still runs, remove every container, the sandbox and its cgroup, answer, exit.
+    /// Kill all running processes, remove every container, the sandbox and its cgroup, then respond and exit.
     Shutdown,
 }
 
@@ -107,41 +108,41 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TerminalSize {
-    /// Characters in a row.
+    /// Number of columns.
     pub columns: u16,
-    /// Rows.
+    /// Number of rows.
     pub rows: u16,
 }
 
-/// What a monitor answers.
+/// A response from a monitor.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Reply {
-    /// Done.
+    /// The request succeeded.
     Done,
-    /// To `State`, `Start`, `Hold` and `Hook`.
+    /// The response to `State`, `Start`, `Hold` and `Hook`.
     State(PodState),
-    /// To `Exec` and `Attach`: stream frames follow.
+    /// The response to `Exec` and `Attach`. Stream frames follow.
     Streaming,
-    /// It could not be done; nothing of it is left.
+    /// The request failed and left no resources behind.
     Failed {
-        /// A word in CamelCase for conditions and events, as `StartError`, `NoSuchContainer`.
+        /// A CamelCase reason for conditions and events, such as `StartError` or `NoSuchContainer`.
         reason: String,
         /// The chain of causes in one line.
         message: String,
     },
 }
 
-/// A pod as its monitor sees it.
+/// A pod's state as reported by its monitor.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodState {
     /// Version of the protocol.
     pub version: u32,
-    /// Of the monitor's default profile; 0 where it takes none by name.
+    /// The edition of the monitor's default seccomp profile; 0 if the monitor has no built-in profile.
     #[serde(default)]
     pub seccomp_edition: u64,
-    /// Rises with every change below.
+    /// Increases with every change to the fields below.
     pub revision: u64,
     /// The monitor's own process id.
     pub pid: i32,
@@ -151,7 +152,7 @@ pub struct PodState {
     pub containers: Vec<ContainerState>,
 }
 
-/// Where a monitor holds its pod's namespaces; none where the pod uses the host's.
+/// The monitor's descriptors for the pod's namespaces. A field is `None` if the pod uses the host's namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SandboxFds {
@@ -167,19 +168,19 @@ pub struct SandboxFds {
     pub pid: Option<i32>,
 }
 
-/// A container as its monitor sees it.
+/// A container's state as reported by its monitor.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ContainerState {
-    /// Its id.
+    /// The container's ID.
     pub id: String,
-    /// Host process id of its first process; 0 once it has ended.
+    /// Host PID of the init process; 0 after it has exited.
     pub pid: i32,
-    /// When it started, in milliseconds since 1970.
+    /// The start time, in milliseconds since the Unix epoch.
     pub started_ms: i64,
-    /// Set once it has ended.
+    /// Set after the container has exited.
     pub exit: Option<Exit>,
-    /// Those that were asked for.
+    /// The hooks requested so far.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hooks: Vec<Hook>,
 }
@@ -188,46 +189,46 @@ pub struct ContainerState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hook {
-    /// As it was asked for.
+    /// The name from the request.
     pub name: String,
-    /// Set once it has ended.
+    /// Set after the hook has exited.
     pub ended: Option<Ended>,
-    /// The last line that it wrote, cut to 512 bytes; empty until it has ended.
+    /// The last line of output, truncated to 512 bytes. Empty until the hook has exited.
     pub last_line: String,
 }
 
-/// How a container ended.
+/// A container's exit status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Exit {
-    /// Exit code; 128 plus the signal when a signal ended it.
+    /// The exit code, or 128 plus the number of the terminating signal.
     pub code: i32,
-    /// The signal that ended it.
+    /// The terminating signal, if any.
     pub signal: Option<i32>,
-    /// When, in milliseconds since 1970.
+    /// The exit time, in milliseconds since the Unix epoch.
     pub finished_ms: i64,
-    /// The kernel killed a process of the container for want of memory.
+    /// Set if a process of the container was OOM-killed.
     pub oom: Option<OomKill>,
-    /// Most memory its cgroup ever used, in bytes.
+    /// Peak memory usage of the cgroup, in bytes.
     pub memory_peak: Option<u64>,
-    /// Last line written to standard error (else to standard output), cut to 512 bytes.
+    /// The last line of standard error, or else of standard output, truncated to 512 bytes.
     pub last_line: String,
     /// The last 4 KiB of standard error.
     pub stderr_tail: String,
-    /// Its pod has a fence, and nobody said in time that it may run on.
+    /// The container was terminated because the pod's fence was not renewed in time.
     #[serde(default)]
     pub fenced: bool,
 }
 
-/// What is known of an out-of-memory kill.
+/// Details of an OOM kill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OomKill {
     /// How many processes were killed.
     pub kills: u64,
-    /// Name of the process last killed, where the kernel tells.
+    /// Name of the last killed process, if the kernel logged it.
     pub victim: Option<String>,
-    /// The limit that was met, in bytes.
+    /// The memory limit, in bytes.
     pub limit: Option<u64>,
 }
 
@@ -235,9 +236,9 @@ pub struct OomKill {
 pub mod stream {
     /// Client to monitor: input. An empty payload closes it.
     pub const STDIN: u8 = 0;
-    /// Monitor to client: output, also a terminal's.
+    /// Monitor to client: standard output or terminal output.
     pub const STDOUT: u8 = 1;
-    /// Monitor to client: error output.
+    /// Monitor to client: standard error.
     pub const STDERR: u8 = 2;
     /// Client to monitor: terminal size, columns then rows, each u16 little-endian.
     pub const RESIZE: u8 = 3;
@@ -249,8 +250,8 @@ pub mod stream {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ended {
-    /// Exit code, 128 plus the signal when a signal ended it.
+    /// The exit code, or 128 plus the number of the terminating signal.
     pub code: i32,
-    /// Why it could not run or was ended (`timeout`), if so.
+    /// The reason why the process could not run or was killed (`timeout`), if any.
     pub error: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! What each request does, and how bytes of a connection become requests and streams.
+//! Decodes a connection's input into requests and streams, and handles each request.
 
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
@@ -16,21 +16,21 @@ use super::watch::{Input, Member, Source};
 use crate::container::{Hooks, Size, Stdio};
 use crate::spec::ContainerSpec;
 
-/// Longest time that a `State` waits: an agent asks again, and one that has gone is not kept for ever.
+/// Maximum wait for a `State` request. A live agent repeats the request, and a dead agent's connection is not held forever.
 const STATE_WAIT_MAX: Duration = Duration::from_secs(300);
-/// Exec'd processes of people at once.
+/// Maximum concurrent exec processes for users.
 const EXECS_MAX: usize = 32;
-/// With those of probes, which have a time limit and whose refusal could cost a container its life.
+/// Maximum concurrent exec processes including probes. Probes have a timeout, and rejecting one could get the container killed.
 pub const EXECS_AND_PROBES_MAX: usize = 48;
 const _: () = assert!(
     EXECS_AND_PROBES_MAX < CONNECTIONS_MAX,
     "each has a connection, and the agent needs some to end the pod"
 );
-/// Reads that empty the largest pipe which a process may make without rights (pipe(7), pipe-max-size): a daemon that
-/// writes on and on must not keep us.
+/// Number of reads that drain the largest pipe of an unprivileged process (pipe(7), pipe-max-size). The bound stops a daemon that
+/// keeps writing from blocking the monitor.
 const PIPE_READS_MAX: usize = (1 << 20) / CHUNK_BYTES_MAX;
 
-/// What an exec'd process reads from and writes to.
+/// The stream settings of an exec process.
 #[derive(Default)]
 pub(super) struct Streams {
     stdin: bool,
@@ -46,7 +46,7 @@ pub(super) fn failed(reason: &str, message: impl Into<String>) -> Reply {
 }
 
 impl Server {
-    /// Carries a connection on: its frames as far as its use allows, its output as far as the other side takes it.
+    /// Processes as many frames as the connection's mode allows, and sends as much output as the peer accepts.
     pub(super) fn drive(&mut self, key: u64) {
         if let Err(error) = self.try_drive(key) {
             eprintln!("a connection ends: {error}");
@@ -87,7 +87,7 @@ impl Server {
         Ok(())
     }
 
-    /// Whether the next frame of a connection can be taken now. What cannot is left in the socket.
+    /// Whether the connection's next frame can be processed now. Otherwise the frame stays in the socket.
     fn wants_frames(&self, key: u64) -> bool {
         let Some(connection) = self.connections.get(&key) else {
             return false;
@@ -147,7 +147,7 @@ impl Server {
         Ok(())
     }
 
-    /// Queues an answer; a connection that cannot have it is closed.
+    /// Queues a response. Closes the connection on failure.
     pub(super) fn answer(&mut self, key: u64, reply: &Reply) {
         if let Some(connection) = self.connections.get_mut(&key)
             && let Err(error) = connection.reply(reply)
@@ -157,7 +157,7 @@ impl Server {
         }
     }
 
-    /// Does a request; none when the answer comes later.
+    /// Handles a request. Returns `None` if there is no immediate response.
     fn request(&mut self, key: u64, request: Request) -> Option<Reply> {
         match request {
             Request::State { seen, wait_ms } => match seen {
@@ -305,7 +305,7 @@ impl Server {
         Reply::Done
     }
 
-    /// `client`: none for a hook, of which there are few for each container.
+    /// Starts an exec process. `client` is `None` for a hook; hooks have their own small limit per container.
     pub(super) fn exec(
         &mut self,
         client: Option<u64>,
@@ -402,8 +402,8 @@ impl Server {
         Ok(key)
     }
 
-    /// Reads what is still in the pipes of those whose time to be read is over: we may have been busy all that time, with a
-    /// start or a slow disk.
+    /// Drains the pipes of processes whose drain deadline has passed. The monitor may have been busy with a start or a slow disk
+    /// for that whole time.
     pub(super) fn read_rest(&mut self, now: Instant) {
         let over = |until: Option<Instant>| until.is_some_and(|until| now >= until);
         let containers = self.containers.iter().filter(|one| over(one.deadline()));
@@ -423,7 +423,7 @@ impl Server {
         }
     }
 
-    /// Reads once from a container for its log and those who follow it; whether there was something.
+    /// Reads once from a container and forwards the data to its log and attached clients. Returns whether data was read.
     pub(super) fn container_output(&mut self, key: u64, output: Output) -> bool {
         let Some(container) = self.containers.iter_mut().find(|one| one.key == key) else {
             return false;
@@ -441,7 +441,7 @@ impl Server {
             let Some(connection) = self.connections.get_mut(&follower) else {
                 continue;
             };
-            // A follower that is too slow is dropped: the container must not wait for it.
+            // Disconnect a slow client, because it must not block the container.
             let kept = connection.has_room() && connection.chunk(kind, &buffer[..count]).is_ok();
             if kept {
                 self.drive(follower)
@@ -462,7 +462,7 @@ impl Server {
         }
     }
 
-    /// Reads once from an exec'd process for its client; whether there was something.
+    /// Reads once from an exec process and forwards the data to its client. Returns whether data was read.
     pub(super) fn exec_output(&mut self, key: u64, output: Output) -> bool {
         let Some(exec) = self.execs.iter_mut().find(|one| one.key == key) else {
             return false;
@@ -496,7 +496,7 @@ impl Server {
         }
     }
 
-    /// Ends the execs whose time is over, and tells of those that have ended.
+    /// Kills exec processes that have timed out, and reports those that have exited.
     pub(super) fn tick_execs(&mut self, now: Instant) {
         let mut results = Vec::new();
         for exec in &mut self.execs {
@@ -541,7 +541,7 @@ fn no_such(id: &str) -> Reply {
     failed("NoSuchContainer", format!("there is no container {id}"))
 }
 
-/// Why a connection ends from our side.
+/// An error that makes the monitor close a connection.
 #[derive(Debug, thiserror::Error)]
 enum DriveError {
     #[error(transparent)]

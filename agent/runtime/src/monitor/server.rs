@@ -1,4 +1,4 @@
-//! The monitor's loop: one thread, one epoll set, no waiting anywhere else but in starting and removing.
+//! The monitor's event loop: one thread and one epoll set. Apart from epoll, only starts and removals block.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,55 +22,55 @@ use super::watch::{Member, Watch};
 use super::{SOCKET, SOCKET_NEW};
 use crate::sandbox::{Sandbox, SandboxError};
 
-/// Connections at once: an agent, its probes and some people's terminals. Further ones wait in the kernel's queue.
+/// Maximum concurrent connections, for the agent, its probes and user terminals. Further clients wait in the listen backlog.
 pub(super) const CONNECTIONS_MAX: usize = 64;
-/// Containers held at once, ended ones included: a pod's and their restarts not yet removed.
+/// Maximum containers per pod, including exited ones that are not yet removed.
 pub const CONTAINERS_MAX: usize = 128;
-/// How long killed containers may take to be gone at the end.
+/// Timeout for killed containers to exit during shutdown.
 const END_WAIT: Duration = Duration::from_secs(10);
-/// How long the asker for the end may take to read the answer.
+/// Timeout for the client to read the shutdown response.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// Why a monitor could not be, or ended badly.
+/// An error from starting, running or shutting down a monitor.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MonitorError {
-    /// `sandbox.json` or another file of its directory.
+    /// An operation on `sandbox.json` or another file in the monitor's directory failed.
     #[error("failed to {action} {}", .path.display())]
     File {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// `sandbox.json` is no sandbox.
+    /// `sandbox.json` is not a valid sandbox specification.
     #[error("{} is malformed", .path.display())]
     Spec {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// A step of setting up the process or of its loop.
+    /// A step of the process setup or the event loop failed.
     #[error("failed to {action}")]
     Step {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// The machine's cgroups.
+    /// The host's cgroup hierarchies could not be detected.
     #[error("failed to find the machine's cgroups")]
     Cgroup(#[from] crate::cgroup::CgroupError),
-    /// The pod's shared parts.
+    /// An operation on the pod's sandbox failed.
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
-    /// Not all could be removed at the end.
+    /// Shutdown could not remove all of the pod's resources.
     #[error("failed to remove all of the pod: {what}")]
     Left {
-        /// What failed, joined.
+        /// The failures, joined into one string.
         what: String,
     },
 }
@@ -79,7 +79,7 @@ pub(super) fn step(action: &'static str) -> impl FnOnce(io::Error) -> MonitorErr
     move |source| MonitorError::Step { action, source }
 }
 
-/// The end has been asked for.
+/// A shutdown in progress.
 #[derive(Debug)]
 struct Ending {
     until: Instant,
@@ -98,13 +98,13 @@ pub(super) struct Server {
     pub(super) containers: Vec<Owned>,
     pub(super) execs: Vec<Exec>,
     pub(super) connections: BTreeMap<u64, Connection>,
-    /// Of a pod that must not run twice.
+    /// Set for a pod that must not run twice.
     pub(super) fence: Option<Fence>,
     revision: u64,
     ending: Option<Ending>,
 }
 
-/// Binds under another name and renames, so that a socket that is there answers. Only root may connect.
+/// Binds under a temporary name and renames, so that an existing socket always accepts connections. Only root may connect.
 fn bind(directory: &Path) -> io::Result<UnixListener> {
     let short = super::short_path(directory)?;
     let new = short.path().join(SOCKET_NEW);
@@ -122,7 +122,7 @@ fn bind(directory: &Path) -> io::Result<UnixListener> {
 }
 
 impl Server {
-    /// Signals must be blocked: their descriptor is made here. After an error the sandbox is gone.
+    /// Creates the server. The signals must already be blocked. On error, destroys the sandbox.
     pub(super) fn new(
         directory: &Path,
         sandbox: Sandbox,
@@ -161,7 +161,7 @@ impl Server {
         }
     }
 
-    /// Serves until the end is asked for and done.
+    /// Serves requests until a shutdown completes.
     pub(super) fn run(mut self) -> Result<(), MonitorError> {
         loop {
             let now = Instant::now();
@@ -198,14 +198,14 @@ impl Server {
     }
 
     fn handle(&mut self, event: Event) {
-        // Gone since the wait: another event of the same batch ended it.
+        // An earlier event in the same batch may have removed the member.
         let Some(member) = self.watch.member(event.token) else {
             return;
         };
         match member {
             Member::Listener => self.accept(),
             Member::Signals => self.take_signals(),
-            Member::Fence => {} // the next tick looks
+            Member::Fence => {} // handled by the next tick
             Member::Connection(key) => self.on_connection(key, event),
             Member::Output(key, output) => {
                 self.container_output(key, output);
@@ -262,7 +262,7 @@ impl Server {
         self.drive(key);
     }
 
-    /// Ends a connection; what it was used for hears of it.
+    /// Closes a connection, and hangs up its exec process or detaches it from its container.
     pub(super) fn close(&mut self, key: u64) {
         let Some(connection) = self.connections.remove(&key) else {
             return;
@@ -293,7 +293,7 @@ impl Server {
         loop {
             match self.signals.next() {
                 Ok(Some(libc::SIGCHLD)) => self.reap(),
-                // Asked from outside (the machine goes down, a person): as by `Shutdown`.
+                // SIGTERM or SIGINT, from a host shutdown or a user, acts like `Shutdown`.
                 Ok(Some(_)) => self.begin_end(),
                 Ok(None) => return,
                 Err(error) => return eprintln!("failed to read signals: {error}"),
@@ -301,7 +301,7 @@ impl Server {
         }
     }
 
-    /// Takes every child that has ended: our containers, execs, and orphans from the pod.
+    /// Reaps every exited child: containers, exec processes and the pod's orphans.
     fn reap(&mut self) {
         let now = Instant::now();
         loop {
@@ -329,7 +329,7 @@ impl Server {
         }
     }
 
-    /// What is due by time, or follows from what has just happened.
+    /// Handles expired deadlines and the consequences of the latest events.
     fn tick(&mut self, now: Instant) {
         self.tick_fence();
         self.read_rest(now);
@@ -353,7 +353,7 @@ impl Server {
         self.wake(now);
     }
 
-    /// Answers the long polls that have something to hear.
+    /// Responds to the long polls whose state has changed or whose timeout has expired.
     fn wake(&mut self, now: Instant) {
         let revision = self.revision;
         let due: Vec<u64> = self
@@ -404,7 +404,7 @@ impl Server {
         }
     }
 
-    /// Kills all and waits, in the loop, for its end.
+    /// Kills all processes of the pod. The event loop waits for them to exit.
     pub(super) fn begin_end(&mut self) {
         if self.ending.is_some() {
             return;
@@ -417,7 +417,7 @@ impl Server {
         }
     }
 
-    /// Removes all in the reverse order of its making, goes on after a failure, answers, and tells what failed.
+    /// Removes all resources in reverse order of creation, continuing after failures. Then responds and returns every failure.
     fn end(mut self) -> Result<(), MonitorError> {
         let mut failed = Vec::new();
         for container in self.containers.iter().rev() {

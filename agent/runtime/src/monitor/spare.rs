@@ -1,7 +1,7 @@
-//! A monitor that is started before its pod is known, and makes the namespaces and the /dev that most pods have.
+//! A spare is a monitor that starts before its pod is known. It pre-creates the namespaces and the /dev that most pods need.
 //!
-//! It waits for the name of its directory on standard input, and is from then on what `monitor --dir` is, by its command line too. Until
-//! then it has nothing but descriptors, and ends with whoever started it: there is never anything of a spare to be cleared away.
+//! The spare reads the name of its directory from standard input. From then on it is identical to `monitor --dir`, including its
+//! command line. Until then it holds only descriptors and exits with its parent, so a spare never needs cleanup.
 
 use std::ffi::{OsStr, OsString};
 use std::hint::black_box;
@@ -20,15 +20,15 @@ use crate::sandbox::Warm;
 use crate::spec::WarmSpec;
 use crate::{capability, defaults, seccomp};
 
-/// The word behind the program's name. The directory of all monitors follows, then a `WarmSpec` as JSON.
+/// The subcommand of a spare. Its arguments are the parent directory of all monitors and a `WarmSpec` as JSON.
 pub const VERB: &str = "spare";
-/// Longest name of a directory: a UUID has 36 bytes, and any `WarmSpec` leaves room for so many in the command line.
+/// Maximum length of a directory name. A UUID has 36 bytes, and every `WarmSpec` leaves that much space in the command line.
 pub const NAME_BYTES_MAX: usize = 36;
-/// Stack and heap that a start takes beyond a rehearsal's, with some room.
+/// Stack and heap that a start needs in addition to `rehearse`, with some margin.
 const STACK_BYTES: usize = 96 << 10;
 const HEAP_BYTES: usize = 48 << 10;
 
-/// The whole life of a spare: returns when nobody wants it, or when its pod was ended and removed.
+/// Runs a spare. Returns if standard input closes without a directory name, or after the pod has been terminated and removed.
 pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), MonitorError> {
     let parent = getppid();
     let spec: WarmSpec = serde_json::from_slice(spec.as_encoded_bytes())
@@ -54,22 +54,23 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
         directory.as_os_str(),
     ];
     title.set(&words).map_err(step("change the command line"))?;
-    // An agent looks for monitors that do not answer yet by that line. The next one may have done so before it was ours.
+    // An agent finds starting monitors by their command line. If the parent has exited, the next agent may have scanned before
+    // the command line changed.
     if getppid() != parent {
         return Ok(());
     }
     process.serve(&directory, read_spec(&directory)?, Some(warm))
 }
 
-/// Takes the page faults of a start's stack and heap beforehand. The monitor gives the pages back when it is idle.
+/// Pre-faults the stack and heap that a start needs. The monitor releases the pages when it is idle.
 #[inline(never)]
 fn touch_memory() {
     black_box(&mut [1u8; STACK_BYTES]);
     black_box(vec![1u8; HEAP_BYTES]);
 }
 
-/// Reads a configuration and prepares its filter, as a start does: the pages of code and heap that this takes are there afterwards, and
-/// a node's first pod finds the filter compiled.
+/// Parses a configuration and prepares its seccomp filter, as a start does. This faults in the code and heap pages, and compiles
+/// the filter before the node's first pod needs it.
 fn rehearse() -> io::Result<()> {
     let config: Spec = serde_json::from_slice(&serde_json::to_vec(&defaults::spec_with(None))?)?;
     let held = config

@@ -1,4 +1,4 @@
-//! Standard streams of what the monitor starts: pipes, or a terminal that the process makes.
+//! Standard streams of the processes that the monitor starts: pipes, or a terminal that the process creates.
 
 use std::fs;
 use std::io;
@@ -13,7 +13,7 @@ pub(super) struct Ends {
     pub(super) stderr: Option<OwnedFd>,
 }
 
-/// The master of a terminal that a starting process made.
+/// Receives the master of the terminal that a starting process created.
 pub(super) fn receive_master(socket: &OwnedFd) -> io::Result<OwnedFd> {
     let mut byte = [0; 64];
     let (_, mut fds) = sys::socket::recv_fds(socket.as_fd(), &mut byte)?;
@@ -23,7 +23,7 @@ pub(super) fn receive_master(socket: &OwnedFd) -> io::Result<OwnedFd> {
     }
 }
 
-/// Pipes for output and, if wanted, input. They belong to the container's user, so that it can open /dev/stdout.
+/// Creates pipes for output and optionally input. The container's user owns them, so that it can open /dev/stdout.
 pub(super) fn pipes(owner: (u32, u32), stdin: bool) -> io::Result<(Stdio, Ends)> {
     let (stdout, their_stdout) = sys::fd::pipe()?;
     let (stderr, their_stderr) = sys::fd::pipe()?;
@@ -47,7 +47,7 @@ pub(super) fn pipes(owner: (u32, u32), stdin: bool) -> io::Result<(Stdio, Ends)>
     ))
 }
 
-/// Pipes for an exec'd process: its streams; ours for input (if wanted), output, error output.
+/// Creates the pipes of an exec process. Returns its streams, then the monitor's ends of stdin (if requested), stdout and stderr.
 pub(super) fn exec_pipes(
     owner: (u32, u32),
     stdin: bool,

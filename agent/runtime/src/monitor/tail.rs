@@ -1,10 +1,10 @@
-//! The last words of a stream: a bounded tail of its bytes, and the last line in it.
+//! A bounded tail of a stream, from which the last line can be extracted.
 
 /// How much of standard error is kept.
 pub const STDERR_BYTES_MAX: usize = 4 << 10;
 /// How much of standard output is kept: enough for one last line.
 pub const STDOUT_BYTES_MAX: usize = 1 << 10;
-/// Longest last line, in bytes; it goes into the cluster's replicated status.
+/// Maximum length of the last line, in bytes. The line is stored in the cluster's replicated status.
 pub const LINE_BYTES_MAX: usize = 512;
 
 /// Keeps the last bytes written to it.
@@ -15,7 +15,7 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Keeps at most so many bytes; takes no memory before the first.
+    /// Creates a tail of at most `bytes_max` bytes. Allocates nothing until the first write.
     pub fn new(bytes_max: usize) -> Self {
         Tail {
             bytes: Vec::new(),
@@ -23,7 +23,7 @@ impl Tail {
         }
     }
 
-    /// Adds bytes and forgets as many of the oldest as are too many.
+    /// Appends bytes and discards the oldest bytes beyond the limit.
     pub fn push(&mut self, bytes: &[u8]) {
         let bytes = &bytes[bytes.len().saturating_sub(self.bytes_max)..];
         let surplus = (self.bytes.len() + bytes.len()).saturating_sub(self.bytes_max);
@@ -32,12 +32,12 @@ impl Tail {
         assert!(self.bytes.len() <= self.bytes_max, "a tail is bounded");
     }
 
-    /// All that is kept, as text; what is not UTF-8 becomes replacement characters.
+    /// Returns the tail as a string, with replacement characters for invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.bytes).into_owned()
     }
 
-    /// The last line that is not blank, cut to `LINE_BYTES_MAX` at a character's border; none when all is blank.
+    /// Returns the last non-blank line, truncated to `LINE_BYTES_MAX` at a character boundary, or `None` if all lines are blank.
     pub fn last_line(&self) -> Option<String> {
         let line = self
             .bytes

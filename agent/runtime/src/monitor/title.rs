@@ -1,14 +1,14 @@
-//! The command line of this process as others read it, in /proc/PID/cmdline.
+//! Rewrites the command line of this process, as shown in /proc/PID/cmdline.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// The place of `arg_start` among the fields behind the program's name; `arg_end` follows (proc_pid_stat(5), fields 48 and 49).
+/// Index of `arg_start` among the fields after the program name; `arg_end` follows (proc_pid_stat(5), fields 48 and 49).
 const ARGUMENTS: usize = 48 - 3;
 
-/// Where the kernel has put it.
+/// The location of the command line in the process's memory.
 pub(super) struct Title {
     memory: File,
     address: u64,
@@ -30,8 +30,8 @@ impl Title {
         })
     }
 
-    /// Puts other words there, which are no longer than those before. The rest, and so the last byte, is zeros: the words that
-    /// `std::env::args` finds later are still ended.
+    /// Overwrites the arguments; the new ones must fit into the old space. Fills the rest, including the last byte, with zeros,
+    /// so that later calls of `std::env::args` still find terminated strings.
     pub(super) fn set(self, words: &[&OsStr]) -> io::Result<()> {
         let mut line = words.join(OsStr::new("\0")).into_encoded_bytes();
         if line.len() >= self.bytes {

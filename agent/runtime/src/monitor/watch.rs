@@ -1,4 +1,4 @@
-//! What the monitor waits for: one epoll set, whose members say whose they are.
+//! The monitor's epoll set, which maps each descriptor to its owner.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,11 +9,11 @@ use sys::fd::{Epoll, Event};
 
 use super::log::Output;
 
-/// So long without an event, and a monitor keeps nothing that it does not need to wait on: short, as most pods are quiet,
-/// and long against what it costs to come back, some tens of microseconds.
+/// Idle time after which the monitor releases the memory that it does not need for waiting. It is short because most pods are
+/// quiet, but long compared to the cost of resuming (tens of microseconds).
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Whose descriptor it is. Numbers are keys of containers, execs and connections.
+/// The owner of a descriptor. The numbers are keys of containers, exec processes and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Member {
     Listener,
@@ -24,7 +24,7 @@ pub(super) enum Member {
     Output(u64, Output),
     /// Input of a container.
     Input(u64),
-    /// A container's want of memory.
+    /// OOM events of a container.
     Memory(u64),
     /// Output of an exec'd process.
     ExecOutput(u64, Output),
@@ -32,7 +32,7 @@ pub(super) enum Member {
     ExecInput(u64),
 }
 
-/// The set.
+/// The epoll set and the owners of its descriptors.
 #[derive(Debug)]
 pub(super) struct Watch {
     epoll: Epoll,
@@ -49,14 +49,14 @@ impl Watch {
         })
     }
 
-    /// A number that was never given before: late events of something gone find nothing under it.
+    /// Returns a key that was never used before, so that late events for a removed member match nothing.
     pub(super) fn key(&mut self) -> u64 {
         let key = self.next;
         self.next += 1;
         key
     }
 
-    /// Waits for events; when none come for a while, in the least memory.
+    /// Waits for events. After an idle period, releases memory and continues to wait.
     pub(super) fn wait(&self, timeout: Option<Duration>) -> io::Result<Vec<Event>> {
         let first = timeout.map_or(QUIET, |timeout| timeout.min(QUIET));
         let events = self.epoll.wait(Some(first))?;
@@ -70,7 +70,7 @@ impl Watch {
         self.members.get(&token).copied()
     }
 
-    /// Begins to wait for reading.
+    /// Registers a descriptor for reading.
     pub(super) fn add(&mut self, fd: BorrowedFd<'_>, member: Member) -> io::Result<u64> {
         let token = self.key();
         self.epoll.add(fd, token, true, false)?;
@@ -96,7 +96,7 @@ impl Watch {
     }
 }
 
-/// Output that is read, or not for now.
+/// An output stream whose reading can be paused.
 #[derive(Debug)]
 pub(super) struct Source {
     fd: OwnedFd,
@@ -104,18 +104,18 @@ pub(super) struct Source {
     armed: bool,
 }
 
-/// What one read gave.
+/// The result of one read.
 pub(super) enum Read {
-    /// So many bytes.
+    /// The number of bytes read.
     Bytes(usize),
-    /// Nothing now.
+    /// No data is available now.
     Nothing,
-    /// Nothing ever again.
+    /// End of the stream.
     End,
 }
 
 impl Source {
-    /// Begins to read it, without waiting.
+    /// Makes the descriptor non-blocking and registers it for reading.
     pub(super) fn new(fd: OwnedFd, member: Member, watch: &mut Watch) -> io::Result<Self> {
         sys::fd::set_nonblocking(fd.as_fd(), true)?;
         let token = watch.add(fd.as_fd(), member)?;
@@ -131,7 +131,7 @@ impl Source {
             Ok(0) => Read::End,
             Ok(count) => Read::Bytes(count),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Read::Nothing,
-            // EIO: a terminal whose other side everybody has closed.
+            // EIO: all slave descriptors of the terminal are closed.
             Err(error) if error.raw_os_error() == Some(nix::libc::EIO) => Read::End,
             Err(error) => {
                 eprintln!("failed to read a process's output: {error}");
@@ -140,8 +140,8 @@ impl Source {
         }
     }
 
-    /// Reads on, or leaves the rest in the pipe. An epoll member that waits for nothing still tells of hang-ups, for
-    /// ever, so it is taken out.
+    /// Resumes or pauses reading. Pausing removes the descriptor from the set, because epoll keeps reporting hang-ups even with
+    /// an empty interest mask.
     pub(super) fn arm(&mut self, on: bool, watch: &mut Watch) -> io::Result<()> {
         if on == self.armed {
             return Ok(());
@@ -168,16 +168,16 @@ impl Source {
     }
 }
 
-/// Input held for a process that does not read; beyond it its client's frames are left in the socket.
+/// Maximum input buffered for a process that does not read. At the limit, the client's frames stay in the socket.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// End of file as a terminal's line discipline has it by default (VEOF, Control-D).
+/// The default end-of-file character of a terminal (VEOF, Control-D).
 const TERMINAL_END: u8 = 4;
 
-/// Input on its way to a process.
+/// Buffered input for a process.
 #[derive(Debug)]
 pub(super) struct Input {
     fd: OwnedFd,
-    /// While there is something to write.
+    /// The epoll token, set while data is pending.
     token: Option<u64>,
     held: Vec<u8>,
     ending: bool,
@@ -202,7 +202,7 @@ impl Input {
         self.held.len() < INPUT_BYTES_MAX
     }
 
-    /// Takes input; empty is its end.
+    /// Queues input. Empty input marks the end of input.
     pub(super) fn push(&mut self, bytes: &[u8]) {
         if self.ending {
             return;
@@ -217,7 +217,7 @@ impl Input {
         }
     }
 
-    /// Writes what the process takes. False when it takes no more, ever: close it.
+    /// Writes as much as the process accepts. Returns false if the input is finished and the caller must close it.
     pub(super) fn write(&mut self, watch: &mut Watch) -> bool {
         while !self.held.is_empty() {
             match sys::fd::write(self.fd.as_fd(), &self.held) {
@@ -225,14 +225,14 @@ impl Input {
                     self.held.drain(..count);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // EPIPE: it has closed its input; EIO: its terminal has hung up. Neither is ours to complain about.
+                // EPIPE: the process closed its input. EIO: its terminal hung up. Neither is a monitor error.
                 Err(_) => return false,
             }
         }
         if self.held.is_empty() {
             self.held = Vec::new();
             self.disarm(watch);
-            // A terminal's master stays: closing it would hang up on the process.
+            // Keep a terminal's master open, because closing it would hang up the process.
             return !self.ending || self.terminal;
         }
         self.token.is_some() || self.watch(watch).is_ok()
