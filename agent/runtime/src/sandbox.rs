@@ -1,6 +1,6 @@
-//! A pod's shared parts: one user namespace that owns its network, IPC and UTS namespaces, a PID namespace if the pod
-//! shares one, and the pod's cgroup. All are held by descriptors; no process stays, but the minimal init of a shared PID
-//! namespace, which cannot be without one.
+//! A pod's shared resources: a user namespace that owns the pod's network, IPC and UTS namespaces, an optional shared PID
+//! namespace, and the pod's cgroup. Descriptors keep the namespaces alive. The only process is the minimal init that a shared PID
+//! namespace requires.
 
 mod namespaces;
 mod sysctl;
@@ -26,41 +26,41 @@ pub(crate) use sysctl::{sysctl_namespace, sysctl_path};
 pub(crate) use users::{IdMaps, make_user_namespace, root_of};
 pub(crate) use warm::Warm;
 
-/// Why a sandbox could not be made; nothing of it is left.
+/// An error from creating a sandbox. The failed creation leaves no resources behind.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SandboxError {
-    /// Its cgroup.
+    /// An operation on the pod's cgroup failed.
     #[error("failed to set up the pod's cgroup")]
     Cgroup(#[from] CgroupError),
-    /// A combination that the kernel does not have.
+    /// The combination of settings is not supported.
     #[error("{reason}")]
     Unsupported {
-        /// Why.
+        /// The reason.
         reason: &'static str,
     },
-    /// A name with a NUL byte, or a sysctl that is not one of the pod's own namespaces.
+    /// A name contains a NUL byte, or a sysctl does not belong to the pod's own namespaces.
     #[error("invalid {what}: {value:?}")]
     Invalid {
-        /// Which field.
+        /// The invalid field.
         what: &'static str,
-        /// Its value.
+        /// The invalid value.
         value: String,
     },
-    /// A step of the kernel's.
+    /// A system call failed.
     #[error("failed to {action}")]
     Step {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// A sysctl that the kernel refused.
+    /// The kernel rejected a sysctl.
     #[error("failed to set sysctl {name}")]
     Sysctl {
-        /// Its dotted name.
+        /// The dotted name of the sysctl.
         name: String,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
 }
@@ -72,31 +72,31 @@ fn step(action: &'static str) -> impl FnOnce(io::Error) -> SandboxError {
 /// How long `destroy` waits for the last processes of a pod.
 pub const DESTROY_WAIT: Duration = Duration::from_secs(10);
 
-/// A pod's shared parts.
+/// A pod's shared namespaces and cgroup.
 #[derive(Debug)]
 pub struct Sandbox {
     users: Option<IdRange>,
     namespaces: Namespaces,
     pid: Option<OwnedFd>,
-    /// First process of the shared PID namespace.
+    /// The init process of the shared PID namespace.
     init: Option<(i32, OwnedFd)>,
     cgroup: Cgroup,
-    /// A /dev that was made ahead.
+    /// A pre-created /dev.
     dev: RefCell<Option<OwnedFd>>,
 }
 
 impl Sandbox {
-    /// Makes it.
+    /// Creates the sandbox.
     pub fn create(spec: &SandboxSpec, layout: &Layout) -> Result<Sandbox, SandboxError> {
         check(spec)?;
-        // Namespaces and groups take the kernel about as long: they are made beside each other.
+        // Creating the namespaces and the cgroups takes about equally long, so they are created concurrently.
         let making = Making::start(spec)?;
         let cgroup = Cgroup::create_of(layout, &spec.cgroup, Some(Next::Pod));
         let namespaces = making.map_or(Ok(Namespaces::default()), Making::finish);
         Self::finish(spec, namespaces, cgroup?)
     }
 
-    /// Makes it of namespaces that are there.
+    /// Creates the sandbox from pre-created namespaces.
     pub(crate) fn of_warm(
         mut warm: Warm,
         spec: &SandboxSpec,
@@ -108,7 +108,7 @@ impl Sandbox {
         Self::finish(spec, warm.take(spec), cgroup).map(|sandbox| Sandbox { dev, ..sandbox })
     }
 
-    /// For its first container, which has it or lets it go.
+    /// Takes the pre-created /dev. The first container either uses or drops it.
     pub(crate) fn take_dev(&self) -> Option<OwnedFd> {
         self.dev.take()
     }
@@ -146,9 +146,9 @@ impl Sandbox {
         Ok(sandbox)
     }
 
-    /// The first process of a shared PID namespace: reaps what nobody else does, in an empty root, without any right.
+    /// Starts the init process of a shared PID namespace. It reaps orphans and has an empty root and no privileges.
     fn start_init(&mut self) -> Result<(), SandboxError> {
-        // A leaf of its own: v2 allows no process in a group whose children have limits.
+        // Use a leaf cgroup, because v2 allows no process in a cgroup whose children have limits.
         let leaf = self.cgroup.child("sandbox")?;
         let leaf = Cgroup::create(
             leaf.layout(),
@@ -168,7 +168,7 @@ impl Sandbox {
             let ready = empty_root()
                 .and_then(|()| give_up_rights(highest))
                 .and_then(|()| process::reset_signals());
-            // wait(2): the children of one who ignores SIGCHLD leave no zombies; orphans become ours.
+            // wait(2): with SIGCHLD ignored, children leave no zombies. That includes the orphans that init adopts.
             let ready = ready.and_then(|()| process::ignore_children());
             let failed = ready.is_err();
             if tell(theirs.as_fd(), ready).is_err() || failed || fd::close_from(0).is_err() {
@@ -210,7 +210,7 @@ impl Sandbox {
         };
         let helper = process::spawn(args, body).map_err(step("start a helper process"))?;
         drop(theirs);
-        // Two messages in either order: the helper's with the process id, the init's own.
+        // Two messages arrive in either order: the PID from the helper, and the status from init.
         let mut pid = None;
         let mut ready = false;
         let mut failure = None;
@@ -261,43 +261,44 @@ impl Sandbox {
             result => result.map_err(step("end the pod's init"))?,
         }
         match process::wait(pidfd.as_fd()) {
-            // ECHILD: our caller reaps all its children itself and was faster.
+            // ECHILD: the caller reaps all of its children and has already reaped this one.
             Err(error) if error.raw_os_error() == Some(libc::ECHILD) => Ok(()),
             result => result.map(drop).map_err(step("end the pod's init")),
         }
     }
 
-    /// The host ids of its user namespace.
+    /// Returns the host ID range of the user namespace.
     pub fn users(&self) -> Option<IdRange> {
         self.users
     }
 
-    /// Its user namespace.
+    /// Returns the pod's user namespace.
     pub fn user(&self) -> Option<BorrowedFd<'_>> {
         self.namespaces.user.as_ref().map(AsFd::as_fd)
     }
 
-    /// Its network namespace.
+    /// Returns the pod's network namespace.
     pub fn net(&self) -> Option<BorrowedFd<'_>> {
         self.namespaces.net.as_ref().map(AsFd::as_fd)
     }
 
-    /// Its IPC namespace.
+    /// Returns the pod's IPC namespace.
     pub fn ipc(&self) -> Option<BorrowedFd<'_>> {
         self.namespaces.ipc.as_ref().map(AsFd::as_fd)
     }
 
-    /// Its UTS namespace.
+    /// Returns the pod's UTS namespace.
     pub fn uts(&self) -> Option<BorrowedFd<'_>> {
         self.namespaces.uts.as_ref().map(AsFd::as_fd)
     }
 
-    /// Its shared PID namespace.
+    /// Returns the pod's shared PID namespace.
     pub fn pid(&self) -> Option<BorrowedFd<'_>> {
         self.pid.as_ref().map(AsFd::as_fd)
     }
 
-    /// Process id of the shared PID namespace's init, a child of the caller of `create`: its end is the pod's.
+    /// Returns the PID of the shared PID namespace's init, which is a child of the caller of `create`. Its exit terminates the
+    /// pod.
     pub fn init_pid(&self) -> Option<i32> {
         self.init.as_ref().map(|(pid, _)| *pid)
     }
@@ -307,8 +308,8 @@ impl Sandbox {
         &self.cgroup
     }
 
-    /// Ends what still runs in the pod, lets its namespaces go and removes its cgroup. Goes on after a failure and tells
-    /// the first.
+    /// Kills the pod's remaining processes, releases its namespaces and removes its cgroup. Continues after a failure and returns
+    /// the first error.
     pub fn destroy(mut self) -> Result<(), SandboxError> {
         let killed = self.cgroup.kill();
         let ended = self.end_init();
@@ -319,7 +320,7 @@ impl Sandbox {
     }
 }
 
-/// What the kernel has no answer for.
+/// Rejects settings that the kernel cannot provide.
 fn check(spec: &SandboxSpec) -> Result<(), SandboxError> {
     let host = spec.network == Share::Host || spec.ipc == Share::Host || spec.pid == PidShare::Host;
     if spec.users.is_some() && host {
@@ -358,7 +359,7 @@ fn c_string(what: &'static str, value: &str) -> Result<CString, SandboxError> {
     })
 }
 
-/// A message of a helper: errno (0: done), a number.
+/// Encodes a helper's message: an errno (0 for success) and an index.
 fn message(errno: i32, index: u32) -> [u8; 8] {
     let mut bytes = [0; 8];
     bytes[..4].copy_from_slice(&errno.to_le_bytes());
@@ -389,7 +390,7 @@ fn become_root() -> io::Result<()> {
     cred::setuid(0)
 }
 
-/// Nothing of the host's file system stays in reach of the pod's init.
+/// Switches to an empty root, so that the pod's init cannot reach the host's file system.
 fn empty_root() -> io::Result<()> {
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     let attributes = mount::MOUNT_ATTR_RDONLY

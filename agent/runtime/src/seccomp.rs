@@ -1,7 +1,7 @@
-//! Seccomp: our default profile, and any profile of the OCI configuration compiled to the kernel's form.
+//! The default seccomp profile, and compilation of OCI profiles to BPF filters.
 //!
-//! Compiling takes libseccomp tens of milliseconds for three architectures, so that compiled filters are kept in a
-//! directory by the hash of everything that they depend on.
+//! libseccomp takes tens of milliseconds to compile a profile for three architectures, so compiled filters are cached in a
+//! directory, keyed by a hash of all inputs.
 
 mod cache;
 mod calls;
@@ -20,47 +20,47 @@ use sys::seccomp::Instruction;
 pub use profile::{DEFAULT_EDITION, default_profile};
 pub use table::table;
 
-/// Why a profile cannot be used.
+/// An error from validating or compiling a profile.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SeccompError {
-    /// It asks for what we do not have, or what makes no sense.
+    /// The profile is invalid or uses an unsupported feature.
     #[error("{field}: {reason}")]
     Invalid {
-        /// Which part.
+        /// The invalid field.
         field: String,
-        /// What is wrong with it.
+        /// The reason why the value is invalid.
         reason: String,
     },
-    /// libseccomp refused.
+    /// A libseccomp call failed.
     #[error("failed to {action}")]
     Library {
-        /// What was tried.
+        /// The failed operation.
         action: String,
-        /// Its answer.
+        /// The libseccomp error.
         source: libseccomp::error::SeccompError,
     },
-    /// What compiling takes from the system failed.
+    /// A system call failed during compilation.
     #[error("failed to {action}")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         source: std::io::Error,
     },
 }
 
-/// Refuses what makes no sense in any profile, without compiling it.
+/// Validates a profile without compiling it.
 pub fn examine(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
     compile::examine(profile)
 }
 
-/// Where the supervisor of a profile with notifications listens; none when it has no notification.
+/// Returns the supervisor's socket path, or `None` if the profile does not use notifications.
 pub fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompError> {
     compile::listener(profile)
 }
 
-/// A profile as the kernel takes it, from `cache` when it has been compiled before; with the flags to load it with.
+/// Returns the compiled filter, from `cache` if possible, and the flags to load it with.
 pub fn prepare(
     profile: &LinuxSeccomp,
     cache: Option<&Path>,
@@ -73,7 +73,7 @@ pub fn prepare(
     Ok((program, flags))
 }
 
-/// The same of the default profile, which has no flags. It is made only to be compiled.
+/// Like `prepare`, for the default profile, which has no flags. The profile is built only on a cache miss.
 pub(crate) fn prepare_default(
     held: &[Capability],
     cache: Option<&Path>,

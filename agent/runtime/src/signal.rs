@@ -1,8 +1,9 @@
-//! Signals as people and images name them.
+//! Parses signal names as users and images write them.
 
 use nix::libc;
 
-/// A signal by number or name, with or without `SIG`; `RTMIN+3` and its kin too. 0 only asks whether there is somebody.
+/// Parses a signal number or name, with or without `SIG`, including forms such as `RTMIN+3`. Signal 0 only checks that the
+/// process exists.
 pub fn parse(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse::<i32>() {
         return (0..=64).contains(&number).then_some(number);

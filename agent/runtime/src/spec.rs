@@ -1,5 +1,5 @@
-//! What a pod's shared parts and one of its containers are to be. The agent writes these; the monitor and the library
-//! carry them out. A lone OCI container is the same `ContainerSpec` without a sandbox.
+//! Specifications of a pod's sandbox and containers. The agent writes them, and the monitor and this library execute them. A
+//! standalone OCI container uses the same `ContainerSpec` without a sandbox.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,22 +9,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::{capability, seccomp};
 
-/// Version of the OCI runtime specification that a container's `Spec` is read by.
+/// The version of the OCI runtime specification that a container's `Spec` follows.
 pub const SPEC_VERSION: &str = "1.2.1";
 
-/// A pod's shared parts: made once, held by the monitor by descriptors, joined by each container.
+/// A pod's shared resources. They are created once, held by the monitor through descriptors, and joined by each container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct SandboxSpec {
-    /// The pod's uid; names its cgroup and its directories.
+    /// The pod's UID, which names its cgroup and directories.
     pub id: String,
     /// Host name of the pod's UTS namespace; none when the pod uses the host's.
     pub hostname: Option<String>,
-    /// The ids of the pod's user namespace; none when it uses the host's (`hostUsers: true`).
+    /// The ID range of the pod's user namespace; `None` if it uses the host's (`hostUsers: true`).
     pub users: Option<IdRange>,
-    /// A network namespace of its own, or the host's.
+    /// Whether the pod has its own network namespace.
     pub network: Share,
-    /// An IPC namespace of its own, or the host's.
+    /// Whether the pod has its own IPC namespace.
     pub ipc: Share,
     /// A PID namespace for each container, one for the pod, or the host's.
     pub pid: PidShare,
@@ -33,36 +33,36 @@ pub struct SandboxSpec {
     /// Sysctls of the pod's own network and IPC namespaces, by dotted name.
     #[serde(default)]
     pub sysctls: BTreeMap<String, String>,
-    /// Of a pod that must not run twice: it runs only as long as its monitor is told so again and again.
+    /// Set for a pod that must not run twice. The pod runs only while the agent keeps renewing the fence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<FenceSpec>,
 }
 
-/// What is made of a sandbox before its pod is known: its own user, network, IPC and UTS namespaces.
+/// The parts of a sandbox that are pre-created before its pod is known: the user, network, IPC and UTS namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct WarmSpec {
     /// The ids of the user namespace.
     pub users: IdRange,
-    /// Those that are set as the namespaces are made.
+    /// The sysctls that are set while the namespaces are created.
     pub sysctls: BTreeMap<String, String>,
 }
 
-/// How a pod that must not run twice ends when its monitor hears nothing.
+/// How a pod that must not run twice is terminated when its fence expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct FenceSpec {
-    /// From asking containers to end until what is left is killed, in milliseconds.
+    /// Time between the stop signal and SIGKILL, in milliseconds.
     pub grace_ms: u64,
 }
 
-/// Host ids `start..start + count` stand for ids `0..count` inside.
+/// Host IDs `start..start + count` map to IDs `0..count` in the pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct IdRange {
     /// First host id.
     pub start: u32,
-    /// How many ids.
+    /// Number of IDs.
     pub count: u32,
 }
 
@@ -72,27 +72,27 @@ pub struct IdRange {
 pub enum Share {
     /// A namespace of the pod's own.
     Pod,
-    /// The host's.
+    /// The host's namespace.
     Host,
 }
 
-/// Whose PID namespace a container is in.
+/// The PID namespace that a container uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PidShare {
-    /// Each container has its own and is its first process.
+    /// Each container has its own PID namespace and runs as its PID 1.
     Container,
-    /// One for the pod (`shareProcessNamespace`), whose first process is a minimal init of ours.
+    /// The pod shares one PID namespace (`shareProcessNamespace`). Its PID 1 is the runtime's minimal init.
     Pod,
-    /// The host's (`hostPID`).
+    /// The host's PID namespace (`hostPID`).
     Host,
 }
 
-/// Where a cgroup is and what it may use.
+/// A cgroup's path and resource limits.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct CgroupSpec {
-    /// Path below the root of every hierarchy, as `/bulkhead/pod-UID` or `/bulkhead/pod-UID/CONTAINER`.
+    /// The path below the root of every hierarchy, such as `/bulkhead/pod-UID` or `/bulkhead/pod-UID/CONTAINER`.
     pub path: PathBuf,
     /// Limits; absent ones are the kernel's defaults.
     #[serde(default)]
@@ -103,30 +103,31 @@ pub struct CgroupSpec {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ContainerSpec {
-    /// Unique in its pod; restarts get a new one.
+    /// Unique within the pod. Each restart gets a new ID.
     pub id: String,
-    /// Process, mounts, resources, seccomp, labels, masked paths: the OCI runtime configuration. Its namespaces are
-    /// those that the container makes itself; the others are its sandbox's. `root.path` is where a lone container's
-    /// root file system lies and is ignored when `rootfs` says otherwise.
+    /// The OCI runtime configuration: process, mounts, resources, seccomp, labels and masked paths. It lists the namespaces that
+    /// the container creates; the rest come from the sandbox. `root.path` is the root file system of a standalone container, and
+    /// is used only with `Rootfs::Bundle`.
     pub config: Spec,
-    /// How the root file system comes about.
+    /// The source of the root file system.
     pub rootfs: Rootfs,
-    /// Where standard output and error go, for containers that a monitor owns.
+    /// The log for standard output and error, for containers that a monitor owns.
     pub log: Option<LogSpec>,
-    /// Keep standard input open (`stdin: true`, attach); else it reads end of file.
+    /// Keep standard input open (`stdin: true`, attach). Otherwise reads return EOF.
     #[serde(default)]
     pub stdin: bool,
-    /// The signal by which a monitor asks it to end by itself, when its pod has a fence; SIGTERM for none.
+    /// The signal that the monitor sends when the pod's fence expires. Defaults to SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<i32>,
-    /// Where `config` has no seccomp profile, it gets the default one for its capabilities: spelt out, that is most of a specification.
-    /// A monitor that does not know this field refuses it.
+    /// If `config` has no seccomp profile, use the default profile for its capabilities. Written out, that profile would be most
+    /// of the specification. Monitors that predate this field reject it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub default_seccomp: bool,
 }
 
 impl ContainerSpec {
-    /// Puts the default profile itself in the place of its name, for a monitor that has another one or none.
+    /// Replaces `default_seccomp` with the explicit default profile, for a monitor whose built-in profile is different or
+    /// missing.
     pub fn spell_out_seccomp(&mut self) {
         if std::mem::take(&mut self.default_seccomp) {
             let held = self.config.process().as_ref().map(capability::bounding);
@@ -138,29 +139,29 @@ impl ContainerSpec {
     }
 }
 
-/// An annotation of a container's configuration: directories, one a line, that stay writable when its root is read-only.
-/// They are the root's own all the same: what is written goes to its upper layer.
+/// A container annotation that lists directories, one per line, that stay writable when the root is read-only. They remain part
+/// of the root file system, so writes go to its upper layer.
 pub const WRITABLE: &str = "io.bulkhead.writable";
 
-/// An annotation of a container's configuration: read-only bind mounts, by their places, one a line, in which places for further
-/// mounts may be made where there are none. They become read-only once all others stand.
+/// A container annotation that lists read-only bind mounts by destination, one per line, in which missing mount points may be
+/// created. These mounts become read-only after all other mounts are attached.
 pub const NESTING: &str = "io.bulkhead.nesting";
 
-/// An annotation of a container's configuration, `true`: when the kernel kills one of its processes for want of memory, all of
-/// them go. One that lost a worker may look well and do nothing.
+/// A container annotation with the value `true`: an OOM kill of one process terminates all processes of the container. A
+/// container that lost a worker could otherwise look healthy while doing nothing.
 pub const OOM_GROUP: &str = "io.bulkhead.oom-group";
 
 /// A container's root file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Rootfs {
-    /// The directory `config.root.path`, as the OCI specification has it.
+    /// The directory `config.root.path`, as in the OCI specification.
     Bundle,
-    /// An overlay (`volatile`) of image layers below a private upper directory. Layers are owned by ids 0..65535 and
-    /// idmapped into the pod's range where the kernel can. `upper` and `work` are empty directories on one file
-    /// system, made and removed by the agent.
+    /// A `volatile` overlay of image layers with a private upper directory. The layers are owned by IDs 0..65535 and are idmapped
+    /// into the pod's range if the kernel supports it. `upper` and `work` are empty directories on one file system, which the
+    /// agent creates and removes.
     Overlay {
-        /// Topmost first.
+        /// The image layers, topmost first.
         lowers: Vec<PathBuf>,
         /// The writable layer.
         upper: PathBuf,
@@ -173,7 +174,7 @@ pub enum Rootfs {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct LogSpec {
-    /// The file written to; rotated ones get a time stamp as suffix.
+    /// The current log file. Rotated files get a timestamp suffix.
     pub path: PathBuf,
     /// Rotate when it would grow beyond this, in bytes.
     pub bytes_max: u64,

@@ -1,4 +1,4 @@
-//! The words of a command line: flags before and after the verb and the id, in one pass.
+//! A single-pass command line parser. Flags may appear before and after the subcommand and the container ID.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -49,12 +49,12 @@ const VALUES: &[&str] = &[
     "mem-bw-schema",
     "image-path",
     "work-path",
-    // crun's own.
+    // crun-specific flags.
     "cgroup-manager",
     "config",
     "regex",
 ];
-/// Flags without.
+/// Flags without a value.
 const SWITCHES: &[&str] = &[
     "debug",
     "systemd-cgroup",
@@ -92,7 +92,7 @@ const SHORT: &[(&str, &str)] = &[
     ("h", "help"),
 ];
 
-/// The whole name of a flag: what `-f` stands for hangs on the verb.
+/// Returns the long name of a flag. The meaning of `-f` depends on the subcommand.
 fn long<'a>(name: &'a str, verb: Option<&str>) -> &'a str {
     match (name, verb) {
         ("f", Some("list" | "ps")) => return "format",
@@ -105,12 +105,12 @@ fn long<'a>(name: &'a str, verb: Option<&str>) -> &'a str {
         .map_or(name, |(_, long)| long)
 }
 
-/// What was said.
+/// The parsed command line.
 #[derive(Debug, Default)]
 pub(super) struct Arguments {
-    /// The verb, if any.
+    /// The subcommand, if any.
     pub(super) verb: Option<String>,
-    /// What is no flag.
+    /// The positional arguments.
     pub(super) words: Vec<String>,
     values: BTreeMap<String, Vec<String>>,
 }
@@ -125,7 +125,8 @@ impl Arguments {
         });
         while let Some(argument) = rest.next() {
             let argument = argument?;
-            // Of `exec ID PROGRAM ...` all from the program on is its own; `ps ID OPTIONS` likewise, but for `--format`.
+            // In `exec ID PROGRAM ...`, everything from the program on belongs to the program. `ps ID OPTIONS` is the same,
+            // except for `--format`.
             let own = matches!(parsed.verb.as_deref(), Some("exec" | "ps")) && !parsed.words.is_empty();
             let options = parsed.verb.as_deref() == Some("ps") && !argument.starts_with("--");
             if argument == "--" {
@@ -154,12 +155,12 @@ impl Arguments {
                 None => (flag, None),
             };
             let long = long(name, parsed.verb.as_deref());
-            // `kill` has signals, which may look like `-9`, as its last word.
+            // The last argument of `kill` is a signal, which may look like a flag (`-9`).
             if parsed.verb.as_deref() == Some("kill") && name.bytes().all(|byte| byte.is_ascii_digit()) {
                 parsed.words.push(name.to_owned());
                 continue;
             }
-            // Before the verb it has a value; of `spec` it is a switch.
+            // `--rootless` takes a value as a global flag, but is a switch for `spec`.
             let switch = long == "rootless" && parsed.verb.as_deref() == Some("spec");
             let value = if VALUES.contains(&long) && !switch {
                 match value {
@@ -183,7 +184,7 @@ impl Arguments {
         self.values.get(flag)?.last().map(String::as_str)
     }
 
-    /// The last value of a flag that an empty one leaves unsaid, as with runc: scripts pass variables that are not set.
+    /// Returns the last value of a flag. As in runc, an empty value counts as absent, because scripts pass unset variables.
     pub(super) fn text(&self, flag: &str) -> Option<&str> {
         self.value(flag).filter(|text| !text.is_empty())
     }
@@ -198,7 +199,7 @@ impl Arguments {
         matches!(self.value(flag), Some("true" | "t" | "T" | "TRUE" | "True" | "1"))
     }
 
-    /// A flag that is a number.
+    /// Parses a numeric flag.
     pub(super) fn number<T: std::str::FromStr>(&self, flag: &str) -> Result<Option<T>, OciError> {
         let parse = |text: &str| {
             text.parse()
@@ -207,7 +208,7 @@ impl Arguments {
         self.text(flag).map(parse).transpose()
     }
 
-    /// Whether as many words were given as the verb takes.
+    /// Validates the number of positional arguments.
     pub(super) fn expect(&self, least: usize, most: usize) -> Result<(), OciError> {
         let verb = self.verb.as_deref().unwrap_or_default();
         match self.words.len() {
@@ -224,13 +225,13 @@ impl Arguments {
         }
     }
 
-    /// The container's id, checked.
+    /// Returns the validated container ID.
     pub(super) fn id(&self) -> Result<&str, OciError> {
         let Some(id) = self.words.first() else {
             return Err(refused("container id cannot be empty"));
         };
         runtime::name::check(id).map_err(|reason| {
-            // In crun's words where they fit.
+            // Use crun's wording where it applies.
             match id
                 .chars()
                 .find(|letter| !letter.is_ascii_alphanumeric() && !"_+-.".contains(*letter))

@@ -1,4 +1,4 @@
-//! A configuration from its bytes: its size, its form, and what of it can be checked before anything is made.
+//! Parses a configuration and validates it before any resource is created.
 
 use std::path::Path;
 
@@ -10,11 +10,11 @@ use serde_json::{Map, Value};
 use super::{OciError, hooks, refused};
 use runtime::container;
 
-/// Largest configuration: the largest seccomp profiles are some 100 KiB.
+/// Maximum configuration size. The largest seccomp profiles are about 100 KiB.
 pub const CONFIG_BYTES_MAX: usize = 16 << 20;
 
-/// Reads a configuration as `create` does; what no container could be made from is refused by its field. `path` is what
-/// an error calls it; `warn` is told what the specification wants logged and not refused.
+/// Parses and validates a configuration as `create` does; errors name the invalid field. `path` appears in error messages. `warn`
+/// receives the problems that the specification requires to be logged instead of rejected.
 pub fn read_config(text: &[u8], path: &Path, warn: &mut dyn FnMut(&str)) -> Result<Spec, OciError> {
     let mut config: Spec = parse(text, path, warn)?;
     let linux = config.linux_mut().as_mut();
@@ -26,7 +26,7 @@ pub fn read_config(text: &[u8], path: &Path, warn: &mut dyn FnMut(&str)) -> Resu
     let linux = config.linux_mut().as_mut();
     let namespaces = linux.and_then(|linux| linux.namespaces_mut().as_mut());
     for one in namespaces.into_iter().flatten() {
-        // Some write an empty path for none.
+        // Some engines write an empty path to mean no path.
         if one.path().as_deref() == Some(Path::new("")) {
             one.set_path(None);
         }
@@ -35,16 +35,16 @@ pub fn read_config(text: &[u8], path: &Path, warn: &mut dyn FnMut(&str)) -> Resu
     Ok(config)
 }
 
-/// runtime-spec 1.2, config-linux.md, IntelRdt: `enableCMT` and `enableMBM`, for which 1.3 has one word. Our types spell
-/// them in a way of their own.
+/// Whether `enableCMT` or `enableMBM` is set (runtime-spec 1.2, config-linux.md, IntelRdt), which 1.3 merges into one field. This
+/// reads the raw JSON, because the `oci_spec` types spell the names differently.
 fn counts_as_before(text: &[u8]) -> bool {
-    let config: Value = serde_json::from_slice(text).unwrap_or_default(); // it has been read already
+    let config: Value = serde_json::from_slice(text).unwrap_or_default(); // already parsed successfully once
     let rdt = &config["linux"]["intelRdt"];
     rdt["enableCMT"] == true || rdt["enableMBM"] == true
 }
 
-/// Any of the files that callers give: a configuration, a process, resources. Mended where the specification takes what our
-/// types do not.
+/// Parses a configuration, process or resources file. Repairs input that the specification allows but the `oci_spec` types
+/// reject.
 pub(super) fn parse<T: DeserializeOwned>(
     text: &[u8],
     path: &Path,
@@ -60,12 +60,12 @@ pub(super) fn parse<T: DeserializeOwned>(
         path: path.to_owned(),
         source,
     };
-    // Nearly all are read at once, and only this error knows its line.
+    // Nearly all files parse on the first attempt, and only this error has a line number.
     let first = match serde_json::from_slice(text) {
         Ok(parsed) => return Ok(parsed),
         Err(error) => error,
     };
-    // Of an error that mending could not help the first is the one to tell: it knows the field.
+    // If the repair does not help, report the first error, which identifies the field.
     let Ok(Unique(mut value)) = serde_json::from_slice(text) else {
         return Err(malformed(first));
     };
@@ -84,7 +84,7 @@ pub(super) fn parse<T: DeserializeOwned>(
     Ok(parsed)
 }
 
-/// Any JSON in which no object has a name twice (runtime-spec 1.2, glossary.md, JSON): a `Value` alone would keep the last.
+/// A JSON value that rejects duplicate object keys (runtime-spec 1.2, glossary.md, JSON). A plain `Value` would keep the last.
 struct Unique(Value);
 
 impl<'de> Deserialize<'de> for Unique {
@@ -145,14 +145,14 @@ impl<'de> Visitor<'de> for UniqueVisitor {
     }
 }
 
-/// Adds a user where a process has none, takes out capabilities that nobody knows, and renames two flags of the scheduler, which are called otherwise in the
-/// specification (config.md, Linux Process, 1.2) than in the types. Says whether that changed anything.
+/// Adds a missing process user, removes unknown capabilities, and renames two scheduler flags whose names in the specification
+/// (config.md, Linux Process, 1.2) differ from the types. Returns whether anything changed.
 fn mend(value: &mut Value, unknown: &mut Vec<String>) -> bool {
     const NAMES: [(&str, &str); 2] = [
         ("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"),
         ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN"),
     ];
-    // A configuration has its process in it; `exec --process` names one.
+    // A configuration contains a process, while the file of `exec --process` is the process itself.
     let process = if value.get("process").is_some() {
         &mut value["process"]
     } else {
@@ -163,7 +163,7 @@ fn mend(value: &mut Value, unknown: &mut Vec<String>) -> bool {
         .as_object_mut()
         .filter(|process| process.contains_key("args"))
     {
-        // As runc: root, unless told.
+        // As in runc, default to root.
         process.entry("user").or_insert_with(|| {
             changed = true;
             serde_json::json!({ "uid": 0, "gid": 0 })
@@ -199,7 +199,7 @@ fn mend(value: &mut Value, unknown: &mut Vec<String>) -> bool {
     changed
 }
 
-/// What we would have to ignore is refused.
+/// Rejects settings that the runtime would otherwise have to ignore.
 fn check(config: &Spec) -> Result<(), OciError> {
     // runtime-spec 1.2, config.md, Specification version: "MUST be in SemVer v2.0.0 format".
     let version = config.version();
@@ -208,7 +208,7 @@ fn check(config: &Spec) -> Result<(), OciError> {
             "ociVersion: {version:?} is not a version that this runtime knows (1.x.y)"
         )));
     }
-    // config.md, Annotations: "Keys MUST NOT be an empty string". That values are strings is the type's.
+    // config.md, Annotations: "Keys MUST NOT be an empty string". The type already guarantees string values.
     if config
         .annotations()
         .as_ref()
@@ -220,8 +220,8 @@ fn check(config: &Spec) -> Result<(), OciError> {
     Ok(container::examine(config)?)
 }
 
-/// Whether a version is of major 1 and as semver.org, 2.0.0, 2 to 10, has it: no leading zeros, identifiers of letters, digits
-/// and hyphens.
+/// Whether a version has major version 1 and follows semver.org 2.0.0, items 2 to 10: no leading zeros, and identifiers of
+/// letters, digits and hyphens.
 fn is_known(version: &str) -> bool {
     let identifiers = |text: &str, numeric: bool| {
         text.split('.').all(|one| {
@@ -247,8 +247,8 @@ fn is_known(version: &str) -> bool {
         && build.is_none_or(|text| identifiers(text, false))
 }
 
-/// Whether a configuration asks for a user namespace, at a glance: before it is read in whole, as that would be done
-/// twice. What is no configuration at all asks for none, and is refused when it is read.
+/// Whether a configuration requests a user namespace. Parses only that field, to avoid a second full parse. Returns false for
+/// malformed input, which the full parse rejects later.
 pub fn asks_for_users(text: &[u8]) -> bool {
     #[derive(Default, Deserialize)]
     struct Glance {

@@ -1,15 +1,15 @@
-//! What `ctl cp` runs in a container whose image need not have a `tar`: files as an archive on standard output, and from one on
-//! standard input.
+//! The helper that `ctl cp` runs in a container, whose image may lack `tar`. It writes an archive to standard output or extracts
+//! one from standard input.
 //!
-//! The monitor starts it as it starts any exec: in the container's namespaces and group, with its ids, capabilities, filter and labels,
-//! and with no descriptor of the host. So the kernel resolves every link and mount as it does for the container, and nothing here has
-//! to be trusted.
+//! The monitor starts it like any exec process: in the container's namespaces and cgroup, with its IDs, capabilities, seccomp
+//! filter and labels, and without host descriptors. The kernel therefore resolves symlinks and mounts as it does for the
+//! container, and this code need not be trusted.
 //!
-//! | arguments | what it does |
+//! | arguments | action |
 //! |---|---|
-//! | `is-directory PATH` | ends with 0 where it is one, else with 1 |
-//! | `pack DIRECTORY NAME` | writes what has this name there, with all that is in it; links go as links |
-//! | `unpack DIRECTORY [new]` | reads an archive into it; with `new` files are as new as the copy |
+//! | `is-directory PATH` | exits with 0 if the path is a directory, otherwise with 1 |
+//! | `pack DIRECTORY NAME` | archives `NAME` in `DIRECTORY` recursively, without following symlinks |
+//! | `unpack DIRECTORY [new]` | extracts an archive into `DIRECTORY`; with `new`, files get the current time |
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -23,19 +23,19 @@ use nix::libc;
 use runtime::monitor::chain;
 use tar::{Archive, Builder, EntryType, Header, HeaderMode};
 
-/// Bytes that are read or written at a time: what a pipe holds.
+/// The I/O buffer size, which equals the capacity of a pipe.
 const PIECE_BYTES: usize = 64 << 10;
-/// Deepest directory that is packed, as `ctl` unpacks none below it; each has a descriptor open meanwhile.
+/// Maximum directory depth to pack. `ctl` unpacks no deeper, and each level holds a descriptor open.
 const DEPTH_MAX: usize = 256;
-/// The exit code of a copy that failed, as GNU tar has it.
+/// The exit code of a failed copy, as in GNU tar.
 const FAILED: u8 = 2;
 
-/// Does what the arguments say, and tells on standard error what went wrong.
+/// Runs the command in `arguments` and prints errors to standard error.
 pub fn main(arguments: &[OsString]) -> ExitCode {
     let done = match arguments {
         [verb, path] if verb == "is-directory" => return ExitCode::from(u8::from(!Path::new(path).is_dir())),
         [verb, directory, name] if verb == "pack" => {
-            // Not by the standard library's own, which looks for lines.
+            // Bypass the standard library's stdout, which is line-buffered.
             let output = io::stdout().as_fd().try_clone_to_owned().map(File::from);
             let output = output.map(|output| io::BufWriter::with_capacity(PIECE_BYTES, output));
             output.and_then(|output| pack(directory.as_ref(), name.as_ref(), output))
@@ -63,18 +63,18 @@ enum Times {
 }
 
 fn unpack(input: impl Read, directory: &Path, times: Times) -> io::Result<()> {
-    // Else it would be made, and a slip of the finger go unnoticed.
+    // Otherwise the directory would be created, and a typo would go unnoticed.
     if !fs::metadata(directory).map_err(about(directory))?.is_dir() {
         return Err(about(directory)(io::ErrorKind::NotADirectory.into()));
     }
     let mut archive = Archive::new(input);
     archive.set_preserve_mtime(times == Times::Kept);
     archive.unpack(directory)?;
-    // The zeros at its end: whoever sends them would take our end for a failure.
+    // Consume the trailing zeros; otherwise the sender would treat the early exit as a failure.
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
-/// What cannot be read is left out, as by tar; the first of these is the error at the end.
+/// Writes the archive. Like tar, skips unreadable entries and returns the first such error at the end.
 fn pack(directory: &Path, name: &Path, output: impl Write) -> io::Result<()> {
     let mut builder = Builder::new(output);
     let (mut first, mut more) = (None, 0_u64);
@@ -110,7 +110,7 @@ fn pack(directory: &Path, name: &Path, output: impl Write) -> io::Result<()> {
     }
 }
 
-/// The next name in the innermost directory that has one left.
+/// Returns the next entry of the innermost directory that has one left.
 fn following(open: &mut Vec<(PathBuf, fs::ReadDir)>) -> Option<io::Result<PathBuf>> {
     loop {
         let (directory, entries) = open.last_mut()?;
@@ -129,7 +129,7 @@ enum Content {
     File(File),
     Link(PathBuf),
     Directory(fs::ReadDir),
-    /// A device, a socket or a pipe: it is named, and never opened.
+    /// A device, socket or pipe. It gets an archive entry but is never opened.
     None,
 }
 
@@ -146,7 +146,7 @@ fn look(path: &Path, depth: usize) -> io::Result<(Header, Content)> {
     } else if meta.is_symlink() {
         fs::read_link(path).map(Content::Link)
     } else if meta.is_file() {
-        // It may be something else by now, for which nobody is to wait.
+        // The file may have been replaced by a type whose open would block.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         File::options()
             .read(true)
@@ -160,7 +160,7 @@ fn look(path: &Path, depth: usize) -> io::Result<(Header, Content)> {
     Ok((header, content.map_err(about(path))?))
 }
 
-/// As many bytes as the archive says: a file that grows meanwhile is cut, one that shrinks is an error.
+/// Reads exactly the size in the archive header. A file that grows is truncated, and a file that shrinks is an error.
 struct Exactly(io::Take<File>);
 
 impl Read for Exactly {
@@ -176,7 +176,7 @@ impl Read for Exactly {
 
 fn about(path: &Path) -> impl FnOnce(io::Error) -> io::Error + '_ {
     move |error| {
-        let path: PathBuf = path.components().collect(); // without `./` in its middle
+        let path: PathBuf = path.components().collect(); // removes inner `./` components
         io::Error::new(error.kind(), format!("{}: {error}", path.display()))
     }
 }

@@ -1,12 +1,12 @@
-//! Hooks: programs of the configuration that run at six points of a container's life, the state on their standard input.
+//! OCI hooks: configured programs that run at six points of the container lifecycle and receive the state on standard input.
 //!
-//! | point | when | namespaces | path of |
+//! | point | when | namespaces | path resolved in |
 //! |---|---|---|---|
-//! | `prestart`, `createRuntime` | create, all mounted, before the pivot | ours | the host |
-//! | `createContainer` | then | the container's | the host, as the root is not entered |
+//! | `prestart`, `createRuntime` | create, after mounting and before the pivot | the runtime's | the host |
+//! | `createContainer` | directly afterwards | the container's | the host, because the root is not yet entered |
 //! | `startContainer` | start, before the program | the container's | the container |
-//! | `poststart` | the program runs | ours | the host |
-//! | `poststop` | deleted | ours | the host |
+//! | `poststart` | after the program has started | the runtime's | the host |
+//! | `poststop` | after deletion | the runtime's | the host |
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ use super::{Log, OciError, refused};
 use runtime::container::{Options, StartError, Stdio};
 use runtime::exec::{self, ExecTarget};
 
-/// A point of the life.
+/// A lifecycle point at which hooks run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Point {
     Prestart,
@@ -37,7 +37,7 @@ pub(super) enum Point {
 }
 
 impl Point {
-    /// As the configuration calls them.
+    /// All points, with their names in the configuration.
     pub(super) const ALL: [(Point, &str); 6] = [
         (Point::Prestart, "prestart"),
         (Point::CreateRuntime, "createRuntime"),
@@ -51,7 +51,7 @@ impl Point {
         Self::ALL[self as usize].1
     }
 
-    /// Its hooks.
+    /// Returns the configured hooks for this point.
     pub(super) fn of(self, config: &Spec) -> &[Hook] {
         let Some(hooks) = config.hooks() else {
             return &[];
@@ -69,7 +69,7 @@ impl Point {
     }
 }
 
-/// Why a hook failed.
+/// An error from running a hook.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HookError {
     #[error("error running {point} hook #{index}: failed to {action} {path:?}")]
@@ -104,7 +104,7 @@ pub(super) enum HookError {
     },
 }
 
-/// Refuses what the specification does, before anything is made.
+/// Validates the hooks against the specification before any resource is created.
 pub(super) fn check(config: &Spec) -> Result<(), OciError> {
     for (point, name) in Point::ALL {
         for (index, hook) in point.of(config).iter().enumerate() {
@@ -123,7 +123,7 @@ pub(super) fn check(config: &Spec) -> Result<(), OciError> {
     Ok(())
 }
 
-/// Runs all hooks of a point in their order, up to the first that fails.
+/// Runs the hooks of a point in order and stops at the first failure.
 pub(super) fn run(record: &Record, point: Point, status: Status) -> Result<(), HookError> {
     let hooks = point.of(&record.config);
     hooks
@@ -132,7 +132,7 @@ pub(super) fn run(record: &Record, point: Point, status: Status) -> Result<(), H
         .try_for_each(|(index, hook)| one(record, point, index, hook, status))
 }
 
-/// Runs all hooks of a point; those that fail are told of and stop nothing.
+/// Runs all hooks of a point. Logs failures and continues.
 pub(super) fn run_all(record: &Record, point: Point, status: Status, log: &Log) {
     for (index, hook) in point.of(&record.config).iter().enumerate() {
         if let Err(error) = one(record, point, index, hook, status) {
@@ -232,17 +232,17 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
     }
 }
 
-/// An exit code, with the signal that it stands for.
+/// Formats an exit code, with the name of the corresponding signal if there is one.
 fn with_signal(code: i32) -> String {
     match Signal::try_from(code - 128) {
-        // By a seccomp filter, mostly; in the words of strsignal(3), as runc has them.
+        // Usually caused by a seccomp filter. The wording is from strsignal(3), as in runc.
         Ok(Signal::SIGSYS) => format!("{code} (SIGSYS, bad system call)"),
         Ok(signal) => format!("{code} ({signal})"),
         Err(_) => code.to_string(),
     }
 }
 
-/// The number of a process in its own PID namespace (`NSpid` of proc_pid_status(5), whose last is the innermost).
+/// Returns a process's PID in its own PID namespace: the last value of `NSpid` (proc_pid_status(5)).
 fn inner_pid(pid: i32) -> io::Result<i32> {
     let text = fs::read_to_string(format!("/proc/{pid}/status"))?;
     text.lines()
@@ -256,7 +256,7 @@ fn inner_pid(pid: i32) -> io::Result<i32> {
         .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// The state as a file: a hook that does not read it holds nobody up, however long it is.
+/// Stores the state in a memfd, so that a hook that does not read it cannot block the runtime, regardless of its size.
 fn state_file(state: &[u8]) -> io::Result<File> {
     let mut file: File = fd::memfd(c"state")?.into();
     file.write_all(state)?;
@@ -264,7 +264,7 @@ fn state_file(state: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Most of a hook's output that an error message carries.
+/// Maximum hook output to include in an error message.
 const OUTPUT_BYTES_MAX: u64 = 4096;
 
 fn last_words(mut output: File) -> io::Result<String> {
@@ -287,7 +287,7 @@ fn c_strings(list: &[String]) -> io::Result<Vec<CString>> {
         .collect()
 }
 
-/// Arguments of a hook: without any, its path, as execv(3) wants one.
+/// Returns a hook's arguments. Defaults to its path, because execv(3) expects at least one.
 fn arguments(hook: &Hook) -> Vec<String> {
     match hook.args().as_deref() {
         Some(list) if !list.is_empty() => list.to_vec(),
@@ -295,20 +295,21 @@ fn arguments(hook: &Hook) -> Vec<String> {
     }
 }
 
-/// Where a hook of the container's namespaces runs.
+/// The context of a hook that runs in the container's namespaces.
 struct Inside<'a> {
     target: BorrowedFd<'a>,
     kinds: i32,
     user: bool,
-    /// Its working directory, as with runc: the container's root, not yet entered.
+    /// The working directory. As in runc, it is the container's root, which is not yet entered.
     root: Option<CString>,
 }
 
-/// Runs a hook with our rights and exactly its environment, if it has one, in our namespaces or in those of a process.
+/// Spawns a hook with the runtime's privileges and, if configured, exactly the hook's environment. It runs in the runtime's
+/// namespaces, or in those of `inside`.
 fn spawn(hook: &Hook, inside: Option<Inside<'_>>, input: &File, output: &File) -> io::Result<OwnedFd> {
     let path = CString::new(hook.path().as_os_str().as_bytes())?;
     let arguments = CStrings::new(c_strings(&arguments(hook))?);
-    // None given: ours, as with runc and crun. An empty list is one.
+    // As in runc and crun, inherit the environment if `env` is absent. An empty list means an empty environment.
     let environment = match hook.env() {
         Some(environment) => c_strings(environment)?,
         None => std::env::vars_os()
@@ -345,7 +346,7 @@ fn spawn(hook: &Hook, inside: Option<Inside<'_>>, input: &File, output: &File) -
         else {
             return fail(become_hook());
         };
-        // The PID namespace is for children only: the hook is one, and dies with us.
+        // Joining a PID namespace applies only to children, so the hook is another child, which dies with this process.
         let enter = || -> io::Result<i32> {
             if *kinds != 0 {
                 process::setns(*target, *kinds)?;
@@ -368,21 +369,21 @@ fn spawn(hook: &Hook, inside: Option<Inside<'_>>, input: &File, output: &File) -
         }
     };
     let pid = process::spawn(args, body)?;
-    // Our own child and not reaped, so the number is still its.
+    // The process is an unreaped child, so its PID cannot have been reused.
     process::pidfd_open(pid)
 }
 
-/// What shells exit with when a program cannot be run.
+/// The shell's exit code for a program that cannot be run.
 const EXIT_CANNOT: i32 = 127;
 
-/// Writes an error's number among the hook's output, without allocating: we may be a child on its way to exec.
+/// Writes an errno to the hook's output. Does not allocate, because the caller may be a child before exec.
 fn complain(output: &File, error: &io::Error) {
     let mut text = *b"cannot be run: error 000";
     let number = error.raw_os_error().unwrap_or(0).unsigned_abs();
     for (place, divisor) in [(21, 100), (22, 10), (23, 1)] {
         text[place] = b'0' + (number / divisor % 10) as u8;
     }
-    // There is nobody else to tell.
+    // A failure here cannot be reported anywhere.
     drop(fd::write(output.as_fd(), &text));
 }
 
@@ -391,8 +392,8 @@ enum Failure {
     Start(StartError),
 }
 
-/// Runs a hook of the container's own as its program would run: same user, rights, filter and cgroup. Its file is the
-/// image's, which nobody has vouched for.
+/// Runs a hook like the container's program, with the same user, privileges, seccomp filter and cgroup. Its executable comes from
+/// the image and is untrusted.
 fn in_container(record: &Record, hook: &Hook, input: &File, output: &File) -> Result<OwnedFd, Failure> {
     let target = record
         .process()

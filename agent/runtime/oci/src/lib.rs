@@ -1,6 +1,6 @@
-//! The OCI runtime command line: `bulkhead-runtime create|start|state|kill|delete|run|exec|ps|list|pause|resume|update|
-//! events|features|spec`, with the flags, exit codes and words that engines expect of runc. Where to start: `main`, then
-//! `verbs`.
+//! The OCI runtime command line. `bulkhead-runtime` has the subcommands `create`, `start`, `state`, `kill`, `delete`, `run`,
+//! `exec`, `ps`, `list`, `pause`, `resume`, `update`, `events`, `features` and `spec`, with the flags, exit codes and messages
+//! that engines expect from runc. Start reading at `main`, then `verbs`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -26,85 +26,85 @@ pub use config::{CONFIG_BYTES_MAX, asks_for_users, read_config};
 pub use runtime::spec::SPEC_VERSION;
 pub use state::{Record, Status, read_state};
 
-/// The newest version whose configurations are taken as it means them; what it adds to `SPEC_VERSION` is here.
+/// The newest specification version that is supported. Its additions to `SPEC_VERSION` are implemented.
 const SPEC_VERSION_MAX: &str = "1.3.0";
-/// What is kept until the machine stops, of root; below it is the state of containers, as no caller says otherwise.
+/// Root's runtime directory, which lasts until shutdown. It holds container state by default.
 const RUN: &str = "/run/bulkhead";
-/// Compiled seccomp filters, below it: the same profiles come again and again.
+/// The subdirectory that caches compiled seccomp filters, because the same profiles recur.
 const FILTERS: &str = "seccomp-cache";
-/// Exit code of a failed command; engines look at the text.
+/// Exit code of a failed command. Engines inspect the error text.
 const FAILED: i32 = 1;
-/// Of a verb that there is none of, and of an exec that did not come to its process: runc's.
+/// runc's exit codes for an unknown subcommand and for an exec that failed to start its process.
 const UNKNOWN: i32 = 3;
 const EXEC_FAILED: i32 = 255;
 const SIGKILL: i32 = nix::libc::SIGKILL;
-/// The cgroup manager of a container that is to stay in its creator's cgroup.
+/// The cgroup manager name that leaves a container in its creator's cgroup.
 const NO_CGROUP: &str = "disabled";
 
-/// Why a command failed.
+/// An error from a command.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OciError {
-    /// Wrong use, or a configuration that cannot be.
+    /// Invalid usage or an invalid configuration.
     #[error("{0}")]
     Refused(String),
     /// There is no such container.
     #[error("container {id:?} does not exist")]
     NoContainer {
-        /// Its id.
+        /// The container ID.
         id: String,
     },
     /// There is no such command.
     #[error("no command {verb:?}: see `bulkhead-runtime --help`")]
     NoVerb {
-        /// What was said.
+        /// The unknown subcommand.
         verb: String,
     },
-    /// An exec, which has exit codes of its own.
+    /// An exec failed. These errors have their own exit codes.
     #[error("exec failed")]
     Exec(#[source] Box<OciError>),
-    /// A hook of the configuration.
+    /// A configured hook failed.
     #[error("a hook stopped the container")]
     Hook(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// A file.
+    /// A file operation failed.
     #[error("failed to {action} {}", .path.display())]
     File {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// A file that is not the JSON it should be.
+    /// A file does not contain the expected JSON.
     #[error("{} is malformed", .path.display())]
     Json {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// Another step.
+    /// Another operation failed.
     #[error("failed to {action}")]
     Step {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// The container's process.
+    /// The container's process could not be started.
     #[error("unable to start container process")]
     Start(#[from] runtime::container::StartError),
     /// A created container could not be started.
     #[error(transparent)]
     Release(#[from] runtime::container::ReleaseError),
-    /// The container's cgroup.
+    /// An operation on the container's cgroup failed.
     #[error(transparent)]
     Cgroup(#[from] runtime::cgroup::CgroupError),
-    /// The container's class of service.
+    /// An operation on the container's Intel RDT class of service failed.
     #[error(transparent)]
     Rdt(#[from] runtime::rdt::RdtError),
-    /// systemd, asked for the container's scope.
+    /// A request to systemd for the container's scope failed.
     #[error(transparent)]
     Systemd(#[from] systemd::SystemdError),
 }
@@ -132,11 +132,11 @@ fn refused(message: impl Into<String>) -> OciError {
     OciError::Refused(message.into())
 }
 
-/// What the global flags say.
+/// The global flags.
 struct Globals {
-    /// Where containers are kept between two commands.
+    /// The directory that holds container state between commands.
     root: PathBuf,
-    /// Without root's rights.
+    /// Run without root privileges.
     rootless: bool,
     log: Log,
 }
@@ -181,10 +181,12 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
     }
 }
 
-/// As told; of root /run, of another user the directory that his session has for such things.
+/// Returns the state directory: `--root` if given, otherwise a directory below /run for root or below the session's runtime
+/// directory for other users.
 fn root(arguments: &Arguments, rootless: bool) -> PathBuf {
     if let Some(root) = arguments.text("root") {
-        // Whole: what lies below is also mounted, and a relative source would be the bundle's.
+        // Make it absolute: its subdirectories are bind mount sources, and a relative source would be resolved against the
+        // bundle.
         return std::path::absolute(root).unwrap_or_else(|_| PathBuf::from(root));
     }
     run_directory(rootless).join("oci")
@@ -197,15 +199,15 @@ fn run_directory(rootless: bool) -> PathBuf {
     }
 }
 
-/// Where compiled seccomp filters are kept; none where there is no place for them: then each start compiles its own.
+/// Returns the seccomp cache directory. Returns `None` if it cannot be created; every start then compiles its filter.
 fn filters(globals: &Globals) -> Option<PathBuf> {
     let directory = run_directory(globals.rootless).join(FILTERS);
-    // Nobody else may write there: who can, weakens filters.
+    // Only the owner may write there, because write access allows weakening the filters.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
     made.is_ok().then_some(directory)
 }
 
-/// Where words go beside standard error.
+/// The log file and format, in addition to standard error.
 #[derive(Clone, Debug)]
 struct Log {
     path: Option<PathBuf>,
@@ -229,7 +231,7 @@ impl Log {
         Ok(())
     }
 
-    /// Last words, on standard error too: they become the engine's error text.
+    /// Logs a fatal error and also prints it to standard error, which engines use as their error text.
     fn error(&self, message: &str) {
         let line = self.line("error", message);
         self.append(&line);
@@ -257,7 +259,7 @@ impl Log {
         }
     }
 
-    /// With `--log-format json` as containerd's shim reads it.
+    /// Formats a log line. `--log-format json` produces the format that containerd's shim reads.
     fn line(&self, level: &str, message: &str) -> String {
         let time = format!("{:.0}", jiff::Timestamp::now());
         if self.json {

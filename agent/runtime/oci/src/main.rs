@@ -13,7 +13,7 @@ fn main() -> ExitCode {
     let arguments: Vec<OsString> = words.collect();
     match arguments.as_slice() {
         _ if program == binary::FILES => oci::files::main(&arguments),
-        // Before anything of a command line's size: what a monitor allocates here it keeps for its life.
+        // Dispatch before parsing the full command line, because a monitor keeps these allocations for its whole life.
         [verb, flag, directory] if verb == "monitor" && flag == "--dir" => {
             let directory = Path::new(directory).to_owned();
             drop(arguments);
@@ -22,7 +22,7 @@ fn main() -> ExitCode {
         [verb, monitors, spec] if verb == spare::VERB => {
             ended(spare::run(&program, Path::new(monitors), spec))
         }
-        // A process's own code may be any; ours are small and not negative.
+        // A container's exit code can be any value; the runtime's own codes are small and non-negative.
         _ => ExitCode::from(u8::try_from(oci::main(arguments)).unwrap_or(u8::MAX)),
     }
 }

@@ -1,5 +1,5 @@
-//! Word of readiness (sd_notify(3)): a service manager that waits for it of us hears it from the container's program, which
-//! has a socket of our own. `READY=1` is all that is passed on: a container shall not speak for us otherwise.
+//! Readiness notification (sd_notify(3)). The container's program sends to a socket of the runtime, which forwards to the service
+//! manager. Only `READY=1` is forwarded, so that a container cannot send other messages on the runtime's behalf.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, Permissions};
@@ -19,33 +19,33 @@ use super::state::Directory;
 use super::{Log, OciError};
 use runtime::container::selinux_enabled;
 
-/// Where a program's word goes, in its environment and in ours.
+/// The variable that holds the notification socket's address, for both the container and the runtime.
 const VARIABLE: &str = "NOTIFY_SOCKET";
-/// Name of our socket, in its directory.
+/// The file name of the runtime's socket.
 const SOCKET: &str = "notify";
-/// Its directory in the container, where the host's socket says no better: runc's.
+/// The socket's default directory in the container, as in runc. Used if the host socket's path is unsuitable.
 const USUAL: &str = "/run/notify";
-/// Largest datagram: what systemd itself takes (PIPE_BUF).
+/// Maximum datagram size, which is systemd's own limit (PIPE_BUF).
 const DATAGRAM_BYTES_MAX: usize = 4096;
-/// Datagrams read in a row: whoever sends without end must not keep us from all else. The kernel queues ten.
+/// Maximum datagrams per batch, so that a flooding sender cannot starve other work. The kernel queues ten.
 const AT_ONCE: usize = 16;
-/// How long the manager may take to read what came before.
+/// Send timeout, in case the manager's queue is full.
 const TELL_WAIT: Duration = Duration::from_secs(5);
 
 fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
     move |source| OciError::Step { action, source }
 }
 
-/// The manager's socket.
+/// The service manager's socket.
 #[derive(Debug)]
 pub(super) struct Manager {
     address: SocketAddr,
-    /// Directory of our socket in the container.
+    /// The directory of the runtime's socket in the container.
     inside: String,
 }
 
 impl Manager {
-    /// Ours, as the environment has it.
+    /// Returns the manager from the runtime's environment, if any.
     pub(super) fn of_environment(log: &Log) -> Option<Manager> {
         let name = std::env::var_os(VARIABLE).filter(|name| !name.is_empty())?;
         let manager = Manager::parse(&name);
@@ -69,7 +69,7 @@ impl Manager {
         })
     }
 
-    /// Gives the container's program a directory for our socket, and its name.
+    /// Mounts the socket's directory into the container and sets the environment variable.
     pub(super) fn provide(&self, directory: &Directory, config: &mut Spec) -> Result<(), OciError> {
         let source = directory.notify();
         let linux = config.linux().as_ref();
@@ -98,7 +98,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Opens our socket, before the program runs; none in a container that was made without one.
+    /// Binds the runtime's socket before the program runs. Returns `None` if the container was created without one.
     pub(super) fn listen(self, directory: &Directory, log: &Log) -> Result<Option<Notify>, OciError> {
         let path = directory.notify();
         let socket = match bind(&path) {
@@ -117,8 +117,8 @@ impl Manager {
     }
 }
 
-/// The container's path of the directory: that of the host's socket, as with crun. But where an init system in the container
-/// has a socket of its own, it must be able to make it.
+/// Returns the directory's path in the container. As in crun, it is the path of the host's socket, unless an init system in the
+/// container needs that path for its own socket.
 fn inside(name: &OsStr) -> String {
     let path = Path::new(name);
     match name.to_str() {
@@ -131,10 +131,10 @@ fn inside(name: &OsStr) -> String {
 
 fn make(directory: &Path, label: Option<String>) -> io::Result<()> {
     DirBuilder::new().mode(0o755).create(directory)?;
-    // Whatever our umask: the container's users are any.
+    // Override the umask, because the container may run as any user.
     fs::set_permissions(directory, Permissions::from_mode(0o755))?;
     if let Some(label) = label.filter(|_| selinux_enabled()) {
-        // What is made in it has its type.
+        // Files created in the directory inherit its SELinux type.
         let directory = fs::File::open(directory)?;
         sys::path::set_xattr(directory.as_fd(), c"security.selinux", label.as_bytes())?;
     }
@@ -143,14 +143,14 @@ fn make(directory: &Path, label: Option<String>) -> io::Result<()> {
 
 fn bind(directory: &Path) -> io::Result<UnixDatagram> {
     let held = fs::File::open(directory)?;
-    // An address has room for 108 bytes only.
+    // A socket address holds only 108 bytes.
     let path = format!("/proc/self/fd/{}/{SOCKET}", held.as_raw_fd());
     match fs::remove_file(&path) {
-        // Of a `start` that was interrupted.
+        // An interrupted `start` may have left a socket behind.
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    // For any of its users, from the beginning: by its name it would be changed later whatever has taken its place.
+    // Create the socket world-writable. A later chmod by path could hit a file that has replaced it.
     let umask = sys::path::umask(0);
     let socket = UnixDatagram::bind(&path);
     sys::path::umask(umask);
@@ -159,7 +159,7 @@ fn bind(directory: &Path) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// Our socket, until the program is ready.
+/// The runtime's socket, which is open until the program is ready.
 #[derive(Debug)]
 pub(super) struct Notify {
     socket: UnixDatagram,
@@ -174,7 +174,7 @@ impl AsFd for Notify {
 }
 
 impl Notify {
-    /// Reads what has come: whether the program has said that it is ready.
+    /// Reads pending datagrams and returns whether the program has reported readiness.
     fn heard(&self) -> io::Result<bool> {
         let mut bytes = [0; DATAGRAM_BYTES_MAX];
         for _ in 0..AT_ONCE {
@@ -188,14 +188,14 @@ impl Notify {
         Ok(false)
     }
 
-    /// Once the program is ready the manager is told, also of the process to watch when that is not us any more. Whether it
-    /// was so.
+    /// If the program has reported readiness, notifies the manager and returns true. `main` is the PID that the manager must
+    /// watch instead of the runtime.
     pub(super) fn pass_on(&self, main: Option<i32>) -> io::Result<bool> {
         if !self.heard()? {
             return Ok(false);
         }
         if let Err(error) = self.tell(main) {
-            // The program runs all the same.
+            // The program keeps running regardless.
             self.log.warn(&format!(
                 "failed to pass readiness on to {VARIABLE} {:?}: {error}",
                 self.manager
@@ -214,7 +214,7 @@ impl Notify {
         Ok(())
     }
 
-    /// Waits until the program is ready or its process, number `pid`, has ended.
+    /// Waits until the program is ready or its process `pid` has exited.
     pub(super) fn wait(self, process: BorrowedFd<'_>, pid: i32) -> Result<(), OciError> {
         let fail = || step("wait for the container's readiness");
         loop {
@@ -227,7 +227,7 @@ impl Notify {
                 result => result.map_err(|error| fail()(error.into()))?,
             };
             let ended = polled[1].any().unwrap_or(true);
-            // What it said before its end counts.
+            // A notification that was sent before the exit still counts.
             if self.pass_on(Some(pid)).map_err(fail())? || ended {
                 return Ok(());
             }
@@ -235,7 +235,7 @@ impl Notify {
     }
 }
 
-/// Whether one of the lines is the word.
+/// Whether one of the lines is `READY=1`.
 fn is_ready(datagram: &[u8]) -> bool {
     datagram
         .split(|byte| *byte == b'\n')

@@ -1,6 +1,5 @@
-//! Without root: the runtime enters the user namespace that the configuration asks for, with a mount namespace of its own,
-//! and builds the container from there. So all that root does is done the same way, with the rights over what the user
-//! namespace owns and no others.
+//! Rootless containers. The runtime enters the configured user namespace with a new mount namespace and creates the container
+//! from there. It then runs the same code as for root, with privileges only over the resources that the user namespace owns.
 
 use std::env;
 use std::ffi::CString;
@@ -20,21 +19,21 @@ use sys::{fd, mount, path, socket};
 use super::arguments::Arguments;
 use super::{OciError, refused};
 
-/// Whether we are to do without root's rights: as told, else by who we are. Root in somebody's user namespace is no root of
-/// the machine: podman without root calls us as that.
+/// Whether to run rootless: as the flag specifies, otherwise based on the caller's identity. Root in a user namespace is not host
+/// root; rootless podman calls the runtime that way.
 pub(super) fn asked(arguments: &Arguments) -> Result<bool, OciError> {
     match arguments.value("rootless") {
         None | Some("auto" | "") => Ok(!nix::unistd::geteuid().is_root() || in_user_namespace()?),
         Some("true" | "t" | "T" | "TRUE" | "True" | "1") => Ok(true),
         Some("false" | "f" | "F" | "FALSE" | "False" | "0") => Ok(false),
-        // `spec --rootless` is a switch; whatever it meant to say, another verb must not guess.
+        // `spec --rootless` is a switch. Other subcommands must not guess the meaning of an unknown value.
         Some(other) => Err(refused(format!(
             "invalid value {other:?} for flag --rootless: true, false and auto are known"
         ))),
     }
 }
 
-/// Whether we are in another user namespace than the machine's first.
+/// Whether this process is outside the initial user namespace.
 pub(super) fn in_user_namespace() -> Result<bool, OciError> {
     let path = Path::new("/proc/self/uid_map");
     let text = fs::read_to_string(path).map_err(|source| OciError::File {
@@ -42,12 +41,12 @@ pub(super) fn in_user_namespace() -> Result<bool, OciError> {
         path: path.to_owned(),
         source,
     })?;
-    // The first namespace maps all there are (user_namespaces(7)).
+    // The initial user namespace maps all IDs (user_namespaces(7)).
     Ok(!text.split_whitespace().eq(["0", "0", "4294967295"]))
 }
 
-/// Where a user without root keeps what lives as long as his session. Who has become root by the namespace alone is known
-/// by his name, as runc has it.
+/// Returns the runtime directory of a non-root user's session. As in runc, `USER` identifies a user who is root only in a user
+/// namespace.
 pub(super) fn run_directory() -> Option<PathBuf> {
     if nix::unistd::geteuid().is_root() && env::var_os("USER").is_some_and(|user| user == "root") {
         return None;
@@ -58,8 +57,8 @@ pub(super) fn run_directory() -> Option<PathBuf> {
     told.map(PathBuf::from).or_else(usual)
 }
 
-/// Directory of the session whose systemd is ours. The machine's root has the machine's, as has root of a machine that is a
-/// container itself: its systemd is his, as far as he can see.
+/// Returns the session directory of the user's systemd instance, or `None` for the system instance. Host root uses the system
+/// instance, and so does root in a system container with its own systemd.
 pub(super) fn session() -> Result<Option<PathBuf>, OciError> {
     let is_roots = || fs::metadata("/run/systemd/private").is_ok_and(|socket| socket.uid() == 0);
     if nix::unistd::geteuid().is_root() && (!in_user_namespace()? || is_roots()) {
@@ -81,7 +80,7 @@ fn map(list: Option<&Vec<LinuxIdMapping>>) -> Vec<Map> {
         .collect()
 }
 
-/// What a user needs who is nobody's root, before anything is made.
+/// Validates the requirements for a non-root user before any resource is created.
 pub(super) fn check(config: &Spec) -> Result<(), OciError> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
@@ -109,9 +108,9 @@ pub(super) fn check(config: &Spec) -> Result<(), OciError> {
     Ok(())
 }
 
-/// Enters the user namespace of a configuration that was checked, unless we are somebody's root: then we can make it as
-/// always. Returns the configuration of what is left to do inside, or none. Before there is anything that another process
-/// of ours would have to know.
+/// Enters the user namespace of a validated configuration and returns the configuration to apply inside it. Returns `None` if the
+/// caller is root in its current namespace, because it can then create the namespace normally. Call it before creating any state
+/// that another runtime process must know about.
 pub(super) fn enter(config: &Spec) -> Result<Option<Spec>, OciError> {
     if nix::unistd::geteuid().is_root() {
         return Ok(None);
@@ -126,7 +125,7 @@ pub(super) fn enter(config: &Spec) -> Result<Option<Spec>, OciError> {
     );
     become_somebody(&uids, &gids)?;
     process::unshare(libc::CLONE_NEWNS).map_err(step("make a mount namespace"))?;
-    // The host's unmounts still come, ours never go there.
+    // The host's unmounts still propagate in, but no mount propagates to the host.
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
         .map_err(step("keep our mounts from the host"))?;
     linux
@@ -137,9 +136,9 @@ pub(super) fn enter(config: &Spec) -> Result<Option<Spec>, OciError> {
     Ok(Some(config))
 }
 
-/// A user namespace with these maps, which we enter.
+/// Creates and enters a user namespace with these ID maps.
 fn become_somebody(uids: &[Map], gids: &[Map]) -> Result<(), OciError> {
-    // Who maps nobody but himself needs nobody's leave (user_namespaces(7)).
+    // Mapping only the caller's own ID needs no privileges (user_namespaces(7)).
     let own = |maps: &[Map], id: u32| matches!(maps, [(_, host, 1)] if *host == id);
     let own_uid = own(uids, nix::unistd::geteuid().as_raw());
     let own_gid = own(gids, nix::unistd::getegid().as_raw());
@@ -163,7 +162,7 @@ fn become_somebody(uids: &[Map], gids: &[Map]) -> Result<(), OciError> {
         write("uid_map", &lines(uids))?;
     }
     if own_gid {
-        // Without this a group that denies something to its members could be left (user_namespaces(7)).
+        // Required; otherwise a process could drop a group that denies access to its members (user_namespaces(7)).
         write("setgroups", "deny")?;
         write("gid_map", &lines(gids))?;
     }
@@ -175,8 +174,8 @@ fn lines(maps: &[Map]) -> String {
     maps.iter().map(line).collect()
 }
 
-/// A child that waits outside of the user namespace until it is there, and then becomes newuidmap or newgidmap, which
-/// check /etc/subuid and /etc/subgid and have the right.
+/// A child that waits outside the user namespace until it exists, then executes newuidmap or newgidmap. These privileged programs
+/// check /etc/subuid and /etc/subgid.
 struct Mapper {
     program: &'static str,
     pid: i32,
@@ -212,7 +211,7 @@ impl Mapper {
         let body = || {
             fd::close_inherited(go.as_fd());
             let mut byte = [0];
-            // No word but the end of it: there is nothing to map.
+            // EOF without a message means that there is nothing to map.
             if !matches!(fd::read(wait.as_fd(), &mut byte), Ok(1)) {
                 return 1;
             }
@@ -242,18 +241,19 @@ impl Mapper {
     }
 }
 
-/// Whether anything is to be limited that needs a cgroup. Device rules are no such: in a user namespace no device can be
-/// made, and those of the host that are bound keep their permissions.
+/// Whether any limit requires a cgroup. Device rules do not: a user namespace cannot create devices, and bind-mounted host
+/// devices keep their permissions.
 pub(super) fn limits(resources: &LinuxResources) -> bool {
     let mut rest = resources.clone();
     rest.set_devices(None);
-    // The one number whose 0 is not what there is anyway.
+    // Swappiness is the only setting for which 0 differs from the default.
     let memory = rest.memory().as_ref();
     let swappiness = memory.is_some_and(|memory| memory.swappiness().is_some());
     swappiness || !serde_json::to_value(&rest).is_ok_and(|value| is_nothing(&value))
 }
 
-/// Engines write whole structures, with 0 and false for what nobody asked for; below 0 is no limit.
+/// Whether a value sets no limit. Engines write complete structures with 0 and false for unset fields, and negative values mean
+/// unlimited.
 fn is_nothing(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -304,7 +304,7 @@ mod tests {
         assert!(asked(&["--rootless=true", "list"]).unwrap());
         assert!(!asked(&["--rootless", "false", "list"]).unwrap());
         assert!(asked(&["--rootless", "perhaps", "list"]).is_err());
-        // A switch after `spec`, which takes no word with it.
+        // After `spec`, the flag is a switch and consumes no argument.
         let spec = Arguments::parse(["spec", "--rootless", "--bundle", "x"].map(Into::into).into()).unwrap();
         assert!(spec.is("rootless") && spec.value("bundle") == Some("x"));
     }

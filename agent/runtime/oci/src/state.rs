@@ -1,5 +1,5 @@
-//! A container on disk between two commands: `ROOT/ID/` holds `state.json`, the FIFO that `start` releases, `lock` and,
-//! where somebody waits for word of readiness, the directory `notify` of its socket.
+//! Container state on disk between commands. `ROOT/ID/` contains `state.json`, the FIFO that `start` releases, `lock` and, if
+//! readiness notification is used, the socket directory `notify`.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -16,19 +16,19 @@ use crate::systemd::Unit;
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::rdt::Group;
 
-/// The only words for where a container is in its life (runtime-spec 1.2, runtime.md, State; `paused` is runc's).
+/// The lifecycle status of a container (runtime-spec 1.2, runtime.md, State; `paused` is a runc extension).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// `create` has not ended.
+    /// `create` has not finished.
     Creating,
-    /// It waits for `start`.
+    /// The container waits for `start`.
     Created,
-    /// Its program runs.
+    /// The container's program is running.
     Running,
-    /// Its process has ended.
+    /// The container's process has exited.
     Stopped,
-    /// Its processes are frozen.
+    /// The container's processes are frozen.
     Paused,
 }
 
@@ -44,47 +44,47 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// What is kept.
+/// The persisted state of a container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     pub(super) id: String,
     pub(super) bundle: PathBuf,
-    /// Its creation has not ended; without the creator's lock, it was interrupted.
+    /// Creation has not finished. If the creator no longer holds the lock, it was interrupted.
     #[serde(default)]
     pub(super) creating: bool,
-    /// 0 while there is none yet.
+    /// 0 until the process exists.
     pub(super) pid: i32,
-    /// Field 22 of /proc/PID/stat: with the number it names the process for good.
+    /// Field 22 of /proc/PID/stat. Together with the PID, it identifies the process uniquely.
     pub(super) start_time: u64,
     pub(super) cgroup: PathBuf,
-    /// Of a container whose cgroup is systemd's.
+    /// Set if systemd manages the container's cgroup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) unit: Option<Unit>,
-    /// Made without root where no cgroup can be, or told to have none: it stays in that of its creator.
+    /// The container stays in its creator's cgroup, either by request or because a rootless runtime could not create one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) no_cgroup: bool,
-    /// Its class of service, with Intel RDT.
+    /// The Intel RDT class of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rdt: Option<Group>,
-    /// Of a container without a mount namespace of its own: the mount that its root lies on, as `mount_of` tells; what is
-    /// mounted over that is the container's.
+    /// For a container without its own mount namespace: the ID (`mount_of`) of the mount that contains its root. Any mount on top
+    /// of it belongs to the container.
     #[serde(default)]
     pub(super) mounted_over: Option<u64>,
     pub(super) created: String,
     pub(super) config: Spec,
 }
 
-/// Where a created container waits for `start`.
+/// The FIFO on which a created container waits for `start`.
 const FIFO: &str = "exec.fifo";
 const STATE: &str = "state.json";
-/// Largest record: what is written of the largest configuration, with room for the names of fields that it left out.
+/// Maximum record size: the largest configuration when serialized, with space for field names that the input omitted.
 const STATE_BYTES_MAX: usize = 4 * CONFIG_BYTES_MAX;
-/// The next state, until it takes the place of the last.
+/// The temporary file for an atomic update of the state.
 const NEW: &str = "state.json.new";
 /// Held by the one command that changes the container.
 const LOCK: &str = "lock";
-/// Directory of the socket by which its program tells that it is ready, of a container made where somebody asks.
+/// The directory of the readiness socket. It exists only if notification was requested at creation.
 const NOTIFY: &str = "notify";
 
 /// A container's directory, locked.
@@ -103,11 +103,11 @@ fn fail<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> O
 }
 
 impl Directory {
-    /// Makes it; the id must be new.
+    /// Creates and locks the directory. The ID must be unused.
     pub(super) fn create(root: &Path, id: &str) -> Result<Self, OciError> {
         DirBuilder::new()
             .recursive(true)
-            // Sticky: what cleans up a session's directory leaves it alone (XDG Base Directory Specification).
+            // The sticky bit protects it from periodic cleanup of the session's directory (XDG Base Directory Specification).
             .mode(0o1700)
             .create(root)
             .map_err(fail("make", root))?;
@@ -130,7 +130,7 @@ impl Directory {
         Self::lock(path)
     }
 
-    /// Opens that of an existing container, once no other command works on it.
+    /// Opens an existing container's directory, waiting for any other command to release the lock.
     pub(super) fn open(root: &Path, id: &str) -> Result<Self, OciError> {
         let path = root.join(id);
         match Self::lock(path) {
@@ -144,14 +144,14 @@ impl Directory {
     fn lock(path: PathBuf) -> Result<Self, OciError> {
         let file = path.join(LOCK);
         loop {
-            // Never made here: in a directory that is being removed it would stay.
+            // Never create the file here: it would prevent the removal of a directory that is being deleted.
             let lock = OpenOptions::new()
                 .write(true)
                 .open(&file)
                 .map_err(fail("open", &file))?;
             let lock = Flock::lock(lock, FlockArg::LockExclusive)
                 .map_err(|(_, errno)| fail("lock", &file)(io::Error::from(errno)))?;
-            // While we waited the container may have been deleted, and another made in its place.
+            // During the wait, the container may have been deleted and another created with the same ID.
             let held = lock.metadata().map_err(fail("look at", &file))?.ino();
             match fs::metadata(&file) {
                 Ok(there) if there.ino() == held => return Ok(Directory { path, _lock: lock }),
@@ -171,7 +171,7 @@ impl Directory {
         self.path.join(NOTIFY)
     }
 
-    /// Writes the record: after a crash it is there whole or not at all.
+    /// Writes the record atomically.
     pub(super) fn write(&self, record: &Record) -> Result<(), OciError> {
         let path = self.path.join(STATE);
         let new = self.path.join(NEW);
@@ -183,18 +183,18 @@ impl Directory {
             .mode(0o600)
             .open(&new)
             .and_then(|mut file| file.write_all(&bytes));
-        // No sync: nothing of a container outlives the machine's run, nor does this.
+        // No fsync is needed, because neither the container nor this state survives a reboot.
         written
             .and_then(|()| fs::rename(&new, &path))
             .map_err(fail("write", &path))
     }
 
-    /// Reads the record; none when the container's creation did not come that far.
+    /// Reads the record. Returns `None` if creation stopped before writing it.
     pub(super) fn read(&self) -> Result<Option<Record>, OciError> {
         read(&self.path)
     }
 
-    /// Removes it; the lock last, so that after a crash on the way somebody can finish.
+    /// Removes the directory. The lock file is removed last, so that another command can finish the removal after a crash.
     pub(super) fn remove(self) -> Result<(), OciError> {
         let notify = self.notify();
         match fs::remove_dir_all(&notify) {
@@ -215,7 +215,7 @@ impl Directory {
         fs::remove_dir(&self.path).map_err(fail("remove", &self.path))
     }
 
-    /// Removes what a creator left that ended before it had made the lock; something else stays.
+    /// Removes the empty directory of a creator that died before creating the lock. Leaves anything else in place.
     pub(super) fn remove_empty(root: &Path, id: &str) -> Result<(), OciError> {
         let path = root.join(id);
         match fs::remove_dir(&path) {
@@ -233,7 +233,7 @@ impl Directory {
 
     pub(super) fn status(&self, record: &Record) -> Result<Status, OciError> {
         match status(&self.path, record)? {
-            // We hold the lock: whoever made it has died.
+            // This command holds the lock, so the creator has died.
             Status::Creating => Ok(Status::Stopped),
             status => Ok(status),
         }
@@ -243,7 +243,7 @@ impl Directory {
 fn read(directory: &Path) -> Result<Option<Record>, OciError> {
     let path = directory.join(STATE);
     let mut text = Vec::new();
-    // One byte more than is allowed, which `read_state` refuses.
+    // Read one byte more than the limit, so that `read_state` rejects an oversized file.
     let read =
         File::open(&path).and_then(|file| file.take(STATE_BYTES_MAX as u64 + 1).read_to_end(&mut text));
     match read {
@@ -260,7 +260,7 @@ fn read(directory: &Path) -> Result<Option<Record>, OciError> {
     read_state(&text, &path).map(Some)
 }
 
-/// Reads a record from its bytes. `path` is what an error calls it.
+/// Parses a record. `path` appears in error messages.
 pub fn read_state(text: &[u8], path: &Path) -> Result<Record, OciError> {
     check_size(text.len(), path)?;
     serde_json::from_slice(text).map_err(|source| OciError::Json {
@@ -295,7 +295,7 @@ fn status(directory: &Path, record: &Record) -> Result<Status, OciError> {
     Ok(Status::Running)
 }
 
-/// Looks at a container without its lock: the file is replaced whole, and a hook may ask while the lock is held.
+/// Reads a container's state without the lock. The file is replaced atomically, and a hook may query it while the lock is held.
 pub(super) fn look(root: &Path, id: &str) -> Result<(Record, Status), OciError> {
     let directory = root.join(id);
     let record = read(&directory)?.ok_or_else(|| OciError::NoContainer { id: id.to_owned() })?;
@@ -303,7 +303,7 @@ pub(super) fn look(root: &Path, id: &str) -> Result<(Record, Status), OciError> 
     Ok((record, status))
 }
 
-/// What may be containers, sorted.
+/// Returns the sorted names of all entries that may be containers.
 pub(super) fn ids(root: &Path) -> Result<Vec<String>, OciError> {
     let entries = match fs::read_dir(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -311,18 +311,18 @@ pub(super) fn ids(root: &Path) -> Result<Vec<String>, OciError> {
     };
     let mut ids = Vec::new();
     for entry in entries {
-        // No id is anything but UTF-8.
+        // Valid IDs are always UTF-8.
         ids.extend(entry.map_err(fail("read", root))?.file_name().into_string());
     }
     ids.sort_unstable();
     Ok(ids)
 }
 
-/// The user name of whoever made the container; its number where nobody has one.
+/// Returns the user name of the container's creator, or the UID if it has no name.
 pub(super) fn owner(root: &Path, id: &str) -> Result<String, OciError> {
     let path = root.join(id);
     let uid = fs::metadata(&path).map_err(fail("look at", &path))?.uid();
-    let users = fs::read_to_string("/etc/passwd").unwrap_or_default(); // a machine without one has no names
+    let users = fs::read_to_string("/etc/passwd").unwrap_or_default(); // without the file, no user has a name
     let name = users.lines().find_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
@@ -332,7 +332,7 @@ pub(super) fn owner(root: &Path, id: &str) -> Result<String, OciError> {
 }
 
 impl Record {
-    /// Its process by descriptor; none once it has ended.
+    /// Returns a pidfd for the container's process, or `None` if it has exited.
     pub fn process(&self) -> Result<Option<OwnedFd>, OciError> {
         if self.pid <= 0 {
             return Ok(None);
@@ -347,7 +347,7 @@ impl Record {
                 });
             }
         };
-        // The descriptor holds the number: if the start time is the container's now, it is the container's process.
+        // The pidfd is already open, so if the start time matches now, it refers to the container's process.
         let same = start_time(self.pid).is_ok_and(|time| time == self.start_time);
         let ended =
             sys::fd::wait_readable(pidfd.as_fd(), Some(std::time::Duration::ZERO)).map_err(|source| {
@@ -359,7 +359,7 @@ impl Record {
         Ok((same && !ended).then_some(pidfd))
     }
 
-    /// Its cgroup, which may be gone.
+    /// Returns the container's cgroup, which may have been removed.
     pub fn cgroup(&self) -> Result<Cgroup, OciError> {
         let layout = match self.no_cgroup {
             true => Layout::none(),
@@ -368,7 +368,8 @@ impl Record {
         Ok(Cgroup::open(&layout, &self.cgroup)?)
     }
 
-    /// Its processes. Without a cgroup those of its PID namespace, or where that is not its own the first alone.
+    /// Returns the container's PIDs. Without a cgroup, returns the processes in its PID namespace, or only the init process if
+    /// the namespace is shared.
     pub(super) fn pids(&self) -> Result<Vec<i32>, OciError> {
         if !self.no_cgroup {
             return Ok(self.cgroup()?.pids()?);
@@ -382,7 +383,7 @@ impl Record {
         };
         let first = match namespace(&self.pid.to_string()) {
             Ok(first) => first,
-            // Nobody may look into it while it is still the runtime, just started; and it is alone so far.
+            // The process is non-dumpable until exec, and is the container's only process until then.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(vec![self.pid]),
             Err(error) => return Err(fail("look at", Path::new("/proc"))(error)),
         };
@@ -395,7 +396,7 @@ impl Record {
             let Some(name) = name.to_str().filter(|name| name.parse::<i32>().is_ok()) else {
                 continue;
             };
-            // Of others' processes we may not look, and those that end meanwhile are none.
+            // Skip other users' processes, which are inaccessible, and processes that have exited.
             if namespace(name).is_ok_and(|one| one == first) {
                 pids.extend(name.parse::<i32>());
             }
@@ -404,7 +405,8 @@ impl Record {
         Ok(pids)
     }
 
-    /// As long as there is nothing to exec into: what `delete` and hooks need.
+    /// Returns a reduced record with only the data that `delete` and hooks need. It suffices until there is a process to exec
+    /// into.
     pub(super) fn outline(&self) -> Record {
         let mut config = Spec::default();
         config
@@ -430,18 +432,18 @@ impl Record {
         }
     }
 
-    /// The bytes that `read_state` reads. `path` is what an error calls them.
+    /// Serializes the record for `read_state`. `path` appears in error messages.
     pub fn to_bytes(&self, path: &Path) -> Result<Vec<u8>, OciError> {
         let bytes = serde_json::to_vec(self).map_err(|source| OciError::Json {
             path: path.to_owned(),
             source,
         })?;
-        // What could not be read again is not written.
+        // Never write a record that could not be read back.
         check_size(bytes.len(), path)?;
         Ok(bytes)
     }
 
-    /// What `state` prints and `list` lists.
+    /// Returns the JSON that `state` and `list` print.
     pub fn describe(&self, status: Status) -> serde_json::Value {
         let rootfs = self
             .config
@@ -462,7 +464,7 @@ impl Record {
     }
 }
 
-/// The mount that a path lies on (`mnt_id` of proc_pid_fdinfo(5)).
+/// Returns the ID of the mount that contains a path (`mnt_id` in proc_pid_fdinfo(5)).
 pub(super) fn mount_of(path: &Path) -> io::Result<u64> {
     let file = OpenOptions::new()
         .read(true)
@@ -477,7 +479,7 @@ pub(super) fn mount_of(path: &Path) -> io::Result<u64> {
 /// When a process started, in clock ticks since boot.
 pub(super) fn start_time(pid: i32) -> io::Result<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name, in parentheses, may hold anything; the last parenthesis ends it. Field 3 follows.
+    // The name in parentheses may contain any character, so find the last parenthesis. Field 3 follows it.
     let rest = text.rsplit_once(')').map_or("", |(_, rest)| rest);
     rest.split_whitespace()
         .nth(19)

@@ -1,11 +1,11 @@
-//! systemd as the keeper of a container's cgroup: a transient scope, for which it is asked over D-Bus.
+//! The systemd cgroup manager, which requests a transient scope for each container over D-Bus.
 //!
-//! `Unit` names the scope, `start`, `set` and `stop` are what is asked; `properties` tells systemd the limits, so that its
-//! own writing to the group does not undo ours; `wire` is D-Bus as bytes, `bus` the connection. It is a client of our own:
-//! zbus would add 800 KiB and threads to a runtime that is 5 MiB and has none, for five methods and one signal.
+//! `Unit` identifies the scope, and `start`, `set` and `stop` are the requests. `properties` passes the limits to systemd, so
+//! that its own cgroup writes do not undo the runtime's. `wire` is the D-Bus encoding and `bus` is the connection. The client is
+//! built in, because zbus would add 800 KiB and threads to a single-threaded 5 MiB runtime, for five methods and one signal.
 //!
-//! A scope needs a process to begin with, and the container is to begin inside it. So a `Holder` stands in the scope until
-//! the container is there: a child of ours that waits for our end.
+//! A scope needs an initial process, but the container must start inside the scope. A `Holder`, a child that waits for the
+//! runtime to exit, therefore occupies the scope until the container exists.
 
 mod bus;
 mod properties;
@@ -23,68 +23,68 @@ use bus::Connection;
 pub use properties::ANNOTATION;
 use wire::{Malformed, Value, Writer};
 
-/// Why systemd did not do what was asked.
+/// An error from a request to systemd.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SystemdError {
-    /// runc's words.
+    /// systemd is not running. The message matches runc's.
     #[error("systemd not running on this host, cannot use systemd cgroups manager")]
     NotRunning,
-    /// The connection.
+    /// The connection failed.
     #[error("failed to {action}")]
     Connection {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// It did not take us for who we are.
+    /// Authentication failed.
     #[error("systemd does not let us in: it says {said:?}")]
     Unknown {
-        /// Its words.
+        /// systemd's response.
         said: String,
     },
-    /// What it says cannot be read.
+    /// systemd sent a malformed message.
     #[error("systemd's answer cannot be read")]
     Malformed(#[from] Malformed),
-    /// It says no.
+    /// systemd returned an error.
     #[error("systemd refuses {call}: {text} ({name})")]
     Refused {
-        /// What was asked.
+        /// The called method.
         call: &'static str,
         /// Name of the error.
         name: String,
-        /// Its words.
+        /// The error message.
         text: String,
     },
-    /// A job did not come to a good end.
+    /// A job did not complete successfully.
     #[error("systemd's job for {unit} ended as {result:?}; `systemctl status {unit}` says more")]
     Job {
         /// The scope.
         unit: String,
-        /// How.
+        /// The job's result.
         result: String,
     },
-    /// It does not answer.
+    /// systemd did not respond in time.
     #[error("systemd has not answered within {seconds} s")]
     Late {
-        /// How long was waited.
+        /// The timeout, in seconds.
         seconds: u64,
     },
-    /// What systemd could not be told.
+    /// A setting is invalid or cannot be expressed for systemd.
     #[error("{0}")]
     Invalid(String),
-    /// The process that stands in the scope.
+    /// An operation on the scope's placeholder process failed.
     #[error("failed to {action} the process that holds the scope")]
     Holder {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// Longest name of a unit: systemd's UNIT_NAME_MAX.
+/// Maximum length of a unit name (systemd's UNIT_NAME_MAX).
 const NAME_BYTES_MAX: usize = 255;
 
 /// A scope and the slice that it is in.
@@ -94,18 +94,18 @@ pub struct Unit {
     pub scope: String,
     /// `NAME.slice`
     pub slice: String,
-    /// Directory of the session whose user's systemd keeps it; none: the machine's does.
+    /// The session directory of the user's systemd instance that manages the scope; `None` for the system instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<PathBuf>,
 }
 
 impl Unit {
-    /// From `SLICE:PREFIX:NAME`, as engines write a cgroup's path for systemd; the container's id where there is none.
+    /// Parses `SLICE:PREFIX:NAME`, the cgroup path format that engines use for systemd. An empty path uses the container's ID.
     pub fn parse(text: &str, id: &str) -> Result<Unit, SystemdError> {
         let (slice, prefix, name) = match text.split(':').collect::<Vec<_>>().as_slice() {
             [""] => ("", "bulkhead", id),
             [slice, prefix, name] => (*slice, *prefix, *name),
-            // runc's words.
+            // The message matches runc's.
             _ => {
                 return Err(SystemdError::Invalid(format!(
                     "expected cgroupsPath to be of format \"slice:prefix:name\" for systemd cgroups, got {text:?} instead"
@@ -145,8 +145,8 @@ impl Unit {
         Ok(unit)
     }
 
-    /// The path of its cgroup: `a-b.slice` lies below `a.slice` (systemd.slice(5)). Of a user's systemd it begins where that
-    /// is: see `Holder::cgroup`.
+    /// Returns the scope's cgroup path; `a-b.slice` is below `a.slice` (systemd.slice(5)). For a user instance, the path is
+    /// relative to that instance's cgroup: see `Holder::cgroup`.
     pub fn path(&self) -> PathBuf {
         let mut path = PathBuf::from("/");
         let base = self.slice.strip_suffix(".slice").unwrap_or(&self.slice);
@@ -159,8 +159,8 @@ impl Unit {
         path.join(&self.scope)
     }
 
-    /// Makes the scope, with a process of ours in it until the container is. In v2 every controller is then there. `told` are
-    /// the configuration's annotations.
+    /// Creates the scope with a placeholder process in it. On v2, all controllers are then available. `told` holds the
+    /// configuration's annotations.
     pub fn start(
         &self,
         id: &str,
@@ -174,14 +174,14 @@ impl Unit {
         let holder = Holder::new()?;
         let mut all = properties::of_scope(id, &self.slice, holder.pid as u32, v2);
         all.extend(limits);
-        // systemd takes the last of two.
+        // Of duplicate properties, systemd uses the last.
         all.extend(told);
         let body = || {
             let body = Writer::default().text(&self.scope).text("replace");
             body.properties(&all).no_units()
         };
         let answer = match systemd.call("StartTransientUnit", body()) {
-            // One that failed under this name, and was not forgotten yet.
+            // A failed unit with this name has not been reset yet.
             Err(SystemdError::Refused { name, .. }) if name == "org.freedesktop.systemd1.UnitExists" => {
                 let _failed =
                     forgiving(systemd.call("ResetFailedUnit", Writer::default().text(&self.scope)))?;
@@ -204,7 +204,7 @@ impl Unit {
         }
     }
 
-    /// Tells it changed limits.
+    /// Sends updated limits to systemd.
     pub fn set(&self, resources: &LinuxResources, v2: bool) -> Result<(), SystemdError> {
         let limits = properties::of_update(resources, v2)?;
         if limits.is_empty() {
@@ -217,12 +217,12 @@ impl Unit {
             .map(drop)
     }
 
-    /// Ends the scope, and lets systemd forget that it failed if it did. One that has gone, as do those without processes,
-    /// is no error; nor is a machine whose systemd has.
+    /// Stops the scope and resets its failed state. It is not an error if the scope no longer exists, which happens when it
+    /// becomes empty, or if systemd is no longer running.
     pub fn stop(&self) -> Result<(), SystemdError> {
         let mut systemd = match Connection::open(self.session.as_deref()) {
             Err(SystemdError::NotRunning) => return Ok(()),
-            // A user's goes with his last session, and takes its scopes along.
+            // A user instance exits with the user's last session and removes its scopes.
             Err(SystemdError::Connection { .. }) if self.session.is_some() => return Ok(()),
             systemd => systemd?,
         };
@@ -234,7 +234,7 @@ impl Unit {
     }
 }
 
-/// None for a unit that there is not.
+/// Maps the NoSuchUnit error to `None`.
 fn forgiving(answer: Result<wire::Message, SystemdError>) -> Result<Option<wire::Message>, SystemdError> {
     match answer {
         Err(SystemdError::Refused { name, .. }) if name == "org.freedesktop.systemd1.NoSuchUnit" => Ok(None),
@@ -242,7 +242,7 @@ fn forgiving(answer: Result<wire::Message, SystemdError>) -> Result<Option<wire:
     }
 }
 
-/// The kernel's names of device numbers, of which systemd's rules are made.
+/// Reads the kernel's names for major device numbers, which systemd's device rules use.
 fn devices() -> Result<String, SystemdError> {
     std::fs::read_to_string(Path::new("/proc/devices")).map_err(|source| SystemdError::Connection {
         action: "read /proc/devices",
@@ -250,7 +250,7 @@ fn devices() -> Result<String, SystemdError> {
     })
 }
 
-/// A process that stands in a scope; it goes when this is dropped, or when we end.
+/// A placeholder process in a scope. It exits when this value is dropped or the runtime exits.
 #[derive(Debug)]
 pub struct Holder {
     pid: i32,
@@ -264,7 +264,7 @@ impl Holder {
             exit_signal: nix::libc::SIGCHLD,
             ..Default::default()
         };
-        // Between clone and exit it only polls; ended by us, or by our end.
+        // The child only polls, until the runtime kills it or exits.
         let wait = || i32::from(sys::fd::wait_readable(us.as_fd(), None).is_err());
         let pid = sys::process::spawn(args, wait).map_err(fail("start"))?;
         Ok(Holder { pid })
@@ -285,13 +285,13 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // Our child, not reaped yet: the number is its own. Neither can fail then, and nobody is there to be told.
+        // The child is unreaped, so its PID is still valid. Neither call can fail, and `drop` could not report an error.
         drop(sys::process::kill(self.pid, nix::libc::SIGKILL));
         drop(sys::process::wait_pid(self.pid));
     }
 }
 
-/// A property of text.
+/// Builds a string property.
 fn text(name: &str, value: &str) -> (String, Value) {
     (name.to_owned(), Value::Text(value.to_owned()))
 }

@@ -1,4 +1,4 @@
-//! A pod's user, network, IPC and UTS namespaces: made by a helper process, which ends once they have been opened.
+//! Creates a pod's user, network, IPC and UTS namespaces in a helper process, which exits after the parent has opened them.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,7 +11,7 @@ use super::sysctl::{self, Write};
 use super::{IdMaps, SandboxError, become_root, c_string, errno_of, message, open_namespace, step, tell};
 use crate::spec::{SandboxSpec, Share};
 
-/// Those that are the pod's own.
+/// The namespaces that the pod does not share with the host.
 #[derive(Debug, Default)]
 pub(super) struct Namespaces {
     pub(super) user: Option<OwnedFd>,
@@ -20,8 +20,8 @@ pub(super) struct Namespaces {
     pub(super) uts: Option<OwnedFd>,
 }
 
-/// Namespaces on their way: a child in a new user namespace leaves the others for new ones once its ids are mapped, and
-/// stays until we have opened them all.
+/// Namespace creation in progress. A child in a new user namespace waits for its ID maps, unshares the other namespaces, and
+/// stays alive until the parent has opened them all.
 pub(super) struct Making {
     pid: i32,
     ours: OwnedFd,
@@ -31,7 +31,7 @@ pub(super) struct Making {
 }
 
 impl Making {
-    /// Begins; none when all of them are the host's. `finish` must be called.
+    /// Starts the helper. Returns `None` if the pod uses only host namespaces. The caller must call `finish`.
     pub(super) fn start(spec: &SandboxSpec) -> Result<Option<Making>, SandboxError> {
         let mut flags = 0;
         if spec.network == Share::Pod {
@@ -108,7 +108,7 @@ impl Making {
         }))
     }
 
-    /// Waits for them, and for the end of the helper.
+    /// Waits for the namespaces, opens them, and reaps the helper.
     pub(super) fn finish(self) -> Result<Namespaces, SandboxError> {
         let Making {
             pid,
@@ -132,14 +132,14 @@ impl Making {
                 uts: open(libc::CLONE_NEWUTS, "uts")?,
             })
         });
-        // It waits for this.
+        // The helper exits when this socket closes.
         drop(ours);
         process::wait_pid(pid).map_err(step("end a helper process"))?;
         opened
     }
 }
 
-/// What the helper says of its work: an errno, and from 1 on which sysctl was refused.
+/// Reads the helper's result: an errno, and the 1-based index of the rejected sysctl, if any.
 fn told(ours: &OwnedFd, sysctls: &[Write]) -> Result<(), SandboxError> {
     let failed = step("make the pod's namespaces");
     let mut answer = [0; 8];
@@ -157,14 +157,14 @@ fn told(ours: &OwnedFd, sysctls: &[Write]) -> Result<(), SandboxError> {
     }
 }
 
-/// Tells, then stays until the parent closes its end.
+/// Sends the result, then waits until the parent closes its end.
 fn tell_and_wait(socket: BorrowedFd<'_>, result: io::Result<()>) -> i32 {
     let told = tell(socket, result);
     let mut byte = [0];
     i32::from(told.and_then(|()| fd::read(socket, &mut byte)).is_err())
 }
 
-/// In a new user namespace: waits until the parent has mapped its ids.
+/// Waits until the parent has written the ID maps of the new user namespace, then becomes root in it.
 fn await_ids(socket: BorrowedFd<'_>) -> io::Result<()> {
     if fd::read(socket, &mut [0])? == 0 {
         return Err(io::Error::from_raw_os_error(libc::ECANCELED));

@@ -12,7 +12,7 @@ use sys::{fd, path, process, socket};
 use super::{Sandbox, SandboxError, c_string, errno_of, join_user, message, step, tell};
 use crate::spec::SandboxSpec;
 
-/// The namespace that a sysctl belongs to; none for the host's own and for names that are none (CVE-2022-0811).
+/// Returns the namespace that a sysctl belongs to, or `None` for a host-wide sysctl or an invalid name (CVE-2022-0811).
 pub(crate) fn sysctl_namespace(name: &str) -> Option<i32> {
     let sane = name.split(['.', '/']).all(|part| {
         !part.is_empty()
@@ -42,7 +42,7 @@ pub(crate) fn sysctl_namespace(name: &str) -> Option<i32> {
     }
 }
 
-/// The path below /proc of a sysctl whose name `sysctl_namespace` knows.
+/// Returns the path below /proc of a sysctl that `sysctl_namespace` accepts.
 pub(crate) fn sysctl_path(name: &str) -> String {
     format!("sys/{}", file(name))
 }
@@ -65,16 +65,16 @@ fn exchanged(name: &str) -> String {
     name.chars().map(other).collect()
 }
 
-/// One to be written.
+/// A sysctl to write.
 pub(super) struct Write {
     name: String,
     path: CString,
     value: CString,
 }
 
-/// Those that a pod's root writes as its namespaces are made. Ids in the first are read in the user namespace of who writes it
-/// (Linux, net/ipv4/sysctl_net_ipv4.c, ipv4_ping_group_range); and as nearly all pods have these two alone, a further helper
-/// process is spared.
+/// Sysctls that the pod's root user writes while the namespaces are created. The kernel interprets the IDs in the first one in
+/// the writer's user namespace (Linux, net/ipv4/sysctl_net_ipv4.c, ipv4_ping_group_range). Nearly all pods set only these two, so
+/// this also saves a helper process.
 const EARLY: [&str; 2] = [
     "sys/net/ipv4/ping_group_range",
     "sys/net/ipv4/ip_unprivileged_port_start",
@@ -99,7 +99,8 @@ pub(super) fn writes(spec: &SandboxSpec, early: bool) -> Result<Vec<Write>, Sand
 }
 
 impl Write {
-    /// Without allocating; `proc` is the host's procfs, which shows each process its own namespaces' files.
+    /// Writes the value without allocating. `proc` is the host's procfs, which shows each process the sysctls of its own
+    /// namespaces.
     pub(super) fn write(&self, proc: BorrowedFd<'_>) -> io::Result<()> {
         let file = path::open(proc, &self.path, libc::O_WRONLY, 0, Resolve::Free)?;
         fd::write(file.as_fd(), self.value.to_bytes()).map(drop)
@@ -113,7 +114,7 @@ impl Write {
     }
 }
 
-/// A child in the pod's network and IPC namespaces writes them.
+/// Writes the remaining sysctls from a child in the pod's network and IPC namespaces.
 pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxError> {
     let writes = writes(spec, false)?;
     if writes.is_empty() {
@@ -135,8 +136,8 @@ pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxEr
                 return i32::from(tell(theirs.as_fd(), Err(error)).is_err());
             }
         }
-        // As the host's root, then those that it may not write as the pod's: which of them owns the files of the IPC
-        // namespace has changed between kernels.
+        // Write as host root first, then retry the denied ones as the pod's root. The owner of the IPC namespace's files differs
+        // between kernel versions.
         for pass in 0..2 {
             for (index, one) in writes.iter().enumerate() {
                 if done[index] {

@@ -1,4 +1,4 @@
-//! User namespaces: their ids, and making one that stays without a process.
+//! ID maps of user namespaces, and creation of a user namespace that outlives its process.
 
 use std::fs;
 use std::io;
@@ -10,7 +10,8 @@ use sys::{fd, process, socket};
 
 use super::{SandboxError, open_namespace, step};
 
-/// Host ids of root in a user namespace, or of who is there instead: a child of ours in it shows its maps.
+/// Returns the host UID and GID of a user namespace's root, or of the first mapped ID if root is unmapped. A child joins the
+/// namespace so that the maps can be read.
 pub(crate) fn root_of(users: &OwnedFd) -> Result<(u32, u32), SandboxError> {
     let (ours, theirs) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
     let body = || {
@@ -38,8 +39,8 @@ pub(crate) fn root_of(users: &OwnedFd) -> Result<(u32, u32), SandboxError> {
     result.map_err(step("find root of a user namespace"))
 }
 
-/// Where id 0 is mapped to, or else the first that is (user_namespaces(7): lines of first id inside, first outside, how
-/// many).
+/// Returns the host ID for ID 0, or else for the first mapped ID (user_namespaces(7): each line is first inside ID, first outside
+/// ID, count).
 fn first_id(pid: i32, map: &str) -> io::Result<u32> {
     let text = fs::read_to_string(format!("/proc/{pid}/{map}"))?;
     let maps = || {
@@ -55,7 +56,7 @@ fn first_id(pid: i32, map: &str) -> io::Result<u32> {
         .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// The ids of a user namespace: (first id inside, first on the host, how many).
+/// The ID maps of a user namespace, as (first inside ID, first host ID, count).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IdMaps {
     pub(crate) uids: Vec<(u32, u32, u32)>,
@@ -63,7 +64,7 @@ pub(crate) struct IdMaps {
 }
 
 impl IdMaps {
-    /// Maps the ids of a process that was made in a new user namespace and waits.
+    /// Writes the ID maps of a process that waits in a new user namespace.
     pub(crate) fn write(&self, pid: i32) -> io::Result<()> {
         let lines = |maps: &[(u32, u32, u32)]| -> String {
             maps.iter()
@@ -75,7 +76,7 @@ impl IdMaps {
     }
 }
 
-/// A user namespace with these ids.
+/// Creates a user namespace with these ID maps.
 pub(crate) fn make_user_namespace(maps: &IdMaps) -> Result<OwnedFd, SandboxError> {
     let (ours, theirs) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
     let body = || {

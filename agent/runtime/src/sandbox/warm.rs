@@ -1,4 +1,5 @@
-//! Namespaces that are made before their pod is known: that of the network alone takes as long as a bare process with all others.
+//! Namespaces that are pre-created before their pod is known. Creating the network namespace takes as long as starting a minimal
+//! process with all the other namespaces.
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,19 +12,19 @@ use super::{SandboxError, c_string, step, sysctl};
 use crate::container::{dev_ahead, selinux_enabled};
 use crate::spec::{CgroupSpec, PidShare, SandboxSpec, Share, WarmSpec};
 
-/// No process is in them, and none has been but the helper that made them.
+/// Pre-created namespaces. Only the helper that created them has ever been in them.
 #[derive(Debug)]
 pub(crate) struct Warm {
     spec: WarmSpec,
     namespaces: Namespaces,
     /// The caller's own UTS namespace.
     home: File,
-    /// For the first container.
+    /// The pre-created /dev for the first container.
     pub(super) dev: Option<OwnedFd>,
 }
 
 impl WarmSpec {
-    /// Whether these are the namespaces that a sandbox would make for itself.
+    /// Whether these namespaces match the ones that the sandbox would create.
     pub fn suits(&self, sandbox: &SandboxSpec) -> bool {
         let early = sandbox.sysctls.iter().filter(|(name, _)| sysctl::is_early(name));
         sandbox.users == Some(self.users)
@@ -52,7 +53,7 @@ impl Warm {
         super::check(&nobodys)?;
         let home = File::open("/proc/self/ns/uts").map_err(step("open our UTS namespace"))?;
         let namespaces = Making::start(&nobodys)?.map_or(Ok(Namespaces::default()), Making::finish)?;
-        // With SELinux each has the label of its container from the beginning.
+        // With SELinux, /dev must be created with its container's label, so it cannot be pre-created.
         let dev = (!selinux_enabled()).then(|| dev_ahead(spec.users.start));
         Ok(Self {
             dev: dev.transpose().map_err(step("make /dev"))?.flatten(),
@@ -62,7 +63,7 @@ impl Warm {
         })
     }
 
-    /// Makes them those of a sandbox. The caller has one thread, and ends after an error.
+    /// Assigns the namespaces to a sandbox. The caller must be single-threaded and must exit after an error.
     pub(super) fn take(self, sandbox: &SandboxSpec) -> Result<Namespaces, SandboxError> {
         let (true, Some(name), Some(uts)) =
             (self.spec.suits(sandbox), &sandbox.hostname, &self.namespaces.uts)

@@ -1,6 +1,5 @@
-//! Compiled filters in a directory, by the hash of all that they depend on. A file is the instructions and, after them,
-//! their SHA-256: a torn or changed one is compiled anew. Whoever may write the directory may weaken the filter: it must
-//! be root's.
+//! A directory of compiled filters, keyed by a hash of all inputs. Each file contains the instructions followed by their SHA-256,
+//! and a torn or corrupted file is recompiled. Write access to the directory allows weakening the filters, so root must own it.
 
 use std::fs;
 use std::io;
@@ -12,9 +11,9 @@ use sys::seccomp::Instruction;
 
 use super::{SeccompError, compile};
 
-/// Most profiles kept: a node has a handful (the default one with a few sets of capabilities); the oldest goes.
+/// Maximum cached filters; the oldest is evicted. A node has only a few (the default profile with several capability sets).
 pub(super) const FILES_MAX: usize = 64;
-/// Changes with the file's form and with what `compile` makes of a profile.
+/// Increment this when the file format or the output of `compile` changes.
 const VERSION: u32 = 4;
 const SUFFIX: &str = "bpf";
 const HASH_BYTES: usize = 32;
@@ -45,7 +44,7 @@ fn key(text: &[u8]) -> Result<String, SeccompError> {
     Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// From the directory, or compiled and then kept there.
+/// Returns the cached filter, or compiles and caches it.
 pub(super) fn get_or_compile(
     profile: &LinuxSeccomp,
     directory: &Path,
@@ -54,7 +53,7 @@ pub(super) fn get_or_compile(
     get_or(&text, directory, || compile::compile(profile))
 }
 
-/// The same of the profile that `text` stands for.
+/// Like `get_or_compile`, for the profile that `text` identifies.
 pub(super) fn get_or(
     text: &[u8],
     directory: &Path,
@@ -67,7 +66,7 @@ pub(super) fn get_or(
         return Ok(program);
     }
     let program = compile()?;
-    // It only spares time: a disk that is full or read-only keeps no container from its start.
+    // The cache is only an optimization, so a full or read-only disk must not prevent a start.
     drop(keep(directory, &path, &key, &program));
     Ok(program)
 }
@@ -84,7 +83,8 @@ fn keep(directory: &Path, path: &Path, key: &str, program: &[Instruction]) -> io
     let mut bytes = compile::encode(program);
     let hash = Sha256::digest(&bytes);
     bytes.extend_from_slice(&hash);
-    // Written aside, so that a reader finds a whole one or none; by process id, as two runtimes may compile at once.
+    // Write to a temporary file and rename, so that readers never see a partial file. The name includes the PID, because two
+    // runtimes may compile concurrently.
     let aside = directory.join(format!("{key}.{}.tmp", sys::process::getpid()));
     let written = fs::write(&aside, &bytes).and_then(|()| fs::rename(&aside, path));
     if written.is_err() && aside.exists() {

@@ -1,4 +1,4 @@
-//! What filters are made of (linux/bpf_common.h), and where they find a call (`struct seccomp_data` of linux/seccomp.h).
+//! Classic BPF opcodes (linux/bpf_common.h) and field offsets in `struct seccomp_data` (linux/seccomp.h).
 
 pub(super) const LOAD: u16 = 0x20;
 pub(super) const AND: u16 = 0x54;

@@ -1,4 +1,4 @@
-//! A profile of the OCI configuration to instructions, by libseccomp.
+//! Compiles an OCI seccomp profile to BPF instructions with libseccomp.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,7 +31,7 @@ pub(super) fn flags(profile: &LinuxSeccomp) -> Result<u32, SeccompError> {
     let mut bits = 0;
     for flag in profile.flags().iter().flatten() {
         bits |= match flag {
-            // Ours is the only thread.
+            // The process has only one thread.
             LinuxSeccompFilterFlag::SeccompFilterFlagTsync => 0,
             LinuxSeccompFilterFlag::SeccompFilterFlagLog => 2,
             LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => 4,
@@ -70,7 +70,7 @@ pub(super) fn examine(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
     Ok(())
 }
 
-/// Where the supervisor of a profile with notifications listens; none when the profile has no notification.
+/// Returns the supervisor's socket path, or `None` if the profile does not use notifications.
 pub(super) fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompError> {
     let notify = LinuxSeccompAction::ScmpActNotify;
     if profile.default_action() == notify {
@@ -87,7 +87,7 @@ pub(super) fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompE
         .flat_map(|rule| rule.names())
         .peekable();
     if asked.peek().is_none() {
-        // As with runc, a path alone means nothing: there is no descriptor to hand over.
+        // As in runc, ignore a path without notification rules, because there is no descriptor to send.
         return Ok(None);
     }
     if asked.any(|name| name == "sendmsg") {
@@ -104,7 +104,7 @@ pub(super) fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompE
 }
 
 const EPERM: u32 = 1;
-/// The kernel's MAX_ERRNO. Of a larger one libseccomp keeps the low 16 bits, which may be 0: success.
+/// The kernel's MAX_ERRNO. libseccomp truncates larger values to 16 bits, which may yield 0 (success).
 const ERRNO_MAX: u32 = 4095;
 
 fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction, SeccompError> {
@@ -191,14 +191,15 @@ fn compare(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare, SeccompError> {
     Ok(ScmpArgCompare::new(index, op, value))
 }
 
-/// Most rules, one of each name: engines' have some 500, and the kernel takes 4096 instructions.
+/// Maximum rules, counting each syscall name separately. Engine profiles have about 500, and the kernel accepts 4096
+/// instructions.
 const RULES_MAX: usize = 4096;
-/// Most ways through the comparisons of all calls, see `ways`: beyond, libseccomp takes minutes, or no end was seen.
+/// Maximum paths through the argument comparisons of all syscalls (see `check_size`). Above it, libseccomp takes minutes or was
+/// never observed to finish.
 const WAYS_MAX: usize = 512;
 
-/// Refuses what libseccomp would not come to an end with. Its tree has a branch for each outcome of a comparison, and rules
-/// of one call hang below each other's: R rules that each ask more than whether two values are equal, and of up to A
-/// arguments, can become R to the power of A ways.
+/// Rejects profiles that libseccomp could not compile in reasonable time. Its tree branches on each comparison, and the rules of
+/// one syscall are nested. R rules with up to A comparisons other than equality can produce R to the power of A paths.
 fn check_size(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
     let mut calls: BTreeMap<&str, (usize, u32)> = BTreeMap::new();
     let mut rules = 0usize;
@@ -220,7 +221,7 @@ fn check_size(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
             (*count, *most) = (*count + 1, unequal.max(*most));
         }
     }
-    // One comparison a rule makes a list, not a tree.
+    // One comparison per rule produces a list, not a tree.
     let ways = calls.values().filter(|(_, most)| *most > 1);
     let ways = ways.fold(0usize, |sum, (count, most)| {
         sum.saturating_add(count.saturating_pow(*most))
@@ -238,14 +239,14 @@ pub(super) fn compile(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, Seccom
     by_calls(profile).map(ranges::shortened)
 }
 
-/// As libseccomp makes it: a binary tree with a leaf for each call.
+/// Returns the filter as libseccomp compiles it: a binary tree with one leaf per syscall.
 pub(super) fn by_calls(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, SeccompError> {
     examine(profile)?;
     check_size(profile)?;
     let default = action(profile.default_action(), profile.default_errno_ret())?;
     let mut filter = ScmpFilterContext::new(default).map_err(library("begin a filter"))?;
     filter.set_ctl_optimize(2).map_err(library("ask for a tree"))?;
-    // Each of libseccomp's filters has it.
+    // Every libseccomp filter includes the native architecture.
     let mut architectures = vec![ScmpArch::native()];
     for one in profile.architectures().iter().flatten() {
         let listed = arch(*one)?;
@@ -257,7 +258,7 @@ pub(super) fn by_calls(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, Secco
     for rule in profile.syscalls().iter().flatten() {
         let does = action(rule.action(), rule.errno_ret())?;
         if does == default {
-            continue; // libseccomp refuses rules that say what happens anyway
+            continue; // libseccomp rejects rules that equal the default action
         }
         let arguments: Vec<_> = rule
             .args()
@@ -266,7 +267,7 @@ pub(super) fn by_calls(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, Secco
             .map(compare)
             .collect::<Result<_, _>>()?;
         for name in rule.names() {
-            // Newer than the library: no rule, as with runc and crun.
+            // As in runc and crun, skip syscalls that are newer than the library.
             let Ok(syscall) = ScmpSyscall::from_name(name) else {
                 continue;
             };
@@ -296,7 +297,8 @@ fn io(action: &'static str) -> impl FnOnce(std::io::Error) -> SeccompError {
     move |source| SeccompError::Io { action, source }
 }
 
-/// Several comparisons of one argument cannot be one rule of libseccomp's: as runc does, each is then one of its own.
+/// Adds a rule. libseccomp rejects several comparisons of the same argument in one rule; as in runc, each then becomes its own
+/// rule.
 fn add(
     filter: &mut ScmpFilterContext,
     does: ScmpAction,
@@ -312,7 +314,7 @@ fn add(
     }
 }
 
-/// Instructions from their bytes in memory order; none when there are none or too many.
+/// Decodes instructions in native byte order. Returns `None` if the input is empty, truncated or too long.
 pub(super) fn decode(bytes: &[u8]) -> Option<Vec<Instruction>> {
     let (parts, rest) = bytes.as_chunks::<8>();
     if !rest.is_empty() || parts.is_empty() || parts.len() > INSTRUCTIONS_MAX {

@@ -1,5 +1,5 @@
-//! Calls that are newer than a profile. They answer ENOSYS, upon which programs take an older one: of what a profile refuses
-//! by default (mostly EPERM) they know nothing. runc does so, and engines' profiles count on it.
+//! Returns ENOSYS for syscalls that are newer than a profile, so that programs fall back to older ones. They do not expect the
+//! profile's default error, which is usually EPERM. runc does the same, and engine profiles rely on it.
 
 use libseccomp::{ScmpAction, ScmpArch, ScmpSyscall};
 use nix::libc::ENOSYS;
@@ -8,16 +8,17 @@ use sys::seccomp::Instruction;
 
 use super::code::{ARCH, IF_ABOVE, IF_AT_LEAST, IF_EQUAL, LOAD, NUMBER, RETURN};
 
-/// No table of calls is this long. What lies beyond is for the profile: ARM's own calls, x32's with their bit 30, and -1,
-/// which a tracer leaves of a call that it took away.
+/// An upper bound for all syscall tables. Higher numbers are left to the profile: ARM's private syscalls, x32 syscalls (bit 30),
+/// and -1, which a tracer sets to skip a syscall.
 const TABLE_END: u32 = 0xf_0000;
 
-/// How a filter sees an architecture (AUDIT_ARCH_*, linux/audit.h), and the least that its last call can be: of those whose
-/// programs the kernels that we are built for run. x32 is x86-64 with another bit.
+/// Returns an architecture's AUDIT_ARCH_* value (linux/audit.h) and a lower bound for its last syscall number. Covers the
+/// architectures that the supported kernels can run. x32 is x86-64 with an extra bit.
 fn known(arch: ScmpArch) -> Option<(u32, u32)> {
     match arch {
         ScmpArch::X8664 => Some((0xc000_003e, 0)),
-        // msgctl. Of the calls that are also ways through socketcall and ipc libseccomp does not tell the numbers.
+        // 402 is msgctl. libseccomp does not report the numbers of syscalls that are also multiplexed through socketcall and
+        // ipc.
         ScmpArch::X86 => Some((0x4000_0003, 402)),
         ScmpArch::Aarch64 => Some((0xc000_00b7, 0)),
         ScmpArch::Arm => Some((0x4000_0028, 0)),
@@ -25,7 +26,7 @@ fn known(arch: ScmpArch) -> Option<(u32, u32)> {
     }
 }
 
-/// What to put before the filter of a profile for these architectures: nothing when its default suits newer calls too.
+/// Returns the instructions to prepend to the filter. The result is empty if the default action already suits newer syscalls.
 pub(super) fn prefix(
     profile: &LinuxSeccomp,
     default: ScmpAction,
@@ -51,7 +52,7 @@ pub(super) fn prefix(
     program
 }
 
-/// Of a call that the architecture has and the library knows.
+/// Returns a syscall's number, if the architecture has it and the library knows it.
 fn number(name: &str, arch: ScmpArch) -> Option<u32> {
     let number = ScmpSyscall::from_name_by_arch(name, arch).ok()?;
     u32::try_from(number.as_raw_syscall())
@@ -59,7 +60,7 @@ fn number(name: &str, arch: ScmpArch) -> Option<u32> {
         .filter(|number| *number < TABLE_END)
 }
 
-/// Goes on behind its end, unless the call is one of this architecture's beyond the last.
+/// Builds instructions that return ENOSYS for syscalls of `arch` above `last`, and otherwise fall through.
 fn section(arch: u32, last: u32) -> [Instruction; 6] {
     // linux/seccomp.h.
     const ERRNO: u32 = 0x0005_0000;

@@ -1,8 +1,9 @@
-//! A filter that asks for ranges of calls, made of one that asks for each.
+//! Shortens a filter by comparing ranges of syscall numbers instead of individual numbers.
 //!
-//! libseccomp compares with every number that a profile names, and the kernel translates and compiles all of that at each start of a
-//! container. Neighbours mostly have the same answer. So the filter is run for one call of each range that takes the same way through
-//! it, until it answers or looks at something else than architecture and number; what it does from there on is kept as it is.
+//! libseccomp emits a comparison for every syscall in a profile, and the kernel translates and compiles all of them at each
+//! container start. Adjacent numbers usually have the same action. This module runs the filter once for each range of numbers
+//! that take the same path, until the filter returns or loads something other than the architecture or number. The instructions
+//! from that point on are copied unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,34 +11,35 @@ use sys::seccomp::Instruction;
 
 use super::code::{AND, ARCH, IF_ABOVE, IF_AT_LEAST, IF_EQUAL, JUMP, LOAD, NUMBER, RETURN};
 
-/// So many ranges are asked for one after the other, and more are halved first. The kernel makes two instructions of a comparison that
-/// jumps either way, as all at the tips of a tree do (net/core/filter.c, `bpf_convert_filter`), and a single call between two ranges of
-/// one answer takes one comparison in a row, but mostly two in a tree.
+/// Up to this many ranges are tested linearly; longer lists are bisected first. The kernel turns a comparison with two jump
+/// targets, such as every tree leaf, into two instructions (net/core/filter.c, `bpf_convert_filter`). A single syscall between
+/// two ranges with the same action also needs one comparison in a list, but usually two in a tree.
 const IN_A_ROW_MAX: usize = 20;
 
-/// What becomes of a call.
+/// The filter's outcome for a syscall.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fate {
     Answer(u32),
-    /// The filter goes on at this instruction, which loads an argument.
+    /// The filter continues at this instruction, which loads an argument.
     From(usize),
 }
 
-/// Each with its first value; it lasts until the next.
+/// Each entry holds the first value of a range, which extends to the next entry.
 type Ranges<T> = Vec<(u32, T)>;
 
-/// A filter with the same answers, shorter if that can be. One with an instruction that libseccomp is not known to use stays as it is.
+/// Returns an equivalent filter, shorter if possible. A filter with an instruction that libseccomp is not known to emit stays
+/// unchanged.
 pub(super) fn shortened(program: Vec<Instruction>) -> Vec<Instruction> {
     let made = fates(&program).and_then(|fates| Writer::default().all(&program, &fates));
     made.filter(|made| made.len() < program.len()).unwrap_or(program)
 }
 
-/// By architecture and number.
+/// Returns the outcomes by architecture and syscall number.
 fn fates(program: &[Instruction]) -> Option<Ranges<Ranges<Fate>>> {
     ranges(|arch| ranges(|number| fate(program, arch, number)))
 }
 
-/// A value that is tried, and the last one above it of which all that was asked so far is true too.
+/// A test value, and the highest value for which all comparisons so far have the same result.
 struct Probe {
     value: u32,
     last: u32,
@@ -94,7 +96,7 @@ fn fate(program: &[Instruction], arch: &mut Probe, number: &mut Probe) -> Option
     }
 }
 
-/// Where a filter goes on: after yes, and after no. An answer leads to itself.
+/// Returns the next instruction for the true and false branches. A return instruction is its own successor.
 fn successors(at: usize, one: &Instruction) -> Option<[usize; 2]> {
     match one.code {
         RETURN => Some([at; 2]),
@@ -105,15 +107,15 @@ fn successors(at: usize, one: &Instruction) -> Option<[usize; 2]> {
     }
 }
 
-/// Of an instruction, counted from the end.
+/// An instruction index, counted from the end.
 type Place = usize;
 
-/// Writes a filter from its end on, as jumps go forward only.
+/// Writes a filter backwards, because BPF can only jump forward.
 #[derive(Default)]
 struct Writer {
     backwards: Vec<Instruction>,
     places: BTreeMap<Fate, Place>,
-    /// Of places that a comparison can't reach any more: the last jump that leads there.
+    /// For each target that is out of a comparison's jump range, the latest unconditional jump to it.
     detours: BTreeMap<Place, Place>,
 }
 
@@ -145,7 +147,7 @@ impl Writer {
         self.places.get(&fate).copied()
     }
 
-    /// Writes what an instruction leads to, as far as that is not written yet.
+    /// Copies the instructions that are reachable from `begin` and not yet written.
     fn keep(&mut self, program: &[Instruction], begin: usize) -> Option<()> {
         let (mut reached, mut open) = (BTreeSet::new(), vec![begin]);
         while let Some(at) = open.pop() {
@@ -200,7 +202,7 @@ impl Writer {
     fn compare(&mut self, comparison: u16, with: u32, ways: [Place; 2]) -> Place {
         let near = ways.map(|place| {
             let nearest = self.detours.get(&place).copied().unwrap_or(place);
-            // With room for the other way's detour.
+            // Leave space for a jump that the other branch may need.
             if self.distance(nearest) < usize::from(u8::MAX) {
                 return nearest;
             }
@@ -212,7 +214,7 @@ impl Writer {
         self.push(comparison, by, with)
     }
 
-    /// Has what is written next go on there.
+    /// Makes the next written instruction continue at `place`.
     fn go_on_at(&mut self, place: Place) {
         if self.distance(place) > 0 {
             self.jump(place);
@@ -223,7 +225,7 @@ impl Writer {
         self.push(JUMP, [0, 0], self.distance(to) as u32)
     }
 
-    /// Instructions between the one that is written next and a place.
+    /// Returns the number of instructions between the next written instruction and `to`.
     fn distance(&self, to: Place) -> usize {
         self.backwards.len() - 1 - to
     }

@@ -57,7 +57,7 @@ fn the_default_profile_has_the_same_answers_in_a_quarter_of_the_instructions() {
         1 << 32,
         u64::MAX,
     ];
-    // With EPERM, calls that are newer than the profile have an answer of their own.
+    // With EPERM as the default, syscalls that are newer than the profile get a separate result.
     for errno in [38, 1] {
         let mut profile = default_profile(&capability::DEFAULT);
         profile.set_default_errno_ret(Some(errno));
@@ -88,7 +88,7 @@ fn a_filter_that_reckons_with_the_number_stays_as_it_is() {
     assert_eq!(shortened(program.clone()), program);
 }
 
-/// Long enough for jumps that no comparison reaches.
+/// Generates filters that are long enough to exceed the jump range of a comparison.
 fn any_filter() -> impl Strategy<Value = Vec<Instruction>> {
     let by = || prop_oneof![30 => 0..2_u8, 1 => any::<u8>()];
     let word = prop_oneof![12 => Just(NUMBER), 2 => Just(ARCH), 1 => Just(16)];
@@ -113,7 +113,7 @@ proptest! {
         assert_same(&long, &short, &values, &values, &[0, 5, 13]);
     }
 
-    /// With more ranges than are asked for in a row.
+    /// Uses more ranges than are tested linearly.
     #[test]
     fn a_long_list_of_calls_keeps_its_answers(answers in prop::collection::vec(0..3_u32, 1..300)) {
         let one = |code, jf, k| Instruction { code, jt: 0, jf, k };

@@ -1,4 +1,4 @@
-//! The default profile as a page for operators.
+//! Renders the default profile as a documentation page.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ const COMPARED: &str = "
 |---|---|
 ";
 
-/// Calls that their arguments decide, with the tables of `profile`.
+/// Syscalls that are filtered by argument, according to the tables in `profile`.
 const BY_ARGUMENT: [(&str, &str, &str); 3] = [
     (
         "clone",

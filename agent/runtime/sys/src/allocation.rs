@@ -1,13 +1,13 @@
-//! An allocator for tests, which shows that nothing between clone and exec allocates: a child that does is ended.
+//! A test allocator that verifies that no code allocates between clone and exec. It aborts a child that does.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
 use crate::{fd, process};
 
-/// The system's allocator, but in a child of `process::spawn` every call ends the process with SIGABRT. There the lock of
-/// the allocator may be held by a thread of the parent's, which the child does not have: it would wait for ever.
+/// The system allocator, except that any call in a child of `process::spawn` aborts with SIGABRT. In such a child, the
+/// allocator's lock may be held by a parent thread that does not exist there, which would deadlock.
 ///
-/// `#[global_allocator]` of a test program makes all containers that it starts a proof.
+/// Use it as the `#[global_allocator]` of a test binary to check every container that the tests start.
 #[derive(Debug)]
 pub struct NotInChildren;
 
@@ -18,12 +18,12 @@ fn check() {
     }
 }
 
-// SAFETY: every call goes to the system's allocator with what it was given; the check before allocates nothing and either
-// returns or ends the process.
+// SAFETY: every call forwards its arguments unchanged to the system allocator. The preceding check does not allocate, and either
+// returns or aborts.
 unsafe impl GlobalAlloc for NotInChildren {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         check();
-        // SAFETY: our caller's promise is the system allocator's.
+        // SAFETY: the caller upholds the same contract that the system allocator requires.
         unsafe { System.alloc(layout) }
     }
 

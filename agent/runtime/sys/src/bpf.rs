@@ -1,4 +1,4 @@
-//! The one use of eBPF: the device filter of cgroup v2.
+//! The device filter of cgroup v2, which is the runtime's only use of eBPF.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -47,10 +47,10 @@ const BPF_PROG_LOAD: libc::c_long = 5;
 const BPF_PROG_ATTACH: libc::c_long = 8;
 const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
 const BPF_CGROUP_DEVICE: u32 = 6;
-/// Programs of groups below run too, and each of them may refuse.
+/// Programs of descendant cgroups also run, and any of them can deny the access.
 const BPF_F_ALLOW_MULTI: u32 = 2;
 
-/// Checks and loads a device program.
+/// Loads a device program. The kernel verifies it.
 pub fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd> {
     let attr = LoadAttr {
         prog_type: BPF_PROG_TYPE_CGROUP_DEVICE,
@@ -59,8 +59,8 @@ pub fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd> {
         license: c"Apache-2.0".as_ptr() as u64,
         ..LoadAttr::default()
     };
-    // SAFETY: the attribute has the kernel's layout and the size told; the instructions and the licence live through the
-    // call, and the verifier checks the instructions.
+    // SAFETY: the attribute has the kernel's layout and the given size. The instructions and the license outlive the call, and
+    // the verifier checks the instructions.
     own(unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -71,7 +71,7 @@ pub fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd> {
     })
 }
 
-/// Attaches a device program to a cgroup v2 directory; it stays until the group goes.
+/// Attaches a device program to a cgroup v2 directory. It stays attached until the cgroup is removed.
 pub fn attach_device_program(cgroup: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     let attr = AttachAttr {
         target_fd: cgroup.as_raw_fd() as u32,
@@ -79,7 +79,7 @@ pub fn attach_device_program(cgroup: BorrowedFd<'_>, program: BorrowedFd<'_>) ->
         attach_type: BPF_CGROUP_DEVICE,
         attach_flags: BPF_F_ALLOW_MULTI,
     };
-    // SAFETY: the attribute has the kernel's layout and the size told, and holds only integers.
+    // SAFETY: the attribute has the kernel's layout and the given size, and holds only integers.
     cvt(unsafe {
         libc::syscall(
             libc::SYS_bpf,

@@ -1,4 +1,4 @@
-//! Subvolumes of btrfs, and how much each may hold (linux/btrfs.h; btrfs-qgroup(8)).
+//! Btrfs subvolumes and their quotas (linux/btrfs.h; btrfs-qgroup(8)).
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -8,7 +8,7 @@ use crate::cvt_int;
 const CREATE: libc::c_ulong = 0x5000_940e;
 const DESTROY: libc::c_ulong = 0x5000_940f;
 const LIMIT: libc::c_ulong = 0x8030_942b;
-/// The limit is of all that its files refer to, shared or not (`BTRFS_QGROUP_LIMIT_MAX_RFER`).
+/// Limits all referenced data, whether shared or not (`BTRFS_QGROUP_LIMIT_MAX_RFER`).
 const REFERENCED: u64 = 1;
 
 /// `struct btrfs_ioctl_vol_args`.
@@ -32,24 +32,24 @@ fn call(parent: BorrowedFd<'_>, request: libc::c_ulong, name: &[u8]) -> io::Resu
         return Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG));
     }
     named.name[..name.len()].copy_from_slice(name);
-    // SAFETY: both requests read a `struct btrfs_ioctl_vol_args`, which this is, and it lives through the call.
+    // SAFETY: both requests read a `struct btrfs_ioctl_vol_args`. `named` has that layout and outlives the call.
     cvt_int(unsafe { libc::ioctl(parent.as_raw_fd(), request as _, &raw const named) }).map(drop)
 }
 
-/// Makes an empty subvolume in a directory.
+/// Creates an empty subvolume in a directory.
 pub fn create(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     call(parent, CREATE, name)
 }
 
-/// Removes one with all its files. ENOTEMPTY: there are other subvolumes in it.
+/// Removes a subvolume and its files. Fails with ENOTEMPTY if it contains other subvolumes.
 pub fn destroy(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     call(parent, DESTROY, name)
 }
 
-/// Sets how much the subvolume of a directory may hold. ENOTCONN: quotas are not switched on.
+/// Sets the size limit of a directory's subvolume. Fails with ENOTCONN if quotas are disabled.
 pub fn limit(subvolume: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
-    // `struct btrfs_ioctl_qgroup_limit_args`: the group, 0 for that of the subvolume; which limits are meant; the four of them.
+    // `struct btrfs_ioctl_qgroup_limit_args`: the qgroup (0 for the subvolume's), flags that select the limits, and four limits.
     let mut limits: [u64; 6] = [0, REFERENCED, bytes, 0, 0, 0];
-    // SAFETY: the call reads those six numbers, which live through it.
+    // SAFETY: the ioctl reads these six integers, which outlive the call.
     cvt_int(unsafe { libc::ioctl(subvolume.as_raw_fd(), LIMIT as _, &raw mut limits) }).map(drop)
 }

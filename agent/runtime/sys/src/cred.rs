@@ -1,4 +1,4 @@
-//! Who a process is and what it may do: ids, capabilities, limits, keyrings, names.
+//! Process credentials and limits: IDs, capabilities, rlimits, keyrings and host names.
 
 use std::ffi::CStr;
 use std::io;
@@ -8,19 +8,20 @@ use crate::{cvt, cvt_int};
 
 /// Sets the supplementary groups.
 pub fn setgroups(groups: &[u32]) -> io::Result<()> {
-    // SAFETY: the list is ours and as long as told. The raw call: the C library's would signal other threads.
+    // SAFETY: the pointer and length describe a valid slice. This is the raw syscall, because libc's wrapper signals other
+    // threads.
     cvt(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) }).map(drop)
 }
 
 /// Sets real, effective and saved group.
 pub fn setgid(gid: u32) -> io::Result<()> {
-    // SAFETY: integers. The raw call, as in `setgroups`.
+    // SAFETY: the arguments are integers. This is the raw syscall, as in `setgroups`.
     cvt(unsafe { libc::syscall(libc::SYS_setresgid, gid, gid, gid) }).map(drop)
 }
 
 /// Sets real, effective and saved user.
 pub fn setuid(uid: u32) -> io::Result<()> {
-    // SAFETY: integers. The raw call, as in `setgroups`.
+    // SAFETY: the arguments are integers. This is the raw syscall, as in `setgroups`.
     cvt(unsafe { libc::syscall(libc::SYS_setresuid, uid, uid, uid) }).map(drop)
 }
 
@@ -29,14 +30,14 @@ pub fn set_keep_caps(on: bool) -> io::Result<()> {
     prctl(libc::PR_SET_KEEPCAPS, libc::c_ulong::from(on))
 }
 
-/// Capability sets as bit masks by number.
+/// Capability sets as bit masks, indexed by capability number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CapSets {
-    /// What the process can use.
+    /// The capabilities that the process can use.
     pub effective: u64,
-    /// What it may make effective.
+    /// The capabilities that the process may make effective.
     pub permitted: u64,
-    /// What survives the exec of a file that has it too.
+    /// The capabilities that survive the exec of a file that also has them as inheritable.
     pub inheritable: u64,
 }
 
@@ -69,7 +70,7 @@ pub fn capset(sets: CapSets) -> io::Result<()> {
         inheritable: (sets.inheritable >> shift) as u32,
     };
     let data = [word(0), word(32)];
-    // SAFETY: version 3 reads a header and two data words, which both live through the call.
+    // SAFETY: version 3 reads a header and two data words, which all outlive the call.
     cvt(unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) }).map(drop)
 }
 
@@ -80,7 +81,7 @@ pub fn capget() -> io::Result<CapSets> {
         pid: 0,
     };
     let mut data = [CapData::default(); 2];
-    // SAFETY: version 3 writes two data words, for which there is room.
+    // SAFETY: version 3 writes two data words, and `data` holds two.
     cvt(unsafe { libc::syscall(libc::SYS_capget, &raw const header, data.as_mut_ptr()) })?;
     let join = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
     Ok(CapSets {
@@ -90,14 +91,14 @@ pub fn capget() -> io::Result<CapSets> {
     })
 }
 
-/// Takes a capability out of the bounding set for good.
+/// Permanently drops a capability from the bounding set.
 pub fn drop_bounding(capability: u32) -> io::Result<()> {
     prctl(libc::PR_CAPBSET_DROP, capability.into())
 }
 
 /// Whether a capability is in the bounding set; EINVAL when the kernel does not know it.
 pub fn has_bounding(capability: u32) -> io::Result<bool> {
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     let ret = unsafe { libc::prctl(libc::PR_CAPBSET_READ, libc::c_ulong::from(capability), 0, 0, 0) };
     cvt_int(ret).map(|set| set == 1)
 }
@@ -110,9 +111,9 @@ pub fn clear_ambient() -> io::Result<()> {
     )
 }
 
-/// Adds to the ambient set what is permitted and inheritable.
+/// Adds a capability to the ambient set. It must be permitted and inheritable.
 pub fn raise_ambient(capability: u32) -> io::Result<()> {
-    // SAFETY: integers; the unused arguments must be zero and are.
+    // SAFETY: the arguments are integers, and the unused ones are zero as required.
     let ret = unsafe {
         libc::prctl(
             libc::PR_CAP_AMBIENT,
@@ -130,19 +131,19 @@ pub fn raise_ambient(capability: u32) -> io::Result<()> {
 pub struct Rlimit {
     /// `RLIMIT_*`.
     pub resource: u32,
-    /// What holds now.
+    /// The enforced limit.
     pub soft: u64,
-    /// How far the process may raise it itself.
+    /// The ceiling to which the process may raise the soft limit.
     pub hard: u64,
 }
 
-/// A limit of ours.
+/// Returns a resource limit of this process.
 pub fn getrlimit(resource: u32) -> io::Result<Rlimit> {
     let mut old = libc::rlimit64 {
         rlim_cur: 0,
         rlim_max: 0,
     };
-    // SAFETY: a null new limit changes nothing; there is room for the old one.
+    // SAFETY: a null new limit changes nothing, and `old` is valid for writes.
     cvt(unsafe {
         libc::syscall(
             libc::SYS_prlimit64,
@@ -159,13 +160,13 @@ pub fn getrlimit(resource: u32) -> io::Result<Rlimit> {
     })
 }
 
-/// Sets a limit of ours.
+/// Sets a resource limit of this process.
 pub fn setrlimit(limit: Rlimit) -> io::Result<()> {
     let new = libc::rlimit64 {
         rlim_cur: limit.soft,
         rlim_max: limit.hard,
     };
-    // SAFETY: the new limit lives through the call; a null old one means that it is not wanted.
+    // SAFETY: `new` outlives the call, and the old limit may be null.
     cvt(unsafe {
         libc::syscall(
             libc::SYS_prlimit64,
@@ -178,10 +179,10 @@ pub fn setrlimit(limit: Rlimit) -> io::Result<()> {
     .map(drop)
 }
 
-/// A new, anonymous session keyring, so that the host's is not shared.
+/// Joins a new anonymous session keyring, so that the host's is not shared.
 pub fn join_new_session_keyring() -> io::Result<()> {
     const KEYCTL_JOIN_SESSION_KEYRING: libc::c_long = 1;
-    // SAFETY: a null name asks for an anonymous one.
+    // SAFETY: a null name requests an anonymous keyring.
     let ret = unsafe {
         libc::syscall(
             libc::SYS_keyctl,
@@ -195,20 +196,20 @@ pub fn join_new_session_keyring() -> io::Result<()> {
     cvt(ret).map(drop)
 }
 
-/// Execution domain and its flags.
+/// Sets the execution domain and its flags.
 pub fn set_personality(persona: u64) -> io::Result<()> {
-    // SAFETY: an integer.
+    // SAFETY: the argument is an integer.
     cvt_int(unsafe { libc::personality(persona as libc::c_ulong) }).map(drop)
 }
 
-/// The host's name in this UTS namespace.
+/// Sets the host name of this UTS namespace.
 pub fn sethostname(name: &CStr) -> io::Result<()> {
-    // SAFETY: the name lives through the call and is as long as told.
+    // SAFETY: the name outlives the call and has the given length.
     cvt_int(unsafe { libc::sethostname(name.as_ptr(), name.to_bytes().len()) }).map(drop)
 }
 
-/// The domain's name in this UTS namespace.
+/// Sets the domain name of this UTS namespace.
 pub fn setdomainname(name: &CStr) -> io::Result<()> {
-    // SAFETY: the name lives through the call and is as long as told.
+    // SAFETY: the name outlives the call and has the given length.
     cvt_int(unsafe { libc::setdomainname(name.as_ptr(), name.to_bytes().len()) }).map(drop)
 }

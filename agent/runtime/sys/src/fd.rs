@@ -1,4 +1,4 @@
-//! Descriptors: pipes, events, memory files, epoll and signalfd, and closing what must not be inherited.
+//! File descriptors: pipes, eventfd, memfd, epoll, signalfd, and closing descriptors that must not be inherited.
 
 use std::ffi::CStr;
 use std::io;
@@ -13,7 +13,7 @@ pub fn close_from(first: u32) -> io::Result<()> {
     close_range(first, 0)
 }
 
-/// Closes every descriptor from `first` on but two.
+/// Closes every descriptor from `first` on, except the two in `keep`.
 pub fn close_but(first: u32, keep: [BorrowedFd<'_>; 2]) -> io::Result<()> {
     let mut keep = keep.map(|fd| fd.as_raw_fd() as u32);
     keep.sort_unstable();
@@ -27,13 +27,13 @@ pub fn close_but(first: u32, keep: [BorrowedFd<'_>; 2]) -> io::Result<()> {
     close_from(from)
 }
 
-/// Closes a descriptor that another part of a child on its way to exec holds.
+/// Closes a descriptor that other code still owns. Only for a child that is about to exec.
 pub fn close(fd: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: as in `close_between`.
     cvt_int(unsafe { libc::close(fd.as_raw_fd()) }).map(drop)
 }
 
-/// Sets close-on-exec on every descriptor from `first` on, so that an exec that fails can still be told.
+/// Sets close-on-exec on every descriptor from `first` on. They stay open until then, so a failed exec can still be reported.
 pub fn cloexec_from(first: u32) -> io::Result<()> {
     close_range(first, libc::CLOSE_RANGE_CLOEXEC)
 }
@@ -43,31 +43,31 @@ fn close_range(first: u32, flags: u32) -> io::Result<()> {
 }
 
 fn close_between(first: u32, last: u32, flags: u32) -> io::Result<()> {
-    // SAFETY: integers. Closing a descriptor that an OwnedFd of this process still holds is the caller's matter of order:
-    // it makes later calls fail with EBADF and touches no memory. Only children on their way to exec call this.
+    // SAFETY: the arguments are integers. Closing a descriptor that an OwnedFd still holds makes later calls fail with EBADF but
+    // touches no memory; the caller must order its calls accordingly. Only children that are about to exec call this.
     cvt(unsafe { libc::syscall(libc::SYS_close_range, first, last, flags) }).map(drop)
 }
 
-/// Makes `target` the same open file as `fd`, not closed on exec. For 0, 1 and 2 in a child.
+/// Duplicates `fd` onto `target` without close-on-exec. Intended for descriptors 0 to 2 in a child.
 pub fn dup_onto(fd: BorrowedFd<'_>, target: i32) -> io::Result<()> {
     if fd.as_raw_fd() == target {
         return set_cloexec(fd, false);
     }
-    // SAFETY: two integers; the child on its way to exec owns the numbers it overwrites.
+    // SAFETY: the arguments are integers. The child is about to exec and owns the descriptors that it overwrites.
     cvt_int(unsafe { libc::dup2(fd.as_raw_fd(), target) }).map(drop)
 }
 
 /// Duplicates onto a number of at least `min`, close-on-exec.
 pub fn dup_above(fd: BorrowedFd<'_>, min: i32) -> io::Result<OwnedFd> {
-    // SAFETY: integers; the result is a new descriptor.
+    // SAFETY: the arguments are integers; the result is a new descriptor.
     own(libc::c_long::from(unsafe {
         libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, min)
     }))
 }
 
-/// Whether an exec closes it.
+/// Sets or clears close-on-exec.
 pub fn set_cloexec(fd: BorrowedFd<'_>, on: bool) -> io::Result<()> {
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     cvt_int(unsafe {
         libc::fcntl(
             fd.as_raw_fd(),
@@ -78,31 +78,31 @@ pub fn set_cloexec(fd: BorrowedFd<'_>, on: bool) -> io::Result<()> {
     .map(drop)
 }
 
-/// Whether reads and writes return instead of waiting.
+/// Sets or clears non-blocking mode.
 pub fn set_nonblocking(fd: BorrowedFd<'_>, on: bool) -> io::Result<()> {
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     let flags = cvt_int(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_GETFL) })?;
     let flags = if on {
         flags | libc::O_NONBLOCK
     } else {
         flags & !libc::O_NONBLOCK
     };
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     cvt_int(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_SETFL, flags) }).map(drop)
 }
 
-/// A pipe: reading end, writing end; both closed on exec.
+/// Creates a close-on-exec pipe and returns the read end and the write end.
 pub fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     let mut ends = [0; 2];
-    // SAFETY: `ends` has room for the two numbers.
+    // SAFETY: `ends` holds the two integers that the call writes.
     cvt_int(unsafe { libc::pipe2(ends.as_mut_ptr(), libc::O_CLOEXEC) })?;
     Ok((own(ends[0].into())?, own(ends[1].into())?))
 }
 
-/// Reads once, again after a signal.
+/// Reads once, retrying on EINTR.
 pub fn read(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
     loop {
-        // SAFETY: the buffer is ours and as long as told.
+        // SAFETY: the buffer is valid for writes of the given length.
         let ret = unsafe { libc::read(fd.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len()) };
         match cvt(ret as libc::c_long) {
             Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
@@ -111,10 +111,10 @@ pub fn read(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
     }
 }
 
-/// Writes once, again after a signal.
+/// Writes once, retrying on EINTR.
 pub fn write(fd: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
     loop {
-        // SAFETY: the bytes live through the call and are as many as told.
+        // SAFETY: the bytes outlive the call and have the given length.
         match cvt(unsafe { libc::write(fd.as_raw_fd(), bytes.as_ptr().cast(), bytes.len()) } as libc::c_long)
         {
             Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
@@ -123,36 +123,36 @@ pub fn write(fd: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
     }
 }
 
-/// Writes all to standard error; a failure to complain has nobody to be told to.
+/// Writes to standard error. Ignores errors, because they cannot be reported anywhere.
 pub fn complain(bytes: &[u8]) {
-    // SAFETY: the bytes live through the call and are as many as told.
+    // SAFETY: the bytes outlive the call and have the given length.
     unsafe { libc::write(2, bytes.as_ptr().cast(), bytes.len()) };
 }
 
-/// An event counter, closed on exec, non-blocking.
+/// Creates a non-blocking, close-on-exec eventfd.
 pub fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     own(libc::c_long::from(unsafe {
         libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)
     }))
 }
 
-/// A file in memory that can be sealed.
+/// Creates a sealable in-memory file.
 pub fn memfd(name: &CStr) -> io::Result<OwnedFd> {
-    // SAFETY: the name is terminated.
+    // SAFETY: the name is NUL-terminated.
     own(libc::c_long::from(unsafe {
         libc::memfd_create(name.as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING)
     }))
 }
 
-/// No write, growth or shrinking any more, and no more seals.
+/// Seals a memfd against writes, resizing and further seals.
 pub fn seal(fd: BorrowedFd<'_>) -> io::Result<()> {
     let seals = libc::F_SEAL_SEAL | libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_WRITE;
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     cvt_int(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_ADD_SEALS, seals) }).map(drop)
 }
 
-/// Signals as something to read; block them first. Non-blocking.
+/// A non-blocking signalfd. The signals must be blocked first.
 #[derive(Debug)]
 pub struct SignalFd(OwnedFd);
 
@@ -160,12 +160,12 @@ impl SignalFd {
     /// Watches these signals.
     pub fn new(signals: &[i32]) -> io::Result<Self> {
         let set = crate::process::sigset(signals)?;
-        // SAFETY: `set` lives through the call; -1 asks for a new descriptor.
+        // SAFETY: `set` outlives the call; -1 requests a new descriptor.
         let fd = unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
         own(fd.into()).map(SignalFd)
     }
 
-    /// The next signal's number; `None` when there is none now.
+    /// Returns the next pending signal, if any.
     pub fn next(&self) -> io::Result<Option<i32>> {
         let mut buffer = [0u8; size_of::<libc::signalfd_siginfo>()];
         match read(std::os::fd::AsFd::as_fd(&self.0), &mut buffer) {
@@ -188,14 +188,14 @@ impl std::os::fd::AsFd for SignalFd {
     }
 }
 
-/// An epoll set; each member has a number of the caller's.
+/// An epoll set. The caller identifies each member by a token.
 #[derive(Debug)]
 pub struct Epoll(OwnedFd);
 
-/// One thing that happened.
+/// A readiness event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The member's number.
+    /// The member's token.
     pub token: u64,
     /// Can be read, or has hung up.
     pub readable: bool,
@@ -205,13 +205,13 @@ pub struct Event {
     pub closed: bool,
 }
 
-/// Events taken by one wait.
+/// Maximum events returned by one wait.
 pub const EVENTS_MAX: usize = 32;
 
 impl Epoll {
     /// An empty set.
     pub fn new() -> io::Result<Self> {
-        // SAFETY: an integer.
+        // SAFETY: the argument is an integer.
         own(libc::c_long::from(unsafe {
             libc::epoll_create1(libc::EPOLL_CLOEXEC)
         }))
@@ -223,7 +223,7 @@ impl Epoll {
         self.control(libc::EPOLL_CTL_ADD, fd, token, readable, writable)
     }
 
-    /// Changes what a member waits for.
+    /// Changes a member's interest mask.
     pub fn modify(&self, fd: BorrowedFd<'_>, token: u64, readable: bool, writable: bool) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_MOD, fd, token, readable, writable)
     }
@@ -250,14 +250,14 @@ impl Epoll {
             events: events as u32,
             u64: token,
         };
-        // SAFETY: `event` lives through the call.
+        // SAFETY: `event` outlives the call.
         cvt_int(unsafe { libc::epoll_ctl(self.0.as_raw_fd(), op, fd.as_raw_fd(), &raw mut event) }).map(drop)
     }
 
-    /// Waits for events, at most `timeout` (none: for ever). Allocates. A signal ends it early with no events.
+    /// Waits for events for at most `timeout` (`None`: no timeout). Returns no events if a signal interrupts it. Allocates.
     pub fn wait(&self, timeout: Option<Duration>) -> io::Result<Vec<Event>> {
         let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX];
-        // SAFETY: `events` has room for EVENTS_MAX.
+        // SAFETY: `events` holds EVENTS_MAX entries.
         let ret = unsafe {
             libc::epoll_wait(
                 self.0.as_raw_fd(),
@@ -269,7 +269,7 @@ impl Epoll {
         taken(&events, cvt_int(ret).map(|count| count as usize))
     }
 
-    /// As `wait`, in the least memory: for a wait that is expected to be long.
+    /// Like `wait`, but releases unused memory first. Intended for long waits.
     pub fn rest(&self, timeout: Option<Duration>) -> io::Result<Vec<Event>> {
         let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX];
         crate::memory::give_back_data();
@@ -279,7 +279,7 @@ impl Epoll {
 }
 
 fn milliseconds(timeout: Option<Duration>) -> libc::c_int {
-    // Rounded up: a wait that ends a fraction early would spin.
+    // Round up, because a wait that returns slightly early would cause a busy loop.
     timeout.map_or(-1, |time| {
         i32::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
     })
@@ -310,7 +310,7 @@ impl std::os::fd::AsFd for Epoll {
     }
 }
 
-/// Waits until `fd` can be read (a pidfd: until the process has ended); false when `timeout` passed first.
+/// Waits until `fd` is readable (for a pidfd, until the process exits). Returns false on timeout.
 pub fn wait_readable(fd: BorrowedFd<'_>, timeout: Option<Duration>) -> io::Result<bool> {
     let deadline = timeout.map(|time| std::time::Instant::now() + time);
     loop {
@@ -326,7 +326,7 @@ pub fn wait_readable(fd: BorrowedFd<'_>, timeout: Option<Duration>) -> io::Resul
             events: libc::POLLIN,
             revents: 0,
         };
-        // SAFETY: one pollfd, ours, as told.
+        // SAFETY: the pointer refers to one valid pollfd, matching the count.
         match cvt_int(unsafe { libc::poll(&raw mut poll, 1, left) }) {
             Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
             Err(error) => return Err(error),
@@ -335,10 +335,10 @@ pub fn wait_readable(fd: BorrowedFd<'_>, timeout: Option<Duration>) -> io::Resul
     }
 }
 
-/// Descriptors that the service manager has handed to this process (sd_listen_fds(3)), in its order; closed on exec from now on. The
-/// second time there are none. Allocates.
+/// Takes the descriptors that the service manager passed to this process (sd_listen_fds(3)), in order, and sets close-on-exec on
+/// them. A second call returns none. Allocates.
 pub fn handed_over() -> io::Result<Vec<OwnedFd>> {
-    /// The first one.
+    /// The first passed descriptor (SD_LISTEN_FDS_START).
     const START: i32 = 3;
     static TAKEN: AtomicBool = AtomicBool::new(false);
     let told = |name| std::env::var(name).ok();
@@ -351,16 +351,17 @@ pub fn handed_over() -> io::Result<Vec<OwnedFd>> {
     }
     let numbers = START..START.saturating_add(count);
     let taken = numbers.map(|number| {
-        // SAFETY: integers. A number that is not open is refused.
+        // SAFETY: the arguments are integers. The call fails if the descriptor is not open.
         cvt_int(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) })?;
-        // The manager opened it for this very process, which takes it here alone, and once.
+        // The manager opened the descriptor for this process, and only this code takes ownership, once.
         own(number.into())
     });
     taken.collect()
 }
 
-/// Closes a copy, inherited by a child, of what the parent goes on holding; in the child nobody uses it again.
+/// Closes a child's inherited copy of a descriptor that the parent keeps. The child must not use it afterwards.
 pub fn close_inherited(fd: BorrowedFd<'_>) {
-    // SAFETY: an integer. The caller is a child that never returns, so the OwnedFd behind `fd` is not dropped here.
+    // SAFETY: the argument is an integer. The caller is a child that never returns, so the OwnedFd behind `fd` is not dropped
+    // here.
     unsafe { libc::close(fd.as_raw_fd()) };
 }

@@ -1,9 +1,8 @@
-//! Every unsafe line of the runtime: syscalls behind safe functions that own their descriptors.
+//! All unsafe code of the runtime: safe wrappers around syscalls, with owned descriptors.
 //!
-//! Where to start: `process` makes children and waits for them, `mount` builds file systems, `cred` changes who a process
-//! is. What a function returns it owns; what it borrows it does not keep. No function here allocates unless it says so,
-//! so that all of them may run between clone and exec; errors are the kernel's, as `io::Error`, which for an errno does
-//! not allocate either.
+//! Start with `process` (spawning and waiting), `mount` (file systems) and `cred` (credentials). Functions return owned values
+//! and never retain borrowed ones. No function allocates unless its documentation states so, which makes them usable between
+//! clone and exec. Errors are the kernel's errno as `io::Error`, which does not allocate either.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -26,7 +25,7 @@ pub mod tty;
 
 use std::io;
 
-/// The result of a syscall that says -1 for "see errno".
+/// Converts the result of a syscall that returns -1 and sets errno on failure.
 fn cvt(ret: libc::c_long) -> io::Result<libc::c_long> {
     if ret < 0 {
         Err(io::Error::last_os_error())
@@ -49,6 +48,6 @@ fn own(ret: libc::c_long) -> io::Result<std::os::fd::OwnedFd> {
     use std::os::fd::FromRawFd;
     let fd = cvt(ret)?;
     let fd = i32::try_from(fd).map_err(|_| io::Error::from_raw_os_error(libc::EBADF))?;
-    // SAFETY: the kernel has just returned this descriptor to our caller and nobody else holds it.
+    // SAFETY: the kernel has just returned this descriptor to the caller, so it has no other owner.
     Ok(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) })
 }

@@ -1,27 +1,28 @@
-//! What a process holds of memory that it does not use now.
+//! Releases memory that a process does not currently use.
 
 use std::io;
 
 use crate::cvt_int;
 
-/// Largest allocation that is kept for reuse: a larger one goes back to the kernel when it is freed. It is glibc's own
-/// first value, which it raises, up to 32 MiB, with every larger allocation that is freed.
+/// Largest allocation that is cached for reuse; larger ones return to the kernel when freed. This is glibc's initial threshold,
+/// which glibc would otherwise raise, up to 32 MiB, whenever a larger allocation is freed.
 const KEPT_BYTES_MAX: libc::c_int = 128 << 10;
-/// x86-64's.
+/// The page size of x86-64.
 const PAGE_BYTES: usize = 4096;
-/// Stack below the caller that is given back: deeper than decoding a specification goes, far less than any stack's limit.
+/// Amount of stack below the caller to release. It exceeds the depth of decoding a specification and is far below any stack
+/// limit.
 const STACK_BYTES: usize = 128 << 10;
-/// Heaps that threads share.
+/// Maximum number of malloc arenas, which threads share.
 const ARENAS_MAX: libc::c_int = 2;
 
-/// What jemalloc reads in the programs that have it (jemalloc(3), "TUNING"). Without a thread of its own it gives memory back only while it
-/// is used: not after a burst of work, when it should.
-// SAFETY: jemalloc has a weak symbol of this name for programs to replace, a pointer to text that ends with a zero.
+/// Settings for programs that link jemalloc (jemalloc(3), "TUNING"). Without a background thread, jemalloc releases memory only
+/// during allocator calls, and so not in the idle time after a burst of work.
+// SAFETY: jemalloc defines a weak symbol with this name for programs to override. It must point to a NUL-terminated string.
 #[unsafe(export_name = "malloc_conf")]
 static JEMALLOC_SETTINGS: &[u8; 48] = b"background_thread:true,max_background_threads:1\0";
 
-/// Keeps a long-lived process small between its bursts of work: few heaps, and what is freed of a burst goes back to the
-/// kernel (mallopt(3)). To be called before threads are made.
+/// Keeps a long-lived process small between bursts of work: limits the arenas and returns freed memory to the kernel
+/// (mallopt(3)). Call it before spawning threads.
 pub fn keep_small() -> io::Result<()> {
     let settings = [
         (libc::M_ARENA_MAX, ARENAS_MAX),
@@ -37,7 +38,7 @@ pub fn keep_small() -> io::Result<()> {
     Ok(())
 }
 
-/// A part of the program's file in memory that is never written to, as whole pages.
+/// A read-only mapping of the executable, in whole pages.
 #[derive(Clone, Copy, Debug, Default)]
 struct Segment {
     start: usize,
@@ -45,23 +46,23 @@ struct Segment {
     code: bool,
 }
 
-/// Parts of a program that are kept apart by their access: one of code, and one or two of constants.
+/// Maximum read-only segments. A program has one for code and one or two for constants.
 const SEGMENTS_MAX: usize = 4;
 
-/// What the kernel has mapped of the program and nobody writes to (elf(5)); the unused places of the array are empty.
+/// Returns the read-only segments of the executable (elf(5)). Unused array entries are empty.
 fn program() -> [Segment; SEGMENTS_MAX] {
     let mut segments = [Segment::default(); SEGMENTS_MAX];
-    // SAFETY: an integer.
+    // SAFETY: the argument is an integer.
     let table = unsafe { libc::getauxval(libc::AT_PHDR) } as usize;
-    // SAFETY: an integer.
+    // SAFETY: the argument is an integer.
     let count = unsafe { libc::getauxval(libc::AT_PHNUM) } as usize;
     if table == 0 {
         return segments;
     }
-    // SAFETY: getauxval(3): the address of the program's headers and their number. They are a part of the program's first
-    // segment, which stays as long as the process and is never written to.
+    // SAFETY: per getauxval(3), these are the address and count of the program headers. They are in the program's first segment,
+    // which is read-only and stays mapped for the life of the process.
     let headers = unsafe { std::slice::from_raw_parts(table as *const libc::Elf64_Phdr, count) };
-    // Where the file's address 0 is: elsewhere than at 0 for a program that runs at any place.
+    // The load address, which is non-zero for a position-independent executable.
     let own = headers.iter().find(|header| header.p_type == libc::PT_PHDR);
     let base = own.map_or(0, |own| table - own.p_vaddr as usize);
     let unwritten = headers
@@ -80,8 +81,8 @@ fn program() -> [Segment; SEGMENTS_MAX] {
 }
 
 fn drop_pages(segment: Segment) -> io::Result<()> {
-    // SAFETY: constants or code, mapped privately from the program's file and never written to (a program has no
-    // relocations there), so that a page that is given back reads the same when it is touched again.
+    // SAFETY: the segment holds constants or code. It is a private mapping of the executable and is never written (it has no
+    // relocations), so a dropped page has the same content when it is faulted in again.
     let ret = unsafe {
         libc::madvise(
             segment.start as *mut libc::c_void,
@@ -92,10 +93,9 @@ fn drop_pages(segment: Segment) -> io::Result<()> {
     cvt_int(ret).map(drop)
 }
 
-/// Gives back what earlier work has left in memory and the coming wait has no use for: what the allocator has free, the
-/// part of the stack below, and the program's code. The kernel maps many pages of a file around each that is touched, so
-/// that a process that has once started a container holds most of its file; what is needed again comes from the page
-/// cache.
+/// Releases memory before a wait: the allocator's free memory, the unused stack, and the program's code. The kernel maps many
+/// file pages around each fault, so a process that has started a container has most of its executable resident. Pages that are
+/// needed again come from the page cache.
 pub fn give_back() -> io::Result<()> {
     give_back_data();
     for segment in program() {
@@ -104,19 +104,19 @@ pub fn give_back() -> io::Result<()> {
     Ok(())
 }
 
-/// The allocator's free memory and the stack's.
+/// Releases the allocator's free memory and the unused stack.
 pub(crate) fn give_back_data() {
-    // SAFETY: malloc_trim touches only what the allocator has free.
+    // SAFETY: malloc_trim touches only free memory.
     unsafe { libc::malloc_trim(0) };
     give_back_stack();
 }
 
-/// What deeper calls have left below the caller. A function of its own, whose frame is just that part.
+/// Releases the stack pages that deeper calls have used. This is a separate function, so that its frame covers exactly that area.
 #[inline(never)]
 fn give_back_stack() {
     let mut below = std::mem::MaybeUninit::<[u8; STACK_BYTES]>::uninit();
     let start = below.as_mut_ptr().addr().next_multiple_of(PAGE_BYTES);
-    // SAFETY: whole pages of `below`, which holds nothing. An answer of no is none that matters: the pages stay.
+    // SAFETY: the range consists of whole pages of `below`, which holds no data. On failure, the pages just stay resident.
     unsafe {
         libc::madvise(
             start as *mut libc::c_void,
@@ -126,9 +126,8 @@ fn give_back_stack() {
     };
 }
 
-/// epoll_wait(2) in which the program's constants and code are not in memory, but for these instructions: both calls are
-/// made here, as libc's functions for them lie each among other code, which would come back with them. Returns what
-/// epoll_wait does.
+/// Calls epoll_wait(2) after dropping the program's constants and code from memory, except for these instructions. Both syscalls
+/// are inline, because calling libc's wrappers would fault in the code around them. Returns the result of epoll_wait.
 #[inline(never)]
 pub(crate) fn wait_without_code(
     epoll: libc::c_int,
@@ -144,8 +143,8 @@ pub(crate) fn wait_without_code(
     let code = segments.into_iter().find(|segment| segment.code);
     let Segment { start, bytes, .. } = code.unwrap_or_default();
     let ret: isize;
-    // SAFETY: of madvise as in `drop_pages`; its answer of no leaves the pages. The kernel writes to `events` as many as
-    // they are. A system call changes rax, rcx and r11.
+    // SAFETY: madvise is safe as in `drop_pages`, and on failure the pages stay resident. The kernel writes at most
+    // `events.len()` entries. A syscall clobbers rax, rcx and r11.
     unsafe {
         std::arch::asm!(
             "syscall",
@@ -158,12 +157,12 @@ pub(crate) fn wait_without_code(
             epoll = in(reg) epoll as isize,
             events = in(reg) events.as_mut_ptr(),
             count = in(reg) events.len(),
-            // Not `lateout`: the registers above are read between the two calls, which change these.
+            // Not `lateout`: the inputs above are read between the two syscalls, which clobber these registers.
             inout("rax") libc::SYS_madvise as isize => ret,
             inout("rdi") start => _,
             inout("rsi") bytes => _,
             inout("rdx") libc::MADV_DONTNEED as isize => _,
-            in("r10") timeout_ms as isize, // the fourth argument, of which madvise has none
+            in("r10") timeout_ms as isize, // fourth argument of epoll_wait; madvise ignores it
             out("rcx") _,
             out("r11") _,
             options(nostack),
@@ -174,7 +173,7 @@ pub(crate) fn wait_without_code(
 
 #[cfg(test)]
 mod tests {
-    /// KiB of mappings of the program's own file that are in memory.
+    /// Returns the resident size of the executable's code mappings, in KiB.
     fn of_own_file(key: &str) -> u64 {
         let own = std::fs::read_link("/proc/self/exe").unwrap();
         let text = std::fs::read_to_string("/proc/self/smaps").unwrap();
@@ -191,7 +190,7 @@ mod tests {
 
     #[test]
     fn code_that_is_not_used_is_given_back_and_comes_again() {
-        // Touches code all over.
+        // Touches code in many pages.
         let sorted: Vec<String> = ["b", "a"].map(|text| format!("{text:?}")).into();
         let before = of_own_file("Rss:");
         super::give_back().unwrap();

@@ -1,5 +1,5 @@
-//! Mounts by descriptor (the API of Linux 5.2 and 5.12): a tree is made detached, changed, and attached last, so that no
-//! path is looked up twice.
+//! The descriptor-based mount API (Linux 5.2 and 5.12). A tree is created detached, modified, and attached last, so that no path
+//! is resolved twice.
 
 use std::ffi::CStr;
 use std::io;
@@ -12,7 +12,7 @@ pub use libc::{
     MOUNT_ATTR_NOSUID, MOUNT_ATTR_NOSYMFOLLOW, MOUNT_ATTR_RDONLY, MOUNT_ATTR_RELATIME,
     MOUNT_ATTR_STRICTATIME,
 };
-/// The bits that say how access times are kept; to be cleared as a whole before one is set.
+/// The mask of the access time modes. Clear all of it before setting a mode.
 pub const MOUNT_ATTR_ATIME_BITS: u64 = 0x70;
 
 const OPEN_TREE_CLONE: u32 = 1;
@@ -26,17 +26,17 @@ const MOVE_MOUNT_F_EMPTY_PATH: u32 = 4;
 const MOVE_MOUNT_T_SYMLINKS: u32 = 0x10;
 const MOVE_MOUNT_T_EMPTY_PATH: u32 = 0x40;
 
-/// A detached copy of the mount (with `recursive`, of all below it) at `path`, or at `dir` itself when that is empty.
+/// Returns a detached clone of the mount at `path`, or at `dir` if `path` is empty. `recursive` includes submounts.
 pub fn clone_tree(dir: BorrowedFd<'_>, path: &CStr, recursive: bool) -> io::Result<OwnedFd> {
     let mut flags = OPEN_TREE_CLONE | libc::O_CLOEXEC as u32 | libc::AT_EMPTY_PATH as u32;
     if recursive {
         flags |= libc::AT_RECURSIVE as u32;
     }
-    // SAFETY: the path is terminated.
+    // SAFETY: the path is NUL-terminated.
     own(unsafe { libc::syscall(libc::SYS_open_tree, dir.as_raw_fd(), path.as_ptr(), flags) })
 }
 
-/// Attaches a detached tree at the place that `target` names.
+/// Attaches a detached tree at `target`.
 pub fn attach(tree: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     move_mount(
         tree,
@@ -46,14 +46,14 @@ pub fn attach(tree: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     )
 }
 
-/// Attaches a detached tree at a path, or where a link there leads.
+/// Attaches a detached tree at a path, following a final symlink.
 pub fn attach_at(tree: BorrowedFd<'_>, path: &CStr) -> io::Result<()> {
     let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_SYMLINKS;
     move_mount(tree, crate::path::here(), path, flags)
 }
 
 fn move_mount(tree: BorrowedFd<'_>, target: BorrowedFd<'_>, path: &CStr, flags: u32) -> io::Result<()> {
-    // SAFETY: both paths are terminated.
+    // SAFETY: both paths are NUL-terminated.
     let ret = unsafe {
         libc::syscall(
             libc::SYS_move_mount,
@@ -67,14 +67,14 @@ fn move_mount(tree: BorrowedFd<'_>, target: BorrowedFd<'_>, path: &CStr, flags: 
     cvt(ret).map(drop)
 }
 
-/// A file system in the making.
+/// A file system context from fsopen(2).
 #[derive(Debug)]
 pub struct FsContext(OwnedFd);
 
 impl FsContext {
-    /// Of this type.
+    /// Opens a context for a file system type.
     pub fn open(fstype: &CStr) -> io::Result<Self> {
-        // SAFETY: the type is terminated.
+        // SAFETY: the type is NUL-terminated.
         own(unsafe { libc::syscall(libc::SYS_fsopen, fstype.as_ptr(), FSOPEN_CLOEXEC) }).map(FsContext)
     }
 
@@ -85,30 +85,30 @@ impl FsContext {
         value: *const libc::c_char,
         aux: i32,
     ) -> io::Result<()> {
-        // SAFETY: the callers below pass terminated strings or null, as the command wants.
+        // SAFETY: the callers below pass NUL-terminated strings or null, as the command requires.
         cvt(unsafe { libc::syscall(libc::SYS_fsconfig, self.0.as_raw_fd(), command, key, value, aux) })
             .map(drop)
     }
 
-    /// An option without a value.
+    /// Sets an option without a value.
     pub fn flag(&self, key: &CStr) -> io::Result<()> {
         self.config(FSCONFIG_SET_FLAG, key.as_ptr(), std::ptr::null(), 0)
     }
 
-    /// An option with a value (at most 255 bytes).
+    /// Sets an option with a string value of at most 255 bytes.
     pub fn string(&self, key: &CStr, value: &CStr) -> io::Result<()> {
         self.config(FSCONFIG_SET_STRING, key.as_ptr(), value.as_ptr(), 0)
     }
 
-    /// An option whose value is an open file.
+    /// Sets an option whose value is an open file.
     pub fn fd(&self, key: &CStr, value: BorrowedFd<'_>) -> io::Result<()> {
         self.config(FSCONFIG_SET_FD, key.as_ptr(), std::ptr::null(), value.as_raw_fd())
     }
 
-    /// Makes it, as a detached mount with these `MOUNT_ATTR_*`.
+    /// Creates the file system and returns a detached mount with the given `MOUNT_ATTR_*` flags.
     pub fn mount(self, attributes: u64) -> io::Result<OwnedFd> {
         self.config(FSCONFIG_CMD_CREATE, std::ptr::null(), std::ptr::null(), 0)?;
-        // SAFETY: integers.
+        // SAFETY: the arguments are integers.
         own(unsafe {
             libc::syscall(
                 libc::SYS_fsmount,
@@ -119,7 +119,7 @@ impl FsContext {
         })
     }
 
-    /// The kernel's last words about it, for messages. Allocates.
+    /// Reads a message from the context's kernel log, for error reports. Allocates.
     pub fn complaint(&self) -> Option<String> {
         let mut buffer = [0u8; 512];
         let count = crate::fd::read(std::os::fd::AsFd::as_fd(&self.0), &mut buffer).ok()?;
@@ -127,23 +127,23 @@ impl FsContext {
     }
 }
 
-/// What to change about a mount.
+/// A change to a mount's attributes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Change {
     /// `MOUNT_ATTR_*` to set.
     pub set: u64,
     /// `MOUNT_ATTR_*` to clear.
     pub clear: u64,
-    /// `MS_PRIVATE` and its kin; 0 to leave it.
+    /// A propagation type such as `MS_PRIVATE`, or 0 to leave it unchanged.
     pub propagation: u64,
 }
 
-/// Changes the mount that `fd` is the root of, or with `recursive` all below it too.
+/// Changes the mount whose root is `fd`. `recursive` includes submounts.
 pub fn change(fd: BorrowedFd<'_>, change: Change, recursive: bool) -> io::Result<()> {
     setattr(fd, change, recursive, 0)
 }
 
-/// Maps the ids of a detached mount (with `recursive`, of all below it) as the user namespace does.
+/// Idmaps a detached mount with the maps of a user namespace. `recursive` includes submounts.
 pub fn idmap(fd: BorrowedFd<'_>, users: BorrowedFd<'_>, recursive: bool) -> io::Result<()> {
     let change = Change {
         set: MOUNT_ATTR_IDMAP,
@@ -160,7 +160,7 @@ fn setattr(fd: BorrowedFd<'_>, change: Change, recursive: bool, users: u64) -> i
         userns_fd: users,
     };
     let flags = libc::AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE } else { 0 };
-    // SAFETY: the empty path is terminated; `attr` lives through the call and has the size told.
+    // SAFETY: the empty path is NUL-terminated; `attr` outlives the call and has the given size.
     let ret = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -174,7 +174,7 @@ fn setattr(fd: BorrowedFd<'_>, change: Change, recursive: bool, users: u64) -> i
     cvt(ret).map(drop)
 }
 
-/// The `MS_*` of mount(2) that say what these `MOUNT_ATTR_*` do (mount_setattr(2)). Both mean `relatime` where they name no other way.
+/// Converts `MOUNT_ATTR_*` flags (mount_setattr(2)) to the `MS_*` flags of mount(2). Both default to `relatime`.
 pub fn flags_of(attributes: u64) -> u64 {
     let pairs = [
         (MOUNT_ATTR_RDONLY, libc::MS_RDONLY),
@@ -190,7 +190,7 @@ pub fn flags_of(attributes: u64) -> u64 {
     set.map(|(_, flag)| flag).sum()
 }
 
-/// mount(2), for what the newer calls do not do.
+/// Calls mount(2), for cases that the new API does not cover.
 pub fn mount(
     source: Option<&CStr>,
     target: &CStr,
@@ -199,7 +199,7 @@ pub fn mount(
     data: Option<&CStr>,
 ) -> io::Result<()> {
     let pointer = |string: Option<&CStr>| string.map_or(std::ptr::null(), CStr::as_ptr);
-    // SAFETY: each string is terminated or null, which mount(2) takes for what a call does not use.
+    // SAFETY: each string is NUL-terminated or null, and mount(2) accepts null for unused arguments.
     let ret = unsafe {
         libc::mount(
             pointer(source),
@@ -212,24 +212,24 @@ pub fn mount(
     cvt_int(ret).map(drop)
 }
 
-/// Detaches what is mounted at `path`; it goes when nobody uses it any more.
+/// Lazily unmounts `path`. The mount is freed when it is no longer in use.
 pub fn detach(path: &CStr) -> io::Result<()> {
-    // SAFETY: the path is terminated.
+    // SAFETY: the path is NUL-terminated.
     cvt_int(unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH | libc::UMOUNT_NOFOLLOW) }).map(drop)
 }
 
-/// Detaches the mount that `fd` is the root of, as `detach` does. `proc` is a procfs and becomes the working directory:
-/// umount2 takes a path only, and only a directory can be the working directory.
+/// Lazily unmounts the mount whose root is `fd`. `proc` must be a procfs and becomes the working directory, because umount2
+/// accepts only a path and `fd` itself may not be a directory.
 pub fn detach_fd(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
     let path = crate::path::name_in_proc(fd);
     crate::path::fchdir(proc)?;
     let path = CStr::from_bytes_until_nul(&path).map_err(|_| io::ErrorKind::InvalidData)?;
-    // SAFETY: the path is terminated. The last part is procfs's link to the mount, which must be followed.
+    // SAFETY: the path is NUL-terminated. Its last component is procfs's link to the mount, which must be followed.
     cvt_int(unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) }).map(drop)
 }
 
 /// Makes the current directory, a mount's root, the root of the mount namespace, with the old one mounted over it.
 pub fn pivot_here() -> io::Result<()> {
-    // SAFETY: both paths are terminated.
+    // SAFETY: both paths are NUL-terminated.
     cvt(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) }).map(drop)
 }

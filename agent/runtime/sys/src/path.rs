@@ -1,4 +1,4 @@
-//! Paths: opened below a root that they cannot leave, and made by descriptor.
+//! Opens paths confined to a root directory, and creates files relative to descriptors.
 
 use std::ffi::CStr;
 use std::io;
@@ -9,24 +9,24 @@ use crate::{cvt, cvt_int, own};
 /// How a path may be resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolve {
-    /// As any open: symbolic links and `..` lead anywhere.
+    /// Normal resolution: symlinks and `..` can lead anywhere.
     Free,
-    /// The directory is the root: links and `..` stay in it, and links of procfs are refused.
+    /// The directory acts as the root: symlinks and `..` cannot escape it, and procfs magic links are rejected.
     InRoot,
-    /// As `InRoot`, and no symbolic link at all.
+    /// Like `InRoot`, but rejects all symlinks.
     NoLinks,
 }
 
-/// The file system of procfs (`PROC_SUPER_MAGIC`).
+/// The magic number of procfs (`PROC_SUPER_MAGIC`).
 pub const PROC_MAGIC: i64 = libc::PROC_SUPER_MAGIC;
-/// The file system of sysfs.
+/// The magic number of sysfs.
 pub const SYSFS_MAGIC: i64 = 0x6265_6572;
-/// The file system of devpts.
+/// The magic number of devpts.
 pub const DEVPTS_MAGIC: i64 = 0x1cd1;
-/// The file system of cgroup v2.
+/// The magic number of cgroup v2.
 pub const CGROUP2_MAGIC: i64 = libc::CGROUP2_SUPER_MAGIC;
 
-/// Opens, close-on-exec.
+/// Opens a path relative to `dir`, with close-on-exec.
 pub fn open(
     dir: BorrowedFd<'_>,
     path: &CStr,
@@ -44,7 +44,7 @@ pub fn open(
         Resolve::NoLinks => libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS | libc::RESOLVE_NO_SYMLINKS,
     };
     for _ in 0..ATTEMPTS_MAX {
-        // SAFETY: the path is terminated; `how` lives through the call and has the size told.
+        // SAFETY: the path is NUL-terminated; `how` outlives the call and has the given size.
         let ret = unsafe {
             libc::syscall(
                 libc::SYS_openat2,
@@ -63,42 +63,42 @@ pub fn open(
     Err(io::Error::from_raw_os_error(libc::EAGAIN))
 }
 
-/// openat2(2): a scoped resolution that met a rename says EAGAIN and may be tried again; somebody who renames without end
-/// must not hold us.
+/// Maximum openat2(2) attempts. A scoped resolution fails with EAGAIN if it races with a rename. The bound stops a process that
+/// keeps renaming from blocking the runtime.
 const ATTEMPTS_MAX: u32 = 64;
 
-/// The current directory as a starting point for `open` and its kin.
+/// Returns the current directory (AT_FDCWD) as a base for `open` and similar functions.
 pub fn here() -> BorrowedFd<'static> {
-    // SAFETY: AT_FDCWD is no descriptor that could be closed; the kernel takes it wherever it takes a directory.
+    // SAFETY: AT_FDCWD is not a descriptor that could be closed, and the kernel accepts it wherever it accepts a directory.
     unsafe { BorrowedFd::borrow_raw(libc::AT_FDCWD) }
 }
 
-/// Makes a directory; an existing one is an error.
+/// Creates a directory. Fails if it exists.
 pub fn mkdir(dir: BorrowedFd<'_>, name: &CStr, mode: u32) -> io::Result<()> {
-    // SAFETY: the name is terminated.
+    // SAFETY: the name is NUL-terminated.
     cvt_int(unsafe { libc::mkdirat(dir.as_raw_fd(), name.as_ptr(), mode) }).map(drop)
 }
 
-/// Makes a device node, FIFO or empty file.
+/// Creates a device node, FIFO or empty file.
 pub fn mknod(dir: BorrowedFd<'_>, name: &CStr, mode: u32, device: u64) -> io::Result<()> {
-    // SAFETY: the name is terminated.
+    // SAFETY: the name is NUL-terminated.
     cvt_int(unsafe { libc::mknodat(dir.as_raw_fd(), name.as_ptr(), mode, device) }).map(drop)
 }
 
-/// A device's number.
+/// Combines a major and a minor number into a device number.
 pub fn makedev(major: u32, minor: u32) -> u64 {
     libc::makedev(major, minor)
 }
 
-/// Makes a symbolic link.
+/// Creates a symbolic link.
 pub fn symlink(target: &CStr, dir: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
-    // SAFETY: both strings are terminated.
+    // SAFETY: both strings are NUL-terminated.
     cvt_int(unsafe { libc::symlinkat(target.as_ptr(), dir.as_raw_fd(), name.as_ptr()) }).map(drop)
 }
 
-/// Reads where a symbolic link leads; how many bytes that are. What there is no room for is cut off.
+/// Reads a symlink's target into `into` and returns its length. Truncates a target that does not fit.
 pub fn readlink(dir: BorrowedFd<'_>, name: &CStr, into: &mut [u8]) -> io::Result<usize> {
-    // SAFETY: the name is terminated; the buffer is ours and as long as told.
+    // SAFETY: the name is NUL-terminated, and the buffer is valid for writes of the given length.
     let ret = unsafe {
         libc::readlinkat(
             dir.as_raw_fd(),
@@ -110,8 +110,8 @@ pub fn readlink(dir: BorrowedFd<'_>, name: &CStr, into: &mut [u8]) -> io::Result
     cvt(ret as libc::c_long).map(|length| length as usize)
 }
 
-/// The name of an open file of ours in a procfs that is the current directory or a root: `self/fd/3`, with NUL at its end.
-/// Made without allocating, for children on their way to exec.
+/// Returns the NUL-terminated path of a descriptor relative to procfs, such as `self/fd/3`. Does not allocate, so it is usable
+/// before exec.
 pub(crate) fn name_in_proc(fd: BorrowedFd<'_>) -> [u8; 19] {
     let mut path = *b"self/fd/0000000000\0";
     let mut number = fd.as_raw_fd().unsigned_abs();
@@ -120,7 +120,7 @@ pub(crate) fn name_in_proc(fd: BorrowedFd<'_>) -> [u8; 19] {
         *digit = b'0' + (number % 10) as u8;
         number /= 10;
     }
-    // procfs takes no leading zeros.
+    // procfs rejects leading zeros.
     let zeros = path[8..last - 1]
         .iter()
         .take_while(|digit| **digit == b'0')
@@ -129,27 +129,27 @@ pub(crate) fn name_in_proc(fd: BorrowedFd<'_>) -> [u8; 19] {
     path
 }
 
-/// Reads the path of an open file, as `proc`, a procfs, tells it; how many bytes that are.
+/// Reads the path of an open file through the procfs `proc`, and returns its length.
 pub fn whereabouts(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>, into: &mut [u8]) -> io::Result<usize> {
     let name = name_in_proc(fd);
     let name = CStr::from_bytes_until_nul(&name).map_err(|_| io::ErrorKind::InvalidData)?;
     readlink(proc, name, into)
 }
 
-/// Changes owner and group of `name` in `dir`, not following a link; of `dir` itself when the name is empty.
+/// Changes the owner and group of `name` in `dir` without following a symlink. An empty name means `dir` itself.
 pub fn chown(dir: BorrowedFd<'_>, name: &CStr, uid: u32, gid: u32) -> io::Result<()> {
     let flags = libc::AT_SYMLINK_NOFOLLOW | libc::AT_EMPTY_PATH;
-    // SAFETY: the name is terminated.
+    // SAFETY: the name is NUL-terminated.
     cvt_int(unsafe { libc::fchownat(dir.as_raw_fd(), name.as_ptr(), uid, gid, flags) }).map(drop)
 }
 
 /// Changes the mode of an open file.
 pub fn chmod(fd: BorrowedFd<'_>, mode: u32) -> io::Result<()> {
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     cvt_int(unsafe { libc::fchmod(fd.as_raw_fd(), mode) }).map(drop)
 }
 
-/// What is known of an open file.
+/// Metadata of an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stat {
     /// Type and permission bits.
@@ -160,39 +160,39 @@ pub struct Stat {
     pub gid: u32,
     /// Inode number.
     pub inode: u64,
-    /// Device on which it lies.
+    /// The device that contains the file.
     pub device: u64,
-    /// Number of the device that it is, if it is one.
+    /// The device number, if the file is a device node.
     pub rdev: u64,
 }
 
 impl Stat {
-    /// A directory?
+    /// Whether the file is a directory.
     pub fn is_dir(&self) -> bool {
         self.mode & libc::S_IFMT == libc::S_IFDIR
     }
 
-    /// A regular file?
+    /// Whether the file is a regular file.
     pub fn is_file(&self) -> bool {
         self.mode & libc::S_IFMT == libc::S_IFREG
     }
 
-    /// A character device?
+    /// Whether the file is a character device.
     pub fn is_char_device(&self) -> bool {
         self.mode & libc::S_IFMT == libc::S_IFCHR
     }
 
-    /// A pipe or a socket, which belong to whoever holds them?
+    /// Whether the file is a pipe or a socket.
     pub fn is_pipe_or_socket(&self) -> bool {
         matches!(self.mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFSOCK)
     }
 }
 
-/// Looks at an open file.
+/// Returns the metadata of an open file.
 pub fn stat(fd: BorrowedFd<'_>) -> io::Result<Stat> {
     // SAFETY: struct stat is plain integers, for which zero is valid.
     let mut raw: libc::stat = unsafe { std::mem::zeroed() };
-    // SAFETY: `raw` is ours and lives through the call.
+    // SAFETY: `raw` is valid for writes and outlives the call.
     cvt_int(unsafe { libc::fstat(fd.as_raw_fd(), &raw mut raw) })?;
     Ok(Stat {
         mode: raw.st_mode,
@@ -204,11 +204,11 @@ pub fn stat(fd: BorrowedFd<'_>) -> io::Result<Stat> {
     })
 }
 
-/// The magic number of the file system on which an open file lies.
+/// Returns the magic number of the file system that contains an open file.
 pub fn fs_magic(fd: BorrowedFd<'_>) -> io::Result<i64> {
     // SAFETY: struct statfs is plain integers, for which zero is valid.
     let mut raw: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: `raw` is ours and lives through the call.
+    // SAFETY: `raw` is valid for writes and outlives the call.
     cvt_int(unsafe { libc::fstatfs(fd.as_raw_fd(), &raw mut raw) })?;
     Ok(raw.f_type)
 }
@@ -217,39 +217,40 @@ pub fn fs_magic(fd: BorrowedFd<'_>) -> io::Result<i64> {
 pub fn is_readonly(fd: BorrowedFd<'_>) -> io::Result<bool> {
     // SAFETY: struct statvfs is plain integers, for which zero is valid.
     let mut raw: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: `raw` is ours and lives through the call.
+    // SAFETY: `raw` is valid for writes and outlives the call.
     cvt_int(unsafe { libc::fstatvfs(fd.as_raw_fd(), &raw mut raw) })?;
     Ok(raw.f_flag & libc::ST_RDONLY != 0)
 }
 
 /// Whether the effective user may execute `path`.
 pub fn may_execute(path: &CStr) -> io::Result<()> {
-    // SAFETY: the path is terminated.
+    // SAFETY: the path is NUL-terminated.
     cvt_int(unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), libc::X_OK, libc::AT_EACCESS) }).map(drop)
 }
 
 /// Changes the current directory.
 pub fn chdir(path: &CStr) -> io::Result<()> {
-    // SAFETY: the path is terminated.
+    // SAFETY: the path is NUL-terminated.
     cvt_int(unsafe { libc::chdir(path.as_ptr()) }).map(drop)
 }
 
 /// Changes the current directory to an open one.
 pub fn fchdir(dir: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: an integer.
+    // SAFETY: the argument is an integer.
     cvt_int(unsafe { libc::fchdir(dir.as_raw_fd()) }).map(drop)
 }
 
-/// Changes the root to the current directory; for callers that then have no other way out.
+/// Calls chroot on the current directory. The caller must ensure that the process has no other way to leave it.
 pub fn chroot_here() -> io::Result<()> {
-    // SAFETY: the path is terminated.
+    // SAFETY: the path is NUL-terminated.
     cvt_int(unsafe { libc::chroot(c".".as_ptr()) }).map(drop)
 }
 
-/// Whether the current directory can be reached from the root: the kernel writes `(unreachable)` before one that cannot.
+/// Whether the current directory is reachable from the root. The kernel prefixes other paths with `(unreachable)`.
 pub fn cwd_is_inside() -> io::Result<bool> {
     let mut buffer = [0u8; libc::PATH_MAX as usize];
-    // SAFETY: the buffer is ours and as long as told. The raw call, as the C library turns "unreachable" into ENOENT.
+    // SAFETY: the buffer is valid for writes of the given length. This is the raw syscall, because libc turns "unreachable" into
+    // ENOENT.
     let ret = unsafe { libc::syscall(libc::SYS_getcwd, buffer.as_mut_ptr(), buffer.len()) };
     cvt(ret)?;
     Ok(buffer[0] == b'/')
@@ -257,7 +258,7 @@ pub fn cwd_is_inside() -> io::Result<bool> {
 
 /// Sets an extended attribute of an open file.
 pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8]) -> io::Result<()> {
-    // SAFETY: the name is terminated; the value lives through the call and is as long as told.
+    // SAFETY: the name is NUL-terminated; the value outlives the call and has the given length.
     cvt_int(unsafe {
         libc::fsetxattr(
             fd.as_raw_fd(),
@@ -270,8 +271,8 @@ pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8]) -> io::Result<()
     .map(drop)
 }
 
-/// Sets the mask of permission bits taken away from new files; returns the one before.
+/// Sets the umask and returns the previous one.
 pub fn umask(mask: u32) -> u32 {
-    // SAFETY: an integer; cannot fail.
+    // SAFETY: the argument is an integer; cannot fail.
     unsafe { libc::umask(mask) }
 }

@@ -1,4 +1,4 @@
-//! Making processes, naming them by descriptor, moving them between namespaces, and replacing their program.
+//! Processes: spawning, pidfds, waiting, namespaces, signals and exec.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::{cvt, cvt_int, own};
 
-/// What a child of `spawn` is to be.
+/// The clone3 arguments for `spawn`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CloneArgs<'a> {
-    /// `CLONE_NEW*` and `CLONE_PARENT`; `CLONE_VM` and its kin are refused.
+    /// `CLONE_NEW*` and `CLONE_PARENT`. Sharing flags such as `CLONE_VM` are rejected.
     pub flags: u64,
     /// Signal to the parent at exit; 0 with `CLONE_PARENT`.
     pub exit_signal: i32,
-    /// A cgroup v2 directory in which the child begins.
+    /// The cgroup v2 directory in which the child starts.
     pub cgroup: Option<BorrowedFd<'a>>,
 }
 
-/// Ends the process without running anything, also when a panic passes by.
+/// Exits the process immediately on drop, so that a panic cannot unwind past it.
 struct ExitOnDrop;
 
 impl Drop for ExitOnDrop {
@@ -27,7 +27,7 @@ impl Drop for ExitOnDrop {
     }
 }
 
-/// libc's own constant is an int, which this bit does not fit.
+/// libc defines this constant as an int, which cannot hold the bit.
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
 /// Flags that would share memory, descriptors or the stack with the parent: none of them is safe behind a safe function.
@@ -43,11 +43,11 @@ const SHARING: u64 = (libc::CLONE_VM
     | libc::CLONE_CHILD_CLEARTID
     | libc::CLONE_VFORK) as u64;
 
-/// Starts a child that runs `body` on a copy of our memory and exits with what it returns. Returns the child's process id,
-/// as our own process id namespace has it.
+/// Spawns a child that runs `body` on a copy of this process's memory and exits with its return value. Returns the child's PID in
+/// the caller's PID namespace.
 ///
-/// `body` must not allocate nor take locks: another thread of ours may have held one at the moment of the copy, and the
-/// child would wait for ever. A panic in it ends the child with code 125.
+/// `body` must not allocate or take locks: another thread may have held a lock at the time of the clone, and the child would
+/// deadlock. A panic in `body` exits the child with code 125.
 pub fn spawn(args: CloneArgs<'_>, body: impl FnOnce() -> i32) -> io::Result<i32> {
     if args.flags & SHARING != 0 {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
@@ -60,7 +60,7 @@ pub fn spawn(args: CloneArgs<'_>, body: impl FnOnce() -> i32) -> io::Result<i32>
         raw.flags |= CLONE_INTO_CGROUP;
         raw.cgroup = cgroup.as_raw_fd() as u64;
     }
-    // SAFETY: `raw` outlives the call and has the size told. No flag shares memory, descriptors or thread-local storage
+    // SAFETY: `raw` outlives the call and has the given size. No flag shares memory, descriptors or thread-local storage
     // (checked above), so the child owns a copy of everything and runs on its own copy of this stack.
     let ret = unsafe { libc::syscall(libc::SYS_clone3, &raw const raw, size_of::<libc::clone_args>()) };
     let pid = cvt(ret)?;
@@ -73,7 +73,7 @@ pub fn spawn(args: CloneArgs<'_>, body: impl FnOnce() -> i32) -> io::Result<i32>
     Ok(pid as i32)
 }
 
-/// Set in the copy of our memory that a child of `spawn` has.
+/// Set only in a child of `spawn`.
 static SPAWNED: AtomicBool = AtomicBool::new(false);
 
 /// Whether this process is a child of `spawn`.
@@ -81,13 +81,13 @@ pub(crate) fn is_spawned() -> bool {
     SPAWNED.load(Ordering::Relaxed)
 }
 
-/// Ends this process by SIGABRT.
+/// Terminates this process with SIGABRT.
 pub(crate) fn abort() -> ! {
     // SAFETY: abort takes nothing and does not return.
     unsafe { libc::abort() }
 }
 
-/// Ends this process at once: no destructors, no buffers written.
+/// Exits immediately, without running destructors or flushing buffers.
 pub fn exit(code: i32) -> ! {
     // SAFETY: _exit takes an integer and does not return.
     unsafe { libc::_exit(code) }
@@ -95,17 +95,17 @@ pub fn exit(code: i32) -> ! {
 
 /// This process's id.
 pub fn getpid() -> i32 {
-    // SAFETY: getpid has no arguments and cannot fail. The raw call, as the C library could have kept a parent's id.
+    // SAFETY: getpid has no arguments and cannot fail. This is the raw syscall, because libc may have cached the parent's PID.
     unsafe { libc::syscall(libc::SYS_getpid) as i32 }
 }
 
-/// A descriptor for a process.
+/// Opens a pidfd for a process.
 pub fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
-    // SAFETY: pidfd_open takes two integers and reads no memory of ours.
+    // SAFETY: pidfd_open takes two integers and accesses no memory of this process.
     own(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })
 }
 
-/// Sends a signal to exactly the process that `pidfd` names; ESRCH once it was reaped.
+/// Sends a signal to the process that `pidfd` refers to. Fails with ESRCH after the process is reaped.
 pub fn pidfd_send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     // SAFETY: a null siginfo means "as kill(2)"; the other arguments are integers.
     cvt(unsafe {
@@ -120,17 +120,17 @@ pub fn pidfd_send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     .map(drop)
 }
 
-/// How a process ended.
+/// The exit status of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It exited with this code.
+    /// The process exited with this code.
     Exited(i32),
-    /// This signal ended it.
+    /// This signal terminated the process.
     Signaled(i32),
 }
 
 impl Ended {
-    /// The exit code, or 128 plus the signal, as shells have it.
+    /// Returns the exit code, or 128 plus the signal number, as shells do.
     pub fn code(self) -> i32 {
         match self {
             Ended::Exited(code) => code,
@@ -153,7 +153,7 @@ fn waitid(kind: libc::idtype_t, id: libc::id_t, options: i32) -> io::Result<Opti
     loop {
         // SAFETY: siginfo_t is plain data, for which zero is valid.
         let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
-        // SAFETY: `info` is ours and lives through the call.
+        // SAFETY: `info` is valid for writes and outlives the call.
         match cvt_int(unsafe { libc::waitid(kind, id, &raw mut info, libc::WEXITED | options) }) {
             Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
             Err(error) => return Err(error),
@@ -166,7 +166,7 @@ fn waitid(kind: libc::idtype_t, id: libc::id_t, options: i32) -> io::Result<Opti
     }
 }
 
-/// Waits for our child and reaps it.
+/// Waits for a child and reaps it.
 pub fn wait(pidfd: BorrowedFd<'_>) -> io::Result<Ended> {
     match waitid(libc::P_PIDFD, pidfd.as_raw_fd() as libc::id_t, 0)? {
         Some((_, ended)) => Ok(ended),
@@ -174,12 +174,12 @@ pub fn wait(pidfd: BorrowedFd<'_>) -> io::Result<Ended> {
     }
 }
 
-/// Reaps our child if it has ended.
+/// Reaps a child if it has exited.
 pub fn try_wait(pidfd: BorrowedFd<'_>) -> io::Result<Option<Ended>> {
     Ok(waitid(libc::P_PIDFD, pidfd.as_raw_fd() as libc::id_t, libc::WNOHANG)?.map(|(_, ended)| ended))
 }
 
-/// Waits for our child by its process id and reaps it.
+/// Waits for a child by PID and reaps it.
 pub fn wait_pid(pid: i32) -> io::Result<Ended> {
     match waitid(libc::P_PID, pid as libc::id_t, 0)? {
         Some((_, ended)) => Ok(ended),
@@ -187,7 +187,7 @@ pub fn wait_pid(pid: i32) -> io::Result<Ended> {
     }
 }
 
-/// Reaps any one child that has ended; `None` when none has. ECHILD when there is no child.
+/// Reaps one exited child, or returns `None` if none has exited. Fails with ECHILD if there are no children.
 pub fn reap_any() -> io::Result<Option<(i32, Ended)>> {
     waitid(libc::P_ALL, 0, libc::WNOHANG)
 }
@@ -197,24 +197,25 @@ pub fn wait_any() -> io::Result<Option<(i32, Ended)>> {
     waitid(libc::P_ALL, 0, 0)
 }
 
-/// Joins the namespace that `fd` names (`kind` one `CLONE_NEW*`, or 0 for any), or with a pidfd all those in `kind`.
+/// Joins the namespace that `fd` refers to; `kind` is one `CLONE_NEW*` flag, or 0 for any. With a pidfd, joins all namespaces in
+/// `kind`.
 pub fn setns(fd: BorrowedFd<'_>, kind: i32) -> io::Result<()> {
-    // SAFETY: two integers; the process holds no state of ours that depends on its namespaces.
+    // SAFETY: the arguments are integers, and no in-process state depends on the namespaces.
     cvt_int(unsafe { libc::setns(fd.as_raw_fd(), kind) }).map(drop)
 }
 
-/// Leaves namespaces for new ones.
+/// Moves this process into new namespaces.
 pub fn unshare(flags: i32) -> io::Result<()> {
     if flags as u64 & SHARING & !(libc::CLONE_FS as u64) != 0 {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
     }
-    // SAFETY: an integer; with namespace flags only, memory and descriptors stay as they are.
+    // SAFETY: the argument is an integer; with namespace flags only, memory and descriptors stay as they are.
     cvt_int(unsafe { libc::unshare(flags) }).map(drop)
 }
 
-/// Sends a signal to a process by its number; only for numbers that cannot have been reused.
+/// Sends a signal by PID. Use it only for PIDs that cannot have been reused.
 pub fn kill(pid: i32, signal: i32) -> io::Result<()> {
-    // SAFETY: two integers.
+    // SAFETY: the arguments are integers.
     cvt_int(unsafe { libc::kill(pid, signal) }).map(drop)
 }
 
@@ -223,29 +224,29 @@ pub fn set_child_subreaper() -> io::Result<()> {
     prctl(libc::PR_SET_CHILD_SUBREAPER, 1)
 }
 
-/// Whether others may trace this process and open its files in /proc.
+/// Sets whether other processes may ptrace this process and open its /proc files.
 pub fn set_dumpable(dumpable: bool) -> io::Result<()> {
     prctl(libc::PR_SET_DUMPABLE, libc::c_ulong::from(dumpable))
 }
 
-/// Forbids for good that an exec gains privileges.
+/// Permanently prevents exec from granting privileges.
 pub fn set_no_new_privs() -> io::Result<()> {
     prctl(libc::PR_SET_NO_NEW_PRIVS, 1)
 }
 
-/// Asks for a signal at the death of the parent; does not survive a change of credentials.
+/// Requests a signal when the parent dies. A change of credentials clears the setting.
 pub fn set_parent_death_signal(signal: i32) -> io::Result<()> {
     prctl(libc::PR_SET_PDEATHSIG, signal as libc::c_ulong)
 }
 
-/// The process's name in ps, at most 15 bytes.
+/// Sets the process name shown by ps, at most 15 bytes.
 pub fn set_name(name: &CStr) -> io::Result<()> {
-    // SAFETY: PR_SET_NAME reads a terminated string, which a CStr is.
+    // SAFETY: PR_SET_NAME reads a NUL-terminated string, which a CStr guarantees.
     cvt_int(unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr(), 0, 0, 0) }).map(drop)
 }
 
 pub(crate) fn prctl(option: i32, argument: libc::c_ulong) -> io::Result<()> {
-    // SAFETY: only called with options that take one integer; the unused ones must be zero and are.
+    // SAFETY: callers pass only options that take one integer, and the unused arguments are zero as required.
     cvt_int(unsafe {
         libc::prctl(
             option,
@@ -258,23 +259,23 @@ pub(crate) fn prctl(option: i32, argument: libc::c_ulong) -> io::Result<()> {
     .map(drop)
 }
 
-/// Begins a session, so that a terminal can become the controlling one.
+/// Starts a new session, so that the process can acquire a controlling terminal.
 pub fn setsid() -> io::Result<()> {
     // SAFETY: no arguments.
     cvt_int(unsafe { libc::setsid() }).map(drop)
 }
 
-/// All signals as a fresh program expects them: default action, none blocked.
+/// Resets all signals to the default action and unblocks them, as a new program expects.
 pub fn reset_signals() -> io::Result<()> {
-    // The kernel's own struct sigaction: handler, flags, restorer, mask; all zero is SIG_DFL. The raw call, as the C
-    // library refuses the two signals that it keeps for itself and that a caller may have ignored all the same.
+    // The kernel's struct sigaction: handler, flags, restorer, mask. All zeros is SIG_DFL. Use the raw syscall, because libc
+    // rejects its two reserved signals, which the caller may still have set to be ignored.
     let default = [0u64; 4];
     for signal in 1..=64 {
         if signal == libc::SIGKILL || signal == libc::SIGSTOP {
             continue;
         }
-        // SAFETY: `default` is as long as the kernel's structure and lives through the call; a null old one means that it
-        // is not wanted. SIG_DFL is no function of ours.
+        // SAFETY: `default` has the size of the kernel's structure and outlives the call. The old action may be null. SIG_DFL
+        // runs no code in this process.
         let ret = unsafe {
             libc::syscall(
                 libc::SYS_rt_sigaction,
@@ -288,12 +289,12 @@ pub fn reset_signals() -> io::Result<()> {
     }
     // SAFETY: sigset_t is plain data, for which zero is valid and here means "empty".
     let empty: libc::sigset_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `empty` lives through the call; a null old set means that it is not wanted.
+    // SAFETY: `empty` outlives the call, and the old set may be null.
     cvt_int(unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const empty, std::ptr::null_mut()) }).map(drop)
 }
 
-/// Each of these signals ends this process with code 128 and its number, until an exec makes its action the default again.
-/// The first process of a PID namespace gets none that it has no handler for (pid_namespaces(7)).
+/// Makes each of these signals exit this process with 128 plus the signal number, until an exec restores the default action. PID
+/// 1 of a namespace receives only signals for which it has a handler (pid_namespaces(7)).
 pub fn exit_on_signals(signals: &[i32]) -> io::Result<()> {
     extern "C" fn end(signal: libc::c_int) {
         exit(128 + signal)
@@ -302,8 +303,8 @@ pub fn exit_on_signals(signals: &[i32]) -> io::Result<()> {
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     action.sa_sigaction = end as *const () as libc::sighandler_t;
     for signal in signals {
-        // SAFETY: `action` lives through the call and names a function of the type that it is called as, which calls _exit
-        // alone (signal-safety(7)); a null old one means that it is not wanted.
+        // SAFETY: `action` outlives the call. Its handler has the right signature and calls only _exit (signal-safety(7)). The
+        // old action may be null.
         cvt_int(unsafe { libc::sigaction(*signal, &raw const action, std::ptr::null_mut()) })?;
     }
     Ok(())
@@ -312,7 +313,7 @@ pub fn exit_on_signals(signals: &[i32]) -> io::Result<()> {
 /// Blocks these signals for this thread, as a `signalfd` needs.
 pub fn block_signals(signals: &[i32]) -> io::Result<()> {
     let set = sigset(signals)?;
-    // SAFETY: `set` lives through the call; a null old set means that it is not wanted.
+    // SAFETY: `set` outlives the call, and the old set may be null.
     cvt_int(unsafe { libc::sigprocmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) }).map(drop)
 }
 
@@ -320,13 +321,13 @@ pub(crate) fn sigset(signals: &[i32]) -> io::Result<libc::sigset_t> {
     // SAFETY: sigset_t is plain data, for which zero is valid and means "empty".
     let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };
     for signal in signals {
-        // SAFETY: `set` is ours; a number out of range gives EINVAL.
+        // SAFETY: `set` is valid for writes; an out-of-range signal fails with EINVAL.
         cvt_int(unsafe { libc::sigaddset(&raw mut set, *signal) })?;
     }
     Ok(set)
 }
 
-/// Strings in the form that execve wants, made before the clone.
+/// A string array for execve, allocated before the clone.
 #[derive(Debug)]
 pub struct CStrings {
     strings: Vec<CString>,
@@ -340,7 +341,7 @@ unsafe impl Send for CStrings {}
 unsafe impl Sync for CStrings {}
 
 impl CStrings {
-    /// Keeps the strings. Allocates.
+    /// Takes ownership of the strings. Allocates.
     pub fn new(strings: Vec<CString>) -> Self {
         let pointers = strings
             .iter()
@@ -356,9 +357,10 @@ impl CStrings {
     }
 }
 
-/// Replaces the program; returns only to say why not.
+/// Executes a program. Returns only on error.
 pub fn execve(path: &CStr, arguments: &CStrings, environment: &CStrings) -> io::Error {
-    // SAFETY: the path is terminated; both tables end with a null and point to terminated strings that live as long.
+    // SAFETY: the path is NUL-terminated. Both arrays end with a null pointer, and their NUL-terminated strings outlive the
+    // call.
     unsafe {
         libc::execve(
             path.as_ptr(),
@@ -369,9 +371,9 @@ pub fn execve(path: &CStr, arguments: &CStrings, environment: &CStrings) -> io::
     io::Error::last_os_error()
 }
 
-/// Replaces the program by an open file; returns only to say why not.
+/// Executes an open file. Returns only on error.
 pub fn fexecve(file: BorrowedFd<'_>, arguments: &CStrings, environment: &CStrings) -> io::Error {
-    // SAFETY: the empty path is terminated; the tables are as in `execve`.
+    // SAFETY: the empty path is NUL-terminated; the tables are as in `execve`.
     unsafe {
         libc::syscall(
             libc::SYS_execveat,
@@ -387,13 +389,13 @@ pub fn fexecve(file: BorrowedFd<'_>, arguments: &CStrings, environment: &CString
 
 /// Waits for a signal.
 pub fn pause() {
-    // SAFETY: no arguments; it returns after a handler ran, which is no failure.
+    // SAFETY: the call has no arguments. It returns after a handler has run, which is not a failure.
     unsafe { libc::pause() };
 }
 
-/// Children leave no zombies and no word when they end.
+/// Ignores SIGCHLD, so that exited children leave no zombies and send no signal.
 pub fn ignore_children() -> io::Result<()> {
-    // SAFETY: SIG_IGN is no function of ours.
+    // SAFETY: SIG_IGN runs no code in this process.
     if unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) } == libc::SIG_ERR {
         return Err(io::Error::last_os_error());
     }

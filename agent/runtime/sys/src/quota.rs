@@ -1,26 +1,26 @@
-//! Project quotas: how much a directory with all below it may hold (quotactl(2), ioctl_fs(2); ext4 and XFS).
+//! Project quotas, which limit the size of a directory tree on ext4 and XFS (quotactl(2), ioctl_fs(2)).
 //!
-//! What a call says is no proof. ext4 that does not enforce limits takes them all the same, and XFS that was mounted without them takes a
-//! `remount` that is to bring them: only a write that is refused tells that they hold.
+//! A successful call does not prove that a limit is enforced. ext4 accepts limits even when it does not enforce them, and XFS
+//! mounted without quotas accepts a `remount` that requests them. Only a rejected write proves enforcement.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::{cvt, cvt_int};
 
-/// Bytes of a block, in which limits are counted (linux/quota.h, `QIF_DQBLKSIZE`).
+/// The block size in which limits are expressed (linux/quota.h, `QIF_DQBLKSIZE`).
 pub const BLOCK_BYTES: u64 = 1024;
 
 const PROJECTS: libc::c_int = 2;
 const ON: libc::c_int = 0x80_0002;
 const GET: libc::c_int = 0x80_0007;
 const SET: libc::c_int = 0x80_0008;
-/// The limits of bytes and files in a `Dqblk` are meant (`QIF_LIMITS`).
+/// Marks the byte and inode limits of a `Dqblk` as valid (`QIF_LIMITS`).
 const LIMITS: u32 = 1 | 4;
 
 const GET_ATTRIBUTES: libc::c_ulong = 0x801c_581f;
 const SET_ATTRIBUTES: libc::c_ulong = 0x401c_5820;
-/// What is made in the directory is of its project too (`FS_XFLAG_PROJINHERIT`).
+/// New files in the directory inherit its project (`FS_XFLAG_PROJINHERIT`).
 const INHERIT: u32 = 0x200;
 
 /// `struct fsxattr` of linux/fs.h.
@@ -55,44 +55,44 @@ struct Dqblk {
     valid: u32,
 }
 
-/// What a project may have and has.
+/// A project's limits and usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
-    /// Most bytes; 0: any number. Rounded up to whole blocks when it is set.
+    /// The byte limit, or 0 for unlimited. Rounded up to whole blocks when it is set.
     pub bytes_max: u64,
-    /// Most files and directories; 0: any number.
+    /// The limit of files and directories, or 0 for unlimited.
     pub files_max: u64,
-    /// Bytes on the disk.
+    /// Disk usage, in bytes.
     pub bytes: u64,
-    /// Files and directories.
+    /// Number of files and directories.
     pub files: u64,
 }
 
 fn attributes(file: BorrowedFd<'_>) -> io::Result<Attributes> {
     let mut attributes = Attributes::default();
-    // SAFETY: the call writes a `struct fsxattr`, which this is, and it lives through the call.
+    // SAFETY: the ioctl writes a `struct fsxattr`. `attributes` has that layout and outlives the call.
     cvt_int(unsafe { libc::ioctl(file.as_raw_fd(), GET_ATTRIBUTES as _, &raw mut attributes) })?;
     Ok(attributes)
 }
 
-/// The project of a file or directory; 0 where it has none. ENOTTY: its file system knows none.
+/// Returns the project ID of a file or directory, or 0 if it has none. Fails with ENOTTY if the file system lacks projects.
 pub fn project(file: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(attributes(file)?.project)
 }
 
-/// Gives a directory to a project, with all that is made in it from then on. What is there already stays where it was.
+/// Assigns a directory, and all files created in it afterwards, to a project. Existing files keep their project.
 pub fn set_project(directory: BorrowedFd<'_>, project: u32) -> io::Result<()> {
     let mut attributes = attributes(directory)?;
     attributes.project = project;
     attributes.flags |= INHERIT;
-    // SAFETY: the call reads a `struct fsxattr`, which this is, and it lives through the call.
+    // SAFETY: the ioctl reads a `struct fsxattr`. `attributes` has that layout and outlives the call.
     cvt_int(unsafe { libc::ioctl(directory.as_raw_fd(), SET_ATTRIBUTES as _, &raw const attributes) })
         .map(drop)
 }
 
 fn quotactl(file: BorrowedFd<'_>, command: libc::c_int, project: u32, quota: &mut Dqblk) -> io::Result<()> {
     let command = command << 8 | PROJECTS;
-    // SAFETY: the commands of this module read or write a `struct if_dqblk`, which this is, or nothing; it lives through the call.
+    // SAFETY: this module's commands access at most a `struct if_dqblk`. `quota` has that layout and outlives the call.
     let ret = unsafe {
         libc::syscall(
             libc::SYS_quotactl_fd,
@@ -105,12 +105,13 @@ fn quotactl(file: BorrowedFd<'_>, command: libc::c_int, project: u32, quota: &mu
     cvt(ret).map(drop)
 }
 
-/// Has the file system of a file refuse what is beyond limits from now on, where it counts already. EBUSY: it does so.
+/// Enables quota enforcement on the file's file system, which must already do accounting. Fails with EBUSY if it is already
+/// enabled.
 pub fn enforce(file: BorrowedFd<'_>) -> io::Result<()> {
     quotactl(file, ON, 0, &mut Dqblk::default())
 }
 
-/// What a project of the file system that has this file may have and has.
+/// Returns the limits and usage of a project on the file system that contains `file`.
 pub fn get(file: BorrowedFd<'_>, project: u32) -> io::Result<Quota> {
     let mut found = Dqblk::default();
     quotactl(file, GET, project, &mut found)?;
@@ -122,7 +123,7 @@ pub fn get(file: BorrowedFd<'_>, project: u32) -> io::Result<Quota> {
     })
 }
 
-/// Sets how much a project may have: of `quota` only the limits count.
+/// Sets a project's limits. The usage fields of `quota` are ignored.
 pub fn set(file: BorrowedFd<'_>, project: u32, quota: Quota) -> io::Result<()> {
     let mut wanted = Dqblk {
         blocks_hard: quota.bytes_max.div_ceil(BLOCK_BYTES),

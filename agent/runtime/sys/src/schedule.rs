@@ -1,4 +1,4 @@
-//! When and where a process runs: scheduling policy, I/O priority, CPUs, memory nodes.
+//! Scheduling policy, I/O priority, CPU affinity and memory policy.
 
 use std::io;
 
@@ -13,9 +13,9 @@ pub struct Scheduler {
     pub policy: u32,
     /// `SCHED_FLAG_*`.
     pub flags: u64,
-    /// For the policies of time sharing.
+    /// The nice value, for time-sharing policies.
     pub nice: i32,
-    /// For those of real time.
+    /// The priority, for real-time policies.
     pub priority: u32,
     /// Nanoseconds, for SCHED_DEADLINE.
     pub runtime: u64,
@@ -35,7 +35,7 @@ pub fn set_scheduler(scheduler: Scheduler) -> io::Result<()> {
         size: size_of::<Scheduler>() as u32,
         ..scheduler
     };
-    // SAFETY: `attr` lives through the call and begins with its own size; thread 0 is the caller.
+    // SAFETY: `attr` outlives the call and begins with its own size; thread 0 is the caller.
     cvt(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attr, 0) }).map(drop)
 }
 
@@ -43,11 +43,11 @@ pub fn set_scheduler(scheduler: Scheduler) -> io::Result<()> {
 pub fn set_io_priority(class: u16, level: u16) -> io::Result<()> {
     const WHO_PROCESS: libc::c_int = 1;
     let value = libc::c_int::from(class) << 13 | libc::c_int::from(level);
-    // SAFETY: integers; process 0 is the caller.
+    // SAFETY: the arguments are integers; process 0 is the caller.
     cvt(unsafe { libc::syscall(libc::SYS_ioprio_set, WHO_PROCESS, 0, value) }).map(drop)
 }
 
-/// Most CPUs of a set (a kernel's CONFIG_NR_CPUS).
+/// Maximum CPUs in a set (the kernel's CONFIG_NR_CPUS).
 pub const CPUS_MAX: usize = 8192;
 
 /// A set of CPUs.
@@ -55,7 +55,7 @@ pub const CPUS_MAX: usize = 8192;
 pub struct Cpus(Vec<u64>);
 
 impl Cpus {
-    /// Of these numbers; none when one is beyond CPUS_MAX. Allocates.
+    /// Creates a set from CPU numbers. Returns `None` if a number is CPUS_MAX or higher. Allocates.
     pub fn new(numbers: impl IntoIterator<Item = usize>) -> Option<Cpus> {
         let mut words = vec![0u64; CPUS_MAX / 64];
         for number in numbers {
@@ -64,14 +64,14 @@ impl Cpus {
         Some(Cpus(words))
     }
 
-    /// All that there may be. Allocates.
+    /// Returns the set of all possible CPUs. Allocates.
     pub fn all() -> Cpus {
         Cpus(vec![u64::MAX; CPUS_MAX / 64])
     }
 
-    /// Lets this thread run on these only.
+    /// Sets this thread's CPU affinity.
     pub fn apply(&self) -> io::Result<()> {
-        // SAFETY: the words live through the call and are as many bytes as told; thread 0 is the caller.
+        // SAFETY: the mask outlives the call and has the given size; thread 0 is the caller.
         cvt(unsafe {
             libc::syscall(
                 libc::SYS_sched_setaffinity,
@@ -84,10 +84,10 @@ impl Cpus {
     }
 }
 
-/// Most memory nodes of a set (MAX_NUMNODES is at most 1024).
+/// Maximum memory nodes in a set (MAX_NUMNODES is at most 1024).
 pub const NODES_MAX: usize = 1024;
 
-/// From which nodes memory comes (set_mempolicy(2)).
+/// A NUMA memory policy (set_mempolicy(2)).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemoryPolicy {
     mode: i32,
@@ -95,7 +95,8 @@ pub struct MemoryPolicy {
 }
 
 impl MemoryPolicy {
-    /// `MPOL_*` with its `MPOL_F_*`, and nodes; none when a number is beyond NODES_MAX. Allocates.
+    /// Creates a policy from an `MPOL_*` mode with `MPOL_F_*` flags and node numbers. Returns `None` if a number is NODES_MAX or
+    /// higher. Allocates.
     pub fn new(mode: i32, numbers: impl IntoIterator<Item = usize>) -> Option<MemoryPolicy> {
         let mut nodes = vec![0u64; NODES_MAX / 64];
         for number in numbers {
@@ -104,30 +105,30 @@ impl MemoryPolicy {
         Some(MemoryPolicy { mode, nodes })
     }
 
-    /// Sets it for this thread and those that it makes.
+    /// Applies the policy to this thread and its future children.
     pub fn apply(&self) -> io::Result<()> {
         let empty = self.nodes.iter().all(|word| *word == 0);
         let (pointer, bits) = if empty {
             (std::ptr::null(), 0)
         } else {
-            (self.nodes.as_ptr(), NODES_MAX + 1) // the kernel takes one off
+            (self.nodes.as_ptr(), NODES_MAX + 1) // the kernel subtracts one
         };
-        // SAFETY: the words live through the call and hold the NODES_MAX bits of which the kernel reads; or null and none.
+        // SAFETY: the mask outlives the call and holds the NODES_MAX bits that the kernel reads, or it is null with length 0.
         cvt(unsafe { libc::syscall(libc::SYS_set_mempolicy, self.mode, pointer, bits) }).map(drop)
     }
 }
 
-/// How nice this process is.
+/// Returns the nice value of this process.
 pub fn nice() -> io::Result<i32> {
-    // The raw call gives 20 less it, so that no answer is negative.
-    // SAFETY: integers; process 0 is the caller.
+    // The raw syscall returns 20 minus the nice value, so that the result is never negative.
+    // SAFETY: the arguments are integers; process 0 is the caller.
     let raw = cvt(unsafe { libc::syscall(libc::SYS_getpriority, libc::PRIO_PROCESS, 0) })?;
     Ok(20 - raw as i32)
 }
 
 /// The scheduling policy of this thread.
 pub fn policy() -> io::Result<i32> {
-    // SAFETY: an integer; thread 0 is the caller.
+    // SAFETY: the argument is an integer; thread 0 is the caller.
     cvt_int(unsafe { libc::sched_getscheduler(0) })
 }
 
@@ -140,7 +141,7 @@ mod tests {
         assert!(Cpus::new([0, 1]).unwrap().apply().is_ok());
         assert!(Cpus::new([CPUS_MAX]).is_none());
         assert!(MemoryPolicy::new(0, [NODES_MAX]).is_none());
-        // An empty set runs nowhere.
+        // The kernel rejects an empty set.
         assert_eq!(
             Cpus::new([]).unwrap().apply().unwrap_err().raw_os_error(),
             Some(libc::EINVAL)

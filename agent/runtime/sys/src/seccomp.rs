@@ -1,4 +1,4 @@
-//! Seccomp filters as the kernel takes them: arrays of classic BPF instructions.
+//! Seccomp filters in the kernel's format: arrays of classic BPF instructions.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -28,13 +28,13 @@ struct Program {
     filter: *const Instruction,
 }
 
-/// Installs a filter on this thread; it cannot be taken off again. `flags` are `SECCOMP_FILTER_FLAG_*` without
-/// NEW_LISTENER. Needs no_new_privs or CAP_SYS_ADMIN in the user namespace.
+/// Irreversibly installs a filter on this thread. `flags` are `SECCOMP_FILTER_FLAG_*` without NEW_LISTENER. Requires
+/// no_new_privs, or CAP_SYS_ADMIN in the user namespace.
 pub fn load(program: &[Instruction], flags: u32) -> io::Result<()> {
     set_mode(program, flags).map(drop)
 }
 
-/// As `load`, with a descriptor on which a supervisor answers the filter's notifications.
+/// Like `load`, but returns the descriptor on which a supervisor handles the filter's notifications.
 pub fn load_with_listener(program: &[Instruction], flags: u32) -> io::Result<OwnedFd> {
     const NEW_LISTENER: u32 = 8;
     own(set_mode(program, flags | NEW_LISTENER)?)
@@ -49,16 +49,15 @@ fn set_mode(program: &[Instruction], flags: u32) -> io::Result<libc::c_long> {
         filter: program.as_ptr(),
     };
     const SET_MODE_FILTER: libc::c_long = 1;
-    // SAFETY: `program` has the layout of struct sock_fprog and points to as many instructions as it says; the kernel
-    // copies and checks them.
+    // SAFETY: `program` has the layout of struct sock_fprog and points to `length` instructions. The kernel copies and checks
+    // them.
     cvt(unsafe { libc::syscall(libc::SYS_seccomp, SET_MODE_FILTER, flags, &raw const program) })
 }
 
-/// The `index`th filter (0 the oldest) of a process that we are tracing and that has stopped; ENOENT beyond the last.
-/// Allocates.
+/// Returns filter number `index` (0 is the oldest) of a stopped tracee. Fails with ENOENT past the last filter. Allocates.
 pub fn get_filter(pid: i32, index: u64) -> io::Result<Vec<Instruction>> {
     const PTRACE_SECCOMP_GET_FILTER: libc::c_long = 0x420c;
-    // SAFETY: a null buffer asks for the number of instructions.
+    // SAFETY: with a null buffer, the call only returns the number of instructions.
     let count = cvt(unsafe {
         libc::syscall(
             libc::SYS_ptrace,
@@ -77,7 +76,7 @@ pub fn get_filter(pid: i32, index: u64) -> io::Result<Vec<Instruction>> {
         };
         count as usize
     ];
-    // SAFETY: there is room for the number just told, and a filter never changes.
+    // SAFETY: the buffer holds the count just returned, and a filter never changes.
     cvt(unsafe {
         libc::syscall(
             libc::SYS_ptrace,
@@ -92,13 +91,13 @@ pub fn get_filter(pid: i32, index: u64) -> io::Result<Vec<Instruction>> {
 
 /// Attaches to a process without stopping it.
 pub fn ptrace_seize(pid: i32) -> io::Result<()> {
-    // SAFETY: integers; PTRACE_SEIZE takes no address and no options here.
+    // SAFETY: the arguments are integers; PTRACE_SEIZE takes no address and no options here.
     cvt(unsafe { libc::syscall(libc::SYS_ptrace, libc::PTRACE_SEIZE as libc::c_long, pid, 0, 0) }).map(drop)
 }
 
-/// Stops a process attached to, and waits until it has stopped.
+/// Stops a tracee and waits until it has stopped.
 pub fn ptrace_interrupt(pid: i32) -> io::Result<()> {
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     cvt(unsafe {
         libc::syscall(
             libc::SYS_ptrace,
@@ -109,12 +108,12 @@ pub fn ptrace_interrupt(pid: i32) -> io::Result<()> {
         )
     })?;
     let mut status = 0;
-    // SAFETY: there is room for the status.
+    // SAFETY: `status` is valid for writes.
     crate::cvt_int(unsafe { libc::waitpid(pid, &raw mut status, libc::__WALL) }).map(drop)
 }
 
-/// Lets a process go that was attached to.
+/// Detaches from a tracee.
 pub fn ptrace_detach(pid: i32) -> io::Result<()> {
-    // SAFETY: integers.
+    // SAFETY: the arguments are integers.
     cvt(unsafe { libc::syscall(libc::SYS_ptrace, libc::PTRACE_DETACH as libc::c_long, pid, 0, 0) }).map(drop)
 }

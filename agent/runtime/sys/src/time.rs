@@ -1,5 +1,4 @@
-//! The clock that goes on while the machine sleeps (CLOCK_BOOTTIME), and timers by it. Times are milliseconds since the machine
-//! started.
+//! CLOCK_BOOTTIME, which includes time spent suspended, and timers that use it. Times are milliseconds since boot.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -7,20 +6,21 @@ use std::ptr;
 
 use crate::{cvt_int, own};
 
-/// The time now.
+/// Returns the current time.
 pub fn boottime_ms() -> u64 {
     let mut now = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: `now` is ours and lives through the call.
+    // SAFETY: `now` is valid for writes and outlives the call.
     let ret = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now) };
-    // clock_gettime(2): it fails for a bad pointer or a clock that there is not; this one there is since Linux 2.6.39.
+    // clock_gettime(2) fails only for a bad pointer or an unknown clock. This clock exists since Linux 2.6.39.
     assert_eq!(ret, 0, "the kernel has a clock of the time since its start");
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }
 
-/// Once, at this time; never for none. A time that is past comes at once (timer_settime(2), timerfd_settime(2)).
+/// Builds a one-shot timer setting; `None` disarms the timer. A time in the past fires immediately (timer_settime(2),
+/// timerfd_settime(2)).
 fn once(at_ms: Option<u64>) -> libc::itimerspec {
     let zero = libc::timespec {
         tv_sec: 0,
@@ -28,7 +28,7 @@ fn once(at_ms: Option<u64>) -> libc::itimerspec {
     };
     let value = match at_ms {
         None => zero,
-        // Zero would stop it.
+        // A zero value would disarm the timer.
         Some(at) => libc::timespec {
             tv_sec: (at / 1000).min(i64::MAX as u64) as libc::time_t,
             tv_nsec: ((at % 1000) as libc::c_long * 1_000_000).max(1),
@@ -40,23 +40,23 @@ fn once(at_ms: Option<u64>) -> libc::itimerspec {
     }
 }
 
-/// A time as something to wait for in an epoll set; readable once it has come. Non-blocking, closed on exec.
+/// A non-blocking, close-on-exec timerfd. It becomes readable when it expires.
 #[derive(Debug)]
 pub struct TimerFd(OwnedFd);
 
 impl TimerFd {
-    /// One that is not set.
+    /// Creates a disarmed timer.
     pub fn new() -> io::Result<Self> {
-        // SAFETY: integers.
+        // SAFETY: the arguments are integers.
         let fd =
             unsafe { libc::timerfd_create(libc::CLOCK_BOOTTIME, libc::TFD_CLOEXEC | libc::TFD_NONBLOCK) };
         own(fd.into()).map(TimerFd)
     }
 
-    /// Sets it to this time, or to none. What came before is forgotten.
+    /// Arms the timer, or disarms it with `None`. Discards earlier expirations.
     pub fn set(&self, at_ms: Option<u64>) -> io::Result<()> {
         let value = once(at_ms);
-        // SAFETY: `value` lives through the call; nothing is asked back.
+        // SAFETY: `value` outlives the call, and the old value may be null.
         let ret = unsafe {
             libc::timerfd_settime(
                 self.0.as_raw_fd(),
@@ -75,28 +75,28 @@ impl AsFd for TimerFd {
     }
 }
 
-/// A time at which the kernel kills this process, whatever it does then: also one that hangs or was stopped.
+/// A timer that makes the kernel send SIGKILL to this process, even if the process is hung or stopped.
 #[derive(Debug)]
 pub struct KillTimer(libc::timer_t);
 
 impl KillTimer {
-    /// One that is not set. It is not inherited by children, and ends with an exec (timer_create(2)).
+    /// Creates a disarmed timer. Children do not inherit it, and exec deletes it (timer_create(2)).
     pub fn new() -> io::Result<Self> {
         // SAFETY: sigevent is plain integers and a union of such, for which zero is valid.
         let mut event: libc::sigevent = unsafe { std::mem::zeroed() };
         event.sigev_notify = libc::SIGEV_SIGNAL;
         event.sigev_signo = libc::SIGKILL;
         let mut timer: libc::timer_t = ptr::null_mut();
-        // SAFETY: `event` and `timer` are ours and live through the call.
+        // SAFETY: `event` and `timer` are valid for writes and outlive the call.
         let ret = unsafe { libc::timer_create(libc::CLOCK_BOOTTIME, &raw mut event, &raw mut timer) };
         cvt_int(ret)?;
         Ok(KillTimer(timer))
     }
 
-    /// Sets it to this time, or to none.
+    /// Arms the timer, or disarms it with `None`.
     pub fn set(&self, at_ms: Option<u64>) -> io::Result<()> {
         let value = once(at_ms);
-        // SAFETY: the timer is of this process and not deleted before `self` is; `value` lives through the call.
+        // SAFETY: the timer belongs to this process and exists as long as `self`; `value` outlives the call.
         let ret =
             unsafe { libc::timer_settime(self.0, libc::TIMER_ABSTIME, &raw const value, ptr::null_mut()) };
         cvt_int(ret).map(drop)
@@ -105,7 +105,7 @@ impl KillTimer {
 
 impl Drop for KillTimer {
     fn drop(&mut self) {
-        // SAFETY: the timer is ours, and nobody uses it after this.
+        // SAFETY: `self` owns the timer, and it is not used after this.
         unsafe { libc::timer_delete(self.0) };
     }
 }
@@ -146,7 +146,7 @@ mod tests {
                 let Ok(timer) = KillTimer::new() else { return 1 };
                 let now = boottime_ms();
                 let set = timer.set(Some(now + 50)).is_ok() && timer.set(None).is_ok();
-                // Stopped, it does nothing by itself any more.
+                // Once stopped, the child cannot act by itself.
                 if !set || timer.set(Some(boottime_ms() + 50)).is_err() {
                     return 2;
                 }

@@ -1,4 +1,4 @@
-//! Pseudo-terminals made inside a container's own devpts, and their sizes.
+//! Pseudoterminals in a container's devpts, and their window sizes.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -9,14 +9,14 @@ use crate::{cvt_int, own};
 /// A terminal's size in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// Characters in a row.
+    /// Number of columns.
     pub columns: u16,
-    /// Rows.
+    /// Number of rows.
     pub rows: u16,
 }
 
-/// Opens a new pair below `root`: master, slave. ENODEV unless its /dev/pts is a real devpts: the root belongs to
-/// somebody who may have put a file there instead.
+/// Opens a new pseudoterminal below `root` and returns master and slave. Fails with ENODEV unless /dev/pts is a real devpts,
+/// because the root is untrusted and may contain a fake file.
 pub fn open_pair(root: BorrowedFd<'_>) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = libc::O_RDWR | libc::O_NOCTTY;
     let master = path::open(root, c"dev/pts/ptmx", flags, 0, Resolve::NoLinks)?;
@@ -33,13 +33,13 @@ pub fn open_pair(root: BorrowedFd<'_>) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((master, own(slave.into())?))
 }
 
-/// Makes it this session's controlling terminal.
+/// Makes the terminal the controlling terminal of this session.
 pub fn set_controlling(slave: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: an integer: do not steal it from another session.
+    // SAFETY: the argument is an integer. 0 means that the terminal is not stolen from another session.
     cvt_int(unsafe { libc::ioctl(slave.as_raw_fd(), libc::TIOCSCTTY, 0) }).map(drop)
 }
 
-/// The size of a terminal; ENOTTY when it is none.
+/// Returns a terminal's size. Fails with ENOTTY if the descriptor is not a terminal.
 pub fn size(terminal: BorrowedFd<'_>) -> io::Result<Size> {
     let mut raw = libc::winsize {
         ws_row: 0,
@@ -47,7 +47,7 @@ pub fn size(terminal: BorrowedFd<'_>) -> io::Result<Size> {
         ws_xpixel: 0,
         ws_ypixel: 0,
     };
-    // SAFETY: TIOCGWINSZ writes a winsize, for which there is room.
+    // SAFETY: TIOCGWINSZ writes a winsize, and `raw` is valid for writes.
     cvt_int(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCGWINSZ, &raw mut raw) })?;
     Ok(Size {
         columns: raw.ws_col,
@@ -55,14 +55,14 @@ pub fn size(terminal: BorrowedFd<'_>) -> io::Result<Size> {
     })
 }
 
-/// Ends its lines with a bare newline: whoever reads the output in a pipe gets what the program wrote.
+/// Disables the translation of LF to CRLF, so that a reader gets exactly the bytes that the program wrote.
 pub fn set_bare_newlines(terminal: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: termios is plain data, for which zero is valid.
     let mut settings: libc::termios = unsafe { std::mem::zeroed() };
-    // SAFETY: the call writes a termios, for which there is room.
+    // SAFETY: the call writes a termios, and `settings` is valid for writes.
     cvt_int(unsafe { libc::tcgetattr(terminal.as_raw_fd(), &raw mut settings) })?;
     settings.c_oflag &= !libc::ONLCR;
-    // SAFETY: the call reads a termios, which lives through it.
+    // SAFETY: the call reads a termios, which outlives the call.
     cvt_int(unsafe { libc::tcsetattr(terminal.as_raw_fd(), libc::TCSANOW, &raw const settings) }).map(drop)
 }
 
@@ -74,6 +74,6 @@ pub fn set_size(terminal: BorrowedFd<'_>, size: Size) -> io::Result<()> {
         ws_xpixel: 0,
         ws_ypixel: 0,
     };
-    // SAFETY: TIOCSWINSZ reads a winsize, which lives through the call.
+    // SAFETY: TIOCSWINSZ reads a winsize, which outlives the call.
     cvt_int(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const raw) }).map(drop)
 }

@@ -1,5 +1,5 @@
-//! A connection to systemd: its private socket, which is there for root, or the system's bus; of a user's own systemd that
-//! one's private socket. One call at a time, each with an end.
+//! A connection to systemd: through its private socket (for root) or the system bus, or through a user instance's private socket.
+//! Calls are sequential, and each has a timeout.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -10,19 +10,19 @@ use std::time::{Duration, Instant};
 use super::SystemdError;
 use super::wire::{Kind, Message, PREFIX_BYTES, Writer};
 
-/// Longest wait for one answer, or for a unit to be there: runc's.
+/// Timeout for one response or job, as in runc.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Longest line of the authentication; the specification's own limit is the bus's.
+/// Maximum length of an authentication line. The specification leaves the limit to the bus.
 const LINE_BYTES_MAX: usize = 512;
-/// Signals kept while an answer is awaited. Only those of one kind are, and each is for one job of the machine: more than
-/// this within one call, and the oldest is let go.
+/// Maximum signals buffered while waiting for a response; at the limit, the oldest is dropped. Only JobRemoved signals are
+/// buffered, one per job on the host.
 const SIGNALS_MAX: usize = 256;
 /// sd_booted(3).
 const BOOTED: &str = "/run/systemd/system";
 /// systemd's own socket speaks the same protocol without a bus between.
 const PRIVATE: &str = "/run/systemd/private";
 const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
-/// The same in the directory of a user's session.
+/// The private socket of a user instance, relative to the session directory.
 const PRIVATE_OF_SESSION: &str = "systemd/private";
 
 const SYSTEMD: &str = "org.freedesktop.systemd1";
@@ -31,12 +31,12 @@ const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 const BUS: &str = "org.freedesktop.DBus";
 const JOB_REMOVED: &str = "JobRemoved";
 
-/// A connection on which systemd answers.
+/// An authenticated connection to systemd.
 #[derive(Debug)]
 pub(super) struct Connection {
     stream: UnixStream,
     serial: u32,
-    /// Who systemd is on a bus: the sender of its answers. Signals of anybody else are not systemd's.
+    /// systemd's bus name, taken from its responses. Signals from other senders are ignored.
     peer: String,
     bus: bool,
     signals: Vec<Message>,
@@ -46,8 +46,8 @@ fn lost(action: &'static str) -> impl FnOnce(io::Error) -> SystemdError {
     move |source| SystemdError::Connection { action, source }
 }
 
-/// Who an id of ours is outside of our user namespace, where the user's systemd is: podman without root calls us as root of
-/// one.
+/// Maps a UID to the parent user namespace, where the user's systemd runs. Rootless podman calls the runtime as root of a user
+/// namespace.
 fn outside(id: u32) -> io::Result<u32> {
     let maps = fs::read_to_string("/proc/self/uid_map")?;
     let found = maps.lines().find_map(|line| {
@@ -60,7 +60,7 @@ fn outside(id: u32) -> io::Result<u32> {
 }
 
 impl Connection {
-    /// To the machine's systemd, or to that of the user whose session has this directory.
+    /// Connects to the system instance, or to the user instance with this session directory.
     pub(super) fn open(session: Option<&Path>) -> Result<Connection, SystemdError> {
         if !Path::new(BOOTED).is_dir() {
             return Err(SystemdError::NotRunning);
@@ -100,19 +100,19 @@ impl Connection {
                 format!("type='signal',sender='{SYSTEMD}',interface='{MANAGER}',member='{JOB_REMOVED}'");
             connection.call_bus("AddMatch", Writer::default().text(&rule))?;
         }
-        // Without a subscriber on the bus systemd tells nothing of its jobs; over its own socket it tells everybody.
+        // On the bus, systemd sends job signals only if a client has subscribed. On its private socket, it always sends them.
         if bus {
             connection.call("Subscribe", Writer::default())?;
         }
         Ok(connection)
     }
 
-    /// Who we are the kernel tells the other end (D-Bus Specification, EXTERNAL).
+    /// Authenticates with the credentials that the kernel passes to the peer (D-Bus Specification, EXTERNAL).
     fn authenticate(&mut self, uid: u32) -> Result<(), SystemdError> {
         let uid = uid.to_string();
         let hex: String = uid.bytes().map(|byte| format!("{byte:02x}")).collect();
-        // BEGIN at once, and what we ask after the answer alone: systemd leaves what it read together with BEGIN where it is
-        // until something else comes (sd-bus of 252, which itself begins like this).
+        // Send BEGIN immediately, but send calls only after the response. systemd does not process data that it reads together
+        // with BEGIN until more data arrives (sd-bus 252, whose own client starts the same way).
         let hello = format!("\0AUTH EXTERNAL {hex}\r\nBEGIN\r\n");
         self.stream
             .write_all(hello.as_bytes())
@@ -219,13 +219,13 @@ impl Connection {
                     }
                     self.signals.push(answer);
                 }
-                // Somebody else's matter.
+                // Ignore unrelated messages.
                 _ => {}
             }
         }
     }
 
-    /// Waits for the end of a job that systemd named in its answer; how it ended.
+    /// Waits for a job to finish and returns its result.
     pub(super) fn job(&mut self, job: &str) -> Result<String, SystemdError> {
         let deadline = Instant::now() + PATIENCE;
         let mut kept = std::mem::take(&mut self.signals).into_iter();
