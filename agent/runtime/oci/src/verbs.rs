@@ -1,4 +1,4 @@
-//! What each verb does; here the choice among them and what several need.
+//! Subcommand dispatch, and helpers that several subcommands share.
 
 mod console;
 mod create;
@@ -26,7 +26,7 @@ use super::{Globals, OciError, SPEC_VERSION, refused};
 use console::Console;
 use runtime::container::{Running, Stdio};
 
-/// How long a killed container may take to be gone.
+/// Timeout for a killed container to exit.
 const END_WAIT: Duration = Duration::from_secs(10);
 const SIGKILL: i32 = nix::libc::SIGKILL;
 
@@ -67,7 +67,7 @@ const VERBS: [&str; 17] = [
     "features",
 ];
 
-/// Runs the verb; its exit code.
+/// Runs the subcommand and returns its exit code.
 pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
     if arguments.is("version") {
         // Exactly three lines: go-runc's parser fails at a fourth.
@@ -78,9 +78,9 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
     }
     if arguments.is("help") || matches!(arguments.verb.as_deref(), Some("help")) {
         return match arguments.verb.as_deref() {
-            // podman takes a `checkpoint --help` that succeeds for a runtime that can.
+            // podman assumes checkpoint support if `checkpoint --help` succeeds.
             Some(verb @ ("checkpoint" | "restore")) => Err(no_criu(verb)),
-            // In runc's words.
+            // The message matches runc's.
             Some(verb) if verb != "help" && !VERBS.contains(&verb) => {
                 Err(refused(format!("No help topic for '{verb}'")))
             }
@@ -128,7 +128,7 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
     }
 }
 
-/// A process tree on disk is beyond this runtime: engines that ask for it are told so.
+/// Returns the error for checkpoint and restore, which are not supported.
 fn no_criu(verb: &str) -> OciError {
     refused(format!(
         "{verb} is not supported: there is no CRIU in this runtime"
@@ -143,7 +143,8 @@ fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
     move |source| OciError::Step { action, source }
 }
 
-/// Streams of a process: ours; a terminal whose master goes to the console socket; or one whose master comes to us.
+/// Selects a process's standard streams: the runtime's own, a terminal whose master is sent to the console socket, or a terminal
+/// whose master the runtime relays.
 fn stdio(terminal: bool, detach: bool, arguments: &Arguments) -> Result<(Stdio, Option<Console>), OciError> {
     match (terminal, arguments.text("console-socket")) {
         (false, None) => Ok((Stdio::inherit().map_err(step("copy the standard streams"))?, None)),
@@ -156,7 +157,7 @@ fn stdio(terminal: bool, detach: bool, arguments: &Arguments) -> Result<(Stdio, 
         (true, None) => {
             let (console, socket) = Console::pair().map_err(step("make a socket pair"))?;
             let size = Console::size();
-            // As with runc.
+            // As in runc.
             let stdio = Stdio::Terminal {
                 socket,
                 size,
@@ -171,7 +172,7 @@ fn stdio(terminal: bool, detach: bool, arguments: &Arguments) -> Result<(Stdio, 
                 source,
             })?;
             let socket = OwnedFd::from(socket);
-            // Whoever gets it sees to its settings.
+            // The receiver of the master configures the terminal.
             let stdio = Stdio::Terminal {
                 socket,
                 size: None,
@@ -182,8 +183,8 @@ fn stdio(terminal: bool, detach: bool, arguments: &Arguments) -> Result<(Stdio, 
     }
 }
 
-/// How many descriptors from 3 on are passed: as told, after those that systemd passed us (sd_listen_fds(3)), of which
-/// the process then hears as the first of its PID namespace.
+/// Returns the number of descriptors to pass, starting at 3: systemd's (sd_listen_fds(3)), then those of `--preserve-fds`. Sets
+/// the environment so that the process, as PID 1, finds systemd's descriptors.
 fn passed_fds(arguments: &Arguments, process: &mut Process) -> Result<u32, OciError> {
     let told: u32 = arguments.number("preserve-fds")?.unwrap_or(0);
     let Some(count) = listened() else {
@@ -198,15 +199,15 @@ fn passed_fds(arguments: &Arguments, process: &mut Process) -> Result<u32, OciEr
         .ok_or_else(|| refused(format!("{told} and {count} descriptors are too many to pass")))
 }
 
-/// Descriptors that systemd passed us. A caller that was passed them itself may take LISTEN_PID away, as crun expects.
+/// Returns the number of descriptors from systemd. As with crun, a caller that forwards its own descriptors may unset LISTEN_PID.
 fn listened() -> Option<u32> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let ours = std::env::var_os("LISTEN_PID").is_none() || number("LISTEN_PID") == Some(std::process::id());
     number("LISTEN_FDS").filter(|count| ours && *count > 0)
 }
 
-/// Fills the numbers that are to be passed on and are not open: what we open ourselves must not come among them. To be
-/// called before that, and held until the process is made.
+/// Fills unused numbers in the range of passed descriptors with placeholders, so that the runtime's own files cannot land there.
+/// Call it before opening any file, and hold the result until the process is spawned.
 pub(super) fn fill_passed(arguments: &Arguments) -> Result<Vec<OwnedFd>, OciError> {
     let told: u32 = arguments.number("preserve-fds")?.unwrap_or(0);
     let end = told.saturating_add(listened().unwrap_or(0)).saturating_add(3);
@@ -219,7 +220,7 @@ pub(super) fn fill_passed(arguments: &Arguments) -> Result<Vec<OwnedFd>, OciErro
     }
     let null = File::open("/dev/null").map_err(step("open /dev/null"))?;
     let mut next = OwnedFd::from(null);
-    // The lowest free number each time.
+    // Each duplicate takes the lowest free number.
     while (next.as_raw_fd() as u32) < end {
         let above = sys::fd::dup_above(next.as_fd(), 3).map_err(step("hold a descriptor's number"))?;
         fillers.push(std::mem::replace(&mut next, above));
@@ -227,10 +228,10 @@ pub(super) fn fill_passed(arguments: &Arguments) -> Result<Vec<OwnedFd>, OciErro
     Ok(fillers)
 }
 
-/// A process's limit is rarely higher, and what is not open among them is an error anyway.
+/// Maximum passed descriptors. A process's limit is rarely higher.
 const PASSED_MAX: u32 = 1 << 16;
 
-/// For who wants to watch the process by more than its number: the pid file, and the descriptor over `--pidfd-socket`.
+/// Writes the PID file and sends the pidfd to `--pidfd-socket`, if requested.
 fn tell_pid(arguments: &Arguments, running: &Running) -> Result<(), OciError> {
     write_pid(arguments, running.pid)?;
     let Some(path) = arguments.text("pidfd-socket") else {
@@ -249,7 +250,7 @@ fn write_pid(arguments: &Arguments, pid: i32) -> Result<(), OciError> {
     let Some(path) = arguments.text("pid-file").map(PathBuf::from) else {
         return Ok(());
     };
-    // Under another name first: engines read it as soon as it is there.
+    // Write to a temporary file and rename, because engines read the file as soon as it exists.
     let mut new = path.clone().into_os_string();
     new.push(".new");
     fs::write(&new, pid.to_string())
@@ -261,8 +262,8 @@ fn write_pid(arguments: &Arguments, pid: i32) -> Result<(), OciError> {
         })
 }
 
-/// A container in which somebody is the host's root could write to our own file; nothing has been done yet that would be
-/// repeated. Who a user namespace that is joined maps is not known.
+/// Protects the runtime's executable if a container process could be host root and overwrite it. That includes a joined user
+/// namespace, whose maps are unknown. This may re-execute the runtime, so call it before any side effect.
 fn protect(config: &Spec) -> Result<(), OciError> {
     let linux = config.linux().as_ref();
     let namespaces = linux.and_then(|linux| linux.namespaces().as_ref());
@@ -275,8 +276,7 @@ fn protect(config: &Spec) -> Result<(), OciError> {
     runtime::binary::protect().map_err(step("run from a read-only mount"))
 }
 
-/// `protect` of a container without a user namespace, before its configuration is read in whole, as that would be done
-/// twice.
+/// Like `protect`, for a container without a user namespace. It runs before the full parse, which a re-execution would repeat.
 fn protect_from(config: &[u8]) -> Result<(), OciError> {
     if asks_for_users(config) {
         return Ok(());
@@ -284,7 +284,7 @@ fn protect_from(config: &[u8]) -> Result<(), OciError> {
     runtime::binary::protect().map_err(step("run from a read-only mount"))
 }
 
-/// The container, locked: for verbs that change it.
+/// Opens and locks a container, for subcommands that change it.
 fn open(globals: &Globals, id: &str) -> Result<(Directory, Record, Status), OciError> {
     let directory = Directory::open(&globals.root, id)?;
     let Some(record) = directory.read()? else {

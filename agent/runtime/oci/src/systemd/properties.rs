@@ -1,6 +1,5 @@
-//! What systemd is told of a container: the scope's own properties, and the limits in systemd's words, each as runc and
-//! crun put it. Pure. systemd writes them again whenever it likes; where they said less than the files, a reload of
-//! systemd would undo a limit.
+//! Translates a container's settings into systemd scope properties, as runc and crun do. This module does no I/O. systemd can
+//! rewrite the cgroup files at any time, so a limit that is missing from the properties would be undone by a reload.
 
 use std::collections::HashMap;
 
@@ -10,27 +9,27 @@ use super::wire::{Properties, Value};
 use super::{NAME_BYTES_MAX, SystemdError, flag, number, text};
 use runtime::cgroup::weight_of_shares;
 
-/// Before the name of a scope's property, in the name of an annotation.
+/// The prefix of annotations that set a scope property.
 pub const ANNOTATION: &str = "org.systemd.property.";
-/// The kernel's period of a CPU limit where none is told.
+/// The kernel's default CPU quota period.
 const PERIOD_US: u64 = 100_000;
-/// systemd keeps a quota for each second in steps of this.
+/// The granularity with which systemd stores a per-second quota.
 const QUOTA_STEP_US: u64 = 10_000;
-/// Largest number of a CPU or memory node in a list: the kernel's own is 8192.
+/// Upper bound for a CPU or memory node number in a list. The kernel's own limit is 8192.
 const LISTED_MAX: usize = 1 << 14;
 
-/// The scope itself.
+/// Returns the properties of the scope itself.
 pub(super) fn of_scope(id: &str, slice: &str, pid: u32, v2: bool) -> Properties {
     let io = if v2 { "IOAccounting" } else { "BlockIOAccounting" };
     vec![
         text("Description", &format!("bulkhead container {id}")),
         text("Slice", slice),
         ("PIDs".to_owned(), Value::Numbers(vec![pid])),
-        // What is below belongs to the container, not to systemd.
+        // The container, not systemd, manages the subtree.
         flag("Delegate", true),
-        // Gone when its processes are, however they ended.
+        // Remove the unit when its processes exit, even after a failure.
         text("CollectMode", "inactive-or-failed"),
-        // Else it would be stopped with all others at the beginning of a shutdown, before its engine.
+        // Otherwise systemd would stop the scope at the start of a shutdown, before the engine.
         flag("DefaultDependencies", false),
         flag("MemoryAccounting", true),
         flag("CPUAccounting", true),
@@ -39,21 +38,21 @@ pub(super) fn of_scope(id: &str, slice: &str, pid: u32, v2: bool) -> Properties 
     ]
 }
 
-/// What annotations say of the scope: runc's `org.systemd.property.NAME`, with a value in GVariant's text form. runc takes
-/// any property; these can neither start another unit nor undo a limit.
+/// Parses runc's `org.systemd.property.NAME` annotations, whose values are in GVariant text format. runc accepts any property;
+/// this accepts only properties that can neither start another unit nor undo a limit.
 pub(super) fn of_annotations(annotations: &HashMap<String, String>) -> Result<Properties, SystemdError> {
     let mut all = Vec::new();
     for (key, told) in annotations {
         let Some(name) = key.strip_prefix(ANNOTATION) else {
             continue;
         };
-        // As runc: systemd's own files have seconds, its bus has not.
+        // As in runc, convert the seconds of unit files to the microseconds of the D-Bus API.
         let (name, unit) = match name {
             "RuntimeMaxSec" => ("RuntimeMaxUSec", 1_000_000),
             "TimeoutStopSec" => ("TimeoutStopUSec", 1_000_000),
             name => (name, 1),
         };
-        // The type may stand before the value.
+        // The value may have a type prefix.
         let bare = |kind: &str| told.strip_prefix(kind).unwrap_or(told).trim();
         let value = match name {
             "After" | "Before" => units(bare("@as ")).map(Value::Texts),
@@ -88,7 +87,7 @@ fn units(list: &str) -> Option<Vec<String>> {
     list.split(',').map(|one| quoted(one.trim())).collect()
 }
 
-/// `'a'` or `"a"`, of the letters that names of units and words of systemd's have.
+/// Parses `'a'` or `"a"`. Allows only the characters of unit names and systemd keywords.
 fn quoted(text: &str) -> Option<String> {
     let inner = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
     let inner = inner('\'').or_else(|| inner('"'))?;
@@ -110,7 +109,7 @@ pub(super) fn of(resources: &LinuxResources, v2: bool, names: &str) -> Result<Pr
 /// The limits that can change later: all but devices.
 pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properties, SystemdError> {
     let mut all = Vec::new();
-    // systemd's word for no limit is the largest number.
+    // systemd represents "no limit" as the maximum value.
     let bytes = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
     if let Some(memory) = resources.memory() {
         let limit = memory.limit().filter(|limit| *limit != 0);
@@ -126,7 +125,7 @@ pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properti
             (Some(swap), Some(limit)) if limit > 0 && swap >= limit => {
                 all.push(number("MemorySwapMax", bytes(swap - limit)));
             }
-            // The file's own writing refuses what is left.
+            // Writing the cgroup file rejects the remaining cases.
             _ => {}
         }
     }
@@ -142,7 +141,7 @@ pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properti
         if let Some(period) = period {
             all.push(number("CPUQuotaPeriodUSec", period));
         }
-        // A period alone limits nothing: an update brings the quota that there was.
+        // A period without a quota limits nothing. For an update, the caller supplies the existing quota.
         if let Some(quota) = quota {
             all.push(number("CPUQuotaPerSecUSec", each_second(quota, period)));
         }
@@ -162,7 +161,7 @@ pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properti
         all.push(number(name, weight.into()));
     }
     if v2 {
-        // Last, as they are written.
+        // These come last, matching the order of the cgroup writes.
         for (name, value) in resources.unified().iter().flatten() {
             all.extend(of_file(name, value.trim()));
         }
@@ -170,7 +169,7 @@ pub(super) fn of_update(resources: &LinuxResources, v2: bool) -> Result<Properti
     Ok(all)
 }
 
-/// A quota of a period as systemd counts it.
+/// Converts a quota per period to systemd's quota per second.
 fn each_second(quota: i64, period: Option<u64>) -> u64 {
     u64::try_from(quota).ok().map_or(u64::MAX, |quota| {
         let exact = quota.saturating_mul(1_000_000) / period.unwrap_or(PERIOD_US);
@@ -178,8 +177,8 @@ fn each_second(quota: i64, period: Option<u64>) -> u64 {
     })
 }
 
-/// A file of v2 that the configuration names itself (`unified`), where systemd writes it too. What cannot be read here the
-/// kernel refuses, or systemd has no word for.
+/// Translates a `unified` cgroup v2 file that systemd also writes. A value that is skipped here is either rejected by the kernel
+/// or has no systemd property.
 fn of_file(name: &str, value: &str) -> Properties {
     let listed = |property: &str, list: &str| -> Properties {
         let bits = mask(list).ok();
@@ -187,7 +186,7 @@ fn of_file(name: &str, value: &str) -> Properties {
             .into_iter()
             .collect()
     };
-    // With the least that systemd takes.
+    // The property, and the minimum value that systemd accepts.
     let (property, least): (&str, u64) = match name {
         "cpu.weight" => ("CPUWeight", 1),
         "memory.min" => ("MemoryMin", 0),
@@ -222,7 +221,7 @@ fn of_file(name: &str, value: &str) -> Properties {
     limit.map(|limit| number(property, limit)).into_iter().collect()
 }
 
-/// A list as `0-2,7` in bits, the first in the lowest.
+/// Converts a list such as `0-2,7` to a bit mask, least significant bit first.
 fn mask(list: &str) -> Result<Vec<u8>, SystemdError> {
     let wrong = || SystemdError::Invalid(format!("{list:?} is no list of CPUs or memory nodes"));
     let mut bits = Vec::new();
@@ -243,8 +242,8 @@ fn mask(list: &str) -> Result<Vec<u8>, SystemdError> {
     Ok(bits)
 }
 
-/// systemd knows a list of what is allowed, all else being refused; so rules that refuse only part of what those before
-/// them allowed cannot be told.
+/// Translates device rules. systemd supports only an allowlist, so a rule that denies part of an earlier allow rule cannot be
+/// expressed.
 fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, SystemdError> {
     let mut everything = true;
     let mut allowed: Vec<(String, String)> = Vec::new();
@@ -277,7 +276,7 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
             (Some(major), Some(minor)) => format!("/dev/{kind}/{major}:{minor}"),
             (Some(major), None) => match group(names, kind, major) {
                 Some(name) => format!("{kind}-{name}"),
-                // The kernel has no such devices: nothing is lost.
+                // The kernel has no devices with this major number, so the rule has no effect.
                 None => continue,
             },
             (None, Some(_)) => {
@@ -303,7 +302,7 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
     Ok(vec![policy, ("DeviceAllow".to_owned(), Value::Pairs(allowed))])
 }
 
-/// Whether a node may be among those of another entry; groups are compared with single nodes by their type.
+/// Whether `entry` may overlap `node`. A device group is compared with a single node only by device type.
 fn covers(entry: &str, node: &str) -> bool {
     let kind = |text: &str| text.contains("block");
     kind(entry) == kind(node) && (!entry.starts_with('/') || !node.starts_with('/'))
@@ -383,7 +382,7 @@ mod tests {
             of_update(&none, true).unwrap(),
             names.map(|name| number(name, u64::MAX))
         );
-        // A quota that is no multiple is rounded up.
+        // The quota is rounded up to a multiple of the step.
         let odd = resources(json!({ "cpu": { "quota": 1_234 } }));
         assert_eq!(
             of_update(&odd, true).unwrap(),

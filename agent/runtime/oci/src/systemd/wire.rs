@@ -1,16 +1,16 @@
-//! D-Bus messages as bytes, as far as talking to systemd needs them (D-Bus Specification 0.43, Message Protocol): little
-//! endian, no descriptors. Pure: no socket is known here. What comes from outside is read with bounds, never trusted.
+//! The subset of the D-Bus wire format that systemd needs (D-Bus Specification 0.43, Message Protocol): little endian, without
+//! descriptors. This module does no I/O. All input is untrusted and bounds-checked.
 
 use std::fmt;
 
-/// Largest message in either direction. The specification allows 128 MiB; what systemd answers us is some hundred bytes,
-/// and the signals that it sends everybody are some thousand.
+/// Maximum message size in both directions. The specification allows 128 MiB, but systemd's responses have a few hundred bytes
+/// and its broadcast signals a few thousand.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The part of a message that tells how long the rest is.
+/// Size of the fixed header, which contains the length of the rest.
 pub const PREFIX_BYTES: usize = 16;
 const VERSION: u8 = 1;
 
-/// What is wrong with bytes that should be a message.
+/// The reason why a message is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
@@ -22,20 +22,20 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-/// What a message is.
+/// The message type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A call of a method.
+    /// A method call.
     Call,
-    /// Its answer.
+    /// A method return.
     Reply,
-    /// Its failure.
+    /// An error reply.
     Error,
-    /// Told to whoever listens.
+    /// A signal.
     Signal,
 }
 
-/// The value of a unit's property, as far as ours have types.
+/// A unit property value. Only the types that the runtime uses are supported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// `b`
@@ -92,7 +92,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// One with nothing in it.
+    /// Creates an empty message.
     pub fn new(kind: Kind) -> Message {
         Message {
             kind,
@@ -109,7 +109,7 @@ impl Message {
         }
     }
 
-    /// With this body.
+    /// Sets the body.
     pub fn with(mut self, body: Writer) -> Message {
         (self.signature, self.body) = (body.signature, body.bytes);
         self
@@ -168,7 +168,7 @@ impl Message {
         out.bytes
     }
 
-    /// How long the whole message is that begins with these bytes.
+    /// Returns the total length of the message that starts with `prefix`.
     pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Malformed> {
         if prefix[0] != b'l' {
             return Err(Malformed("it is not little endian"));
@@ -224,7 +224,7 @@ impl Message {
                 (7, "s") => message.sender = reader.text()?.to_owned(),
                 (8, "g") => message.signature = reader.signature()?.to_owned(),
                 (0..=8, _) => return Err(Malformed("a header field is not of its type")),
-                // "unknown fields must be ignored": those that exist are numbers and texts.
+                // "unknown fields must be ignored". All existing fields are integers or strings.
                 (_, "u") => drop(reader.u32()?),
                 (_, "s" | "o") => drop(reader.text()?),
                 (_, "g") => drop(reader.signature()?),
@@ -240,7 +240,7 @@ impl Message {
     }
 }
 
-/// Writes a body, and its signature with it.
+/// Builds a message body and its signature.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writer {
     bytes: Vec<u8>,
@@ -289,7 +289,7 @@ impl Writer {
         self
     }
 
-    /// `a(sa(sv))` without any: units that a transient one would bring along.
+    /// An empty `a(sa(sv))`: the auxiliary units of a transient unit.
     pub fn no_units(mut self) -> Writer {
         self.signature.push_str("a(sa(sv))");
         self.array(8, |_| ());
@@ -421,7 +421,7 @@ impl<'a> Reader<'a> {
         self.terminated(length)
     }
 
-    /// Elements until the array's bytes are used up; each takes at least one, so this ends.
+    /// Reads elements until the array's bytes are consumed. Each element takes at least one byte, so the loop terminates.
     fn array<T>(
         &mut self,
         element: usize,

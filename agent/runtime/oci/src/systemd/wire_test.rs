@@ -52,7 +52,7 @@ proptest! {
         }
     }
 
-    /// Closer to what is right: one byte of a good message is another.
+    /// Nearly valid input: one byte of a valid message is changed.
     #[test]
     fn a_changed_byte_is_read_or_refused(at in 0usize..400, byte in any::<u8>(), properties in prop::collection::vec((text(), value()), 1..5)) {
         let mut message = Message::new(Kind::Signal).with(Writer::default().properties(&properties));
@@ -67,7 +67,7 @@ proptest! {
     }
 }
 
-/// As dbus-monitor records the call that opens every connection to a bus.
+/// The expected bytes are the Hello call that opens every bus connection, as recorded by dbus-monitor.
 #[test]
 fn a_hello_is_as_others_write_it() {
     let mut message = Message::new(Kind::Call);

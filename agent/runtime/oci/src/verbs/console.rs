@@ -1,4 +1,4 @@
-//! In the foreground: the caller's terminal joined with the container's, and the caller's signals passed on.
+//! Foreground mode: connects the caller's terminal to the container's and forwards signals.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -12,7 +12,7 @@ use sys::process::{self, Ended};
 use super::super::notify::Notify;
 use runtime::container::Size;
 
-/// Signals that are the container's when somebody sends them to us.
+/// Signals that are forwarded to the container.
 const PASSED: [i32; 8] = [
     libc::SIGHUP,
     libc::SIGINT,
@@ -23,26 +23,26 @@ const PASSED: [i32; 8] = [
     libc::SIGCONT,
     libc::SIGWINCH,
 ];
-/// Moved in one step; a pty holds as much.
+/// Bytes per read, which is the capacity of a pty.
 const CHUNK_BYTES: usize = 4096;
-/// Chunks read after the process's end: more than the kernel keeps of a terminal (640 KiB), which may come in pieces of 256
-/// bytes.
+/// Maximum chunks to read after the process exits. This covers the kernel's terminal buffer (640 KiB), which may arrive in pieces
+/// of 256 bytes.
 const LAST_CHUNKS: usize = 4096;
 
-/// Takes the signals to pass on; what comes before there is a container waits.
+/// Blocks the forwarded signals and returns their signalfd. Signals stay pending until the container exists.
 pub(super) fn signals() -> io::Result<SignalFd> {
     process::block_signals(&PASSED)?;
     SignalFd::new(&PASSED)
 }
 
-/// Our end of the socket over which a new terminal's master comes.
+/// The runtime's end of the socket that delivers a new terminal's master.
 #[derive(Debug)]
 pub(super) struct Console {
     socket: OwnedFd,
 }
 
 impl Console {
-    /// Ours, and the end for the container's process.
+    /// Returns the runtime's end and the end for the container's process.
     pub(super) fn pair() -> io::Result<(Console, OwnedFd)> {
         let (socket, theirs) = sys::socket::seqpacket_pair()?;
         Ok((Console { socket }, theirs))
@@ -60,7 +60,7 @@ impl Console {
     }
 }
 
-/// The caller's terminal in raw mode, until this goes.
+/// Keeps the caller's terminal in raw mode until dropped.
 struct Raw {
     before: Option<Termios>,
 }
@@ -73,7 +73,7 @@ impl Raw {
         };
         let mut raw = before.clone();
         termios::cfmakeraw(&mut raw);
-        // Lines end with a bare newline (`Stdio::Terminal`): it is this terminal that returns the carriage.
+        // The container's lines end with a bare newline (`Stdio::Terminal`), so this terminal must add the carriage return.
         raw.output_flags |= OutputFlags::OPOST;
         termios::tcsetattr(&input, SetArg::TCSADRAIN, &raw)?;
         Ok(Raw { before: Some(before) })
@@ -90,8 +90,7 @@ impl Drop for Raw {
     }
 }
 
-/// Stays with a process to its end: carries its terminal, if it has one of ours, and passes signals on, and the word that it
-/// is ready.
+/// Waits for a process to exit. Meanwhile relays its terminal, if any, and forwards signals and the readiness notification.
 pub(super) fn attend(
     console: Option<Console>,
     signals: &SignalFd,
@@ -144,7 +143,7 @@ pub(super) fn attend(
             relay.signals(signals, running)?;
         }
         if shown {
-            // One at a time: who writes without end must not keep us from the Ctrl-C that is typed.
+            // Read only one chunk, so that endless output cannot starve input such as Ctrl-C.
             relay.output(1)?;
             relay.flush()?;
         }
@@ -158,7 +157,7 @@ pub(super) fn attend(
             };
         }
         if ended {
-            // What it still said before its end.
+            // Drain the remaining output.
             relay.output(LAST_CHUNKS)?;
             return process::wait(running);
         }
@@ -168,7 +167,7 @@ pub(super) fn attend(
 struct Relay {
     master: Option<OwnedFd>,
     input_open: bool,
-    /// Read from the caller and not yet taken by the terminal.
+    /// Input from the caller that is not yet written to the terminal.
     typed: Vec<u8>,
 }
 
@@ -190,7 +189,7 @@ impl Relay {
         Ok(())
     }
 
-    /// What the terminal has to say now, in so many chunks at most.
+    /// Copies up to `chunks` chunks of available terminal output.
     fn output(&mut self, chunks: usize) -> io::Result<()> {
         let mut bytes = [0; CHUNK_BYTES];
         for _ in 0..chunks {
@@ -201,7 +200,7 @@ impl Relay {
                 Ok(0) => self.master = None,
                 Ok(count) => io::Write::write_all(&mut RawOutput, &bytes[..count])?,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                // EIO: nobody has the other end open any more.
+                // EIO: all slave descriptors are closed.
                 Err(error) if error.raw_os_error() == Some(libc::EIO) => self.master = None,
                 Err(error) => return Err(error),
             }
@@ -234,7 +233,7 @@ impl Relay {
     }
 }
 
-/// Standard output without a buffer: what a terminal says must show at once.
+/// Unbuffered standard output, so that terminal output appears immediately.
 struct RawOutput;
 
 impl io::Write for RawOutput {
@@ -242,7 +241,7 @@ impl io::Write for RawOutput {
         let output = io::stdout();
         loop {
             match sys::fd::write(output.as_fd(), bytes) {
-                // Whoever shares the caller's terminal may have made it so: what is shown must not be lost.
+                // Another process that shares the terminal may have made it non-blocking. Wait, so that no output is lost.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => return result,
             }

@@ -23,8 +23,8 @@ use runtime::defaults;
 use runtime::rdt::Group;
 use runtime::spec::{CgroupSpec, ContainerSpec, Rootfs};
 
-/// Where the container's processes are: the path as told, or one of our own; with `--systemd-cgroup` the scope that
-/// systemd is asked for.
+/// Returns the container's cgroup path, which is the configured one or a default. With `--systemd-cgroup`, also returns the scope
+/// to request.
 fn place(config: &Spec, id: &str, arguments: &Arguments) -> Result<(PathBuf, Option<Unit>), OciError> {
     let told = config
         .linux()
@@ -32,7 +32,7 @@ fn place(config: &Spec, id: &str, arguments: &Arguments) -> Result<(PathBuf, Opt
         .and_then(|linux| linux.cgroups_path().as_ref());
     let text = told.map_or(Some(""), |path| path.to_str());
     let text = text.ok_or_else(|| refused("linux.cgroupsPath is not UTF-8"))?;
-    // The second is crun's word for the first.
+    // `--cgroup-manager systemd` is crun's equivalent of `--systemd-cgroup`.
     if arguments.is("systemd-cgroup") || arguments.value("cgroup-manager") == Some("systemd") {
         let mut unit = Unit::parse(text, id)?;
         unit.session = rootless::session()?;
@@ -84,7 +84,7 @@ fn warn_of_capabilities(config: &Spec, log: &Log) {
     }
 }
 
-/// What the root of a container without a mount namespace of its own comes to lie on.
+/// For a container without its own mount namespace, returns the ID of the mount on which its root will be attached.
 fn mounted_over(config: &Spec, bundle: &Path) -> Result<Option<u64>, OciError> {
     let namespaces = config
         .linux()
@@ -105,7 +105,7 @@ fn mounted_over(config: &Spec, bundle: &Path) -> Result<Option<u64>, OciError> {
     }
 }
 
-/// The class of service that is asked for; not yet made.
+/// Resolves the requested RDT class of service without creating it.
 fn class(config: &Spec, id: &str) -> Result<Option<Group>, OciError> {
     let group = intel_rdt(config).map(|rdt| Group::find(rdt, id));
     Ok(group.transpose()?)
@@ -115,15 +115,15 @@ fn intel_rdt(config: &Spec) -> Option<&LinuxIntelRdt> {
     config.linux().as_ref()?.intel_rdt().as_ref()
 }
 
-/// A container that was built.
+/// A newly created container.
 struct Made {
     directory: Directory,
     record: Record,
     running: Running,
-    /// It waits for `release`.
+    /// The process waits for `release`.
     waits: bool,
     console: Option<Console>,
-    /// Somebody waits for word that its program, which is to run at once, is ready.
+    /// Set if the program runs immediately and a service manager waits for its readiness.
     notify: Option<Notify>,
 }
 
@@ -140,7 +140,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
     })?;
     let path = bundle.join(arguments.text("config").unwrap_or("config.json"));
     let text = json::text(&path)?;
-    // Who is not has a user namespace without the host's root, or is refused below.
+    // A non-root caller either gets a user namespace without host root or is rejected below.
     let is_root = nix::unistd::geteuid().is_root();
     if is_root {
         protect_from(&text)?;
@@ -156,7 +156,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
     if globals.rootless {
         rootless::check(&config)?;
     }
-    // What is to happen before its program runs and needs its process.
+    // These steps need the process and must run before its program.
     let before = !Point::StartContainer.of(&config).is_empty() || intel_rdt(&config).is_some();
     let waits = wait || before;
     let terminal = config
@@ -191,7 +191,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
         config,
     };
     let directory = Directory::create(&globals.root, id)?;
-    // What is done from here on is done inside, with the same number of process.
+    // From here on, this process runs inside the user namespace and keeps its PID.
     let inside = match globals.rootless {
         true => rootless::enter(&record.config),
         false => Ok(None),
@@ -203,8 +203,8 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
             return Err(error);
         }
     };
-    // Before the record, which says that the scope is ours: one of this name may be another's. Should we be killed here, it
-    // goes with its only process.
+    // Create the scope before the record claims it, because a scope with this name may belong to another owner. If the runtime
+    // is killed here, the scope disappears with its only process.
     let holder = match hold(globals, &mut record, &layout) {
         Ok(holder) => holder,
         Err(error) => {
@@ -212,7 +212,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
             return Err(error);
         }
     };
-    // Before anything else is made: should we be killed, `delete --force` finds here what there is to remove.
+    // Write the record before creating anything else, so that `delete --force` can clean up if the runtime is killed.
     if let Err(error) = directory.write(&record.outline()) {
         directory.remove()?;
         return Err(error);
@@ -237,7 +237,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
             notify,
         }),
         Err(error) => {
-            // Whatever was made goes again; the first error is the one to tell.
+            // Roll back, and report the original error.
             if let Err(also) = end::destroy(globals, directory, record) {
                 globals.log.warn(&format!(
                     "failed to remove a container that was not made: {}",
@@ -249,8 +249,8 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
     }
 }
 
-/// What the configuration allows. As with runc that is no device but the default ones unless a rule says so: else who can
-/// make nodes would have the host's disks. In a user namespace nobody can, and who is there may give a group no rules.
+/// Returns the resources to apply. As in runc, only the default devices are allowed unless a rule adds more; otherwise a
+/// container with mknod could access the host's disks. In a user namespace, mknod is impossible and device rules cannot be set.
 fn resources(globals: &Globals, config: &Spec) -> Result<LinuxResources, OciError> {
     let linux = config.linux().as_ref();
     let told = linux.and_then(|linux| linux.resources().clone());
@@ -264,7 +264,7 @@ fn resources(globals: &Globals, config: &Spec) -> Result<LinuxResources, OciErro
     Ok(resources)
 }
 
-/// Has systemd make the scope of a container that is to have one, with a process in it until the container's own is.
+/// Creates the container's systemd scope, if it has one, with a placeholder process.
 fn hold(globals: &Globals, record: &mut Record, layout: &Layout) -> Result<Option<Holder>, OciError> {
     let Some(unit) = &record.unit else {
         return Ok(None);
@@ -278,17 +278,17 @@ fn hold(globals: &Globals, record: &mut Record, layout: &Layout) -> Result<Optio
     Ok(Some(holder))
 }
 
-/// What `make` has gathered.
+/// The inputs that `make` passes to `build`.
 struct Building<'a> {
     globals: &'a Globals,
     arguments: &'a Arguments,
     directory: &'a Directory,
     layout: &'a Layout,
-    /// What is left to do of the configuration inside of the user namespace that we are in.
+    /// The configuration to apply inside the user namespace that the runtime has entered.
     inside: Option<Spec>,
     holder: Option<Holder>,
     waits: bool,
-    /// This command lets the program run.
+    /// This command also releases the program.
     released_here: bool,
 }
 
@@ -384,12 +384,13 @@ fn build(
         record.pid = pid;
         record.start_time =
             start_time(pid).map_err(|error| format!("failed to look at the process: {error}"))?;
-        // A hook may ask for the state.
+        // A hook may query the state.
         directory
             .write(&record.outline())
             .map_err(|error| runtime::monitor::chain(&error))?;
         for (point, status) in [
-            // As crun and runtime-tools' validation have it; runc says `creating` here too, and nobody asks for that.
+            // `created` matches crun and the runtime-tools validation. runc reports `creating` here, but no caller requires
+            // that.
             (Point::Prestart, Status::Created),
             (Point::CreateRuntime, Status::Creating),
             (Point::CreateContainer, Status::Creating),
@@ -410,7 +411,7 @@ fn build(
         record.pid = running.pid;
         record.start_time = start_time(running.pid).map_err(step("look at the container's process"))?;
         if let Some(group) = &record.rdt {
-            // It waits: what it will run, and all that this makes, is in the class with it.
+            // The process is still waiting, so its program and all of its children inherit the class.
             group.enter(running.pid)?;
         }
         directory.write(&record)?;
@@ -419,7 +420,7 @@ fn build(
     match kept {
         Ok(()) => Ok((record, running, notify)),
         Err(error) => {
-            // `destroy` kills by what the record on disk says, which may be the old one.
+            // `destroy` kills based on the record on disk, which may be outdated.
             cgroup.kill()?;
             sys::fd::wait_readable(running.pidfd.as_fd(), Some(END_WAIT))
                 .map_err(step("end the container's process"))?;
@@ -432,7 +433,7 @@ pub(super) fn create(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
     make(globals, arguments, true, true).map(|_| 0)
 }
 
-/// runtime-spec 1.2, runtime.md, Start: "MUST generate an error if `process` was not set". Until then it need not be.
+/// runtime-spec 1.2, runtime.md, Start: "MUST generate an error if `process` was not set". It is optional until then.
 const NO_PROCESS: &str = "process: there is none to start";
 
 pub(super) fn start(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
@@ -457,9 +458,9 @@ pub(super) fn start(globals: &Globals, arguments: &Arguments) -> Result<i32, Oci
     }
 }
 
-/// runtime-spec 1.2, runtime.md, Lifecycle 9: of a poststart hook that fails "the runtime MUST log a warning, but the
-/// remaining hooks and lifecycle continue". 1.3: it "MUST generate an error, stop the container". A configuration has the
-/// rules of its own version.
+/// Whether a failed poststart hook is only a warning, which depends on the configuration's version. runtime-spec 1.2, runtime.md,
+/// Lifecycle 9: "the runtime MUST log a warning, but the remaining hooks and lifecycle continue". In 1.3, it "MUST generate an
+/// error, stop the container".
 fn poststart_may_fail(config: &Spec) -> bool {
     let mut numbers = config
         .version()
@@ -469,13 +470,13 @@ fn poststart_may_fail(config: &Spec) -> bool {
     (next(), next()) < (1, 3)
 }
 
-/// Ends a container's process.
+/// Kills a container's process and waits for it to exit.
 fn stop(record: &Record) -> Result<(), OciError> {
     let Some(process) = record.process()? else {
         return Ok(());
     };
     match sys::process::pidfd_send_signal(process.as_fd(), super::SIGKILL) {
-        Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // ended meanwhile
+        Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // already exited
         result => result.map_err(step("end the container's process"))?,
     }
     sys::fd::wait_readable(process.as_fd(), Some(END_WAIT))
@@ -483,11 +484,11 @@ fn stop(record: &Record) -> Result<(), OciError> {
         .map_err(step("wait for the container's end"))
 }
 
-/// Starts a created container, with the hooks around that.
+/// Starts a created container and runs its startContainer and poststart hooks.
 fn release(globals: &Globals, directory: Directory, record: &Record) -> Result<(), OciError> {
     if let Err(error) = hooks::run(record, Point::StartContainer, Status::Created) {
-        // runtime-spec 1.2, runtime.md, Lifecycle 7: "MUST generate an error, stop the container". What is left of it is
-        // the caller's to delete, as with runc.
+        // runtime-spec 1.2, runtime.md, Lifecycle 7: "MUST generate an error, stop the container". As in runc, the caller must
+        // delete the stopped container.
         stop(record)?;
         return Err(error.into());
     }
@@ -500,9 +501,9 @@ fn release(globals: &Globals, directory: Directory, record: &Record) -> Result<(
     started(globals, directory, record)
 }
 
-/// What comes when its program runs.
+/// Releases the lock and runs the poststart hooks.
 fn started(globals: &Globals, directory: Directory, record: &Record) -> Result<(), OciError> {
-    // A poststart hook may call us for this container.
+    // A poststart hook may call the runtime for this container.
     drop(directory);
     if poststart_may_fail(&record.config) {
         hooks::run_all(record, Point::Poststart, Status::Running, &globals.log);
@@ -515,7 +516,7 @@ fn started(globals: &Globals, directory: Directory, record: &Record) -> Result<(
 
 pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
     let detach = arguments.is("detach");
-    // Before there is anybody to pass them to, so that none is lost.
+    // Block the signals before the container exists, so that none is lost.
     let signals = if detach {
         None
     } else {
@@ -552,7 +553,7 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
     if !arguments.is("keep") {
         match open(globals, arguments.id()?) {
             Ok((directory, record, _)) => end::destroy(globals, directory, record)?,
-            Err(OciError::NoContainer { .. }) => {} // somebody was faster
+            Err(OciError::NoContainer { .. }) => {} // already deleted by another command
             Err(error) => return Err(error),
         }
     }

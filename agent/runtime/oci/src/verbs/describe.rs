@@ -1,4 +1,4 @@
-//! `features` and `spec`: what this runtime can, and a configuration to begin with.
+//! `features` prints the supported features, and `spec` writes a starter configuration.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -15,7 +15,7 @@ use runtime::cgroup::Layout;
 use runtime::spec::WRITABLE;
 use runtime::{capability, container, defaults};
 
-/// Of seccomp profiles.
+/// The supported seccomp actions.
 const ACTIONS: [&str; 9] = [
     "SCMP_ACT_ALLOW",
     "SCMP_ACT_ERRNO",
@@ -63,10 +63,10 @@ const FLAGS: [&str; 4] = [
     "SECCOMP_FILTER_FLAG_TSYNC",
     "SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV",
 ];
-/// The JSON of the specification's features.md, 1.2.
+/// Prints the JSON defined in runtime-spec 1.2, features.md.
 pub(super) fn features() -> Result<i32, OciError> {
-    // What is compiled in, not what this machine has (features-linux.md: "regardless of the host"): but for cgroups, whose
-    // absence a caller asks about before it starts anything.
+    // Report the compiled-in features (features-linux.md: "regardless of the host"). The exception is missing cgroups, which a
+    // caller checks before it starts anything.
     Layout::detect()?;
     let capabilities: Vec<&str> = capability::ALL.iter().map(|(_, name)| *name).collect();
     print(&json!({
@@ -93,13 +93,13 @@ pub(super) fn features() -> Result<i32, OciError> {
             "netDevices": { "enabled": true },
         },
         "annotations": { "io.bulkhead.runtime.version": env!("CARGO_PKG_VERSION") },
-        // All that change what we do; one that ends in a dot stands for those that begin so.
+        // All annotations that change the runtime's behaviour. An entry that ends with a dot is a prefix.
         "potentiallyUnsafeConfigAnnotations": [WRITABLE, ANNOTATION, "run.oci.keep_original_groups"],
     }));
     Ok(0)
 }
 
-/// A configuration to begin with, as `runc spec` writes one.
+/// Writes a starter configuration, as `runc spec` does.
 pub(super) fn spec(arguments: &Arguments) -> Result<i32, OciError> {
     let path = Path::new(arguments.value("bundle").unwrap_or(".")).join("config.json");
     let v2 = Layout::detect()?.is_v2();
@@ -119,7 +119,7 @@ pub(super) fn spec(arguments: &Arguments) -> Result<i32, OciError> {
     Ok(0)
 }
 
-/// As runc's: a view of its own of the cgroups is for v2.
+/// Returns the default configuration. As in runc, it has a cgroup namespace only on v2.
 fn config(v2: bool) -> Value {
     let capabilities = ["CAP_AUDIT_WRITE", "CAP_KILL", "CAP_NET_BIND_SERVICE"];
     let kinds = ["pid", "network", "ipc", "uts", "mount", "cgroup"];
@@ -152,7 +152,7 @@ fn config(v2: bool) -> Value {
     })
 }
 
-/// What a user without rights may have: a user namespace of one id, the host's network and so its sysfs, no limits.
+/// Adapts a configuration for an unprivileged user: a user namespace with one ID, the host's network and sysfs, and no limits.
 fn rootless(mut config: Value) -> Value {
     let map = |id: u32| json!([{ "containerID": 0, "hostID": id, "size": 1 }]);
     let linux = &mut config["linux"];

@@ -17,14 +17,14 @@ use runtime::signal;
 pub(super) fn kill(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
     let name = arguments.words.get(1).map_or("SIGTERM", String::as_str);
     let signal = signal::parse(name).ok_or_else(|| refused(format!("unknown signal {name:?}")))?;
-    // Without the lock: a start that hangs in a hook can still be ended.
+    // Do not take the lock, so that a start that hangs in a hook can still be killed.
     let (record, status) = look(&globals.root, arguments.id()?)?;
     if arguments.is("all") {
         let cgroup = record.cgroup()?;
         if signal == SIGKILL && !record.no_cgroup {
             cgroup.kill()?;
         } else if cgroup.exists() || record.no_cgroup {
-            // 0 is one that our PID namespace does not show: to kill(2) it would be our own group.
+            // PID 0 is a process outside this PID namespace. kill(2) would interpret it as the caller's process group.
             for pid in record.pids()?.into_iter().filter(|pid| *pid > 0) {
                 send(pid, signal)?;
             }
@@ -39,7 +39,7 @@ pub(super) fn kill(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
     };
     let Some(process) = process else {
         if status == Status::Stopped && signal == SIGKILL && !has_own_pids(&record) {
-            // Its first process was the first of no PID namespace: the others have outlived it.
+            // Without a private PID namespace, other processes can outlive the init process.
             let cgroup = record.cgroup()?;
             if !cgroup.pids()?.is_empty() {
                 cgroup.kill()?;
@@ -50,21 +50,21 @@ pub(super) fn kill(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
     };
     match sys::process::pidfd_send_signal(process.as_fd(), signal) {
         Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {
-            return Err(refused("container not running")); // ended meanwhile
+            return Err(refused("container not running")); // already exited
         }
         result => result.map_err(step("signal the container's process"))?,
     }
     if signal == SIGKILL && !has_own_pids(&record) {
-        // Nobody's end takes the others along where there is no PID namespace to end.
+        // Without a private PID namespace, the init process's exit does not kill the other processes.
         record.cgroup()?.kill()?;
     } else if signal == SIGKILL && status == Status::Paused {
-        // cgroup v1: a frozen process is not ended by SIGKILL until it thaws.
+        // cgroup v1: SIGKILL does not terminate a frozen process until it is thawed.
         record.cgroup()?.thaw()?;
     }
     Ok(0)
 }
 
-/// Whether its first process is the first of a PID namespace.
+/// Whether the container has its own PID namespace.
 fn has_own_pids(record: &Record) -> bool {
     let linux = record.config.linux().as_ref();
     let mut namespaces = linux
@@ -92,7 +92,7 @@ pub(super) fn delete(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
     let mut failed = None;
     for id in ids(&globals.root)?.iter().filter(|id| pattern.is_match(id)) {
         if let Err(error) = delete_one(globals, id, force) {
-            // One that cannot go does not keep the others.
+            // One failure does not stop the other deletions.
             globals
                 .log
                 .warn(&format!("container {id}: {}", runtime::monitor::chain(&error)));
@@ -104,10 +104,10 @@ pub(super) fn delete(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
 
 fn delete_one(globals: &Globals, id: &str, force: bool) -> Result<(), OciError> {
     let (directory, record, status) = match open(globals, id) {
-        // As runc: forced, what is not there is gone.
+        // As in runc, a forced delete of a missing container succeeds.
         Err(OciError::NoContainer { .. }) if force => {
             return match Directory::open(&globals.root, id) {
-                // Its creation ended before there was anything to record.
+                // Creation stopped before the record was written.
                 Ok(directory) => directory.remove(),
                 Err(OciError::NoContainer { .. }) => Directory::remove_empty(&globals.root, id),
                 Err(error) => Err(error),
@@ -115,8 +115,9 @@ fn delete_one(globals: &Globals, id: &str, force: bool) -> Result<(), OciError> 
         }
         result => result?,
     };
-    // runtime-spec 1.2, runtime.md, Delete: not stopped "MUST have no effect on the container and MUST generate an error".
-    // Deviation: one that was created and never started may be deleted, as with runc, on which engines rely.
+    // runtime-spec 1.2, runtime.md, Delete: deleting a container that is not stopped "MUST have no effect on the container and
+    // MUST generate an error". Deviation: as in runc, a created container that never started can be deleted. Engines rely on
+    // that.
     if !matches!(status, Status::Stopped | Status::Created) && !force {
         return Err(refused(format!(
             "cannot delete container {id} that is not stopped: it is {status}"
@@ -125,24 +126,24 @@ fn delete_one(globals: &Globals, id: &str, force: bool) -> Result<(), OciError> 
     destroy(globals, directory, record)
 }
 
-/// Ends and removes what is left of a container, then tells its poststop hooks.
+/// Kills and removes a container's remaining resources, then runs its poststop hooks.
 pub(super) fn destroy(globals: &Globals, directory: Directory, record: Record) -> Result<(), OciError> {
     let cgroup = record.cgroup()?;
     if let Some(process) = record.process()? {
         match sys::process::pidfd_send_signal(process.as_fd(), SIGKILL) {
-            Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // ended meanwhile
+            Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // already exited
             result => result.map_err(step("end the container's process"))?,
         }
         if cgroup.exists() {
-            // All at once, and also one that is frozen.
+            // This kills all processes at once, including frozen ones.
             cgroup.kill()?;
         }
         sys::fd::wait_readable(process.as_fd(), Some(END_WAIT))
             .map_err(step("wait for the container's end"))?;
     }
     if let Some(unit) = &record.unit {
-        // Before its directories go: those are systemd's. It would ask who has outlived the first process to end, and wait
-        // for that longer than we do for it.
+        // Stop the unit before removing its directories, which belong to systemd. Kill first: systemd would signal surviving
+        // processes and wait for them longer than the runtime waits for systemd.
         if cgroup.exists() {
             cgroup.kill()?;
         }
@@ -154,13 +155,13 @@ pub(super) fn destroy(globals: &Globals, directory: Directory, record: Record) -
     }
     unmount(&record)?;
     directory.remove()?;
-    // runtime-spec 1.2, runtime.md, Lifecycle 13: of a poststop hook that fails the runtime "MUST log a warning, but the
-    // remaining hooks and lifecycle continue as if the hook had succeeded".
+    // runtime-spec 1.2, runtime.md, Lifecycle 13: if a poststop hook fails, the runtime "MUST log a warning, but the remaining
+    // hooks and lifecycle continue as if the hook had succeeded".
     hooks::run_all(&record, Point::Poststop, Status::Stopped, &globals.log);
     Ok(())
 }
 
-/// Unmounts the root of a container that had no mount namespace of its own: nobody else's end does.
+/// Unmounts the root of a container without its own mount namespace, because its exit does not remove the mount.
 fn unmount(record: &Record) -> Result<(), OciError> {
     let (Some(below), Some(root)) = (record.mounted_over, record.config.root()) else {
         return Ok(());
@@ -171,12 +172,12 @@ fn unmount(record: &Record) -> Result<(), OciError> {
         move |source| OciError::File { action, path, source }
     };
     match mount_of(&root) {
-        // Its mounts were another namespace's, or somebody was faster.
+        // The mounts were in another namespace, or are already unmounted.
         Ok(mount) if mount == below => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(fail("look at")(error)),
         Ok(_) => {
-            // It lies where a link at the end leads, which `detach` would not follow.
+            // The mount is at the target of a final symlink, which `detach` does not follow.
             let place = root.canonicalize().map_err(fail("look at"))?;
             let path = CString::new(place.as_os_str().as_bytes())
                 .map_err(|error| fail("unmount")(io::Error::from(error)))?;

@@ -1,4 +1,4 @@
-//! `events [--stats] [--interval 5s] ID`: usage in runc's fields, a JSON line each, and a line at each want of memory.
+//! `events [--stats] [--interval 5s] ID`: prints usage statistics and OOM events as JSON lines, with runc's fields.
 
 mod stats;
 
@@ -48,7 +48,7 @@ pub(super) fn events(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
     follow(&record, &process, interval)
 }
 
-/// Until the container ends, or nobody reads any more.
+/// Prints events until the container exits or the reader closes the pipe.
 fn follow(record: &Record, process: &OwnedFd, interval: Duration) -> Result<i32, OciError> {
     let cgroup = record.cgroup()?;
     let oom = cgroup.oom_events()?;
@@ -79,7 +79,7 @@ fn follow(record: &Record, process: &OwnedFd, interval: Duration) -> Result<i32,
         if ended {
             return Ok(0);
         }
-        // The event also fires when the group goes, and v2 has none: the counter tells.
+        // Check the counter too, because the event also fires when the cgroup is removed, and v2 has no event.
         let now = cgroup.oom_kills()?;
         if now > kills || (woken && cgroup.exists()) {
             kills = now;
@@ -96,7 +96,7 @@ fn follow(record: &Record, process: &OwnedFd, interval: Duration) -> Result<i32,
     }
 }
 
-/// False once nobody reads.
+/// Prints one event. Returns false if the reader has closed the pipe.
 fn line(record: &Record, kind: &str, data: Option<Value>) -> Result<bool, OciError> {
     let mut event = json!({ "type": kind, "id": record.id });
     if let Some(data) = data {
@@ -109,7 +109,7 @@ fn line(record: &Record, kind: &str, data: Option<Value>) -> Result<bool, OciErr
     }
 }
 
-/// A duration as `1m30s`, `5s` or `500ms`.
+/// Parses a duration such as `1m30s`, `5s` or `500ms`.
 fn duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut whole = Duration::ZERO;

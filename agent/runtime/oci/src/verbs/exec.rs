@@ -14,7 +14,8 @@ use runtime::cgroup::Cgroup;
 use runtime::container::{self, Options, StartError};
 use runtime::exec::{self, ExecTarget};
 
-/// A process from a file, or the container's own with another program; flags and a program that are given hold for both.
+/// Builds the process from a file, or from the container's process with a different program. Flags and a program on the command
+/// line override both.
 fn process(arguments: &Arguments, record: &Record, log: &Log) -> Result<Process, OciError> {
     let program = arguments.words.get(1..).unwrap_or_default();
     let own = record.config.process();
@@ -71,7 +72,7 @@ fn process(arguments: &Arguments, record: &Record, log: &Log) -> Result<Process,
     Ok(process)
 }
 
-/// What holds the container's own process holds one of a file too, unless the file says otherwise. As runc.
+/// Fills unset fields of a process file from the container's process, as runc does.
 fn complete(process: &mut Process, own: &Process) {
     let is_told = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
     if !is_told(process.apparmor_profile()) {
@@ -87,7 +88,7 @@ fn complete(process: &mut Process, own: &Process) {
         process.set_rlimits(own.rlimits().clone());
     }
     if process.oom_score_adj().is_none() {
-        // Else it would be the caller's: an engine's is such that the kernel spares it.
+        // Otherwise the process would inherit the engine's score, which protects it from the OOM killer.
         process.set_oom_score_adj(own.oom_score_adj());
     }
     if process.scheduler().is_none() {
@@ -133,7 +134,8 @@ fn user(arguments: &Arguments, process: &mut Process) -> Result<(), OciError> {
     Ok(())
 }
 
-/// The sets with more in them. Inheritable stays (CVE-2022-29162); ambient grows only where inheritable already lets it.
+/// Adds capabilities to the sets. The inheritable set stays unchanged (CVE-2022-29162), so an ambient capability takes effect
+/// only if it is already inheritable.
 fn add(sets: Option<&LinuxCapabilities>, added: &Capabilities) -> LinuxCapabilities {
     let mut sets = sets.cloned().unwrap_or_else(|| capability::sets([]));
     let with = |set: &Option<Capabilities>| -> Option<Capabilities> {
@@ -157,7 +159,7 @@ fn personality(record: &Record) -> Result<Option<u64>, OciError> {
     Ok(linux.map(container::personality).transpose()?.flatten())
 }
 
-/// The group that `--cgroup` names: an existing one below the container's, or `/` for that itself.
+/// Returns the cgroup that `--cgroup` names: an existing descendant of the container's cgroup, or `/` for that cgroup itself.
 fn named(record: &Record, name: &str) -> Result<Cgroup, OciError> {
     let whole = record.cgroup()?;
     if name.contains(':') {
@@ -178,7 +180,7 @@ fn named(record: &Record, name: &str) -> Result<Cgroup, OciError> {
     Ok(whole.child(name)?)
 }
 
-/// In runc's words: the kernel lets nobody into a group that has divided its controllers among those below.
+/// Maps EBUSY to runc's message. The kernel forbids processes in a cgroup that has enabled controllers for its children.
 fn not_entered(cgroup: &Cgroup, error: StartError) -> OciError {
     match error {
         StartError::Host { source, .. } if source.raw_os_error() == Some(nix::libc::EBUSY) => {
@@ -192,7 +194,7 @@ fn not_entered(cgroup: &Cgroup, error: StartError) -> OciError {
 }
 
 pub(super) fn exec(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
-    // Only what it needs is read under the lock: an exec may last.
+    // Hold the lock only while reading the record, because an exec can run for a long time.
     let (record, status) = open(globals, arguments.id()?).map(|(_, record, status)| (record, status))?;
     match status {
         Status::Stopped | Status::Creating => {
@@ -250,7 +252,7 @@ pub(super) fn exec(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
         None => exec::exec(target, &process, seccomp, &record.cgroup()?, stdio, &options)?,
     };
     if let Err(error) = tell_pid(arguments, &running) {
-        // Nobody would know of it.
+        // Kill the process, because the caller would not know its PID.
         sys::process::pidfd_send_signal(running.pidfd.as_fd(), SIGKILL).map_err(step("end the process"))?;
         sys::process::wait(running.pidfd.as_fd()).map_err(step("end the process"))?;
         return Err(error);

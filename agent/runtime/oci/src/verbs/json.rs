@@ -1,4 +1,4 @@
-//! Files of JSON that a command line names.
+//! Reads the JSON files that are named on the command line.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::super::config::{CONFIG_BYTES_MAX, parse};
 use super::super::{Log, OciError};
 
-/// Room for one of an engine's, so that it is read at once.
+/// Initial buffer size, which fits an engine's file in one read.
 const ROOM: usize = 64 << 10;
 
 pub(super) fn read<T: DeserializeOwned>(path: &Path, log: &Log) -> Result<T, OciError> {
@@ -35,7 +35,7 @@ pub(super) fn read_from<T: DeserializeOwned>(
 
 fn text_from(from: impl io::Read, path: &Path) -> Result<Vec<u8>, OciError> {
     let mut text = Vec::with_capacity(ROOM);
-    // One byte more than is allowed, which `parse` refuses.
+    // Read one byte more than the limit, so that `parse` rejects an oversized file.
     let mut limited = io::Read::take(from, CONFIG_BYTES_MAX as u64 + 1);
     io::Read::read_to_end(&mut limited, &mut text).map_err(|source| OciError::File {
         action: "read",

@@ -57,7 +57,7 @@ pub(super) fn update(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
         cgroup.check_before(memory)?;
     }
     if let Some(unit) = &record.unit {
-        // First: systemd writes some of the files itself, more coarsely than we do.
+        // Update systemd first, because it writes some of the same files with less precision.
         unit.set(&with_quota(&resources, &record.config), cgroup.layout().is_v2())?;
     }
     cgroup.update(&resources)?;
@@ -69,7 +69,8 @@ pub(super) fn update(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
     Ok(0)
 }
 
-/// systemd keeps what a quota and its period make in a second: a change of one needs the other, which is the container's.
+/// Completes a change of the CPU quota or period with the container's other value. systemd stores a per-second quota, which
+/// depends on both.
 fn with_quota(changed: &LinuxResources, config: &Spec) -> LinuxResources {
     let mut changed = changed.clone();
     let linux = config.linux().as_ref();
@@ -86,7 +87,7 @@ fn with_quota(changed: &LinuxResources, config: &Spec) -> LinuxResources {
     changed
 }
 
-/// Bytes, as runc's flags take them: a number with or without a unit of 1024's powers; -1 is no limit.
+/// Parses a byte size as runc's flags do: a number with an optional binary unit, or -1 for unlimited.
 fn bytes(flag: &str, text: &str) -> Result<i64, OciError> {
     let wrong = || refused(format!("invalid value for {flag}: {text:?}"));
     if text == "-1" {
@@ -117,7 +118,7 @@ fn bytes(flag: &str, text: &str) -> Result<i64, OciError> {
     number.checked_mul(1 << shift).ok_or_else(wrong)
 }
 
-/// What runc's flags for Intel RDT say, if anything.
+/// Returns the Intel RDT settings from runc's flags, if any.
 fn schemata(arguments: &Arguments) -> Option<LinuxIntelRdt> {
     let value = |flag: &str| arguments.text(flag).map(str::to_owned);
     let mut rdt = LinuxIntelRdt::default();
@@ -126,7 +127,7 @@ fn schemata(arguments: &Arguments) -> Option<LinuxIntelRdt> {
     (rdt != LinuxIntelRdt::default()).then_some(rdt)
 }
 
-/// runc's single flags.
+/// Builds resources from runc's individual flags.
 fn from_flags(arguments: &Arguments) -> Result<LinuxResources, OciError> {
     let memory = |flag: &str| arguments.text(flag).map(|text| bytes(flag, text)).transpose();
     let mut resources = LinuxResources::default();
@@ -164,7 +165,8 @@ fn from_flags(arguments: &Arguments) -> Result<LinuxResources, OciError> {
     Ok(resources)
 }
 
-/// Where 0, or no text, leaves what there was: engines write whole structures. Elsewhere it is a value.
+/// Fields in which 0 or an empty string means unchanged, because engines write complete structures. In other fields, 0 is a
+/// value.
 const UNSAID: [&str; 12] = [
     "/cpu/shares",
     "/cpu/quota",
@@ -180,7 +182,7 @@ const UNSAID: [&str; 12] = [
     "/blockIO/weight",
 ];
 
-/// Puts what was changed into the container's record, field by field.
+/// Merges the changed fields into the container's record.
 fn remember(config: &mut Spec, changed: &LinuxResources) -> Result<(), OciError> {
     let json = |source| OciError::Json {
         path: "linux.resources".into(),

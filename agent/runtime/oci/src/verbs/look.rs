@@ -1,4 +1,4 @@
-//! `state ID`, `ps ID` and `list`: what there is. None of them takes a container's lock.
+//! The read-only subcommands `state ID`, `ps ID` and `list`. They do not take a container's lock.
 
 use std::io::{self, Write};
 use std::process::Command;
@@ -58,7 +58,7 @@ pub(super) fn ps(globals: &Globals, arguments: &Arguments) -> Result<i32, OciErr
     Ok(0)
 }
 
-/// The title of a table of ps and the rows of these processes.
+/// Filters the output of ps to its header and the rows of `pids`.
 fn rows(table: &str, pids: &[i32]) -> Result<String, OciError> {
     let mut lines = table.lines();
     let title = lines.next().unwrap_or_default();
@@ -91,8 +91,8 @@ pub(super) fn list(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
         });
         match one {
             Ok(one) => found.push(one),
-            Err(OciError::NoContainer { .. }) => {} // deleted meanwhile, or no container's directory
-            // One that is damaged does not hide the others.
+            Err(OciError::NoContainer { .. }) => {} // already deleted, or not a container directory
+            // A corrupt record must not hide the other containers.
             Err(error) => globals
                 .log
                 .warn(&format!("{id}: {}", runtime::monitor::chain(&error))),
@@ -123,7 +123,7 @@ fn table(found: &[Value]) -> String {
             }),
         );
     }
-    // As runc's: columns of at least 12 characters, three of them space.
+    // As in runc, columns are at least 12 characters wide, including three of padding.
     let mut widths = [12; 6];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
@@ -142,7 +142,7 @@ fn table(found: &[Value]) -> String {
     text
 }
 
-/// A closed pipe is no error: whoever read it has seen enough.
+/// Prints text. A closed pipe is not an error, because the reader needs no more output.
 fn print_lines(text: &str) -> Result<(), OciError> {
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(step("write the answer")(error)),

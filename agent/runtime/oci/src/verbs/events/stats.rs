@@ -1,4 +1,4 @@
-//! What a container uses, read from the kernel's files and put into the fields that runc prints.
+//! Reads a container's resource usage from the cgroup files into runc's output fields.
 
 use std::fs;
 use std::io;
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::OciError;
 use runtime::cgroup::Cgroup;
 
-/// The kernel's files of a group; absent ones read as nothing.
+/// Reads a cgroup's files. A missing file is not an error.
 struct Files<'a>(&'a Cgroup);
 
 impl Files<'_> {
@@ -25,7 +25,7 @@ impl Files<'_> {
             Ok(text) => Ok(Some(text)),
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound
-                    // ENODEV: the group went meanwhile; EOPNOTSUPP: a file of a kernel that has no such counter.
+                    // ENODEV: the cgroup was removed. EOPNOTSUPP: the kernel lacks this counter.
                     || matches!(error.raw_os_error(), Some(nix::libc::ENODEV | nix::libc::EOPNOTSUPP)) =>
             {
                 Ok(None)
@@ -38,7 +38,7 @@ impl Files<'_> {
         }
     }
 
-    /// A file of one number; v2's `max` is the largest.
+    /// Reads a file that contains one number. v2's `max` becomes the maximum value.
     fn number(&self, controller: &str, name: &str) -> Result<Option<u64>, OciError> {
         Ok(self.text(controller, name)?.and_then(|text| match text.trim() {
             "max" => Some(u64::MAX),
@@ -104,7 +104,7 @@ fn entry(major: &str, minor: &str, op: &str, value: &str) -> Option<Value> {
     }))
 }
 
-/// Time lost to waiting (cgroup-v2.rst, PSI), from lines `some avg10=0.00 avg60=0.00 avg300=0.00 total=0`.
+/// Parses pressure stall information (cgroup-v2.rst, PSI) from lines such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=0`.
 fn pressure(text: &str) -> Value {
     let figures = |words: &str| -> Map<String, Value> {
         words
@@ -123,7 +123,7 @@ fn pressure(text: &str) -> Value {
     )
 }
 
-/// A list of numbers as `0-2,5`.
+/// Expands a list such as `0-2,5`.
 fn spread(text: &str) -> Vec<u64> {
     text.trim()
         .split(',')
@@ -139,10 +139,10 @@ fn spread(text: &str) -> Vec<u64> {
         .collect()
 }
 
-/// More CPUs than a kernel can have (CONFIG_NR_CPUS is at most 8192).
+/// Maximum length of an expanded list (CONFIG_NR_CPUS is at most 8192).
 const NUMBERS_MAX: usize = 8192;
 
-/// Usage now.
+/// Returns the current usage.
 pub(super) fn stats(cgroup: &Cgroup) -> Result<Value, OciError> {
     let files = Files(cgroup);
     let v2 = cgroup.layout().is_v2();
@@ -161,7 +161,7 @@ pub(super) fn stats(cgroup: &Cgroup) -> Result<Value, OciError> {
 }
 
 fn stats_v1(files: &Files<'_>) -> Result<Value, OciError> {
-    /// USER_HZ, in which cpuacct.stat counts: 100 on every architecture of ours.
+    /// The duration of a USER_HZ tick, the unit of cpuacct.stat. USER_HZ is 100 on all supported architectures.
     const TICK_NS: u64 = 10_000_000;
     let ticks = files.keyed("cpuacct", "cpuacct.stat")?;
     let of = |name: &str| {
@@ -281,7 +281,7 @@ fn stats_v2(files: &Files<'_>) -> Result<Value, OciError> {
                 "max": of("memory.peak")?.unwrap_or(0),
                 "failcnt": count(&events, "max"),
             },
-            // As v1 counts: memory and swap together.
+            // As in v1, report memory plus swap.
             "swap": { "limit": limit.saturating_add(swap_limit), "usage": usage.saturating_add(swap), "max": 0, "failcnt": 0 },
             "kernel": { "limit": 0, "usage": count(&raw, "kernel"), "max": 0, "failcnt": 0 },
             "kernelTCP": { "limit": 0, "usage": count(&raw, "sock"), "max": 0, "failcnt": 0 },
@@ -290,7 +290,7 @@ fn stats_v2(files: &Files<'_>) -> Result<Value, OciError> {
         "blkio": { "ioServiceBytesRecursive": bytes, "ioServicedRecursive": operations },
     });
     for (part, controller) in [("cpu", "cpu"), ("memory", "memory"), ("blkio", "io")] {
-        // Kernels may be built or started without.
+        // The kernel may be built or booted without PSI.
         if let Some(text) = files.text(controller, &format!("{controller}.pressure"))? {
             data[part]["psi"] = pressure(&text);
         }
@@ -298,7 +298,7 @@ fn stats_v2(files: &Files<'_>) -> Result<Value, OciError> {
     Ok(data)
 }
 
-/// Usage by page size, from the files that the group has.
+/// Returns the huge page usage for each page size that the cgroup has files for.
 fn huge_pages(files: &Files<'_>, v2: bool) -> Result<Map<String, Value>, OciError> {
     let mut found = Map::new();
     let Some(directory) = files.0.controller("hugetlb") else {
