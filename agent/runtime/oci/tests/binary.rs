@@ -1,8 +1,8 @@
-//! Alone in its file: it begins the test's own program anew.
+//! This test has its own file, because it re-executes the test binary.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
-/// CVE-2019-5736: whoever opens our file through /proc comes to a read-only mount, also once it no longer runs.
+/// CVE-2019-5736: opening the executable through /proc reaches a read-only mount, even after the program has exited.
 #[test]
 fn protected_program_cannot_be_opened_for_writing() {
     runtime::binary::protect().unwrap();
@@ -12,5 +12,5 @@ fn protected_program_cannot_be_opened_for_writing() {
         .open("/proc/self/exe")
         .unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
-    runtime::binary::protect().unwrap(); // it knows
+    runtime::binary::protect().unwrap(); // a second call returns immediately
 }

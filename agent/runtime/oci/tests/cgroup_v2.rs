@@ -1,6 +1,6 @@
-//! What only cgroup v2 asks of the runtime; on machines with v1 most of it is skipped by name.
+//! Behaviour that is specific to cgroup v2. On v1 hosts, most of these tests are reported as skipped.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod bundle;
 mod common;
@@ -35,7 +35,7 @@ fn word(group: &Cgroup, controller: &str, file: &str) -> Option<String> {
     Some(text.split_whitespace().last()?.to_owned())
 }
 
-/// runtime-spec 1.2, config-linux.md, Block IO: 10 to 1000; v2's own weights go from 1 to 10000.
+/// runtime-spec 1.2, config-linux.md, Block IO: weights range from 10 to 1000, while v2's range from 1 to 10000.
 #[test]
 fn a_block_io_weight_is_on_the_scale_of_its_file() {
     let ground = Ground::new();
@@ -60,7 +60,7 @@ fn a_block_io_weight_is_on_the_scale_of_its_file() {
     assert_eq!(seen, expected, "{file}");
 }
 
-/// v2 offers a group what its parents enable: of pages and devices nobody does before somebody asks.
+/// A v2 cgroup has only the controllers that its parents enable, and rarely used ones are enabled on demand.
 #[test]
 fn a_limit_of_a_controller_that_few_use_is_set() {
     const NAME: &str = "a_limit_of_a_controller_that_few_use_is_set";
@@ -94,7 +94,7 @@ fn a_limit_of_a_controller_that_few_use_is_set() {
     }
 }
 
-/// A group of threads has no list of processes (cgroup-v2.rst, Threads): its domain has them.
+/// A threaded cgroup has no process list (cgroup-v2.rst, Threads); its domain lists the processes.
 #[test]
 fn a_group_of_threads_hides_nobody_and_is_removed() {
     let ground = Ground::new();
@@ -118,7 +118,7 @@ fn a_group_of_threads_hides_nobody_and_is_removed() {
     fs::write(directory(&threads).join("cgroup.type"), "threaded").unwrap();
     fs::write(directory(&threads).join("cgroup.threads"), pid.to_string()).unwrap();
     assert_eq!(group.pids().unwrap(), [i32::try_from(pid).unwrap()]);
-    // Nobody has been killed: the group is in use, and that is what is told.
+    // No process has been killed yet, so the removal must report that the cgroup is busy.
     let busy = group.remove(Duration::from_millis(50)).unwrap_err();
     assert!(matches!(busy, CgroupError::Busy { .. }), "{busy:?}");
     group.kill().unwrap();
@@ -127,8 +127,8 @@ fn a_group_of_threads_hides_nobody_and_is_removed() {
     assert!(!group.exists());
 }
 
-/// cgroup-v2.rst, No Internal Process Constraint: a group with divided controllers takes no process. An init system in a
-/// container divides its group.
+/// cgroup-v2.rst, No Internal Process Constraint: a cgroup that enables controllers for its children accepts no process. An init
+/// system in a container does that.
 #[test]
 fn exec_enters_a_container_that_has_divided_its_group() {
     let group = "/sys/fs/cgroup";
@@ -158,7 +158,7 @@ fn exec_enters_a_container_that_has_divided_its_group() {
         "0::/init\n"
     );
     assert_eq!(bundle.succeed(&["ps", "-f", "json", "c"]).matches(',').count(), 0);
-    // A group that is named is entered, or none.
+    // With `--cgroup`, exec enters exactly the named cgroup or fails.
     let named = |name: &str| bundle.call(&["exec", "--cgroup", name, "c", "cat", "/proc/self/cgroup"]);
     assert_eq!(named("init").stdout, b"0::/init\n");
     for (name, words) in [
@@ -178,7 +178,7 @@ fn exec_enters_a_container_that_has_divided_its_group() {
     assert!(!left.exists());
 }
 
-/// As runc: there is no other place for it.
+/// As in runc, exec uses the init process's current cgroup, because no other one exists.
 #[test]
 fn exec_follows_a_container_whose_group_is_gone() {
     let runtime::cgroup::Layout::V2 { mount } = runtime::cgroup::Layout::detect().unwrap() else {
@@ -200,7 +200,7 @@ fn exec_follows_a_container_whose_group_is_gone() {
     assert!(own.ends_with("/elsewhere\n"), "{own}");
 }
 
-/// The limits of a group hold below it too.
+/// A cgroup's limits also apply to its descendants.
 #[test]
 fn a_container_below_its_own_group_is_as_specified() {
     let ground = Ground::new();
@@ -237,7 +237,7 @@ fn a_container_below_its_own_group_is_as_specified() {
     sandbox.destroy().unwrap();
 }
 
-/// As runc: what /proc/self/cgroup says without a namespace is a path from the host's root.
+/// As in runc: without a cgroup namespace, /proc/self/cgroup shows a path from the host's root.
 #[test]
 fn without_a_cgroup_namespace_all_groups_are_seen() {
     let script = "test -d /sys/fs/cgroup$(grep ^0:: /proc/self/cgroup | cut -d: -f3)";

@@ -1,6 +1,6 @@
-//! Real containers, looked at from inside and from the kernel's files.
+//! Tests real containers, from inside and through the kernel's files.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod common;
 mod skip;
@@ -95,7 +95,7 @@ fn observed_isolation_equals_the_specification_and_a_difference_shows() {
     ] {
         assert!(all.iter().any(|row| row.layer == layer), "{layer} is a row");
     }
-    // Somebody changes a limit behind our back.
+    // Change a limit without updating the specification.
     let change = serde_json::from_value(json!({"pids": {"limit": 43}})).unwrap();
     cgroup.update(&change).unwrap();
     let wrong: Vec<_> = rows(&spec).into_iter().filter(|row| !row.isolated).collect();
@@ -129,7 +129,7 @@ fn a_failed_start_leaves_nothing_behind() {
         });
         (fds, mounts, children.sum::<usize>(), cgroup.pids().unwrap().len())
     };
-    // Once, so that what is made lazily is there.
+    // Run once first, so that lazily created resources exist.
     ground
         .run(&ground.container("first", "true"), Some(&sandbox), &cgroup)
         .unwrap();
@@ -236,7 +236,7 @@ fn limits_are_in_the_kernels_files_and_hold() {
     assert_eq!(values.pids_max, Some(8));
     assert_eq!((values.io[0].kind, values.io[0].rate), ("rbps", 1_048_576));
     let event = cgroup.oom_events().unwrap();
-    // dd's buffer alone is beyond the limit; the shell is told that it was killed.
+    // dd's buffer exceeds the limit, and the shell reports the kill.
     let spec = ground.container("hungry", "dd if=/dev/zero of=/dev/null bs=100M count=1");
     let (code, _) = ground.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!(code, 128 + 9);
@@ -279,7 +279,7 @@ fn frozen_containers_die_and_stragglers_are_waited_for() {
     sandbox.destroy().unwrap();
 }
 
-/// In v1 a process is in a group of each controller's, and somebody may have moved it in one of them.
+/// In v1, a process has one cgroup per hierarchy, and another program may have moved it in one of them.
 #[test]
 fn a_container_that_others_froze_dies() {
     let ground = Ground::new();
@@ -346,7 +346,7 @@ fn sysctls_of_the_pods_own_namespaces_are_set_and_others_refused() {
     pod.sysctls
         .insert("net.ipv4.ip_unprivileged_port_start".into(), "80".into());
     pod.sysctls.insert("kernel/shmmax".into(), "65536".into());
-    // Ids of the pod's, whoever writes them.
+    // The values are IDs in the pod's user namespace, regardless of the writer.
     pod.sysctls
         .insert("net.ipv4.ping_group_range".into(), "0 65535".into());
     let sandbox = Sandbox::create(&pod, &ground.layout).unwrap();
@@ -375,7 +375,7 @@ fn sysctls_of_the_pods_own_namespaces_are_set_and_others_refused() {
             "{name}"
         );
     }
-    // Refused by the kernel: the group that was made for it is gone again.
+    // The kernel rejects the value, and the new cgroup is removed again.
     let mut pod = ground.sandbox_spec();
     pod.cgroup.path = ground.parent.path().join("refused");
     pod.sysctls
@@ -473,7 +473,7 @@ fn volumes_are_idmapped_and_keep_their_options() {
         0,
         "its own id on disk"
     );
-    // A file system without idmapped mounts is refused with a word about it.
+    // A file system without idmapped mounts causes a specific error.
     let mut spec = ground.container("sys", "true");
     let mount =
         json!({"destination": "/data", "type": "bind", "source": "/proc/bus", "options": ["bind", "idmap"]});
@@ -532,7 +532,7 @@ fn further_processes_join_everything() {
     sandbox.destroy().unwrap();
 }
 
-/// Kubernetes makes places for nested volumes in those above them (pkg/volume/util/nested_volumes.go).
+/// Kubernetes creates the mount points of nested volumes in their parent volumes (pkg/volume/util/nested_volumes.go).
 #[test]
 fn mounts_below_read_only_ones_find_a_place_and_those_stay_read_only() {
     let ground = Ground::new();
@@ -561,7 +561,7 @@ fn mounts_below_read_only_ones_find_a_place_and_those_stay_read_only() {
     let refused = ground.run(&spec, Some(&sandbox), &cgroup).unwrap_err();
     let told = "failed to make /data/a/deep, as what is mounted above it is read-only";
     assert_eq!(refused.to_string(), told);
-    // An overlay that was mounted once is not again.
+    // A volatile overlay cannot be mounted twice.
     let mounts = spec.config.mounts().clone();
     let mut spec = ground.container("again", script);
     spec.config.set_mounts(mounts);

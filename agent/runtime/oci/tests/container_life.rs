@@ -1,6 +1,6 @@
-//! Real containers that wait, have terminals, or keep something of the image or the host.
+//! Tests real containers that wait for a release, have a terminal, or inherit data from the image or the host.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod common;
 
@@ -21,7 +21,7 @@ use serde_json::json;
 fn created_container_waits_for_its_release() {
     let ground = Ground::new();
     let cgroup = ground.cgroup("lone", json!({}));
-    // A lone OCI container: all namespaces its own, root file system a directory, the host's users.
+    // A standalone OCI container: its own namespaces, a directory as the root file system, and the host's users.
     let mut spec = ground.container("lone", "echo started");
     spec.rootfs = Rootfs::Bundle;
     spec.config.set_root(Some(
@@ -63,7 +63,7 @@ fn created_container_waits_for_its_release() {
         common::finish(&created.running, read),
         (0, "started\n".to_owned())
     );
-    // A hook's refusal ends it and leaves nothing.
+    // A failing hook terminates the container and leaves nothing behind.
     let mut refuse = |_| Err("the hook says no".to_owned());
     let stdio = Stdio::null().unwrap();
     let error =
@@ -96,7 +96,7 @@ fn terminal_is_of_the_containers_own_devpts() {
     let mut master = fs::File::from(fds.remove(0));
     sys::process::wait(running.pidfd.as_fd()).unwrap();
     let mut output = Vec::new();
-    // A master without slaves ends with EIO after what was written.
+    // Without open slaves, the master returns the remaining output and then EIO.
     assert_eq!(
         master.read_to_end(&mut output).unwrap_err().raw_os_error(),
         Some(nix::libc::EIO)

@@ -1,4 +1,4 @@
-//! Debian's containerd with our runtime, by way of `ctr`: needs root, containerd and busybox (static).
+//! Tests the runtime with Debian's containerd through `ctr`. Needs root, containerd and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -19,7 +19,7 @@ const IMAGE: &str = "docker.io/library/hello:1";
 struct Containerd(Daemon);
 
 impl Containerd {
-    /// None, and the reason on standard error, where containerd is not installed.
+    /// Returns `None` and reports a skip if containerd is not installed.
     fn new(test: &str) -> Option<Containerd> {
         if !engine::installed(test, &["containerd", "ctr", "nsenter", "setpriv"]) {
             return None;
@@ -60,8 +60,8 @@ impl Containerd {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// ctr takes a terminal for a container only from one of its own: `script` gives it one. Its complaints of being too
-    /// late to resize the container's come over the same.
+    /// Runs ctr under `script`, because ctr allocates a container terminal only if it has one itself. ctr's warnings about a late
+    /// resize appear in the same output.
     #[track_caller]
     fn on_a_terminal(&self, words: &[&str]) {
         let program = "sh -c 'test -t 0 && test -t 1 && echo terminal; exit 4'";
@@ -98,7 +98,7 @@ impl Containerd {
         assert_eq!(said, (0, expected.to_owned()), "{flags:?} {script:?}");
     }
 
-    /// A container that goes on, with its output in a file.
+    /// Starts a long-running container with its output in a file.
     #[track_caller]
     fn background(&self, name: &str, flags: &[&str]) {
         let log = format!("file://{}", self.0.path(name).display());
@@ -109,7 +109,7 @@ impl Containerd {
         wait_for("the program speaks", || self.logs(name) == "started\n");
     }
 
-    /// What a container's cgroup says in one of these files, v1's or v2's.
+    /// Reads a limit from the container's cgroup, using the v1 or v2 file name.
     fn limit(&self, name: &str, controller: &str, files: [&str; 2]) -> String {
         let cgroup = Cgroup::open(&Layout::detect().unwrap(), &self.0.cgroup.join(name)).unwrap();
         let directory = cgroup.controller(controller).unwrap();
@@ -164,7 +164,7 @@ fn containerd_runs_its_containers_with_our_runtime() {
     ctr.says(&[], "echo hello", "hello\n");
     assert_eq!(ctr.run(&["--rm"], "code", &["sh", "-c", "exit 7"]).0, 7);
     for (program, words) in engine::NOT_EXECUTED {
-        // ctr has no exit code of its own for these; the shim's message is what it and others look at.
+        // ctr has no specific exit codes for these errors. It and other clients inspect the shim's message.
         let (code, text) = ctr.run(&["--rm"], "none", &[program]);
         assert!(code == 1 && text.contains(words), "{program}: {code} {text}");
     }
@@ -308,11 +308,11 @@ fn containerd_sees_through_the_life_of_a_container() {
     events.kill().unwrap();
     events.wait().unwrap();
     ctr.succeed(&["tasks", "delete", "--force", "hungry"]);
-    // Nothing of them is left in our own state.
+    // The runtime's state directory is empty again.
     assert_eq!(fs::read_dir(ctr.0.path("oci/default")).unwrap().count(), 0);
 }
 
-/// A limit that `ctr run` has no flag for, and changed ones, for which it has no command: as kubelet changes them.
+/// Sets a limit for which `ctr run` has no flag, and updates limits as the kubelet does, for which ctr has no command.
 #[test]
 fn containerd_sets_limits_of_a_specification_and_changes_them() {
     let Some(ctr) = Containerd::new("containerd_sets_limits_of_a_specification_and_changes_them") else {
@@ -325,7 +325,7 @@ fn containerd_sets_limits_of_a_specification_and_changes_them() {
     spec["process"]["env"] = json!(["PATH=/bin"]);
     spec["linux"]["cgroupsPath"] = json!(cgroup);
     spec["linux"]["resources"]["pids"] = json!({ "limit": 33 });
-    // A limit that this root may not raise is another test's matter.
+    // Root may not be allowed to raise rlimits here; another test covers that.
     spec["process"]["rlimits"] = json!([]);
     fs::write(ctr.0.path("spec.json"), spec.to_string()).unwrap();
     let (state, config) = (ctr.0.path("oci"), ctr.0.path("spec.json"));

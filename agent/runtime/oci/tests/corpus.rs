@@ -1,6 +1,6 @@
-//! The corpora of the fuzzers, replayed: what `tests/fuzz` found once is found here ever after.
+//! Replays the fuzzer corpora, so that every finding of `tests/fuzz` remains a regression test.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod filter;
 #[path = "../../../../tests/fuzz/checks/replay.rs"]

@@ -1,7 +1,7 @@
-//! Lives of containers again and again, and commands killed at random: nothing is left of them. A few in each run of the
-//! tests; `tests/run cycles` asks for as many as the variables say.
+//! Repeats container lifecycles and kills commands at random times, and checks that nothing leaks. A normal test run does a few
+//! cycles; `tests/run cycles` sets the counts through environment variables.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod bundle;
 mod program;
@@ -20,16 +20,16 @@ fn wanted(variable: &str, else_: u64) -> u64 {
     std::env::var(variable).map_or(else_, |text| text.parse().expect("a number"))
 }
 
-/// What there is of a bundle's containers: processes, mounts, cgroups, files of state; and our own descriptors.
+/// Lists the processes, mounts, cgroups and state files of a bundle's containers, and the test's own descriptors.
 fn traces(bundle: &Bundle) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let state = bundle.path().join("state");
     let group = bundle.cgroup.to_str().unwrap();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
         let path = entry.path();
-        let text = |name: &str| fs::read(path.join(name)).unwrap_or_default(); // it may end meanwhile
+        let text = |name: &str| fs::read(path.join(name)).unwrap_or_default(); // the process may have exited
         let (line, groups, stat) = (text("cmdline"), text("cgroup"), text("stat"));
-        // A zombie is gone but for its number, which the machine's init gives back when it comes to it.
+        // A zombie holds only its PID, which the host's init eventually reaps.
         let zombie = contains(&stat, ") Z ");
         let ours = contains(&line, state.to_str().unwrap()) || contains(&groups, group);
         if ours && !zombie && entry.file_name().to_string_lossy().parse::<u32>().is_ok() {
@@ -55,7 +55,7 @@ fn traces(bundle: &Bundle) -> BTreeSet<String> {
     found
 }
 
-/// Waits for what is on its way out: a child that has just lost its parent ends at its next word to it.
+/// Waits until the traces equal `before`. An orphaned child exits only when it next writes to its parent.
 #[track_caller]
 fn expect(bundle: &Bundle, before: &BTreeSet<String>, told: &str) {
     let begin = Instant::now();
@@ -102,7 +102,7 @@ fn commands_killed_at_random_leave_nothing_that_force_does_not_remove() {
     let seed = wanted("BULKHEAD_SEED", RandomState::new().hash_one(0));
     let mut random = seed | 1;
     let mut below = |bound: u64| {
-        // Marsaglia's xorshift: any seed will do to pick a moment.
+        // Marsaglia's xorshift, which is good enough to pick a delay.
         random ^= random << 13;
         random ^= random >> 7;
         random ^= random << 17;
@@ -142,7 +142,7 @@ fn commands_killed_at_random_leave_nothing_that_force_does_not_remove() {
         }
         command.kill().unwrap();
         if command.wait().unwrap().success() {
-            // All of its moments, also on a machine that is slow today.
+            // Adapt the range, so that it covers the whole command even on a slow host.
             longest = longest.mul_f64(0.9).max(Duration::from_millis(5));
         } else {
             longest = longest.mul_f64(1.1).min(Duration::from_millis(100));

@@ -1,4 +1,4 @@
-//! Debian's dockerd with our runtime: needs root, docker.io and busybox (static). There is no network to set up.
+//! Tests the runtime with Debian's dockerd, without networking. Needs root, docker.io and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -12,14 +12,14 @@ use std::process::Output;
 use engine::{Daemon, GLUTTON, SERVICE, mask, outcome, runtime, wait_for};
 use serde_json::{Value, json};
 
-/// Debian's client; another may stand before it in the path.
+/// Debian's client. Another one may come first in PATH.
 const CLIENT: &str = "/usr/bin/docker";
 
 struct Docker(Daemon);
 
 impl Docker {
-    /// None, and the reason on standard error, where docker.io is not installed. `flags` and what comes before them are
-    /// for the daemon.
+    /// Returns `None` and reports a skip if docker.io is not installed. `before` is a shell prefix for the daemon's command, and
+    /// `flags` are its flags.
     fn new(test: &str, before: &str, flags: &str) -> Option<Docker> {
         if !engine::installed(test, &["dockerd", "containerd", "docker", "nsenter", "setpriv"]) {
             return None;
@@ -79,7 +79,7 @@ impl Docker {
         assert_eq!(said, (0, expected.to_owned()), "{flags:?} {script:?}");
     }
 
-    /// A container that goes on.
+    /// Starts a long-running container.
     #[track_caller]
     fn background(&self, name: &str, flags: &[&str]) {
         let mut all = vec!["--detach", "--name", name];
@@ -91,9 +91,9 @@ impl Docker {
         });
     }
 
-    /// All that has happened, a word a line.
+    /// Returns the actions of all events so far, one per line.
     fn events(&self) -> String {
-        // Up to the next full second, or what came in this one is left out.
+        // Round up to the next second; otherwise the events of the current second are omitted.
         let until = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1).to_string();
         let window = ["events", "--since", "0", "--until", &until];
         self.succeed(&[&window[..], &["--format", "{{.Action}}"]].concat())
@@ -113,7 +113,7 @@ fn docker_runs_its_containers_with_our_runtime() {
     };
     docker.says(&[], "echo hello", "hello\n");
     assert_eq!(docker.run(&["--rm"], &["sh", "-c", "exit 7"]).0, 7);
-    // dockerd finds these codes by the words of the error.
+    // dockerd derives these exit codes from the error text.
     for (program, code) in [
         ("/no/such", 127),
         ("nosuch", 127),
@@ -194,7 +194,7 @@ fn docker_runs_its_containers_with_our_runtime() {
         "grep -E '^(Seccomp|NoNewPrivs):' /proc/self/status",
         "NoNewPrivs:\t1\nSeccomp:\t0\n",
     );
-    // With dockerd's own first process, and joined to the PID namespace of another.
+    // Use dockerd's init process, then join another container's PID namespace.
     docker.says(&["--init"], "grep -c init /proc/1/cmdline", "1\n");
     docker.background("first", &[]);
     docker.says(
@@ -221,7 +221,7 @@ fn docker_sees_through_the_life_of_a_container() {
     let other = exec(&["--user", "user", "--env", "A=b", "life", "sh", "-c", script]);
     assert_eq!(other, (9, "1000\nb\n".to_owned()));
     for (program, words) in engine::NOT_EXECUTED {
-        // An exec's code is 126 with this dockerd whatever the words are.
+        // This dockerd returns 126 for any failed exec, regardless of the message.
         let (code, text) = exec(&["life", program]);
         assert!(code == 126 && text.contains(words), "{program}: {code} {text}");
     }
@@ -282,7 +282,7 @@ fn docker_sees_through_the_life_of_a_container() {
 
 #[test]
 fn docker_maps_the_ids_of_its_containers() {
-    // Its own list of subordinate ids, for a user that every Debian has.
+    // Use private subordinate ID files, for a user that every Debian system has.
     let before = "echo daemon:700000:65536 > subid && \
                   for file in /etc/subuid /etc/subgid; do test -e $file || : >$file; done && \
                   mount --bind subid /etc/subuid && mount --bind subid /etc/subgid &&";

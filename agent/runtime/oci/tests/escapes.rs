@@ -1,6 +1,6 @@
-//! Known ways out of a container, tried.
+//! Regression tests for known container escapes.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod common;
 
@@ -24,7 +24,7 @@ fn mounts(spec: &mut ContainerSpec, mount: serde_json::Value) {
         .push(serde_json::from_value(mount).unwrap());
 }
 
-/// CVE-2021-30465, CVE-2024-45310: a mount target that is a link to the host.
+/// CVE-2021-30465, CVE-2024-45310: a mount target that is a symlink to a host path.
 #[test]
 fn mount_targets_resolve_inside_the_root() {
     let ground = Ground::new();
@@ -36,7 +36,7 @@ fn mount_targets_resolve_inside_the_root() {
     symlink("../../../../../../../../tmp", ground.layer().join("relative")).unwrap();
     symlink("/proc/self/fd", ground.layer().join("magic")).unwrap();
     let script = "echo y > /relative/file && cat /tmp/file";
-    // The link leads nowhere inside: the place that it names is made there, not on the host.
+    // The symlink dangles in the container, so its target is created there and not on the host.
     let mut spec = ground.container("dangling", "cd /absolute/deep && echo x > file && cat file");
     mounts(
         &mut spec,
@@ -60,7 +60,7 @@ fn mount_targets_resolve_inside_the_root() {
     sandbox.destroy().unwrap();
 }
 
-/// CVE-2019-19921, CVE-2023-27561: /proc that leads elsewhere, so that masks and labels go to a fake.
+/// CVE-2019-19921, CVE-2023-27561: /proc is a symlink, so masks and label writes would go to a fake.
 #[test]
 fn proc_behind_a_link_is_refused() {
     let ground = Ground::new();
@@ -81,7 +81,7 @@ fn proc_behind_a_link_is_refused() {
     sandbox.destroy().unwrap();
 }
 
-/// CVE-2025-31133 and what masks are for; also that nobody inside can take them off.
+/// CVE-2025-31133: masks hide their paths, and no process in the container can remove them.
 #[test]
 fn masked_and_readonly_paths_hold_also_against_admin() {
     let ground = Ground::new();
@@ -138,7 +138,7 @@ fn admin_in_a_user_namespace_stays_inside() {
         output.contains("mknod: /m/disk: Operation not permitted"),
         "{output}"
     );
-    // Where v1's hierarchy can be mounted, its file refuses; with v2 alone there is none to mount.
+    // If the v1 hierarchy can be mounted, the write is denied. With only v2, the mount fails.
     assert!(!output.contains("an agent"), "CVE-2022-0492: {output}");
     assert_eq!(
         fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap(),
@@ -148,7 +148,7 @@ fn admin_in_a_user_namespace_stays_inside() {
     sandbox.destroy().unwrap();
 }
 
-/// CVE-2024-21626: a working directory through a descriptor of the host's.
+/// CVE-2024-21626: a working directory that resolves through a host descriptor.
 #[test]
 fn working_directory_through_a_descriptor_is_refused() {
     let ground = Ground::new();
@@ -160,7 +160,7 @@ fn working_directory_through_a_descriptor_is_refused() {
         let mut spec = ground.container(&format!("fd{number}"), "ls ../../../../../../marker");
         let cwd = format!("/proc/self/fd/{number}");
         spec.config.process_mut().as_mut().unwrap().set_cwd(cwd.into());
-        // A descriptor of the container's own root or mounts is no way out: its parent is the container's root.
+        // A descriptor of the container's own root or mounts is no escape, because `..` stops at the container's root.
         if let Ok((code, output)) = ground.run(&spec, Some(&sandbox), &cgroup) {
             assert_eq!(code, 0, "descriptor {number}: {output}");
         }
@@ -169,7 +169,7 @@ fn working_directory_through_a_descriptor_is_refused() {
     sandbox.destroy().unwrap();
 }
 
-/// The same by the program's path, which the kernel follows before an exec closes anything.
+/// CVE-2024-21626 through the program's path, which the kernel resolves before exec closes any descriptor.
 #[test]
 fn a_program_through_a_descriptor_is_not_found() {
     let ground = Ground::new();
@@ -187,7 +187,7 @@ fn a_program_through_a_descriptor_is_not_found() {
     sandbox.destroy().unwrap();
 }
 
-/// CVE-2019-5736: the container's program is our own binary, and is then written to.
+/// CVE-2019-5736: the container executes the runtime's binary and then tries to overwrite it.
 #[test]
 fn own_binary_is_out_of_reach() {
     let ground = Ground::new();
@@ -203,7 +203,7 @@ fn own_binary_is_out_of_reach() {
         .as_mut()
         .unwrap()
         .set_args(Some(vec!["/bin/evil".into()]));
-    // It may run (as a program without any right); it is owned by an id that the pod does not have, so not written to.
+    // The binary may run, without privileges. Its owner is unmapped in the pod, so it cannot be written.
     if let Ok(running) = container::start(
         &spec,
         Some(&sandbox),
@@ -226,7 +226,7 @@ fn own_binary_is_out_of_reach() {
     sandbox.destroy().unwrap();
 }
 
-/// What the container mounts, also below a volume, does not show on the host.
+/// A container's mounts do not appear on the host, even below a volume.
 #[test]
 fn mounts_do_not_propagate_out() {
     let ground = Ground::new();

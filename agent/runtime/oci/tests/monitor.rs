@@ -1,4 +1,4 @@
-//! Real monitors with real containers, watched from outside: needs root, busybox (static), and room for cgroups of its own.
+//! Black-box tests of real monitors with real containers. Needs root, busybox (static), and permission to create cgroups.
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -126,7 +126,7 @@ fn a_state_poll_hears_of_the_end_and_signals_end_a_container() {
     pod.shutdown();
 }
 
-/// KiB of its own code that a process has in memory.
+/// Returns the resident size of a process's own code, in KiB.
 fn code_held(pid: u32) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap();
     let mut lines = text
@@ -141,7 +141,7 @@ fn a_quiet_monitor_holds_next_to_none_of_its_code_and_goes_on() {
     let pod = Pod::start("quiet");
     let mut client = pod.client();
     client.start(pod.container("a", "sleep 1000")).unwrap();
-    // Of a few MiB, the mappings around one wait.
+    // Of several MiB, only the pages around the wait stay resident.
     pod.wait_until("the monitor rests", || code_held(pod.monitor_pid()) <= 512);
     client.start(pod.container("b", "echo more")).unwrap();
     assert_eq!(pod.wait_exit("b").code, 0);
@@ -210,7 +210,7 @@ fn exec_with_a_terminal_is_resized_and_hung_up() {
     assert!(text.contains("33 91") && text.contains("/dev/pts/"), "{text}");
     assert_eq!(pod::ended(&frames).code, 4);
 
-    // Who knows the size before has it from the start on.
+    // A size in the request applies from the start of the process.
     let mut request = exec("a", &["/bin/sh", "-c", "stty size"], false, true, None);
     if let Request::Exec { size, .. } = &mut request {
         *size = Some(TerminalSize {
@@ -309,7 +309,7 @@ fn a_slow_client_holds_an_exec_back_and_loses_nothing() {
         None,
     );
     let mut session = pod.client().stream(&request).unwrap();
-    // Others are served meanwhile.
+    // The monitor keeps serving other clients.
     for _ in 0..1000 {
         pod.client().state(None, Duration::ZERO).unwrap();
     }
@@ -434,7 +434,7 @@ fn malformed_input_ends_only_its_own_connection() {
         stream.read_to_end(&mut rest).unwrap();
         assert!(rest.is_empty());
     }
-    // Half a frame, and nobody waits for the rest.
+    // A partial frame does not block the monitor.
     let mut half = pod.raw();
     half.write_all(b"\x10\0\0\0{").unwrap();
     let many: Vec<_> = (0..80).map(|_| pod.raw()).collect();
@@ -514,12 +514,12 @@ fn shutdown_kills_removes_and_answers() {
 fn an_idle_monitor_is_small() {
     let pod = Pod::start("small");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
-    // A build for tests is linked to run at any place: its relocated data alone is more than the installed one has in all.
+    // A test build is position-independent. Its relocated data is larger than the total private memory of the installed binary.
     pod.wait_until("an idle monitor is small", || pod.monitor_private_kib() <= 1024);
     pod.shutdown();
 }
 
-/// Milliseconds since the machine started.
+/// Returns the milliseconds since boot.
 fn now_ms() -> u64 {
     sys::time::boottime_ms()
 }

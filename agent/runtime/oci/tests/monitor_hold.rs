@@ -1,4 +1,4 @@
-//! Containers that a real monitor builds and holds: needs root, busybox (static), and room for cgroups of its own.
+//! Tests held starts with a real monitor. Needs root, busybox (static), and permission to create cgroups.
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -38,7 +38,7 @@ fn assert_nothing_is_left_and_nothing_ran(pod: &Pod) {
     assert_eq!(pod.cgroup_children(), [""; 0]);
     let log = pod.log("a");
     assert_eq!(fs::read_to_string(&log).unwrap(), "");
-    // Its writable layer, as an agent does before the next attempt.
+    // Remove the writable layer, as an agent does before a retry.
     fs::remove_dir_all(log.ancestors().nth(2).unwrap()).unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! The OCI command line, called as engines call it: needs root and busybox (static).
+//! Calls the OCI command line as engines do. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -179,7 +179,7 @@ fn the_page_names_tests_that_exist() {
     }
 }
 
-/// Whatever a create was at when it was killed, what it made is found and removed.
+/// Whenever a create is killed, `delete --force` finds and removes its resources.
 #[test]
 fn a_create_killed_at_any_point_leaves_nothing_that_force_does_not_remove() {
     let bundle = Bundle::new("killed-create", "exec sleep 1000");

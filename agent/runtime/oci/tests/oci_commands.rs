@@ -1,4 +1,4 @@
-//! The commands of the OCI command line beyond create and start: needs root and busybox (static).
+//! Tests the OCI subcommands other than create and start. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -34,7 +34,7 @@ fn pause_stops_all_and_lets_no_exec_in() {
     bundle.succeed(&["resume", "c"]);
     assert!(bundle.fail(&["resume", "c"]).contains("container not paused"));
     bundle.succeed(&["exec", "c", "/bin/true"]);
-    // A paused one can be deleted by force.
+    // A paused container can be deleted with `--force`.
     bundle.succeed(&["pause", "c"]);
     bundle.succeed(&["delete", "--force", "c"]);
     bundle.succeed(&["delete", "--force", "c"]);
@@ -68,7 +68,7 @@ fn update_changes_limits_from_flags_and_json_and_stats_show_them() {
     for field in ["cpu", "cpuset", "memory", "pids", "blkio", "hugetlb", "intel_rdt"] {
         assert!(data[field].is_object(), "{field}");
     }
-    // Files of cgroup v2, unless the kernel was built or started without.
+    // The PSI files exist on cgroup v2, unless the kernel was built or booted without them.
     if Path::new("/sys/fs/cgroup/cpu.pressure").exists() {
         for field in ["cpu", "memory", "blkio"] {
             assert!(data[field]["psi"]["some"]["total"].is_u64(), "{field}");
@@ -99,7 +99,7 @@ fn update_changes_limits_from_flags_and_json_and_stats_show_them() {
     ] {
         assert_eq!(bundle.call(bad).status.code(), Some(1), "{bad:?}");
     }
-    // What holds now is in the record.
+    // The record contains the updated limits.
     let state = fs::read(bundle.path().join("state/c/state.json")).unwrap();
     let state: Value = serde_json::from_slice(&state).unwrap();
     let kept = &state["config"]["linux"]["resources"];
@@ -184,7 +184,7 @@ fn lists_are_tables_json_and_ids() {
         assert!(!json[0][field].is_null(), "{field} in {json}");
     }
     assert_eq!(bundle.succeed(&["list", "-q"]), "c\n");
-    // One that is damaged does not hide the others.
+    // A corrupt record does not hide the other containers.
     fs::create_dir(bundle.path().join("state/bad")).unwrap();
     fs::write(bundle.path().join("state/bad/state.json"), "{").unwrap();
     assert_eq!(bundle.succeed(&["list", "-q"]), "c\n");
@@ -194,7 +194,7 @@ fn lists_are_tables_json_and_ids() {
 #[test]
 fn what_a_killed_create_left_is_deleted_by_force() {
     let bundle = started("killed");
-    // As the record is before the cgroup is made, with a process in the group that no record names.
+    // Simulate the record from before the cgroup is created, with an unrecorded process in the cgroup.
     let path = bundle.path().join("state/c/state.json");
     let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     let pid = record["pid"].as_i64().unwrap();
@@ -204,14 +204,14 @@ fn what_a_killed_create_left_is_deleted_by_force() {
     bundle.succeed(&["delete", "--force", "c"]);
     assert!(!fs::exists(format!("/proc/{pid}/ns/mnt")).unwrap());
     bundle.fail(&["state", "c"]);
-    // Killed before it had anything to record.
+    // Simulate a create that was killed before it wrote the record.
     fs::create_dir(bundle.path().join("state/c")).unwrap();
     bundle.fail(&["create", "c"]);
     bundle.succeed(&["delete", "--force", "c"]);
     bundle.create(&["create", "c"]);
 }
 
-/// crun's flag.
+/// `--regex` is a crun flag.
 #[test]
 fn containers_are_deleted_by_a_pattern_of_their_ids() {
     let bundle = Bundle::new("regex", "exec sleep 1000");
@@ -225,7 +225,7 @@ fn containers_are_deleted_by_a_pattern_of_their_ids() {
     }
     let refused = bundle.fail(&["delete", "--regex", "("]);
     assert!(refused.contains("--regex"), "{refused}");
-    // Those that run stay without force, and do not keep the others.
+    // Without `--force`, running containers remain, and the other matches are still deleted.
     let refused = bundle.fail(&["delete", "--regex", "^web-1|made"]);
     assert!(refused.contains("web-1 that is not stopped"), "{refused}");
     assert_eq!(bundle.succeed(&["list", "--quiet"]), "db\nweb-1\nweb-2\n");

@@ -1,4 +1,4 @@
-//! Fields of the OCI configuration, looked at from inside: needs root and busybox (static).
+//! Checks OCI configuration fields from inside the container. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -66,7 +66,7 @@ fn memory_policy_holds_where_the_kernel_has_nodes() {
     assert!(bundle.run(0).starts_with("bind"));
 }
 
-/// config.md, Linux Process: not for the container's own process, only for further ones.
+/// config.md, Linux Process: the affinity applies only to exec processes, not to the init process.
 #[test]
 fn exec_cpu_affinity_is_for_exec() {
     let cpus = std::thread::available_parallelism().unwrap().get();
@@ -164,7 +164,7 @@ fn devices_are_made_where_told_and_rules_decide() {
         bundle.run(0),
         "7:9 640 3:4 block special file\n1:5 666 0:0 character special file\n3\nrefused\n"
     );
-    // Without a /dev of its own the image's directory gets them.
+    // Without a /dev mount, the devices are created in the image's directory.
     bundle.change(|config| {
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts.retain(|mount| !mount["destination"].as_str().unwrap().starts_with("/dev"));
@@ -266,7 +266,7 @@ fn a_seccomp_listener_goes_to_its_supervisor() {
         let number = std::os::fd::AsRawFd::as_raw_fd(&fds[0]);
         let link = fs::read_link(format!("/proc/self/fd/{number}")).unwrap();
         assert_eq!(link.to_str(), Some("anon_inode:seccomp notify"));
-        // Nobody to ask any more: the call does not exist.
+        // Without a supervisor, the syscall fails with ENOSYS.
         drop(fds);
         bundle.succeed(&["start", "c"]);
         bundle.wait_status("stopped");
@@ -290,8 +290,8 @@ fn a_seccomp_listener_goes_to_its_supervisor() {
     }
 }
 
-/// config-linux.md, Seccomp, `listenerPath`: without the action the "value is ignored"; when it is used, exactly one state a
-/// connection, and an error when nobody takes it.
+/// config-linux.md, Seccomp, `listenerPath`: without the notify action, the "value is ignored". Otherwise the runtime sends
+/// exactly one state per connection, and fails if no agent accepts it.
 #[test]
 fn a_listener_is_for_profiles_that_ask() {
     let bundle = Bundle::new("notifyerrors", "mkdir /made; echo after");
@@ -307,7 +307,7 @@ fn a_listener_is_for_profiles_that_ask() {
     };
     profile("SCMP_ACT_ERRNO", &path);
     assert_eq!(bundle.run(0), "after\n");
-    // Nobody listens; a socket of another type; no socket at all.
+    // First the socket is missing, then it has the wrong type.
     let refused = "failed to connect with seccomp agent";
     profile("SCMP_ACT_NOTIFY", &path);
     assert!(bundle.fail(&["create", "c"]).contains(refused));
@@ -327,7 +327,7 @@ fn a_listener_is_for_profiles_that_ask() {
         std::io::Read::read_to_string(&mut socket, &mut text).unwrap();
         texts.push(text);
     }
-    // One connection, one object, and then its end.
+    // Exactly one connection, with one object followed by EOF.
     assert_eq!(texts.len(), 1);
     let told: Value = serde_json::from_str(&texts[0]).unwrap();
     for field in ["ociVersion", "fds", "pid", "state"] {

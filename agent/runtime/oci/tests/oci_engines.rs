@@ -1,4 +1,4 @@
-//! What engines call and what they read back, as it was recorded of them: needs root and busybox (static).
+//! Replays recorded engine calls and checks the output that engines read. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -135,7 +135,7 @@ fn engines_calls_are_taken_as_they_make_them() {
     assert!(code == 1 && said.contains("not supported"), "{said}");
 }
 
-/// conmon and the shim, for `exec -t`: the terminal's master comes over the socket before the command returns.
+/// For `exec -t`, conmon and the shim expect the terminal's master on the socket before the command returns.
 #[test]
 fn a_detached_exec_gets_its_terminal_over_the_console_socket() {
     let bundle = Bundle::new("engine-tty", "exec sleep 1000");
@@ -193,7 +193,7 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
     bundle.create(&["create", "c"]);
     bundle.succeed(&["start", "c"]);
     bundle.wait_status("running");
-    // go-runc's Container, and what runc prints beside it.
+    // The fields of go-runc's Container, and the additional fields that runc prints.
     let running = state();
     let path = bundle.path().canonicalize().unwrap();
     assert_eq!(running["ociVersion"], "1.2.1");
@@ -209,11 +209,11 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
     for field in ["ociVersion", "id", "pid", "status", "bundle", "rootfs", "created"] {
         assert_eq!(list[0][field], running[field], "{field}");
     }
-    // CRI-O's way of a signal to all.
+    // CRI-O signals all processes this way.
     bundle.succeed(&["kill", "-a", "c", "9"]);
     bundle.wait_status("stopped");
     assert_eq!(state()["pid"], 0);
-    // CRI-O takes a container for gone by one of these words on standard error, whichever call it was.
+    // For any call, CRI-O treats a container as exited if standard error contains one of these strings.
     for call in [
         &["kill", "c", "15"][..],
         &["pause", "c"],
@@ -228,7 +228,7 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
             "{call:?}: {said}"
         );
     }
-    // The shim shows the last line of level error that the log holds.
+    // The shim reports the last error-level line of the log.
     let log = bundle.path().join("log.json");
     let words = [
         "--log",
@@ -246,7 +246,7 @@ fn engines_read_back_the_fields_and_words_that_they_look_for() {
     assert!(last["msg"].as_str().unwrap().contains("stopped"), "{last}");
     last["time"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
     bundle.succeed(&["delete", "c"]);
-    // go-runc takes a fourth line for an error, and each of these by its first word.
+    // go-runc rejects a fourth line and identifies each line by its first word.
     let version = bundle.succeed(&["--version"]);
     let lines: Vec<&str> = version.lines().collect();
     assert_eq!(lines.len(), 3, "{version}");
@@ -271,7 +271,7 @@ fn checkpoints_are_refused_in_each_engines_words() {
         let said = bundle.fail(&[&[verb][..], &images, flags, &["c"]].concat());
         assert!(said.contains("not supported"), "{said}");
     }
-    // podman's question whether there is such a thing.
+    // podman uses this call to detect checkpoint support.
     bundle.fail(&["checkpoint", "--help"]);
     assert_eq!(bundle.status(), "running");
 }

@@ -1,4 +1,4 @@
-//! Processes and their streams on the OCI command line: needs root and busybox (static).
+//! Tests processes and their streams on the OCI command line. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -159,7 +159,7 @@ fn detached_exec_writes_its_pid_and_goes_on() {
     let table = bundle.succeed(&["ps", "c"]);
     assert_eq!(table.lines().count(), 3, "{table}");
     assert!(bundle.succeed(&["ps", "c", "-o", "pid,comm"]).contains("sleep"));
-    // Every process of the container gets it.
+    // Every process of the container receives the signal.
     bundle.succeed(&["kill", "--all", "c", "KILL"]);
     bundle.wait_status("stopped");
     assert_eq!(bundle.succeed(&["ps", "--format", "json", "c"]).trim(), "[]");
@@ -195,7 +195,7 @@ fn a_terminal_comes_over_the_console_socket_or_to_the_caller() {
     let mut size = [0; 7];
     master.read_exact(&mut size).unwrap();
     assert_eq!(&size, b"11 22\r\n");
-    // In the foreground without a socket we carry the bytes ourselves; lines end as the caller's own terminal ends them.
+    // In the foreground without a socket, the runtime relays the output and leaves newline translation to the caller's terminal.
     let output = bundle.call(&[
         "exec",
         "--tty",
@@ -244,14 +244,14 @@ fn who_asks_is_sent_the_processs_descriptor() {
     assert!(nobody.contains("/nowhere"), "{nobody}");
 }
 
-/// Between create and start the first process is still the runtime (CVE-2016-9962, CVE-2019-5736, CVE-2024-21626).
+/// Between create and start, the init process is still the runtime (CVE-2016-9962, CVE-2019-5736, CVE-2024-21626).
 #[test]
 fn what_runs_in_a_created_container_sees_nothing_of_the_runtime() {
     let bundle = Bundle::new("created", "true");
     bundle.create(&["create", "c"]);
     let look = "for f in /proc/1/fd/* /proc/1/exe /proc/1/root /proc/1/cwd; do readlink $f && echo seen; done; echo done";
     assert_eq!(bundle.succeed(&["exec", "c", "/bin/sh", "-c", look]), "done\n");
-    // Not even who may trace it finds a file of the host's: its streams and the FIFO are all.
+    // Even a process with ptrace access finds no host file, only the standard streams and the FIFO.
     let mut looker = json!({ "user": { "uid": 0, "gid": 0 }, "cwd": "/", "args": ["/bin/sh", "-c", "ls /proc/1/fd | wc -l"] });
     let capabilities = json!(["CAP_SYS_PTRACE", "CAP_DAC_READ_SEARCH", "CAP_DAC_OVERRIDE"]);
     looker["capabilities"] =
@@ -273,7 +273,7 @@ fn descriptors_are_passed_as_told_and_no_others() {
     fs::write(&other, "secret").unwrap();
     let state = bundle.path().join("state");
     let run = |before: &str, flags: &str| {
-        // The shell opens 3 and 4; only as many as told go on.
+        // The shell opens descriptors 3 and 4, and only the requested number is passed on.
         let script = format!(
             "exec 3<{} 4<{}; {before} exec {} --root {} run {flags} c",
             file.display(),
@@ -296,7 +296,7 @@ fn descriptors_are_passed_as_told_and_no_others() {
         (Some(0), "5\ncontent\n\n".to_owned())
     );
     let activated = run("export LISTEN_FDS=1 LISTEN_PID=$$;", "");
-    // exec keeps the shell's number, so that they are for the runtime.
+    // exec keeps the shell's PID, so LISTEN_PID matches the runtime.
     assert_eq!(activated, (Some(0), "5\ncontent\n1 1\n".to_owned()));
     assert!(run("", "").1.starts_with("4\n"), "none unless told");
 }

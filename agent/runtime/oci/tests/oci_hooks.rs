@@ -1,4 +1,4 @@
-//! Hooks of the OCI configuration at their six points: needs root and busybox (static).
+//! Tests OCI hooks at all six lifecycle points. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -10,7 +10,7 @@ use std::fs;
 use bundle::Bundle;
 use serde_json::{Value, json};
 
-/// A hook of the host's that writes what it is and sees into a file beside the bundle.
+/// Returns a host hook that records its state, environment and namespaces in the bundle directory.
 fn tells(bundle: &Bundle, point: &str) -> Value {
     let directory = bundle.path().display();
     let script = format!(
@@ -44,7 +44,7 @@ fn hooks_run_in_their_order_with_the_state_and_in_their_namespaces() {
         for point in ["prestart", "createRuntime", "createContainer", "poststart", "poststop"] {
             config["hooks"][point] = json!([tells(&bundle, point)]);
         }
-        // The path is the container's, and so are all files.
+        // This hook's path and all of its files resolve in the container.
         let script = "cat > /started.state; echo startContainer >> /order; env > /started.env; id -u > /started.uid; \
                       grep -E '^(NoNewPrivs|Seccomp):' /proc/self/status > /started.rights";
         config["hooks"]["startContainer"] = json!([{ "path": "/bin/sh", "args": ["sh", "-c", script] }]);
@@ -78,7 +78,7 @@ fn hooks_run_in_their_order_with_the_state_and_in_their_namespaces() {
             "{env}"
         );
         assert_eq!(file(&format!("{point}.name")), "zero\n");
-        // The runtime's namespaces, or the container's.
+        // Only createContainer runs in the container's namespaces.
         let ours = point != "createContainer";
         for kind in ["mnt", "uts"] {
             let seen = file(&format!("{point}.{kind}"));
@@ -97,13 +97,13 @@ fn hooks_run_in_their_order_with_the_state_and_in_their_namespaces() {
         (&started["status"], &started["pid"]),
         (&json!("created"), &json!(1))
     );
-    // Without an environment of its own, the program's.
+    // A hook without its own environment gets the program's.
     let env = fs::read_to_string(root.join("started.env")).unwrap();
     assert!(
         env.contains("HOME=/\n") && env.contains("PATH=") && !env.contains("POINT="),
         "{env}"
     );
-    // An image's program gets no more rights than the container has.
+    // A hook from the image gets no more privileges than the container.
     assert_eq!(
         fs::read_to_string(root.join("started.rights")).unwrap(),
         "NoNewPrivs:\t1\nSeccomp:\t2\n"
@@ -162,7 +162,7 @@ fn hooks_of_one_point_run_in_the_listed_order_and_at_their_time() {
     assert_eq!(order(), lines(&points[..3]));
     bundle.succeed(&["start", "c"]);
     assert_eq!(read(root.join("order")), lines(&["startContainer"]));
-    // The third has seen what the program wrote.
+    // The third hook has seen the program's output.
     let started = lines(&points[..3]) + "poststart 1\npoststart 2\n1\n";
     assert_eq!(order(), started);
     bundle.succeed(&["delete", "--force", "c"]);
@@ -207,7 +207,7 @@ fn a_start_container_hook_that_fails_stops_the_container() {
     bundle.wait_status("stopped");
     assert!(!bundle.path().join("rootfs/ran").exists());
     bundle.succeed(&["delete", "c"]);
-    // A file that is not there is an error too; it is looked for in the container.
+    // A missing executable is also an error. The path resolves in the container.
     bundle.change(|config| {
         config["hooks"] = json!({ "startContainer": [{ "path": "/usr/bin/env" }] });
     });
@@ -215,7 +215,7 @@ fn a_start_container_hook_that_fails_stops_the_container() {
     bundle.fail(&["state", "c"]);
 }
 
-/// It is held by the container's filter, and who was ended by that is told so.
+/// The container's seccomp filter applies to the hook, and the error names the signal that killed it.
 #[test]
 fn a_hook_that_the_filter_ends_is_named_with_its_signal() {
     let bundle = Bundle::new("filtered-hook", "true");
@@ -278,7 +278,8 @@ fn a_poststart_hook_that_fails_stops_a_container_of_the_newer_version() {
     assert!(!bundle.path().join("poststart.state").exists());
 }
 
-/// Without an environment of its own a hook has the runtime's; one in the container's namespaces works in its root.
+/// A hook without its own environment gets the runtime's. A hook in the container's namespaces runs in the container's root
+/// directory.
 #[test]
 fn hooks_have_the_runtimes_environment_and_the_root_as_directory() {
     let bundle = Bundle::new("hook-defaults", "cat /seen");

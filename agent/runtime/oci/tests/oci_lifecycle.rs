@@ -1,4 +1,4 @@
-//! runtime.md and runtime-linux.md of the OCI specification, sentence by sentence: needs root and busybox (static).
+//! Checks each requirement of runtime.md and runtime-linux.md in the OCI specification. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -42,8 +42,8 @@ fn the_state_has_what_the_specification_requires() {
     bundle.wait_status("stopped");
 }
 
-/// Query State, Create, Start, Kill, Delete: "MUST generate an error if it is not provided the container ID", and of a
-/// container that does not exist.
+/// Query State, Create, Start, Kill, Delete: "MUST generate an error if it is not provided the container ID". The same applies to
+/// a container that does not exist.
 #[test]
 fn operations_without_a_container_are_errors() {
     let bundle = Bundle::new("nobody", "true");
@@ -61,7 +61,7 @@ fn operations_without_a_container_are_errors() {
     for id in ["", "a/b", "..", "a b", "\u{e9}"] {
         bundle.fail(&["create", id]);
     }
-    // Create: no bundle there, or none that is one.
+    // Create: the bundle is missing or has no configuration.
     bundle.fail(&["create", "--bundle", "/no/such", "c"]);
     let empty = tempfile::tempdir().unwrap();
     let said = bundle.fail(&["create", "--bundle", empty.path().to_str().unwrap(), "c"]);
@@ -69,7 +69,7 @@ fn operations_without_a_container_are_errors() {
     bundle.fail(&["state", "c"]);
 }
 
-/// Create: of an id that is taken "a new container MUST NOT be created", and the one that has it stays as it is.
+/// Create: if the ID is in use, "a new container MUST NOT be created", and the existing container is unchanged.
 #[test]
 fn a_taken_id_makes_nothing_and_changes_nothing() {
     let bundle = Bundle::new("taken", "exec sleep 1000");
@@ -85,8 +85,8 @@ fn a_taken_id_makes_nothing_and_changes_nothing() {
     assert_ne!(state(&bundle)["pid"], before["pid"]);
 }
 
-/// Lifecycle 2: "Any updates to config.json after this step MUST NOT affect the container"; `process` is not run before
-/// start, and start runs what was said then.
+/// Lifecycle 2: "Any updates to config.json after this step MUST NOT affect the container". `process` does not run before start,
+/// and start runs the process as it was configured at create.
 #[test]
 fn what_was_said_at_create_is_what_runs() {
     let bundle = Bundle::new("updates", "hostname; echo first > /ran; exec sleep 1000");
@@ -116,7 +116,7 @@ fn a_container_without_a_process_is_created_and_never_started() {
     assert_eq!(bundle.status(), "created");
     assert!(bundle.fail(&["start", "c"]).contains("process"));
     assert_eq!(bundle.status(), "created");
-    // All else of the configuration is there.
+    // The rest of the configuration is applied.
     assert!(
         bundle
             .succeed(&["exec", "c", "/bin/ls", "/proc/self"])
@@ -127,8 +127,7 @@ fn a_container_without_a_process_is_created_and_never_started() {
     bundle.succeed(&["delete", "c"]);
 }
 
-/// Start, Kill, Delete: in another state than they are for they "MUST have no effect on the container and MUST generate an
-/// error".
+/// Start, Kill, Delete: in the wrong state, they "MUST have no effect on the container and MUST generate an error".
 #[test]
 fn operations_in_the_wrong_state_have_no_effect() {
     let bundle = Bundle::new(
@@ -161,8 +160,8 @@ fn operations_in_the_wrong_state_have_no_effect() {
     bundle.succeed(&["delete", "c"]);
 }
 
-/// Kill is for a created container too, and by more than SIGKILL: the kernel keeps from the first process of a PID
-/// namespace what it has no handler for.
+/// Kill also works on a created container, with signals other than SIGKILL. That needs handlers, because the kernel drops
+/// unhandled signals to PID 1 of a namespace.
 #[test]
 fn a_created_container_can_be_killed() {
     let bundle = Bundle::new("killcreated", "echo ran > /ran");
@@ -174,7 +173,7 @@ fn a_created_container_can_be_killed() {
         assert!(!bundle.path().join("rootfs/ran").exists());
         bundle.succeed(&["delete", "c"]);
     }
-    // The program has none of that, nor would a shell's own handlers tell.
+    // The program must not inherit the handlers. Use grep, because a shell installs its own.
     let look = ["/bin/grep", "-E", "^Sig(Blk|Ign|Cgt)", "/proc/self/status"];
     bundle.change(|config| config["process"]["args"] = json!(look));
     bundle.create(&["create", "c"]);
@@ -184,7 +183,7 @@ fn a_created_container_can_be_killed() {
     assert_eq!(bundle.out(), none.concat());
 }
 
-/// Without a PID namespace of the container's own the end of its first process is not that of the others.
+/// Without a private PID namespace, the init process's exit does not kill the other processes.
 #[test]
 fn what_has_outlived_its_first_process_is_killed() {
     let bundle = Bundle::new("outlived", "sleep 1000 & exit 0");
@@ -211,8 +210,7 @@ fn what_has_outlived_its_first_process_is_killed() {
     );
 }
 
-/// Delete: "MUST delete the resources that were created during the `create` step", and what others made "MUST NOT be
-/// deleted".
+/// Delete: "MUST delete the resources that were created during the `create` step". Other resources "MUST NOT be deleted".
 #[test]
 fn delete_removes_what_create_made_and_nothing_else() {
     let bundle = Bundle::new("resources", "exec sleep 1000");
@@ -247,14 +245,14 @@ fn groups(bundle: &Bundle, name: &str) -> Vec<PathBuf> {
         .directories()
 }
 
-/// Groups beside the container's, that nobody but us made.
+/// Creates sibling cgroups that the runtime must not remove.
 fn beside(bundle: &Bundle) -> Vec<PathBuf> {
     let all = groups(bundle, "beside");
     all.iter().for_each(|group| fs::create_dir_all(group).unwrap());
     all
 }
 
-/// Create: what cannot be applied "MUST generate an error and a new container MUST NOT be created"; Errors: "as if the
+/// Create: a property that cannot be applied "MUST generate an error and a new container MUST NOT be created". Errors: "as if the
 /// operation were never attempted".
 #[test]
 fn what_cannot_be_applied_leaves_no_trace() {
@@ -312,7 +310,7 @@ fn dev_has_its_links_and_devices_and_only_three_descriptors_are_open() {
     assert_eq!(bundle.run(0), format!("{links}{nodes}0\n1\n2\n3\n"));
 }
 
-/// config-linux.md, Default Devices: `/dev/console` is the terminal's own pseudoterminal, bound.
+/// config-linux.md, Default Devices: `/dev/console` is a bind mount of the process's pseudoterminal.
 #[test]
 fn the_console_is_the_terminal_itself() {
     let script = "test -t 0 && stat -L -c '%t:%T' /dev/console /proc/self/fd/0; grep -c ' /dev/console ' /proc/self/mountinfo";
@@ -325,7 +323,7 @@ fn the_console_is_the_terminal_itself() {
         lines[0] == lines[1] && lines[0].starts_with("88:") && lines[2] == "1",
         "{out}"
     );
-    // Without a terminal there is none, and `consoleSize` "MUST be ignored".
+    // Without a terminal, there is no console, and `consoleSize` "MUST be ignored".
     bundle.change(|config| {
         config["process"]["terminal"] = json!(false);
         config["process"]["consoleSize"] = json!({ "height": 1, "width": 2 });
@@ -355,7 +353,7 @@ fn a_file_in_the_place_of_a_device_is_an_error() {
             .file_type()
             .is_char_device()
     );
-    // The same again is what is asked for.
+    // An existing node that matches the device is accepted.
     assert_eq!(bundle.run(0), "there\n");
     fs::remove_file(place.join("zero")).unwrap();
     fs::write(place.join("zero"), "image").unwrap();
@@ -375,7 +373,7 @@ fn a_file_in_the_place_of_a_device_is_an_error() {
     assert_eq!(fs::metadata(place.join("zero")).unwrap().rdev(), other);
 }
 
-/// config-linux.md, Control groups: a check that fails "MUST generate an error", as of a frozen group or one with processes.
+/// config-linux.md, Control groups: a failed check, such as for a frozen or non-empty cgroup, "MUST generate an error".
 #[test]
 fn a_group_that_others_are_in_is_not_taken() {
     let bundle = Bundle::new("ingroup", "exec sleep 1000");

@@ -1,4 +1,4 @@
-//! config-linux.md, Control groups, in the kernel's own files: needs root and busybox (static).
+//! Checks config-linux.md, Control groups, against the cgroup files. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -30,7 +30,7 @@ fn text(bundle: &Bundle, controller: &str, file: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Cgroups Path: an absolute one is "relative to the cgroups mount point"; the same value is always the same place.
+/// Cgroups Path: an absolute path is "relative to the cgroups mount point", and the same value always yields the same cgroup.
 #[test]
 fn a_path_of_a_group_is_below_the_mount_point() {
     let bundle = Bundle::new("cgpath", "exec sleep 1000");
@@ -75,12 +75,12 @@ fn device_rules_hold_in_their_order() {
             config["linux"]["resources"] = json!({ "devices": rules });
         });
         let out = bundle.run(0);
-        // There is no such device: who may open it is told that, who may not something else.
+        // The device does not exist, so an allowed open fails too, but with a different error.
         assert_eq!(!out.contains("not permitted"), allowed, "{rules}: {out}");
     }
 }
 
-/// As runc: the specification leaves open what is allowed without rules.
+/// The specification does not define the default without rules, so this follows runc.
 #[test]
 fn without_rules_only_the_default_devices_can_be_used() {
     let script = "head -c1 /dev/loop 2>&1 > /dev/null; head -c1 /dev/zero | wc -c";
@@ -123,7 +123,7 @@ fn a_limit_below_what_is_in_use_is_rejected() {
     assert_eq!(bundle.status(), "running");
 }
 
-/// A group whose parent has a limit of its own: whichever of quota and period is first, what is asked for in the end counts.
+/// Under a limited parent, a valid final quota and period must be accepted regardless of the write order.
 #[test]
 fn a_quota_and_its_period_are_changed_together() {
     let bundle = Bundle::new("quota", "exec sleep 1000");
@@ -159,13 +159,13 @@ fn a_quota_and_its_period_are_changed_together() {
         }
     }
     if !layout().is_v2() {
-        // More than the parent has, whatever the order.
+        // This exceeds the parent's limit in either order.
         let said = bundle.fail(&["update", "--cpu-quota", "600000", "c"]);
         assert!(said.contains("cpu.cfs_quota_us"), "{said}");
     }
 }
 
-/// "`-1` for unlimited memory": of the sum with swap too, which cannot be below it.
+/// "`-1` for unlimited memory" also lifts the memory+swap limit, which cannot be below the memory limit.
 #[test]
 fn no_limit_of_memory_is_none_of_swap() {
     let bundle = Bundle::new("unlimited", "exec sleep 1000");
@@ -188,7 +188,7 @@ fn no_limit_of_memory_is_none_of_swap() {
     assert_eq!((now.memory_max, now.swap_max), (None, None), "{memory} {swap}");
 }
 
-/// oomScoreAdj: set, "the runtime MUST set `oom_score_adj`"; not set, it "MUST NOT change" it.
+/// oomScoreAdj: if it is set, "the runtime MUST set `oom_score_adj`". Otherwise the runtime "MUST NOT change" it.
 #[test]
 fn the_oom_score_is_what_was_said_or_the_callers() {
     let bundle = Bundle::new("oomscore", "cat /proc/self/oom_score_adj");
@@ -199,7 +199,7 @@ fn the_oom_score_is_what_was_said_or_the_callers() {
         (json!(500), "500\n"),
     ] {
         bundle.change(|config| config["process"]["oomScoreAdj"] = said);
-        // As who was given another score himself.
+        // Simulate a caller with a non-default score.
         let script = format!(
             "echo 321 > /proc/self/oom_score_adj; exec {} --root {} run c",
             bundle::runtime(),
@@ -243,7 +243,7 @@ fn every_resource_limit_is_what_was_said() {
             .split_whitespace();
         [words.next().unwrap().to_owned(), words.next().unwrap().to_owned()]
     };
-    // Not above what we have: to raise it is not every root's right.
+    // Stay within the current hard limits, because root is not always allowed to raise them.
     let ours = fs::read_to_string("/proc/self/limits").unwrap();
     let wanted = KINDS.iter().enumerate().map(|(index, (_, name))| {
         let most = of(&ours, name)[1].parse().unwrap_or(u64::MAX);
@@ -267,7 +267,7 @@ fn every_resource_limit_is_what_was_said() {
     }
 }
 
-/// Block IO: weights of devices, in BFQ's file, which has them of devices that BFQ serves.
+/// Block IO: per-device weights go to BFQ's file, which accepts them only for devices that use BFQ.
 #[test]
 fn a_weight_of_a_device_is_in_its_file() {
     const NAME: &str = "a_weight_of_a_device_is_in_its_file";
@@ -312,7 +312,7 @@ fn a_weight_of_a_device_is_in_its_file() {
     assert!(text.contains("default 200"), "{text}");
 }
 
-/// A device of the test's own, served by BFQ.
+/// A loop device that uses the BFQ scheduler.
 struct LoopDevice {
     path: PathBuf,
     number: (u64, u64),
@@ -359,8 +359,8 @@ impl Drop for LoopDevice {
     }
 }
 
-/// Unified: "Configuration unknown to the runtime MUST still be written to the relevant file", with the controllers that it
-/// needs; of one that is not there "the runtime MUST generate an error", as where "the conversion is not possible".
+/// Unified: "Configuration unknown to the runtime MUST still be written to the relevant file", and the required controllers are
+/// enabled. For a missing controller, or if "the conversion is not possible", "the runtime MUST generate an error".
 #[test]
 fn files_of_v2_are_written_whether_known_or_not() {
     let bundle = Bundle::new("unified", "exec sleep 1000");
@@ -395,7 +395,7 @@ fn files_of_v2_are_written_whether_known_or_not() {
     }
 }
 
-/// Cgroup ownership: the one who is root of the container, or whoever its process is, owns the group that it can write to.
+/// Cgroup ownership: the user of the container's process owns the cgroup if the cgroup mount is writable.
 #[test]
 fn a_group_that_is_writable_belongs_to_its_user() {
     if !layout().is_v2() {

@@ -12,8 +12,8 @@ use std::os::unix::fs::PermissionsExt;
 use bundle::Bundle;
 use serde_json::{Value, json};
 
-/// Options with the requirement MUST, and what the kernel then shows of a new file system: mount options, optional fields,
-/// super options. A word that begins with '!' must not be there.
+/// The MUST options, each with the word that mountinfo then shows for a new file system in its mount options, optional fields or
+/// super options. A word with a leading '!' must be absent.
 const MUST: [(&str, &str); 31] = [
     ("async", "!sync"),
     ("atime", "!noatime"),
@@ -53,7 +53,7 @@ const MUST_TOO: [(&str, &str); 4] = [
     ("slave", "!shared"),
     ("rslave", "!shared"),
 ];
-/// With the requirement SHOULD or MAY.
+/// The SHOULD and MAY options.
 const SHOULD: [(&str, &str); 23] = [
     ("mand", "rw"),
     ("nomand", "rw"),
@@ -84,7 +84,7 @@ fn all() -> impl Iterator<Item = (&'static str, &'static str)> {
     MUST.into_iter().chain(MUST_TOO).chain(SHOULD)
 }
 
-/// What the container sees of its mounts: place, and every word about it.
+/// Parses the container's mountinfo into a map from mount point to all of its option words.
 fn seen(out: &str) -> BTreeMap<String, Vec<String>> {
     out.lines()
         .map(|line| {
@@ -133,7 +133,7 @@ fn every_option_of_the_table_does_what_it_says() {
     }
 }
 
-/// The same of bind mounts: attributes are the mount's own, those of the file system are what they are.
+/// The same options on bind mounts: mount attributes apply, and file system options have no effect.
 #[test]
 fn every_option_of_the_table_is_taken_by_a_bind_mount() {
     let bundle = Bundle::new("bindoptions", "cat /proc/self/mountinfo");
@@ -149,7 +149,7 @@ fn every_option_of_the_table_is_taken_by_a_bind_mount() {
     });
     let mounts = seen(&bundle.run(0));
     for (option, sign) in all().filter(|(option, _)| !of_the_file_system.contains(option)) {
-        // Super options stand behind the mount's own, and say `rw` of a bind mount that is not.
+        // The super options follow the mount's own, and show `rw` even for a read-only bind mount.
         if sign != "rw" && sign != "!ro" {
             check(&mounts, &format!("/t/{option}"), option, sign);
         }
@@ -175,7 +175,7 @@ fn an_option_that_no_table_has_is_the_file_systems() {
     assert!(bundle.fail(&["run", "c"]).contains("make the file system for /t"));
 }
 
-/// Destination: a relative one "MUST be interpreted as relative to \"/\""; source: of a bind mount relative to the bundle.
+/// A relative destination "MUST be interpreted as relative to \"/\"". A relative bind source is relative to the bundle.
 #[test]
 fn relative_places_are_below_the_root_and_the_bundle() {
     let bundle = Bundle::new("relative", "cat /a/b/file; pwd");
@@ -185,7 +185,7 @@ fn relative_places_are_below_the_root_and_the_bundle() {
         let mounts = config["mounts"].as_array_mut().unwrap();
         mounts.push(json!({ "destination": "a/b", "source": "volume", "options": ["bind"] }));
         config["process"]["cwd"] = json!("/a/b");
-        // The conventional name is relative, and so is any.
+        // Any relative root path works, not only the conventional name.
         config["root"]["path"] = json!("./rootfs/../rootfs");
     });
     let elsewhere = tempfile::tempdir().unwrap();
@@ -200,7 +200,7 @@ fn relative_places_are_below_the_root_and_the_bundle() {
     assert_eq!(run(), "content\n/a/b\n");
 }
 
-/// Images have links to what only their running system makes: /etc/resolv.conf where systemd-resolved is.
+/// Images link to files that exist only at run time, such as /etc/resolv.conf with systemd-resolved.
 #[test]
 fn a_place_behind_a_link_to_nothing_is_made_where_it_leads() {
     let script =
@@ -230,7 +230,7 @@ fn a_place_behind_a_link_to_nothing_is_made_where_it_leads() {
     assert_eq!(bundle.run(0), "content\n".repeat(6));
     assert!(root.join("run/resolved/stub.conf").is_file() && root.join("above").is_dir());
     assert!(!outside.exists());
-    // One that leads to itself leads nowhere for ever.
+    // A symlink loop is an error.
     std::os::unix::fs::symlink("loop", root.join("loop")).unwrap();
     bundle.change(|config| {
         let last = config["mounts"].as_array_mut().unwrap().last_mut().unwrap();
@@ -239,7 +239,7 @@ fn a_place_behind_a_link_to_nothing_is_made_where_it_leads() {
     assert!(bundle.fail(&["run", "c"]).contains("/loop/x"));
 }
 
-/// The paths of an overlay's options are the host's, also below a directory that the runtime covers for a moment.
+/// Overlay options are host paths, even below a directory that the runtime temporarily covers.
 #[test]
 fn the_layers_of_an_overlay_are_the_hosts_and_not_the_images() {
     let bundle = Bundle::new("overlay", "ls /merged");
@@ -250,7 +250,7 @@ fn the_layers_of_an_overlay_are_the_hosts_and_not_the_images() {
     }
     std::os::unix::fs::symlink("rootfs", bundle.path().join("link")).unwrap();
     bundle.change(|config| {
-        // The root is then attached where this leads.
+        // The root is attached at the symlink's target.
         config["root"]["path"] = json!("link");
         let mounts = config["mounts"].as_array_mut().unwrap();
         let layers = ["lowerdir=/usr/share:/usr/lib"];
@@ -260,7 +260,7 @@ fn the_layers_of_an_overlay_are_the_hosts_and_not_the_images() {
     assert!(!seen.is_empty() && !seen.contains("of-the-image"), "{seen}");
 }
 
-/// Root: "the root filesystem MUST be read-only inside the container" if it is said, "defaults to false".
+/// Root: with `readonly`, "the root filesystem MUST be read-only inside the container". It "defaults to false".
 #[test]
 fn the_root_is_read_only_when_it_is_said() {
     let bundle = Bundle::new("readonly", "touch /made 2>&1 || echo refused");
@@ -303,14 +303,14 @@ fn an_idmap_without_ids_is_an_error() {
         let said = bundle.fail(&["run", "c"]);
         assert!(said.contains("mounts["), "{bad}: {said}");
     }
-    // With mappings of its own a container needs no user namespace, and `idmap` need not be said.
+    // A mount with its own mappings needs neither a user namespace nor the `idmap` option.
     for options in [json!(["bind", "idmap"]), json!(["bind"])] {
         mounted(json!({ "options": options, "uidMappings": map, "gidMappings": map }));
         assert_eq!(bundle.run(0), "1000:1000\n");
     }
 }
 
-/// fsconfig(2) takes at most 255 bytes of a value, and engines' lists of layers are longer.
+/// fsconfig(2) limits a value to 255 bytes, and the layer lists of engines are longer.
 #[test]
 fn an_overlay_may_have_many_layers() {
     let bundle = Bundle::new("layers", "ls /merged; grep ' /merged ' /proc/self/mountinfo");
@@ -333,7 +333,7 @@ fn an_overlay_may_have_many_layers() {
     assert!(out.contains("nosuid") && out.contains("noatime"), "{out}");
 }
 
-/// podman's `--tmpfs` is a copy unless it says otherwise.
+/// podman's `--tmpfs` uses `tmpcopyup` by default.
 #[test]
 fn a_copied_directory_has_the_owner_and_mode_that_are_told() {
     let bundle = Bundle::new("copyowner", "stat -c '%u:%g %a' /t /t/file");
@@ -348,7 +348,7 @@ fn a_copied_directory_has_the_owner_and_mode_that_are_told() {
         mounts.push(json!({ "destination": "/t", "type": "tmpfs", "source": "tmpfs", "options": options }));
     });
     assert_eq!(bundle.run(0), "7:8 1700\n0:0 640\n");
-    // The ids are the container's.
+    // The IDs refer to the container's user namespace.
     bundle.change(|config| {
         let namespaces = config["linux"]["namespaces"].as_array_mut().unwrap();
         namespaces.push(json!({ "type": "user" }));
@@ -359,7 +359,7 @@ fn a_copied_directory_has_the_owner_and_mode_that_are_told() {
     assert!(bundle.run(0).starts_with("7:8 1700\n"));
 }
 
-/// As runc: what is read and written in /proc must be the kernel's, whichever way the image's links lead there.
+/// As in runc, the files in /proc must be the kernel's, even if a mount reaches /proc through symlinks in the image.
 #[test]
 fn nothing_covers_proc_but_a_proc_and_what_engines_stand_in_for() {
     let bundle = Bundle::new("inproc", "cat /proc/uptime /figures; cat /again/version");

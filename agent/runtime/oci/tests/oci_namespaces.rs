@@ -1,4 +1,4 @@
-//! Namespaces of the OCI configuration, looked at from inside: needs root and busybox (static).
+//! Checks the configured namespaces from inside the container. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -94,7 +94,7 @@ fn namespaces_are_joined_by_path() {
         format!("other\n{}\n1\n", link.display()),
         "{out:?}"
     );
-    // The host's own: its sysctls are not the container's to set.
+    // A container that joins the host's namespace may not set its sysctls.
     bundle.change(|config| namespace(config, json!({ "type": "network", "path": "/proc/self/ns/net" })));
     bundle.change(|config| {
         for kind in ["uts", "ipc"] {
@@ -108,8 +108,8 @@ fn namespaces_are_joined_by_path() {
     );
 }
 
-/// config-linux.md, Namespaces: without a path "the runtime MUST create a new container namespace"; of a kind that is not
-/// listed "the container MUST inherit the runtime namespace".
+/// config-linux.md, Namespaces: without a path, "the runtime MUST create a new container namespace". For an unlisted type, "the
+/// container MUST inherit the runtime namespace".
 #[test]
 fn each_kind_of_namespace_is_new_or_the_runtimes() {
     let bundle = Bundle::new(
@@ -121,7 +121,7 @@ fn each_kind_of_namespace_is_new_or_the_runtimes() {
     let links = ["pid", "net", "mnt", "ipc", "uts", "user", "cgroup", "time"];
     for (kind, link) in kinds.iter().zip(links) {
         bundle.change(|config| {
-            // The mount namespace is what the others are looked at in; a user namespace asks for its own of the rest.
+            // The mount namespace is needed to inspect the others. A user namespace requires all others to be new too.
             let list = match *kind {
                 "user" => kinds.to_vec(),
                 "mount" => vec!["mount"],
@@ -159,7 +159,7 @@ fn each_kind_of_namespace_is_new_or_the_runtimes() {
     }
 }
 
-/// The same section: "MUST generate an error if `path` is not associated with a namespace of type `type`".
+/// config-linux.md, Namespaces: "MUST generate an error if `path` is not associated with a namespace of type `type`".
 #[test]
 fn a_path_to_another_kind_of_namespace_is_an_error() {
     let bundle = Bundle::new("wrongkind", "true");
@@ -249,7 +249,7 @@ fn a_user_namespace_need_not_map_root() {
     assert_eq!(other.run(0), "1000\n1000:1001\n");
 }
 
-/// CVE-2019-5736: in a user namespace that maps the host's root the runtime's own file is out of reach too.
+/// CVE-2019-5736: the runtime's executable is also protected in a user namespace that maps host root.
 #[test]
 fn a_user_namespace_with_the_hosts_root_comes_to_a_read_only_runtime() {
     let bundle = Bundle::new("hostroot", "true");
@@ -260,7 +260,7 @@ fn a_user_namespace_with_the_hosts_root_comes_to_a_read_only_runtime() {
         config["linux"]["gidMappings"] = map;
     });
     bundle.create(&["create", "c"]);
-    // Until the start it is still the runtime.
+    // Until start, the process is still the runtime.
     let state: Value = serde_json::from_str(&bundle.succeed(&["state", "c"])).unwrap();
     let program = fs::File::open(format!("/proc/{}/exe", state["pid"])).unwrap();
     assert!(sys::path::is_readonly(program.as_fd()).unwrap());
@@ -274,7 +274,7 @@ fn volumes_are_idmapped_into_a_user_namespace() {
     );
     fs::set_permissions(bundle.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let volume = bundle.path().join("volume");
-    // Root of the namespace owns nothing of the image and can make nothing in it.
+    // The namespace's root user does not own the image and cannot create mount points in it.
     for directory in [
         &volume,
         &bundle.path().join("rootfs/vol"),
@@ -302,13 +302,14 @@ fn volumes_are_idmapped_into_a_user_namespace() {
     assert_eq!(fs::metadata(volume.join("made")).unwrap().uid(), 0);
 }
 
-/// config-linux.md, Network Devices (1.2.1): moved, renamed, up, with MTU and lasting addresses of global scope.
+/// config-linux.md, Network Devices (1.2.1): the device is moved, renamed and up, and keeps its MTU and its permanent global
+/// addresses.
 #[test]
 fn network_devices_are_moved_with_their_addresses() {
     let script = "ip -o addr show dev inside; ip -o link show dev inside; \
                   echo filter $(cat /proc/sys/net/ipv4/conf/inside/rp_filter)";
     let bundle = Bundle::new("netdev", script);
-    // In a network namespace of the test's own: the runtime's is where the device comes from.
+    // Run in a private network namespace, because the device is taken from the runtime's namespace.
     let binary = bundle::runtime();
     let set_up = "ip link add outside type veth peer name other && ip link set other up && ip link set outside mtu 1400 up && \
                   ip addr add 10.9.8.7/24 dev outside && ip addr add fd00::7/64 dev outside nodad";
@@ -328,7 +329,7 @@ fn network_devices_are_moved_with_their_addresses() {
     }
     bundle.change(|config| {
         config["linux"]["netDevices"] = json!({ "outside": { "name": "inside" } });
-        // There is such a file once the interface has come, which a hook of an engine's may bring too.
+        // This sysctl exists only after the interface has arrived. An engine's hook may also add one.
         config["linux"]["sysctl"] = json!({ "net.ipv4.conf.inside.rp_filter": "2" });
     });
     let out = run(&format!("{set_up} && {binary} --root state run c && ip -o link"));
@@ -338,7 +339,7 @@ fn network_devices_are_moved_with_their_addresses() {
         assert!(text.contains(word), "{word}: {text}");
     }
     assert!(!text.contains("outside"), "{text}");
-    // The host's namespace is not the container's.
+    // Devices cannot be moved if the container joins the host's namespace.
     bundle.change(|config| {
         config["linux"]["sysctl"] = Value::Null;
         namespace(config, json!({ "type": "network", "path": "/proc/self/ns/net" }));

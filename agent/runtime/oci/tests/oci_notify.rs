@@ -1,4 +1,4 @@
-//! Readiness (sd_notify(3)) from a container's program to who waits for it of the runtime: needs root and busybox (static).
+//! Tests the forwarding of readiness (sd_notify(3)) from a container to the service manager. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -17,7 +17,7 @@ use std::time::Duration;
 use bundle::Bundle;
 use serde_json::{Value, json};
 
-/// syslog(3) sends a datagram for each message, so that a line of it is one of ours.
+/// syslog(3) sends one datagram per message, so a line of the message can act as a notification.
 const READY: &str = "ln -sf $NOTIFY_SOCKET /dev/log; logger \"STOPPING=1\"; logger \"x
 READY=1
 MAINPID=7\";";
@@ -46,7 +46,7 @@ impl Manager {
         String::from_utf8(bytes[..count].to_vec()).unwrap()
     }
 
-    /// That nothing has been said; after the end of who could.
+    /// Asserts that no message is pending. Call it after all senders have exited.
     fn heard_all(&self) {
         self.socket.set_nonblocking(true).unwrap();
         let error = self.socket.recv(&mut [0; 256]).unwrap_err();
@@ -63,7 +63,7 @@ impl Manager {
     }
 }
 
-/// A bundle whose program waits for a file before it says that it is ready, and goes on running.
+/// Returns a bundle whose program waits for a file, reports readiness and keeps running.
 fn waiting(name: &str) -> Bundle {
     Bundle::new(
         name,
@@ -99,7 +99,7 @@ fn a_command_that_leaves_waits_for_readiness_and_names_the_process() {
         assert_eq!(command.try_wait().unwrap(), None, "{verbs:?} before it is ready");
         go(&bundle);
         succeeds(command);
-        // None of its other words.
+        // The program's other messages are not forwarded.
         assert_eq!(manager.hear(), "READY=1");
         assert_eq!(manager.hear(), format!("MAINPID={}", pid(&bundle)));
         bundle.succeed(&["delete", "--force", "c"]);
@@ -178,7 +178,7 @@ fn a_manager_that_is_not_there_is_a_warning() {
         let warning = String::from_utf8_lossy(&output.stderr);
         assert!(warning.contains(said), "{warning}");
     }
-    // Nobody asked: no socket, and nothing in the environment.
+    // Without a service manager, the container gets neither the socket nor the variable.
     let bundle = Bundle::new("notify-none", "echo ${NOTIFY_SOCKET-none}");
     let output = bundle
         .command(&["run", "c"])

@@ -1,5 +1,4 @@
-//! The process of the OCI configuration: what it starts with, and what may be missing or unknown. Needs root and busybox
-//! (static).
+//! Tests the initial state of the configured process, including missing and unknown settings. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -13,8 +12,8 @@ use std::process::{Command, Stdio};
 use bundle::Bundle;
 use serde_json::{Value, json};
 
-/// Lists of what is allowed that are older than openat2, faccessat2 and close_range are still in use. Without
-/// no_new_privs a filter's load takes CAP_SYS_ADMIN, which this process does not have.
+/// Allowlists that predate openat2, faccessat2 and close_range are still in use. Without no_new_privs, loading a filter needs
+/// CAP_SYS_ADMIN, which this process lacks.
 #[test]
 fn a_filter_need_not_allow_what_the_runtime_itself_calls() {
     let bundle = Bundle::new(
@@ -47,7 +46,7 @@ fn a_filter_need_not_allow_what_the_runtime_itself_calls() {
     }
 }
 
-/// config.md, Linux Process: what is no capability "MUST be logged as a warning", and the runtime "SHOULD NOT fail".
+/// config.md, Linux Process: an unknown capability "MUST be logged as a warning", and the runtime "SHOULD NOT fail".
 #[test]
 fn unknown_capabilities_are_left_out_with_a_warning() {
     let bundle = Bundle::new("unknowncap", "grep CapEff: /proc/self/status; exec sleep 1000");
@@ -106,7 +105,7 @@ fn a_variable_that_is_given_twice_has_its_last_value() {
 #[test]
 fn only_open_descriptors_are_passed_and_none_of_ours_among_them() {
     let bundle = Bundle::new("holes", "");
-    // Its own directory takes the lowest free number.
+    // ls opens the directory under the lowest free number.
     bundle.change(|config| config["process"]["args"] = json!(["/bin/ls", "/proc/self/fd"]));
     let file = bundle.path().join("passed");
     fs::write(&file, "content\n").unwrap();
@@ -146,7 +145,7 @@ fn groups_of_the_caller_are_kept_when_an_annotation_asks() {
     assert_eq!(run(), "0 7 8\n");
 }
 
-/// config-linux.md, Namespaces: of a kind that is not listed, the container "MUST inherit the runtime namespace".
+/// config-linux.md, Namespaces: for an unlisted type, the container "MUST inherit the runtime namespace".
 #[test]
 fn a_container_may_share_the_mount_namespace_and_leaves_no_mount_there() {
     let bundle = Bundle::new(
@@ -178,7 +177,7 @@ fn a_container_may_share_the_mount_namespace_and_leaves_no_mount_there() {
     assert!(mounts() > 1);
     bundle.succeed(&["delete", "--force", "c"]);
     assert_eq!(mounts(), 0);
-    // Refused half-way, and joined by path: nothing stays either.
+    // No mount remains after a failed start, or after joining the namespace by path.
     bundle.change(|config| config["process"]["args"] = json!(["/nowhere"]));
     assert!(bundle.fail(&["run", "c"]).contains("no such file"));
     assert_eq!(mounts(), 0);
@@ -231,7 +230,7 @@ fn a_tmpfs_has_the_mode_of_what_it_covers() {
     assert_eq!(bundle.run(0), "710\n1777\n1500\n");
 }
 
-/// config.md, Mounts: "The runtime MUST mount entries in the listed order", which many read from the kernel's list.
+/// config.md, Mounts: "The runtime MUST mount entries in the listed order". Many programs infer that order from mountinfo.
 #[test]
 fn the_kernel_lists_mounts_in_the_order_of_the_configuration() {
     let bundle = Bundle::new("order", "cut -d' ' -f5 /proc/self/mountinfo; cat /data/file");
@@ -245,7 +244,7 @@ fn the_kernel_lists_mounts_in_the_order_of_the_configuration() {
             tmpfs("/dev"),
             { "destination": "/before", "source": data, "options": ["bind", "runbindable"] },
             tmpfs("/tmp"),
-            // A file system's own options mean nothing to a bind mount: mount(2) ignores them there.
+            // mount(2) ignores file system options for a bind mount.
             { "destination": "/link", "source": data.join("file"), "options": ["bind"] },
             { "destination": "/data", "source": data, "options": ["rbind", "shared", "size=1k", "sync"] },
             tmpfs("/after"),
@@ -261,7 +260,7 @@ fn the_kernel_lists_mounts_in_the_order_of_the_configuration() {
     assert!(bundle.fail(&["run", "c"]).contains("roo"));
 }
 
-/// Whatever CPUs the caller may run on, a container runs on those of its group.
+/// A container uses the CPUs of its cgroup, regardless of the caller's affinity.
 #[test]
 fn the_callers_cpus_are_not_the_containers() {
     let bundle = Bundle::new(
@@ -300,7 +299,7 @@ fn the_callers_cpus_are_not_the_containers() {
     assert_eq!(String::from_utf8_lossy(&exec.unwrap().stdout), format!("{own}\n"));
 }
 
-/// An engine's pipes are its root's, and programs open /dev/stdout to write their logs.
+/// Root owns an engine's pipes, but programs open /dev/stdout to write their logs.
 #[test]
 fn who_is_not_root_can_open_his_standard_streams() {
     let script = "echo out >/dev/stdout; echo error >/dev/stderr";

@@ -1,5 +1,5 @@
-//! config.md, Valid values: "Runtimes MUST generate an error when invalid or unsupported values are encountered"; and what is
-//! no error. Needs root and busybox (static).
+//! config.md, Valid values: "Runtimes MUST generate an error when invalid or unsupported values are encountered". Also covers
+//! input that must be accepted. Needs root and busybox (static).
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -11,7 +11,7 @@ use std::fs;
 use bundle::Bundle;
 use serde_json::{Value, json};
 
-/// Each value, put where it belongs, is refused at create, in words that hold these; and nothing is left.
+/// Sets each value at its JSON pointer. Asserts that create fails with a message containing the given text and leaves no state.
 #[track_caller]
 fn refused(name: &str, values: &[(&str, Value, &str)]) {
     let bundle = Bundle::new(name, "true");
@@ -218,7 +218,7 @@ fn invalid_values_of_a_profile_are_errors() {
 fn a_class_of_service_is_refused_where_there_are_none() {
     let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap();
     if mountinfo.contains(" - resctrl ") {
-        return; // what it does there is in `src/rdt_test.rs`
+        return; // `src/rdt_test.rs` covers hosts with resctrl
     }
     refused(
         "rdt",
@@ -238,8 +238,8 @@ fn a_class_of_service_is_refused_where_there_are_none() {
     );
 }
 
-/// config.md, Extensibility: unknown properties "MUST otherwise [be] ignore[d]"; Annotations: unknown keys like them, values
-/// "MAY be an empty string".
+/// config.md, Extensibility: unknown properties "MUST otherwise [be] ignore[d]". Annotations: unknown keys are ignored too, and
+/// values "MAY be an empty string".
 #[test]
 fn what_nobody_knows_is_ignored() {
     let bundle = Bundle::new("unknown", "echo runs");
@@ -274,8 +274,8 @@ fn json_that_is_none_is_refused() {
     }
 }
 
-/// features.md and features-linux.md: each element of these lists "the runtime MUST recognize" in a configuration, both
-/// versions it "MUST accept".
+/// features.md and features-linux.md: "the runtime MUST recognize" each listed element in a configuration, and "MUST accept" both
+/// versions.
 #[test]
 fn what_features_tells_is_taken_in_a_configuration() {
     let bundle = Bundle::new("recognized", "true");
@@ -325,7 +325,7 @@ fn what_features_tells_is_taken_in_a_configuration() {
             config["linux"]["seccomp"] =
                 json!({ "defaultAction": "SCMP_ACT_ALLOW", "architectures": [architecture] });
         });
-        // A program of another one cannot run by such a profile alone.
+        // The program may fail to run, because the profile lists only a foreign architecture.
         let output = bundle.call(&["run", "c"]);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(
@@ -351,7 +351,7 @@ fn what_features_tells_is_taken_in_a_configuration() {
         rules
     };
     bundle.change(|config| {
-        // Waiting for an answer is for profiles that ask.
+        // The WAIT flag requires a profile with notifications.
         let flags = list("/linux/seccomp/knownFlags");
         let flags: Vec<_> = flags
             .iter()
@@ -376,7 +376,7 @@ fn what_features_tells_is_taken_in_a_configuration() {
     );
 }
 
-/// Every cause is said once, whatever the way it came.
+/// An error message contains each cause only once, on every error path.
 #[test]
 fn an_error_says_its_cause_once() {
     let bundle = Bundle::new("once", "true");

@@ -1,5 +1,5 @@
-//! Debian's podman with our runtime: needs root, podman, conmon and busybox (static). All of its state is a directory of
-//! the test's own, its cgroups lie below one of the test's own, and there is no network to set up.
+//! Tests the runtime with Debian's podman, without networking. Needs root, podman, conmon and busybox (static). Each test has its
+//! own state directory and parent cgroup.
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -22,7 +22,7 @@ struct Podman {
 }
 
 impl Podman {
-    /// None, and a skip, where podman is not installed.
+    /// Returns `None` and reports a skip if podman is not installed.
     fn new(test: &str) -> Option<Podman> {
         if !engine::installed(test, &["podman", "conmon"]) {
             return None;
@@ -112,7 +112,7 @@ impl Podman {
             .to_owned()
     }
 
-    /// A container that goes on, in the background.
+    /// Starts a long-running container in the background.
     #[track_caller]
     fn background(&self, name: &str, flags: &[&str]) {
         let mut all = vec!["-d", "--name", name];
@@ -128,7 +128,7 @@ impl Podman {
 impl Drop for Podman {
     fn drop(&mut self) {
         let removed = self.call(&["rm", "--all", "--force", "--time", "0"]);
-        // conmon is in there too, and ends with its container.
+        // conmon is in this cgroup too, and exits with its container.
         let gone = engine::remove(&self.cgroup);
         if !std::thread::panicking() {
             assert!(removed.status.success(), "{removed:?}");
@@ -160,7 +160,7 @@ fn podman_runs_its_containers_with_our_runtime() {
     );
     let volume = podman.path("volume");
     fs::create_dir(&volume).unwrap();
-    // `z`: where SELinux is on the volume gets a label that containers may write to.
+    // With SELinux, `z` gives the volume a label that containers may write to.
     let bind = format!("{}:/v:z", volume.display());
     podman.says(&["-v", &bind], &["sh", "-c", "echo written > /v/file"], "");
     assert_eq!(fs::read_to_string(volume.join("file")).unwrap(), "written\n");
@@ -198,7 +198,7 @@ fn podman_runs_its_containers_with_our_runtime() {
         &["sh", "-c", "id -u; grep -c 700000 /proc/self/uid_map; touch /x"],
         "0\n1\n",
     );
-    // Joins the namespaces of another by path.
+    // Join another container's namespace by path.
     podman.background("first", &[]);
     podman.says(
         &["--pid", "container:first"],
@@ -228,7 +228,7 @@ fn podman_tells_a_service_manager_that_a_program_is_ready() {
             "none",
             "--cgroup-parent",
             parent,
-            // No policy lets a container's domain send to ours, whatever program we are.
+            // No SELinux policy lets a container's domain send to the test's domain, whichever that is.
             "--security-opt",
             "label=disable",
         ])

@@ -1,5 +1,5 @@
-//! The OCI command line and podman by a user who is not root: needs root to be that user, uidmap, podman and busybox
-//! (static). The user and his subordinate ids are in files of the test's own, which only its mount namespace sees.
+//! Tests the OCI command line and podman as a non-root user. Needs root to switch users, and uidmap, podman and busybox (static).
+//! The user and the subordinate IDs are defined in files that only the test's mount namespace sees.
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -14,9 +14,9 @@ use std::process::Command;
 use engine::{Daemon, SERVICE, runtime, wait_for};
 use serde_json::{Value, json};
 
-/// Nobody else's, in a test of its own.
+/// A UID that no other user or test has.
 const USER: u32 = 64_901;
-/// The first of the ids that the lists give him.
+/// The user's first subordinate ID.
 const SUBORDINATE: u32 = 710_000_000;
 
 struct User(Daemon);
@@ -62,7 +62,7 @@ impl User {
         self.0.path(name)
     }
 
-    /// A command of the user's, with streams that nobody waits for.
+    /// Runs a command as the user. Output goes to a file, so that the call does not wait for a container to close it.
     fn call(&self, program: &str, words: &[&str]) -> (i32, String) {
         let out = fs::File::create(self.path("out")).unwrap();
         let id = USER.to_string();
@@ -102,7 +102,7 @@ impl User {
         assert!(code != 0 && text.contains(why), "{words:?}: {code} {text}");
     }
 
-    /// What `spec --rootless` writes, with a program, changed.
+    /// Writes the configuration from `spec --rootless` with the given script and changes.
     fn configure(&self, script: &str, change: impl FnOnce(&mut Value)) {
         let path = self.path("config.json");
         if path.exists() {
@@ -118,7 +118,7 @@ impl User {
     }
 }
 
-/// A mapping as the configuration has it.
+/// Builds ID mappings in the configuration's format.
 fn maps(lines: &[(u32, u32, u32)]) -> Value {
     let line = |(inside, host, count): &(u32, u32, u32)| json!({ "containerID": inside, "hostID": host, "size": count });
     lines.iter().map(line).collect()
@@ -176,7 +176,7 @@ fn an_ordinary_user_has_containers_of_his_own_id() {
     let pids: Vec<Value> = serde_json::from_str(&user.succeed(&["ps", "--format", "json", "c"])).unwrap();
     assert!(pids.contains(&state()["pid"]), "{pids:?}");
     assert!(user.succeed(&["list"]).contains("running"));
-    // What takes a cgroup is told from what goes wrong.
+    // Commands that need a cgroup report a specific error.
     user.refused(&["pause", "c"], "has no cgroup");
     user.refused(&["update", "--pids-limit", "5", "c"], "has no cgroup");
     user.refused(&["events", "--stats", "c"], "has no cgroup");
@@ -212,7 +212,7 @@ fn ids_beyond_his_own_are_those_of_the_lists() {
     let (code, text) = run(&[(0, USER, 1), (1, SUBORDINATE, 65_536)], 0);
     assert!(code == 0 && text.ends_with(" groups=5\n"), "{code} {text}");
     assert_eq!(fs::metadata(user.path("rootfs/tmp/file")).unwrap().uid(), USER);
-    // Root is somebody else, and he keeps his number.
+    // Root maps to a subordinate ID, and the user maps to UID 1000.
     let (code, text) = run(&[(0, SUBORDINATE, 1000), (1000, USER, 1)], 1000);
     assert!(code == 0 && text.contains("uid=1000"), "{code} {text}");
     let (code, text) = run(&[(0, USER, 1), (1, SUBORDINATE + 65_536, 10)], 0);
@@ -253,7 +253,7 @@ fn what_a_user_without_root_cannot_have_is_refused_by_name() {
     user.configure("true", |config| {
         config["linux"]["cgroupsPath"] = json!("a.slice:b:c")
     });
-    // There is none.
+    // No systemd is running.
     user.refused(&["--systemd-cgroup", "run", "c"], "systemd");
     user.refused(&["--rootless", "perhaps", "run", "c"], "--rootless");
     user.refused(
@@ -298,12 +298,12 @@ fn podman_runs_without_root() {
             "podman",
             &[&own[..], &["--events-backend", "file"], words].concat(),
         );
-        // Of a mount namespace that is none of the host's.
+        // podman prints this warning because the test has a private mount namespace.
         let shared = |line: &&str| !line.contains("is not a shared mount");
         let lines: Vec<&str> = text.lines().filter(shared).collect();
         (code, lines.join("\n"))
     };
-    // Read from the log: on a busy machine podman's client may come too late for the last words of a short life.
+    // Read the output from the log. On a busy host, podman's client may attach too late for a short-lived container.
     let run = |flags: &[&str], program: &[&str]| {
         let words = ["run", "--network", "none", "--name", "short"];
         let (code, text) = call(&[&words[..], flags, &["hello:1"], program].concat());
@@ -352,13 +352,13 @@ fn podman_runs_without_root() {
     let code = call(&["inspect", "--format", "{{.State.ExitCode}}", "life"]);
     assert_eq!(code, (0, "5".to_owned()));
     assert_eq!(call(&["rm", "life"]).0, 0);
-    // The cleaner of a container that goes by itself works beside us.
+    // podman cleans up auto-removed containers in a concurrent process.
     wait_for("nothing is left", || {
         fs::read_dir(user.path("run/bulkhead/oci")).unwrap().count() == 0
     });
 }
 
-/// As podman asks without root, in a tree that is cgroup v2's alone.
+/// Requests a scope as rootless podman does, with only the cgroup v2 tree mounted.
 #[test]
 fn a_users_own_systemd_makes_the_scope_of_his_container() {
     let test = "a_users_own_systemd_makes_the_scope_of_his_container";
@@ -366,7 +366,7 @@ fn a_users_own_systemd_makes_the_scope_of_his_container() {
         return;
     };
     let shell = |script: &str| {
-        // nsenter goes to the root of the mount namespace.
+        // nsenter changes to the root directory of the mount namespace.
         let script = format!("cd {} && {script}", user.0.temp.path().display());
         let output = user.0.client("sh").args(["-c", &script]).output().unwrap();
         assert!(output.status.success(), "{output:?}");

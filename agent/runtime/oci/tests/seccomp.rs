@@ -1,7 +1,7 @@
-//! The default profile, as the kernel holds it: the filter of a running container is dumped and evaluated for every
-//! syscall number.
+//! Tests the default profile as the kernel holds it: dumps the filter of a running container and evaluates it for every syscall
+//! number.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod common;
 mod filter;
@@ -32,8 +32,8 @@ fn answer(program: &[Instruction], name: &str, arguments: [u64; 6]) -> Option<u3
     ))
 }
 
-/// Docker's list of what its default profile refuses ("Significant syscalls blocked by the default profile"), without what that
-/// has come to allow: ptrace and its kin, and to read the clock's state.
+/// The syscalls that Docker's default profile denies ("Significant syscalls blocked by the default profile"), except those that
+/// it now allows: ptrace and related calls, and reading the clock's state.
 const REFUSED: [&str; 43] = [
     "acct",
     "add_key",
@@ -110,7 +110,7 @@ fn running_containers_filter_refuses_what_it_must_for_every_number() {
             assert_eq!(verdict & 0xffff_0000, ERRNO, "{name}");
         }
     }
-    // Every number of every entry: an answer, never a kill; beyond the newest known, ENOSYS.
+    // For every number and ABI, the filter allows or returns an errno, and never kills. Unknown newer syscalls get ENOSYS.
     let mut allowed = 0;
     for number in 0..=1023 {
         for (arch, bit) in [(X86_64, 0), (X86_64, X32_BIT), (I386, 0)] {
@@ -133,7 +133,7 @@ fn running_containers_filter_refuses_what_it_must_for_every_number() {
         }
     }
     assert!(allowed > 600, "{allowed}");
-    // Another architecture's numbers mean other calls.
+    // Another architecture's numbers refer to different syscalls.
     let foreign = run(
         &program,
         &Data {
@@ -255,7 +255,7 @@ fn profiles_that_cannot_be_enforced_are_refused() {
     }
 }
 
-/// As runc: programs fall back upon ENOSYS, and upon hardly anything else.
+/// As in runc, return ENOSYS, which is nearly the only error on which programs fall back.
 #[test]
 fn calls_newer_than_a_profile_do_not_exist() {
     const X86_LAST_MULTIPLEXED: u32 = 402;
@@ -289,11 +289,11 @@ fn calls_newer_than_a_profile_do_not_exist() {
         }
     }
     assert_eq!(answer(&program, X86_64, 1000 | X32_BIT), ERRNO | 1, "x32");
-    // socket has a number of its own there, above those of older calls, beside its way through socketcall.
+    // On i386, socket is reachable through socketcall and also has its own number, which is above those of older syscalls.
     let program = compiled("SCMP_ACT_ERRNO", "socket");
     assert_eq!(answer(&program, I386, 359), ALLOW);
     assert_eq!(answer(&program, I386, X86_LAST_MULTIPLEXED + 1), ERRNO | 38);
-    // Refused in another way, or not at all.
+    // Other default actions: kill also yields ENOSYS, and trace is unchanged.
     assert_eq!(
         answer(&compiled("SCMP_ACT_KILL", "openat2"), X86_64, 1000),
         ERRNO | 38
@@ -319,7 +319,7 @@ fn the_documentation_is_the_profile() {
     let written = std::fs::read_to_string(&page).unwrap();
     let told = "run this test with BULKHEAD_WRITE_DOCS=1 to write docs/seccomp.md anew";
     assert!(written == runtime::seccomp::table(), "{told}");
-    // Each call that the profile has a rule for has its line.
+    // Every syscall with a rule has a row in the documentation.
     let profile = default_profile(&[]);
     for rule in profile.syscalls().iter().flatten() {
         for name in rule.names() {
@@ -328,7 +328,7 @@ fn the_documentation_is_the_profile() {
     }
 }
 
-/// By libseccomp 2.5: it was given a minute for the first four.
+/// libseccomp 2.5 did not compile the first four cases within a minute.
 #[test]
 fn profiles_that_would_never_be_compiled_are_refused() {
     let operators = [

@@ -1,5 +1,4 @@
-//! Labels of SELinux as the kernel has them: needs a policy with the types of containers, as deploy/selinux or
-//! container-selinux bring it.
+//! Checks SELinux labels in the kernel. Needs a policy with the container types, from deploy/selinux or container-selinux.
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -21,7 +20,7 @@ use serde_json::json;
 const PROCESS: &str = "system_u:system_r:container_t:s0:c1,c2";
 const FILES: &str = "system_u:object_r:container_file_t:s0:c1,c2";
 
-/// Whether the kernel enforces a policy that knows the label; a skip if not.
+/// Whether SELinux enforces a policy that knows the label. Reports a skip otherwise.
 fn enforced(test: &str) -> bool {
     if fs::read_to_string("/sys/fs/selinux/enforce").ok().as_deref() != Some("1") {
         skip::skip(test, "SELinux does not enforce here");
@@ -52,8 +51,8 @@ fn label(path: &std::path::Path) -> String {
     String::from_utf8(out.stdout).unwrap().trim().to_owned()
 }
 
-/// config.md, selinuxLabel; config-linux.md, Mount Label. What it says goes to files: the test's own streams are not the
-/// container's to write to.
+/// config.md, selinuxLabel; config-linux.md, Mount Label. The container writes to files, because it may not write to the test's
+/// streams.
 #[test]
 fn a_container_has_its_label_and_is_held_by_it() {
     if !enforced("a_container_has_its_label_and_is_held_by_it") {
@@ -82,7 +81,7 @@ fn a_container_has_its_label_and_is_held_by_it() {
     assert_eq!(said("writes"), "writes\n");
     assert!(said("theirs").contains("Permission denied"), "{}", said("theirs"));
     assert_eq!(label(&root.join("tmp/writes")), FILES);
-    // An exec has the container's label, or the one that it is given.
+    // An exec process has the container's label unless another one is specified.
     let current = |name: &str, flags: &[&str]| {
         let command = format!("cat /proc/self/attr/current > /tmp/{name}");
         let mut words = vec!["exec"];
@@ -97,14 +96,14 @@ fn a_container_has_its_label_and_is_held_by_it() {
     bundle.succeed(&["delete", "--force", "c"]);
 }
 
-/// The kernel spells categories in its own way.
+/// The kernel canonicalizes the categories of a label.
 #[test]
 fn a_label_that_is_spelled_otherwise_is_no_difference() {
     if !enforced("a_label_that_is_spelled_otherwise_is_no_difference") {
         return;
     }
     let ground = Ground::new();
-    // As the agent unpacks layers.
+    // The agent labels unpacked layers this way.
     relabel(&ground.layer(), "system_u:object_r:container_file_t:s0");
     let sandbox = ground.sandbox();
     let cgroup = ground.cgroup("web", json!({}));

@@ -1,5 +1,5 @@
-//! `--systemd-cgroup` with a real bus between us and a service that answers in systemd's place: needs root, dbus-daemon
-//! and busybox (static). systemd itself is asked in a virtual machine, by `tests/vm/steps/systemd-cgroup`.
+//! Tests `--systemd-cgroup` against a mock systemd on a real bus. Needs root, dbus-daemon and busybox (static).
+//! `tests/vm/steps/systemd-cgroup` tests the real systemd in a virtual machine.
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
@@ -29,7 +29,7 @@ const BUS: &str = "<busconfig><type>system</type><listen>unix:path=/run/dbus/sys
 const SCRIPT: &str =
     "mkdir -p /run/systemd/system /run/dbus && dbus-daemon --config-file=bus.conf --nofork --nopidfile";
 
-/// A client of the bus, as simple as one can be.
+/// A minimal D-Bus client.
 struct Client {
     stream: UnixStream,
     serial: u32,
@@ -59,7 +59,7 @@ impl Client {
         self.stream.write_all(&message.encode()).unwrap();
     }
 
-    /// None at the bus's end.
+    /// Receives a message, or `None` when the bus closes.
     fn receive(&mut self) -> Option<Message> {
         let mut prefix = [0; PREFIX_BYTES];
         self.stream.read_exact(&mut prefix).ok()?;
@@ -90,15 +90,15 @@ impl Client {
     }
 }
 
-/// What the service was asked, and how it is to answer.
+/// The requests that the mock has received, and the settings for its responses.
 #[derive(Default)]
 struct Asked {
     units: BTreeMap<String, Properties>,
     changed: Vec<Properties>,
     calls: Vec<String>,
-    /// A unit of that name has failed and was not forgotten.
+    /// A failed unit with this name has not been reset.
     remembered: bool,
-    /// How the next job ends; `done` when empty.
+    /// The result of the next job; `done` if empty.
     result: String,
 }
 
@@ -138,7 +138,7 @@ fn answer(call: &Message, asked: &mut Asked) -> Result<Writer, &'static str> {
     }
 }
 
-/// Answers until the bus ends. Somebody else on the bus claims before that each job had failed.
+/// Serves requests until the bus closes. Before each result, an impostor on the bus signals that the job failed.
 fn serve(mut service: Client, mut impostor: Client, asked: &Mutex<Asked>) {
     while let Some(call) = service.receive() {
         if call.kind != Kind::Call {
@@ -212,14 +212,14 @@ impl Machine {
         })
     }
 
-    /// Takes systemd's place on the bus.
+    /// Starts the mock under systemd's bus name.
     fn serve(&mut self) {
         let socket = self
             .daemon
             .as_ref()
             .unwrap()
             .inside("/run/dbus/system_bus_socket");
-        // Not the machine's own, which is there until the script has mounted over it.
+        // Skip the host's own socket, which is visible until the script has mounted over it.
         let theirs = fs::metadata("/run/dbus/system_bus_socket").map(|socket| (socket.dev(), socket.ino()));
         engine::wait_for("the bus", || {
             let ours = fs::metadata(&socket).map(|socket| (socket.dev(), socket.ino()));
@@ -248,7 +248,7 @@ impl Machine {
             .arg(self.bundle.path().join("state"))
             .args(words)
             .args((words[0] == "create").then(|| format!("--bundle={}", self.bundle.path().display())))
-            // Not a pipe: a container keeps it.
+            // Use a file, because a container would keep a pipe open.
             .stdout(out.try_clone().unwrap())
             .stderr(Stdio::from(out));
         let status = command.status().unwrap();
@@ -275,7 +275,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // With the bus goes the service's thread.
+        // The mock's thread exits when the bus closes.
         drop(self.daemon.take());
         let served = self.service.take().map(std::thread::JoinHandle::join);
         if !std::thread::panicking() {
@@ -319,7 +319,7 @@ fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
     let Value::Numbers(pids) = property("PIDs") else {
         panic!("{properties:?}");
     };
-    // The process that held the scope has made place.
+    // The placeholder process has left the scope.
     let state: Json = serde_json::from_str(&machine.succeed(&["state", "c"])).unwrap();
     let inside: Vec<u32> = serde_json::from_str(&machine.succeed(&["ps", "-f", "json", "c"])).unwrap();
     assert_eq!(json!(inside), json!([state["pid"]]));
@@ -327,7 +327,7 @@ fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
         pids.len() == 1 && !inside.contains(&pids[0]),
         "{pids:?} {inside:?}"
     );
-    // The limits are in the kernel's files as exactly as without systemd.
+    // The cgroup files have the same exact limits as without systemd.
     let file = |controller: &str, name: &str| {
         let text = fs::read_to_string(machine.cgroup().controller(controller).unwrap().join(name));
         text.unwrap().trim().to_owned()
@@ -359,7 +359,7 @@ fn a_scope_that_systemd_does_not_give_is_an_error_that_leaves_nothing() {
     machine.asked().result = "timeout".into();
     let (code, text) = engine::outcome(machine.call(&["create", "c"]));
     assert!(code == 1 && text.contains("\"timeout\""), "{code} {text}");
-    // Somebody else's scope is not ours to stop.
+    // The runtime must not stop a scope that it did not create.
     machine.asked().units.insert("test-c.scope".into(), Vec::new());
     machine.asked().calls.clear();
     let (code, text) = engine::outcome(machine.call(&["create", "c"]));

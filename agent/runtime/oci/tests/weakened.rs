@@ -1,6 +1,6 @@
-//! Each layer of isolation in turn is weaker than specified: the comparison names it, and nothing that still holds.
+//! Weakens each isolation layer in turn. The comparison must report that layer and no intact one.
 
-#![allow(clippy::unwrap_used)] // a test that fails
+#![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod common;
 
@@ -20,7 +20,7 @@ use runtime::spec::{CgroupSpec, ContainerSpec, IdRange, PidShare, SandboxSpec, S
 use runtime::{capability, defaults, inspect};
 use serde_json::json;
 
-/// What the containers are specified to have.
+/// Returns the strict specification that the containers are compared with.
 fn strict(ground: &Ground, id: &str) -> (SandboxSpec, ContainerSpec) {
     let mut spec = ground.container(id, "exec sleep 1000");
     let limits: LinuxResources = serde_json::from_value(json!({
@@ -49,7 +49,7 @@ fn without(spec: &mut ContainerSpec, kind: LinuxNamespaceType) {
     linux.set_namespaces(Some(namespaces));
 }
 
-/// One running container and what it is compared with.
+/// A running container and its expected specification.
 struct Weak {
     ground: Ground,
     sandbox: Sandbox,
@@ -59,7 +59,7 @@ struct Weak {
 }
 
 impl Weak {
-    /// Builds what `change` makes of the strict specification.
+    /// Starts a container from the strict specification after applying `change`.
     fn new(change: impl FnOnce(&mut SandboxSpec, &mut ContainerSpec)) -> Weak {
         let ground = Ground::new();
         let wanted = strict(&ground, "web");
@@ -92,7 +92,7 @@ impl Weak {
         }
     }
 
-    /// The layers that are not as specified.
+    /// Returns the layers that differ from the specification.
     fn named(&self) -> BTreeSet<&'static str> {
         let (pod, spec) = &self.wanted;
         let observed = inspect::observe(self.running.pid, &self.cgroup, spec).unwrap();
@@ -103,11 +103,11 @@ impl Weak {
             .collect()
     }
 
-    /// Does something in the container's mount namespace, with the host's rights.
+    /// Runs `work` in the container's mount namespace, with host privileges.
     fn in_its_mounts(&self, work: impl FnOnce() + Send + 'static) {
         let namespace = fs::File::open(format!("/proc/{}/ns/mnt", self.running.pid)).unwrap();
         let entered = std::thread::spawn(move || {
-            // A thread that shares its root and working directory with others may not enter.
+            // setns rejects a thread that shares its root and working directory with other threads.
             nix::sched::unshare(CloneFlags::CLONE_FS).unwrap();
             nix::sched::setns(&namespace, CloneFlags::CLONE_NEWNS).unwrap();
             work();
@@ -124,7 +124,7 @@ impl Weak {
     }
 }
 
-/// Takes the read-only flag from a mount.
+/// Clears the read-only flag of a mount.
 fn writable(point: &str) {
     let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
     mount(None::<&str>, point, None::<&str>, flags, None::<&str>).unwrap();
@@ -147,7 +147,7 @@ fn a_namespace_of_the_hosts_is_named() {
     // Without a user namespace there is no map either.
     names(&["uid map", "user namespace"], |pod, _| pod.users = None);
     names(&["uts namespace"], |pod, _| pod.hostname = None);
-    // A pod with ids of its own cannot have these from the host.
+    // A pod with its own user namespace cannot use these host namespaces.
     names(&["network namespace", "uid map", "user namespace"], |pod, _| {
         (pod.users, pod.network) = (None, Share::Host);
     });
@@ -234,7 +234,7 @@ fn a_process_in_another_group_is_named() {
 fn a_mask_that_was_lifted_is_named() {
     let weak = Weak::new(|_, _| {});
     weak.in_its_mounts(|| {
-        // Which of them there are depends on the kernel.
+        // The set of existing paths depends on the kernel.
         let lifted = defaults::MASKED
             .iter()
             .any(|path| umount2(*path, MntFlags::MNT_DETACH).is_ok());
@@ -262,7 +262,7 @@ fn a_root_that_became_writable_is_named() {
 #[test]
 fn a_label_that_is_not_there_is_named() {
     let mut weak = Weak::new(|_, _| {});
-    // Where the kernel enforces, the process has another one; elsewhere it has none.
+    // With SELinux enforcing, the process has a different label; otherwise it has none.
     process(&mut weak.wanted.1).set_selinux_label(Some("system_u:system_r:container_t:s0:c1,c2".into()));
     assert_eq!(weak.named(), BTreeSet::from(["selinux"]));
     weak.end();

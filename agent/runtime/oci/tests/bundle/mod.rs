@@ -1,6 +1,6 @@
-//! A bundle and a state directory for the OCI command line; both go at the end, with every container that a test left.
+//! A bundle and a state directory for the OCI command line. Both are removed on drop, together with any leftover containers.
 
-#![allow(dead_code)] // each test binary uses a part
+#![allow(dead_code)] // each test binary uses only some of these helpers
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -70,7 +70,7 @@ impl Bundle {
         fs::write(self.path().join("config.json"), serde_json::to_vec(spec).unwrap()).unwrap();
     }
 
-    /// The configuration as JSON, changed.
+    /// Modifies the configuration as JSON.
     pub(crate) fn change(&self, change: impl FnOnce(&mut Value)) {
         let path = self.path().join("config.json");
         let mut config = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -78,7 +78,7 @@ impl Bundle {
         fs::write(path, config.to_string()).unwrap();
     }
 
-    /// Runs to the end; its output, which must come with this code.
+    /// Runs the container to completion, asserts the exit code, and returns the output.
     #[track_caller]
     pub(crate) fn run(&self, code: i32) -> String {
         let output = self.call(&["run", "c"]);
@@ -86,7 +86,7 @@ impl Bundle {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// What standard error says of a command that must fail.
+    /// Runs a command that must fail and returns its standard error.
     #[track_caller]
     pub(crate) fn fail(&self, arguments: &[&str]) -> String {
         let output = self.call(arguments);
@@ -112,7 +112,7 @@ impl Bundle {
         self.command(arguments).output().unwrap()
     }
 
-    /// Calls with streams that do not keep us waiting for the container's.
+    /// Runs a command that must succeed and returns its standard output.
     #[track_caller]
     pub(crate) fn succeed(&self, arguments: &[&str]) -> String {
         let output = self.call(arguments);
@@ -124,7 +124,7 @@ impl Bundle {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Creates with the container's output in `out`.
+    /// Creates the container with its output redirected to the file `out`.
     #[track_caller]
     pub(crate) fn create(&self, arguments: &[&str]) {
         let out = fs::File::create(self.path().join("out")).unwrap();

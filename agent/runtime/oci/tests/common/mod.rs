@@ -1,6 +1,6 @@
-//! A place for real containers: a cgroup parent of our own, a root file system of busybox, all of it removed at the end.
+//! A fixture for real containers: a parent cgroup and a busybox root file system, both removed on drop.
 
-#![allow(dead_code)] // each test binary uses a part
+#![allow(dead_code)] // each test binary uses only some of these helpers
 
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,13 +16,13 @@ use runtime::defaults;
 use runtime::sandbox::Sandbox;
 use runtime::spec::{CgroupSpec, ContainerSpec, IdRange, PidShare, Rootfs, SandboxSpec, Share};
 
-/// Whatever a test here starts, nothing between clone and exec allocates.
+/// Verifies in every test that no code allocates between clone and exec.
 #[global_allocator]
 static ALLOCATOR: sys::allocation::NotInChildren = sys::allocation::NotInChildren;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Ids of the pods in tests.
+/// The ID range of test pods.
 pub(crate) const RANGE: IdRange = IdRange {
     start: 700_000_000,
     count: 65_536,
@@ -49,7 +49,7 @@ impl Ground {
         };
         let parent = Cgroup::create(&layout, &spec).unwrap();
         let temp = tempfile::tempdir().unwrap();
-        // The mapped root of a pod must reach what lies below.
+        // The pod's mapped root user must be able to traverse this directory.
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let ground = Ground {
             temp,
@@ -92,7 +92,7 @@ impl Ground {
         Cgroup::create(&self.layout, &CgroupSpec { path, resources }).unwrap()
     }
 
-    /// A container of the pod with the defaults, an overlay of its own, running a shell script.
+    /// Returns a default container that has its own overlay and runs a shell script.
     pub(crate) fn container(&self, id: &str, script: &str) -> ContainerSpec {
         let mut config = defaults::spec();
         set_script(&mut config, script);
@@ -118,7 +118,7 @@ impl Ground {
     }
 
     pub(crate) fn options(&self) -> Options<'static> {
-        // One cache for all tests of a run: compiling takes longer than the rest of a test.
+        // All tests share one cache, because compiling takes longer than the rest of a test.
         let directory = Path::new(concat!(env!("CARGO_TARGET_TMPDIR"), "/seccomp-cache"));
         Options {
             seccomp_cache: Some(directory),
@@ -126,7 +126,7 @@ impl Ground {
         }
     }
 
-    /// Runs to the end: exit code and all output.
+    /// Runs a container to completion and returns its exit code and combined output.
     pub(crate) fn run(
         &self,
         spec: &ContainerSpec,
@@ -179,7 +179,7 @@ fn busybox(root: &Path) {
     for applet in applets.split_whitespace() {
         symlink("busybox", root.join("bin").join(applet)).unwrap();
     }
-    // A script of another system.
+    // A script whose interpreter does not exist.
     let foreign = root.join("bin/foreign");
     fs::write(&foreign, "#!/no/interpreter\n").unwrap();
     fs::set_permissions(foreign, fs::Permissions::from_mode(0o755)).unwrap();

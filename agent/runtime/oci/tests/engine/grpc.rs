@@ -1,5 +1,5 @@
-//! One unary call of gRPC over HTTP/2 (RFC 9113) on a unix socket: for what containerd can and its `ctr` has no command for.
-//! What comes back is told by what it does, so that no answer need be decoded.
+//! A minimal unary gRPC client over HTTP/2 (RFC 9113) on a unix socket, for containerd operations that `ctr` lacks. Tests check
+//! the call's effect, so the response is not decoded.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -26,7 +26,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A header as it is: "Literal Header Field without Indexing -- New Name" (RFC 7541, 6.2.2), without Huffman's code.
+/// Encodes a header as a "Literal Header Field without Indexing -- New Name" (RFC 7541, 6.2.2), without Huffman coding.
 fn header(name: &str, value: &str) -> Vec<u8> {
     let mut bytes = vec![0];
     for text in [name, value] {
@@ -37,7 +37,7 @@ fn header(name: &str, value: &str) -> Vec<u8> {
     bytes
 }
 
-/// A field of protobuf whose type has a length.
+/// Encodes a length-delimited protobuf field.
 pub(crate) fn field(number: u8, value: &[u8]) -> Vec<u8> {
     let mut bytes = vec![number << 3 | 2];
     let mut length = value.len();
@@ -50,7 +50,7 @@ pub(crate) fn field(number: u8, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Calls a method, and returns when it has been answered.
+/// Calls a method and waits for the response.
 pub(crate) fn call(socket: &Path, method: &str, message: &[u8]) -> io::Result<()> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;

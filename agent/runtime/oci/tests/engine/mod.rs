@@ -1,8 +1,8 @@
-//! What tests of engines share: a root file system of busybox, a daemon that lives in namespaces of its own, and a cgroup
-//! below which its containers are. Whatever happens to a test, nothing of an engine outlives it: with the first process
-//! of the daemon's PID namespace the kernel ends shims and containers, and with the last of them go their mounts.
+//! Shared fixtures for engine tests: a busybox root file system, a daemon in its own namespaces, and a parent cgroup for its
+//! containers. No engine resource outlives a test: when PID 1 of the daemon's namespace exits, the kernel kills the shims and
+//! containers, and their mounts disappear with them.
 
-#![allow(dead_code)] // each test binary uses a part
+#![allow(dead_code)] // each test binary uses only some of these helpers
 
 use std::fs;
 use std::io;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use runtime::cgroup::{Cgroup, Layout};
 use tempfile::TempDir;
 
-/// Time for what takes an engine a second on an idle machine.
+/// Timeout for operations that take an engine about a second on an idle host.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) mod grpc;
@@ -22,14 +22,14 @@ pub(crate) mod skip;
 
 pub(crate) use crate::program::runtime;
 
-/// Goes on until it is told to end, and then ends with 5.
+/// A script that runs until SIGTERM and then exits with 5.
 pub(crate) const SERVICE: &str = "echo started; trap 'exit 5' TERM; while :; do sleep 0.1; done";
 
-/// Takes memory until there is none. containerd hears of that and of a container's end on two ways, and tells the first only if it comes
-/// before the group is gone: who wants it told has this run beside a first process that stays.
+/// A command that allocates memory until it is OOM-killed. containerd receives OOM and exit events separately, and reports the
+/// OOM only if it arrives before the cgroup is removed. To see the event, run this next to an init process that survives.
 pub(crate) const GLUTTON: &str = "dd if=/dev/zero of=/dev/null bs=512M count=1";
 
-/// Programs that cannot be executed, and the words by which engines know why.
+/// Programs that cannot be executed, and the error texts that engines match.
 pub(crate) const NOT_EXECUTED: [(&str, &str); 4] = [
     ("/no/such", "no such file or directory"),
     ("nosuch", "executable file not found in $PATH"),
@@ -37,7 +37,7 @@ pub(crate) const NOT_EXECUTED: [(&str, &str); 4] = [
     ("/etc/passwd", "permission denied"),
 ];
 
-/// Whether the programs are there; else the test is told as skipped, to `tests/run` too.
+/// Whether the programs are installed. If not, reports the test as skipped, also to `tests/run`.
 pub(crate) fn installed(test: &str, programs: &[&str]) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let here = |program: &&&str| std::env::split_paths(&path).any(|one| one.join(program).is_file());
@@ -48,18 +48,18 @@ pub(crate) fn installed(test: &str, programs: &[&str]) -> bool {
     false
 }
 
-/// A directory below /var/tmp: an overlay's upper layer cannot lie on every tmpfs, and paths of sockets are short.
+/// Creates a directory below /var/tmp. Not every tmpfs can hold an overlay's upper layer, and socket paths must be short.
 pub(crate) fn directory() -> TempDir {
     let mut builder = tempfile::Builder::new();
     builder.prefix("bh-engine-").tempdir_in("/var/tmp").unwrap()
 }
 
-/// Cgroup of a test.
+/// Returns a test's cgroup path.
 pub(crate) fn cgroup(test: &str) -> PathBuf {
     PathBuf::from(format!("/bulkhead-test-{}-{test}", std::process::id()))
 }
 
-/// podman makes directories for conmon also where a hierarchy of cgroup v1 would be mounted and is not.
+/// Removes a test's cgroup. podman also creates plain directories for conmon where a v1 hierarchy is not mounted.
 pub(crate) fn remove(cgroup: &Path) -> io::Result<()> {
     let groups = || Cgroup::open(&Layout::detect()?, cgroup)?.remove(PATIENCE);
     groups().map_err(io::Error::other)?;
@@ -82,7 +82,7 @@ pub(crate) fn wait_for(what: &str, mut reached: impl FnMut() -> bool) {
     }
 }
 
-/// Calls until the output has these words: what the call asks for may still be on its way.
+/// Repeats a call until its output contains `words`, because the expected state may not be reached yet.
 #[track_caller]
 pub(crate) fn wait_for_output(words: &str, mut call: impl FnMut() -> Output) -> Output {
     let mut last = None;
@@ -94,7 +94,7 @@ pub(crate) fn wait_for_output(words: &str, mut call: impl FnMut() -> Output) -> 
     last.unwrap()
 }
 
-/// An archive of a root file system: busybox, its links and a user.
+/// Builds a root file system archive with busybox, its symlinks and a user.
 pub(crate) fn archive(directory: &Path) -> PathBuf {
     let root = directory.join("image");
     for directory in ["bin", "etc", "tmp"] {
@@ -140,14 +140,14 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts what the script says. It runs in the daemon's directory and must `exec` nothing: the shell is the first
-    /// process of the namespace and reaps what shims leave.
+    /// Runs the script in the daemon's directory. The script must not `exec`, because the shell is PID 1 of the namespace and
+    /// reaps the shims' orphans.
     pub(crate) fn new(test: &str, temp: TempDir, script: &str) -> Daemon {
         let log = fs::File::create(temp.path().join("log")).unwrap();
         let whole = format!("mount -t tmpfs tmpfs /run && : >entered && {script} & wait $!");
         let mut command = Command::new("setpriv");
         command
-            // With us goes unshare, and with it all that it started.
+            // unshare dies with the test, and its descendants die with it.
             .args(["--pdeathsig", "KILL", "unshare", "--mount", "--pid", "--fork"])
             .args(["--kill-child", "--mount-proc", "sh", "-c", &whole])
             .current_dir(temp.path())
@@ -159,8 +159,8 @@ impl Daemon {
             unshare: command.spawn().unwrap(),
             temp,
         };
-        // Newer kernels (seen on 7.3) let a client join the namespace before the shell: it would be the first process, and take the
-        // daemon along when it ends.
+        // Newer kernels (seen on 7.3) let a client join the namespace before the shell. The client would become PID 1, and its
+        // exit would kill the daemon.
         wait_for("the daemon's namespaces", || daemon.path("entered").exists());
         daemon
     }
@@ -173,7 +173,7 @@ impl Daemon {
         fs::read_to_string(self.path("log")).unwrap()
     }
 
-    /// A path in the daemon's mount namespace, as we reach it.
+    /// Returns the path through which the test reaches a file in the daemon's mount namespace.
     pub(crate) fn inside(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.unshare.id()))
     }
@@ -192,7 +192,7 @@ impl Daemon {
         command
     }
 
-    /// Waits until the daemon answers this call.
+    /// Waits until this call to the daemon succeeds.
     pub(crate) fn wait_ready(&self, mut call: impl FnMut() -> Output) {
         let mut last = None;
         let begin = Instant::now();
@@ -211,7 +211,7 @@ impl Daemon {
         for pid in children.split_whitespace().filter_map(|pid| pid.parse().ok()) {
             sys::process::kill(pid, nix::libc::SIGKILL)?;
         }
-        // Its first process is reaped when all others of the namespace are.
+        // PID 1 is reaped only after all other processes of the namespace.
         self.unshare.wait().map(drop)
     }
 }

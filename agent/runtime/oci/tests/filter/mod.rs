@@ -1,4 +1,4 @@
-//! A filter as the kernel reads it: whether it would take the program, and what the program answers.
+//! A model of the kernel's seccomp filter validation and evaluation.
 
 #![allow(
     unreachable_pub,
@@ -8,7 +8,7 @@
 
 use sys::seccomp::{INSTRUCTIONS_MAX, Instruction};
 
-/// What the filter sees: struct seccomp_data.
+/// The filter's input: struct seccomp_data.
 #[derive(Clone, Copy, Default)]
 pub struct Data {
     pub number: u32,
@@ -23,7 +23,7 @@ pub const I386: u32 = 0x4000_0003;
 const DATA_BYTES: u32 = 64;
 const MEMORY_WORDS: u32 = 16;
 
-/// What bpf_check_classic (net/core/filter.c) and seccomp_check_filter (kernel/seccomp.c) ask of a program.
+/// Applies the checks of bpf_check_classic (net/core/filter.c) and seccomp_check_filter (kernel/seccomp.c).
 pub fn check(program: &[Instruction]) -> Result<(), String> {
     if program.is_empty() || program.len() > INSTRUCTIONS_MAX {
         return Err(format!("{} instructions", program.len()));
@@ -64,7 +64,7 @@ pub fn check(program: &[Instruction]) -> Result<(), String> {
     }
 }
 
-/// The kernel's classic BPF, as far as libseccomp uses it. Of a program that `check` takes: jumps go forward, so it ends.
+/// Interprets the subset of classic BPF that libseccomp uses. A program that passes `check` only jumps forward, so it terminates.
 pub fn run(program: &[Instruction], data: &Data) -> u32 {
     let mut words = vec![data.number, data.arch, 0, 0];
     for argument in data.arguments {
@@ -124,7 +124,7 @@ pub fn run(program: &[Instruction], data: &Data) -> u32 {
     }
 }
 
-/// A call's number on x86-64.
+/// Returns a syscall's number on x86-64.
 pub fn number(name: &str) -> Option<u32> {
     let number = libseccomp::ScmpSyscall::from_name_by_arch(name, libseccomp::ScmpArch::X8664).ok()?;
     u32::try_from(number.as_raw_syscall()).ok()

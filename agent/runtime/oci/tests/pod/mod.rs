@@ -1,4 +1,4 @@
-//! A monitor started as an agent would, in directories and a cgroup of its own, all removed at the end of the test.
+//! Starts a monitor as an agent does, with its own directories and cgroup. Everything is removed at the end of the test.
 
 use std::cell::RefCell;
 use std::fs;
@@ -37,7 +37,7 @@ impl Pod {
         Self::start_with(name, None)
     }
 
-    /// One that must not run twice.
+    /// Starts a fenced pod.
     pub(super) fn fenced(name: &str, grace_ms: u64) -> Pod {
         Self::start_with(name, Some(FenceSpec { grace_ms }))
     }
@@ -50,7 +50,7 @@ impl Pod {
             .prefix("bulkhead-monitor-")
             .tempdir()
             .unwrap();
-        // Processes of the pod's users pass here on their way to their roots.
+        // The pod's users must traverse this directory to reach their root file systems.
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o711)).unwrap();
         let root = temp.path().join("image");
         for directory in ["bin", "dev", "proc", "sys", "tmp", "etc"] {
@@ -69,7 +69,7 @@ impl Pod {
             id: format!("{name}-{number}"),
             hostname: Some(name.to_owned()),
             users: Some(IdRange {
-                // By process too: nextest runs each test in one of its own, at the same time.
+                // Include the PID, because nextest runs tests concurrently in separate processes.
                 start: 3_000_000 + (std::process::id() % 10_000 + number) * 65_536,
                 count: 65_536,
             }),
@@ -217,7 +217,7 @@ impl Pod {
         self.cgroup().exists()
     }
 
-    /// Names of the groups below the pod's.
+    /// Returns the names of the pod's child cgroups.
     pub(super) fn cgroup_children(&self) -> Vec<String> {
         let mut names: Vec<String> = self
             .cgroup()
@@ -265,7 +265,7 @@ impl Pod {
         self.monitor_field("status", "VmRSS")
     }
 
-    /// Memory that the monitor shares with nobody.
+    /// Returns the monitor's private dirty memory, in KiB.
     pub(super) fn monitor_private_kib(&self) -> u64 {
         self.monitor_field("smaps_rollup", "Private_Dirty")
     }
@@ -279,7 +279,7 @@ impl Pod {
         self.child.borrow_mut().wait().unwrap().code()
     }
 
-    /// The regular end, and nothing is left.
+    /// Shuts down normally and asserts that nothing remains.
     pub(super) fn shutdown(self) {
         self.client().shutdown().unwrap();
         assert_eq!(self.monitor_exit(), Some(0), "{}", self.monitor_log());

@@ -1,5 +1,5 @@
-//! The program under test: the static one that users get, where `BULKHEAD_BIN` names its directory as in tests/run; else
-//! cargo's.
+//! Locates the binary under test: the static build that users get if `BULKHEAD_BIN` names its directory, as in tests/run,
+//! otherwise cargo's build.
 
 use std::sync::LazyLock;
 
@@ -8,7 +8,7 @@ static RUNTIME: LazyLock<String> = LazyLock::new(|| {
     built.unwrap_or_else(|_| env!("CARGO_BIN_EXE_bulkhead-runtime").to_owned())
 });
 
-/// Its path.
+/// Returns the path of the binary.
 pub(crate) fn runtime() -> &'static str {
     &RUNTIME
 }

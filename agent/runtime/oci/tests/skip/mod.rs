@@ -1,10 +1,10 @@
-//! A test that runs into what the machine lacks: told by name, and counted by tests/run through the file that
-//! `BULKHEAD_SKIPS` names.
+//! Reports tests that are skipped because the host lacks a feature. tests/run counts them through the file that `BULKHEAD_SKIPS`
+//! names.
 
 use std::fs::OpenOptions;
 use std::io::Write;
 
-/// Says that `test` does not run, or not to its end, and why.
+/// Reports that `test` is fully or partly skipped, with the reason.
 pub(crate) fn skip(test: &str, reason: &str) {
     let line = format!("skipped: {test}: {reason}");
     eprintln!("{line}");
