@@ -1,8 +1,8 @@
-//! Tar archives, read with a bound on what is held in memory for an entry.
+//! Reads tar archives with a memory limit for each entry.
 //!
-//! pax(1), "pax Extended Header": a record is `LENGTH KEY=VALUE\n` and ends where its length says: attributes of files have
-//! newlines in them. The crate `tar` ends it at the first one, and then misses the names and sizes that follow; so its
-//! headers are used here, and not its reader.
+//! pax(1), "pax Extended Header": a record is `LENGTH KEY=VALUE\n` and is delimited by its length, because extended attributes
+//! can contain newlines. The `tar` crate splits a record at the first newline and then misses the names and sizes that follow.
+//! This module therefore uses that crate's header types but not its reader.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -15,13 +15,13 @@ use tar::{EntryType, GnuExtSparseHeader, Header};
 
 use super::bounded::TooLarge;
 
-/// Most bytes that stand before the content of an entry: its name, its link's, its extensions, the table of a sparse file.
-/// They are held in memory; file systems end at 4 KiB for a name and at 64 KiB for an attribute.
+/// Size limit of an entry's metadata: name, link target, extension headers and sparse map. The metadata is held in memory. File
+/// systems allow at most 4 KiB for a path and 64 KiB for an extended attribute.
 const HEAD_BYTES_MAX: u64 = 2 << 20;
-/// Of a tar archive; all of its parts begin with one.
+/// The tar block size. Every header and file content starts at a block boundary.
 const BLOCK_BYTES: usize = 512;
 
-/// Calls `visit` with each entry, until one breaks off.
+/// Calls `visit` for each entry until it returns `Break`.
 pub(super) fn walk<R: Read, E>(
     stream: R,
     failed: impl Fn(io::Error) -> E,
@@ -47,7 +47,7 @@ struct Blocks<R> {
 }
 
 impl<R: Read> Blocks<R> {
-    /// The next block; none at the end of the stream.
+    /// Reads the next block. Returns `None` at the end of the stream.
     fn next(&mut self) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
         let mut block = [0; BLOCK_BYTES];
         let mut came = 0;
@@ -73,7 +73,7 @@ impl<R: Read> Blocks<R> {
         }
     }
 
-    /// The content of a header that is about the next entry.
+    /// Reads the content of an extension header, which describes the next entry.
     fn extension(&mut self, size: u64, head: &mut u64) -> io::Result<Vec<u8>> {
         *head = head.saturating_add(size);
         if *head > HEAD_BYTES_MAX {
@@ -91,21 +91,21 @@ impl<R: Read> Blocks<R> {
     }
 }
 
-/// One entry, whose content is read from it.
+/// An archive entry. Reading from it yields its content.
 pub(super) struct Entry<'a, R> {
     blocks: &'a mut Blocks<R>,
     header: Header,
     path: Vec<u8>,
     link: Option<Vec<u8>>,
     records: Vec<u8>,
-    /// Bytes of its content: all of a sparse file, holes too.
+    /// The size of the content, including the holes of a sparse file.
     pub(super) size: u64,
-    /// Where its content stands in the archive.
+    /// The offset of the content in the archive.
     pub(super) position: u64,
-    /// Bytes of it in the archive, and of them those that were not read yet.
+    /// The number of content bytes stored in the archive. `left` counts the unread ones.
     stored: u64,
     left: u64,
-    /// What of a sparse file is there, as offset and length; the rest is zeros.
+    /// The data regions of a sparse file, as offset and length. The rest reads as zeros.
     pieces: Option<VecDeque<(u64, u64)>>,
     at: u64,
 }
@@ -135,7 +135,7 @@ impl<'a, R: Read> Entry<'a, R> {
                 EntryType::GNULongName => name = Some(blocks.extension(header.entry_size()?, &mut head)?),
                 EntryType::GNULongLink => link = Some(blocks.extension(header.entry_size()?, &mut head)?),
                 EntryType::XHeader => records = blocks.extension(header.entry_size()?, &mut head)?,
-                // Of the whole archive: git and others write a comment there.
+                // A global header applies to the whole archive. Tools such as git store a comment in it.
                 EntryType::XGlobalHeader => {
                     blocks.extension(header.entry_size()?, &mut head)?;
                 }
@@ -163,7 +163,7 @@ impl<'a, R: Read> Entry<'a, R> {
         Ok(Some(entry))
     }
 
-    /// Takes over what the headers before its own say.
+    /// Applies the extension headers that precede the entry's own header.
     fn extend(&mut self, name: Option<Vec<u8>>, link: Option<Vec<u8>>) -> io::Result<()> {
         let terminated = |mut text: Vec<u8>| {
             while text.last() == Some(&0) {
@@ -187,8 +187,8 @@ impl<'a, R: Read> Entry<'a, R> {
         if let Some(link) = link {
             self.link = Some(terminated(link));
         }
-        // As in Go's archive/tar (reader.go), which unpacks images for containerd: before POSIX, a trailing slash marked a directory;
-        // and types without content have none, even if their header has a size.
+        // Follows Go's archive/tar (reader.go), which containerd uses. Before POSIX, a trailing slash marked a directory.
+        // Header-only entry types have no content, even if the header specifies a size.
         if self.header.as_old().linkflag == [0] && self.path.ends_with(b"/") {
             self.header.set_entry_type(EntryType::Directory);
         }
@@ -319,12 +319,12 @@ impl<'a, R: Read> Entry<'a, R> {
         Path::new(OsStr::from_bytes(&self.path))
     }
 
-    /// Where a link leads.
+    /// Returns the link target.
     pub(super) fn link(&self) -> Option<&OsStr> {
         self.link.as_deref().map(OsStr::from_bytes)
     }
 
-    /// Keys and values of its pax header.
+    /// Returns the keys and values of the entry's pax header.
     pub(super) fn records(&self) -> impl Iterator<Item = io::Result<(&[u8], &[u8])>> {
         records(&self.records)
     }
@@ -376,7 +376,7 @@ fn number(value: &[u8]) -> io::Result<u64> {
         .ok_or_else(|| damaged("a number of a pax header is none"))
 }
 
-/// The records of a pax header.
+/// Parses the records of a pax header.
 fn records(mut bytes: &[u8]) -> impl Iterator<Item = io::Result<(&[u8], &[u8])>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {

@@ -1,5 +1,5 @@
-//! What the layers below one show together, as overlayfs merges them (kernel, overlayfs.rst, "Merged objects" and "whiteouts
-//! and opaque directories").
+//! Path lookup in the merged view of the lower layers, following the rules of overlayfs (kernel, overlayfs.rst, "Merged objects"
+//! and "whiteouts and opaque directories").
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,12 +11,13 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// overlayfs's word for a directory that shows nothing of the same one below, and its value.
+/// The name and value of the extended attribute that marks an opaque directory, which hides the same directory in lower layers.
 const OPAQUE: (&str, &[u8]) = ("trusted.overlay.opaque", b"y");
-/// With it on a directory, empty here, overlayfs looks for whiteouts in it; else it lists them, as names of nothing, where no
-/// other layer has that directory (fs/overlayfs/inode.c, `ovl_get_inode`, "non-merge dir that may have whiteouts").
+/// Set with an empty value, this attribute makes overlayfs check a directory for whiteouts. Without it, a directory that exists
+/// in only one layer lists its whiteouts as dangling entries (fs/overlayfs/inode.c, `ovl_get_inode`, "non-merge dir that may have
+/// whiteouts").
 const HAS_WHITEOUTS: &str = "trusted.overlay.origin";
-/// Never through a link: what is opened is the directory that was asked for.
+/// Flags that open a directory without following a symlink.
 pub(super) const DIRECTORY: OFlags = OFlags::RDONLY
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
@@ -52,7 +53,7 @@ impl Below {
         Self(LazyLock::new(Box::new(wait)))
     }
 
-    /// What shows at a path of plain names; links on the way are not followed.
+    /// Looks up a normalized path in the merged view. Does not follow symlinks.
     pub(super) fn find(&self, path: &Path) -> Result<Option<Found>, Errno> {
         'layers: for layer in self.0.as_ref().ok_or(Errno::CANCELED)? {
             let mut at = openat(CWD, layer, DIRECTORY, Mode::empty())?;
@@ -66,7 +67,7 @@ impl Below {
                     Err(Errno::NOENT) => continue 'layers,
                     Err(error) => return Err(error),
                 };
-                // Layers have no other devices than whiteouts.
+                // The only device nodes in a layer are whiteouts.
                 if kind == FileType::CharacterDevice {
                     return Ok(None);
                 }
@@ -85,7 +86,7 @@ impl Below {
     }
 }
 
-/// Whether a directory shows nothing of the layers below.
+/// Whether a directory hides the content of the lower layers.
 pub(super) fn is_opaque(directory: impl AsFd) -> Result<bool, Errno> {
     let mut value = [0; 2];
     match fgetxattr(directory, OPAQUE.0, &mut value) {
@@ -95,18 +96,18 @@ pub(super) fn is_opaque(directory: impl AsFd) -> Result<bool, Errno> {
     }
 }
 
-/// Hides a name of the layers below.
+/// Creates a whiteout, which hides `name` in the lower layers.
 pub(super) fn white_out(directory: impl AsFd, name: &OsStr) -> Result<(), Errno> {
     mknodat(&directory, name, FileType::CharacterDevice, Mode::empty(), 0)?;
     fsetxattr(directory, HAS_WHITEOUTS, b"", XattrFlags::empty())
 }
 
-/// Hides what the same directory has in the layers below.
+/// Hides the content of the same directory in the lower layers.
 pub(super) fn make_opaque(directory: impl AsFd) -> Result<(), Errno> {
     fsetxattr(directory, OPAQUE.0, OPAQUE.1, XattrFlags::empty())
 }
 
-/// `..` by name, and nothing out of the root.
+/// Normalizes a path lexically. `..` cannot escape the root.
 pub(super) fn plain(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in path.components() {

@@ -1,8 +1,8 @@
-//! Streams with bounds on what is read of them.
+//! Readers that limit or pad a stream.
 
 use std::io::{self, Read};
 
-/// More than is allowed: the inner error of the `io::Error` that a bounded reader fails with.
+/// A size limit was exceeded. A bounded reader wraps this error in its `io::Error`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct TooLarge(String);
@@ -12,14 +12,14 @@ impl TooLarge {
         io::Error::new(io::ErrorKind::InvalidData, TooLarge(reason))
     }
 
-    /// What was too large, if that is why reading failed.
+    /// Returns the description of the exceeded limit, if a limit caused `error`.
     pub(super) fn of(error: &io::Error) -> Option<&str> {
         let inner = error.get_ref()?.downcast_ref::<TooLarge>()?;
         Some(&inner.0)
     }
 }
 
-/// A stream that fails where it goes on after so many bytes.
+/// A reader that fails if the stream is longer than a limit.
 pub(super) struct Capped<R> {
     stream: R,
     most: u64,
@@ -44,14 +44,14 @@ impl<R: Read> Read for Capped<R> {
     }
 }
 
-/// A tar stream with zeros after its end up to a whole block: some tools (umoci's `insert`) leave the padding of the last
-/// entry out, and docker and podman take that.
+/// Pads a tar stream with zeros to a whole block. Some tools (umoci's `insert`) omit the padding of the last entry, and Docker
+/// and Podman accept such archives.
 pub(super) struct Padded<R> {
     stream: R,
     bytes: u64,
 }
 
-/// Bytes of a tar block.
+/// The tar block size.
 const BLOCK_BYTES: u64 = 512;
 
 impl<R: Read> Padded<R> {

@@ -1,5 +1,5 @@
-//! Credentials as docker writes them, in the node's `registries/config.json` and in the Secrets that pods name, and which images
-//! each is for.
+//! Parses registry credentials in Docker's format and matches them to images. They come from the node's `registries/config.json`
+//! and from a pod's image pull Secrets.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde::Deserialize;
 use super::login::Login;
 use super::reference::Reference;
 
-/// Some write the text without its last `=`.
+/// Some tools omit the trailing `=` padding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
@@ -30,7 +30,7 @@ pub(super) struct DockerConfig {
     pub(super) default_helper: Option<String>,
 }
 
-/// What is known for one place.
+/// The credentials for one registry or repository prefix.
 #[derive(Deserialize)]
 pub(super) struct DockerAuth {
     #[serde(default)]
@@ -42,13 +42,13 @@ pub(super) struct DockerAuth {
     /// A bearer token.
     #[serde(default, alias = "token")]
     registrytoken: String,
-    /// What logins by a browser leave (docker/cli, `cli/config/types/authconfig.go`): an OAuth2 refresh token.
+    /// An OAuth2 refresh token, stored by browser-based logins (docker/cli, `cli/config/types/authconfig.go`).
     #[serde(default, alias = "identity_token")]
     identitytoken: String,
 }
 
 impl DockerAuth {
-    /// How a registry is told who asks; the reason where that is no credential.
+    /// Converts the entry to a login, or returns the reason why it is invalid.
     pub(super) fn login(&self) -> Result<Login, String> {
         if !self.registrytoken.is_empty() {
             return Ok(Login::Bearer(self.registrytoken.clone()));
@@ -80,14 +80,14 @@ impl DockerAuth {
     }
 }
 
-/// The credentials that a pod brings for its images, by the place that each is for. In memory alone.
+/// A pod's image pull credentials, keyed by registry or repository prefix. They are never written to disk.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials(Vec<(String, Login)>);
 
 impl Credentials {
-    /// Takes in the value of a Secret: a whole `config.json`.
+    /// Adds the credentials from a Secret that contains a complete `config.json`.
     pub fn add_config(&mut self, json: &[u8]) -> Result<(), String> {
-        // Else a list would do as well: serde takes one for the fields in their order.
+        // Parse as a map first, because serde would also accept a JSON array as the struct's fields.
         let config: serde_json::Map<String, serde_json::Value> =
             serde_json::from_slice(json).map_err(|error| error.to_string())?;
         let config: DockerConfig =
@@ -95,7 +95,7 @@ impl Credentials {
         self.add(config.auths)
     }
 
-    /// Takes in the value of a Secret of the older form, `.dockercfg`: the places alone, without `auths` around them.
+    /// Adds the credentials from a Secret in the legacy `.dockercfg` format, which lacks the enclosing `auths` object.
     pub fn add_places(&mut self, json: &[u8]) -> Result<(), String> {
         self.add(serde_json::from_slice(json).map_err(|error| error.to_string())?)
     }
@@ -112,7 +112,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Those for an image, each once. Who names more of its place goes first.
+    /// Returns the distinct logins that match an image, most specific first.
     pub(super) fn logins(&self, image: &Reference) -> Vec<Login> {
         let mut found: Vec<(String, &Login)> = self
             .0
@@ -132,7 +132,7 @@ impl Credentials {
     }
 }
 
-/// HOST or HOST/PATH: docker writes `https://index.docker.io/v1/`.
+/// Normalizes a key to HOST or HOST/PATH. Docker writes keys such as `https://index.docker.io/v1/`.
 fn plain(place: &str) -> String {
     let place = place.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
@@ -146,8 +146,9 @@ fn plain(place: &str) -> String {
     }
 }
 
-/// Whether a place (see [`plain`]) has an image, as Kubernetes sees it ("Images", "Interpretation of config.json"): the host has as many
-/// parts, in which `*` stands for anything, and the same port; the path is the beginning of the image's.
+/// Whether a key (see [`plain`]) matches an image under Kubernetes' rules ("Images", "Interpretation of config.json"). The hosts
+/// must have the same port and number of labels, `*` is a wildcard within a label, and the path must be a prefix of the image's
+/// path.
 fn is_for(place: &str, image: &Reference) -> bool {
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
     let host = match host {

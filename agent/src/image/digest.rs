@@ -1,4 +1,4 @@
-//! `sha256:` digests, and readers that check them while they read.
+//! `sha256:` digests, and a reader that computes the digest of a stream.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -7,18 +7,18 @@ use std::io::{self, Read};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-/// A SHA-256 digest as registries write it, `sha256:` and 64 hexadecimal digits; so it is safe as a file name.
+/// A SHA-256 digest in the OCI format: `sha256:` and 64 hexadecimal digits. The format makes it safe to use as a file name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(String);
 
 impl Digest {
-    /// The 64 digits.
+    /// Returns the 64 hexadecimal digits.
     pub fn hex(&self) -> &str {
         &self.0
     }
 
-    /// Of bytes at hand.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Self(hex::encode(ring::digest::digest(&SHA256, bytes)))
     }
@@ -53,7 +53,7 @@ impl fmt::Display for Digest {
     }
 }
 
-/// Digests what is read through it.
+/// A reader that hashes the bytes that pass through it.
 pub(super) struct Digesting<R> {
     inner: R,
     hash: Context,
@@ -70,7 +70,7 @@ impl<R: Read> Digesting<R> {
         }
     }
 
-    /// Reads what is left and returns the digest of all of it.
+    /// Reads the rest of the stream and returns the digest of the whole stream.
     pub(super) fn finish(mut self) -> io::Result<Digest> {
         io::copy(&mut self, &mut io::sink())?;
         Ok(Digest(hex::encode(self.hash.finish())))

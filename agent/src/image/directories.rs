@@ -1,8 +1,8 @@
-//! The directories of a layer while it is unpacked: those with an entry of their own, and those that the archive leaves out.
+//! Tracks the directories of a layer during unpacking. An explicit directory has its own archive entry; an implicit one does not.
 //!
-//! One that is left out is taken over from the layers below: a layer that only has `tmp/x` does not change `/tmp` (OCI image
-//! specification 1.1, layer.md, "Applying Changesets": the archive is extracted over what is there; containerd's
-//! `archive/tar.go`, `mkparent`, copies the same).
+//! An implicit directory inherits its metadata from the lower layers, so a layer that contains only `tmp/x` does not change
+//! `/tmp`. See the OCI image specification 1.1, layer.md, "Applying Changesets": the archive is extracted over the existing tree.
+//! containerd copies the same metadata (`archive/tar.go`, `mkparent`).
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -21,30 +21,31 @@ use rustix::io::Errno;
 use super::below::{Below, DIRECTORY, is_opaque, make_opaque, plain};
 use super::unpack::UnpackError;
 
-/// Most entries of a layer; the largest public images have some 300,000.
+/// Maximum number of entries in a layer. The largest public images have about 300,000.
 const ENTRIES_MAX: u64 = 2_000_000;
-/// Deepest directory: whoever removes a layer holds all that lead to one open.
+/// Maximum directory depth. Removing a layer holds one open descriptor for each level.
 pub(super) const DEPTH_MAX: usize = 256;
-/// Longest path of a directory in a layer: others go to it by path, which ends at 4096 with the store's own before it.
+/// Maximum length of a directory path in a layer. Other code opens it by path, and PATH_MAX (4096) must also cover the store's
+/// prefix.
 const PATH_BYTES_MAX: usize = 3072;
-/// Most bytes of names of directories, all of which are remembered to set their times at the end. The largest public
-/// images have some 30 MB.
+/// Maximum total size of the directory paths, which stay in memory until their timestamps are set. The largest public images need
+/// about 30 MB.
 const DIRECTORIES_BYTES_MAX: usize = 128 << 20;
-/// Most links on the way to an entry that lead to what the layer leaves out (path_resolution(7) has the same limit).
+/// Maximum number of symlinks to implicit directories in the path of an entry (path_resolution(7) has the same limit).
 const LINKS_MAX: usize = 40;
-/// Most bytes of an attribute, and of the names of a file's (xattr(7), "Filesystem differences").
+/// Maximum size of an extended attribute's value, and of a file's list of attribute names (xattr(7), "Filesystem differences").
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct Directories<'a> {
     root: BorrowedFd<'a>,
-    /// Where that is.
+    /// The path of `root`.
     place: PathBuf,
     below: &'a Below,
-    /// Of the archive, and directories that it left out.
+    /// The number of archive entries plus implicit directories.
     entries: u64,
-    /// Those with an entry, and their times, which the making of what is in them changes: set at the end.
+    /// Explicit directories and their timestamps. The timestamps are set last, because creating a child changes them.
     times: Vec<(PathBuf, Timespec)>,
-    /// Those without one, by their inodes; their attributes are set at the end too, when all whiteouts are known.
+    /// Implicit directories by inode. Their metadata is also set last, when all whiteouts are known.
     left_out: BTreeMap<u64, PathBuf>,
     bytes: usize,
 }
@@ -62,7 +63,7 @@ impl<'a> Directories<'a> {
         })
     }
 
-    /// Counts an entry that is made.
+    /// Counts a new entry and enforces the entry limit.
     pub(super) fn count(&mut self) -> Result<(), UnpackError> {
         self.entries += 1;
         if self.entries > ENTRIES_MAX {
@@ -73,7 +74,7 @@ impl<'a> Directories<'a> {
         Ok(())
     }
 
-    /// Sets the times of a directory that has an entry, at the end.
+    /// Records an explicit directory, so that `finish` sets its timestamps.
     pub(super) fn remember(
         &mut self,
         directory: BorrowedFd,
@@ -97,7 +98,7 @@ impl<'a> Directories<'a> {
         Ok(())
     }
 
-    /// A directory that has nothing from below: it has an entry, or what was there is removed.
+    /// Stops a directory from inheriting metadata, because it has its own entry or the lower directory was deleted.
     pub(super) fn states_itself(&mut self, directory: BorrowedFd) -> Result<(), Errno> {
         if !self.left_out.is_empty() {
             self.left_out.remove(&fstat(directory)?.st_ino);
@@ -105,7 +106,7 @@ impl<'a> Directories<'a> {
         Ok(())
     }
 
-    /// Makes a directory. In the place of a whiteout or a file it shows nothing of what the layers below have there.
+    /// Creates a directory. If it replaces a whiteout or a file, it is marked opaque.
     pub(super) fn make(
         &self,
         parent: BorrowedFd,
@@ -117,7 +118,7 @@ impl<'a> Directories<'a> {
         let make = || {
             mkdirat(parent, name, Mode::from_raw_mode(0o755))?;
             let directory = openat(parent, name, DIRECTORY, Mode::empty())?;
-            // mkdir(2) heeds the umask.
+            // mkdir(2) applies the umask.
             fchmod(&directory, Mode::from_raw_mode(0o755))?;
             if replaces {
                 make_opaque(&directory)?;
@@ -127,7 +128,7 @@ impl<'a> Directories<'a> {
         make().map_err(|source| write(shown, source))
     }
 
-    /// The directory that an entry goes to; what is missing of it is made.
+    /// Opens the parent directory of an entry and creates any missing ancestors.
     pub(super) fn parent(&mut self, path: &Path, shown: &Path) -> Result<OwnedFd, UnpackError> {
         let mut path = path.to_owned();
         'links: for _ in 0..LINKS_MAX {
@@ -143,7 +144,8 @@ impl<'a> Directories<'a> {
                 above = match open_directory(self.root, &so_far) {
                     Err(Errno::NOENT | Errno::NOTDIR) => {
                         let name = part.as_os_str();
-                        // A link to what the layers below have: the entry goes there, as when it is unpacked over them.
+                        // The symlink's target may exist only in a lower layer. Follow it, as extracting over the lower layers
+                        // would.
                         if let Ok(target) = readlinkat(&above, name, Vec::<u8>::new()) {
                             so_far.pop();
                             so_far.push(OsStr::from_bytes(target.as_bytes()));
@@ -160,7 +162,7 @@ impl<'a> Directories<'a> {
         Err(write(shown, Errno::LOOP))
     }
 
-    /// Makes a directory that the archive has no entry for (yet).
+    /// Creates an implicit directory. The archive may still contain its entry later.
     fn leave_out(&mut self, above: BorrowedFd, name: &OsStr, shown: &Path) -> Result<OwnedFd, UnpackError> {
         self.count()?;
         let removed = match statat(above, name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -182,7 +184,7 @@ impl<'a> Directories<'a> {
         Ok(directory)
     }
 
-    /// Where a directory's entry is below the root, wherever links led to it; refused when that is too deep.
+    /// Returns a directory's path relative to the root, with symlinks resolved. Fails if the path is too deep or too long.
     fn real_path(&self, parent: BorrowedFd, name: &OsStr, shown: &Path) -> Result<PathBuf, UnpackError> {
         let refused = |reason: String| UnpackError::Refused {
             path: shown.to_owned(),
@@ -194,7 +196,7 @@ impl<'a> Directories<'a> {
             ))
         };
         let parent = match place(parent) {
-            // readlink(2) of a descriptor's link: a path beyond a page.
+            // readlink(2) on `/proc/self/fd/N` fails like this if the path is longer than a page.
             Err(error) if error.raw_os_error() == Some(Errno::NAMETOOLONG.raw_os_error()) => {
                 return Err(too_long());
             }
@@ -213,8 +215,8 @@ impl<'a> Directories<'a> {
         Ok(below.join(name))
     }
 
-    /// Gives all directories what they are to have. Says whether some were left out: then the layer is right on these
-    /// layers alone.
+    /// Sets the final metadata of all directories. Returns true if any are implicit; the layer is then valid only on these lower
+    /// layers.
     pub(super) fn finish(&self) -> Result<bool, UnpackError> {
         for (path, time) in self.times.iter().rev() {
             let set = |directory: OwnedFd| futimens(&directory, &times(*time));
@@ -234,7 +236,7 @@ impl<'a> Directories<'a> {
     fn take_over(&self, inode: u64, path: &Path) -> Result<(), Errno> {
         let mut directory = open_directory(self.root, Path::new("."))?;
         for part in path.components() {
-            // Removed below: this is a new one.
+            // The lower directory was deleted, so this one is new and inherits nothing.
             if is_opaque(&directory)? {
                 return Ok(());
             }
@@ -256,7 +258,7 @@ impl<'a> Directories<'a> {
     }
 }
 
-/// Gives one directory the owner, mode, attributes and times of another.
+/// Copies the owner, mode, extended attributes and timestamps of a directory.
 fn copy(from: OwnedFd, to: OwnedFd) -> Result<(), Errno> {
     let stat = fstat(&from)?;
     fchown(
@@ -286,17 +288,17 @@ fn copy(from: OwnedFd, to: OwnedFd) -> Result<(), Errno> {
     futimens(&to, &times)
 }
 
-/// Whether a layer's files may have an attribute: capabilities, and the user's own.
+/// Whether an extended attribute is allowed in a layer: only file capabilities and `user.*` are.
 pub(super) fn is_taken(attribute: &[u8]) -> bool {
     attribute == b"security.capability" || attribute.starts_with(b"user.")
 }
 
-/// Where a directory is.
+/// Returns the path of an open directory.
 fn place(directory: BorrowedFd) -> io::Result<PathBuf> {
     std::fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))
 }
 
-/// Opens a directory inside the root; links on the way are followed as inside the container, never out of it.
+/// Opens a directory inside the root. Symlinks resolve as they would in the container and cannot escape the root.
 pub(super) fn open_directory(root: BorrowedFd, path: &Path) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() {
         Path::new(".")

@@ -1,4 +1,4 @@
-//! What an entry of a layer says of itself, checked.
+//! Validates the path and metadata of a layer's archive entry.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,9 +9,9 @@ use super::archive::Entry;
 use super::unpack::UnpackError;
 use rustix::fs::{Gid, Mode, Timespec, Uid};
 
-/// Largest id of a file: to chown(2) the next one is "as it was".
+/// The largest valid user or group ID. chown(2) treats the next value as "leave unchanged".
 const ID_MAX: u32 = u32::MAX - 1;
-/// Most of an entry's name in an error.
+/// Maximum length of an entry's name in an error message.
 const SHOWN_CHARACTERS_MAX: usize = 256;
 
 /// Owner, mode and time of an entry.
@@ -60,7 +60,7 @@ pub(super) fn attributes<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<
     })
 }
 
-/// An entry's name for people: whatever it holds, one short line.
+/// Escapes and truncates an entry's name to one short line for error messages.
 pub(super) fn shown(path: &Path) -> PathBuf {
     let text = path.to_string_lossy();
     let mut shown: String = text

@@ -1,5 +1,5 @@
-//! HTTP/1.1 as registries are spoken to: over TLS or, where a URL says so, without; through the proxies of the environment;
-//! redirects are followed, and credentials stay with whom they are for.
+//! The HTTP/1.1 client for registries. It uses TLS unless the URL's scheme is `http`, and honours the proxy environment
+//! variables. It follows redirects, but never forwards credentials to another origin.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,17 +21,17 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt;
 
-/// How long a server may take to accept a connection, with names, proxies and TLS.
+/// Timeout for establishing a connection, including DNS, the proxy and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most redirects of one request.
+/// Maximum number of redirects for one request.
 const REDIRECTS_MAX: u32 = 10;
 /// Connections kept for reuse: one for each concurrent layer, to the registry and to its blob storage.
 const POOL_MAX: usize = 8;
 
-/// Why a server did not answer as one that speaks HTTP.
+/// An HTTP request failed without a usable response.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// Neither it nor its proxy accepts connections.
+    /// The connection to the server or its proxy failed.
     #[error("cannot reach {host}")]
     Connect {
         /// Host and port.
@@ -39,7 +39,7 @@ pub enum HttpError {
         /// Cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// No TLS, or none that is trusted.
+    /// The TLS handshake failed, or the certificate is not trusted.
     #[error("no TLS with {host}")]
     Tls {
         /// Host and port.
@@ -47,17 +47,17 @@ pub enum HttpError {
         /// Cause.
         source: io::Error,
     },
-    /// A proxy of the environment does not let us through.
+    /// The configured proxy refused the tunnel.
     #[error("the proxy {proxy} answers {status} when it is asked for {host}")]
     Proxy {
         /// The proxy.
         proxy: String,
-        /// Its answer.
+        /// The status of the proxy's response.
         status: StatusCode,
         /// Host and port.
         host: String,
     },
-    /// The connection ended too early.
+    /// The connection closed prematurely.
     #[error("{host} broke off")]
     Broken {
         /// Host and port.
@@ -65,15 +65,15 @@ pub enum HttpError {
         /// Cause.
         source: hyper::Error,
     },
-    /// It did not come to the end of an answer, or sends next to nothing of it.
+    /// The response timed out or arrived too slowly.
     #[error("{host} took more than {seconds} s to answer")]
     Slow {
         /// Host and port.
         host: String,
-        /// How long it had.
+        /// The timeout.
         seconds: u64,
     },
-    /// An answer is larger than such answers may be.
+    /// The response exceeds its size limit.
     #[error("{host} sends more than {most} bytes of what is never so long")]
     TooLong {
         /// Host and port.
@@ -81,16 +81,16 @@ pub enum HttpError {
         /// The limit.
         most: u64,
     },
-    /// One redirect after the other.
+    /// The request exceeded the redirect limit.
     #[error("{url} leads from one redirect to the next")]
     Redirects {
-        /// Where it began.
+        /// The original URL.
         url: Uri,
     },
-    /// What is no HTTP URL.
+    /// A URL is not a valid HTTP URL.
     #[error("`{url}` is no URL to go to")]
     Url {
-        /// The text.
+        /// The invalid URL.
         url: String,
     },
 }
@@ -115,26 +115,26 @@ impl Call {
     }
 }
 
-/// An answer, whose body is still to come, and who gave it.
+/// A response with an unread body, and the URL that returned it.
 pub(super) struct Answer {
     pub response: Response<Incoming>,
     pub url: Uri,
 }
 
-/// Speaks with a registry and those it sends us to.
+/// A client for one registry and the targets of its redirects.
 pub(super) struct Http {
     tls: TlsConnector,
     proxies: Matcher,
     tcp: HttpConnector,
     /// Connections by origin, oldest first. Some may still be receiving a response.
     pool: Mutex<Vec<(String, Connection)>>,
-    /// How long an answer may take that is read whole, or the next part of a longer one.
+    /// Timeout for a buffered response, or for the next part of a streamed one.
     pub patience: Duration,
 }
 
 struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    /// A proxy that is told the whole URL, as it is for requests without TLS.
+    /// The forward proxy for plain HTTP requests, which receives the absolute URL.
     proxy: Option<Intercept>,
 }
 
@@ -155,7 +155,7 @@ impl Http {
         }
     }
 
-    /// Sends a request. Redirects of one that only reads are followed.
+    /// Sends a request. Follows redirects only for read-only methods.
     pub(super) async fn send(&self, mut call: Call) -> Result<Answer, HttpError> {
         let began = call.url.clone();
         for _ in 0..=REDIRECTS_MAX {
@@ -173,7 +173,7 @@ impl Http {
                 return Ok(Answer { response, url });
             };
             let url = resolve(&call.url, location)?;
-            // CVE-2020-15157: whoever stores a registry's blobs has no business with its credentials.
+            // CVE-2020-15157: a registry's blob storage must not receive the registry's credentials.
             if !same_origin(&call.url, &url) {
                 call.headers.remove(AUTHORIZATION);
             }
@@ -194,7 +194,7 @@ impl Http {
         // A connection becomes ready only after its task has seen the end of the previous response.
         tokio::task::yield_now().await;
         if let Some(mut connection) = self.take_ready(&name)
-            // It may have been closed at this very moment: then another one is made.
+            // The server may have just closed the pooled connection. In that case, open a new one.
             && let Ok(response) = connection.exchange(call).await
         {
             self.keep(name, connection);
@@ -229,7 +229,7 @@ impl Http {
 
     async fn connect(&self, url: &Uri) -> Result<Connection, HttpError> {
         let secure = url.scheme() == Some(&Scheme::HTTPS);
-        // No proxy leads to this machine itself (as Go's `http.ProxyFromEnvironment` has it).
+        // Loopback addresses bypass the proxy, as in Go's `http.ProxyFromEnvironment`.
         let proxy = self
             .proxies
             .intercept(url)
@@ -275,13 +275,13 @@ impl Http {
         }
     }
 
-    /// The body of an answer, which must not have more than so many bytes.
+    /// Reads a response body. Fails if it exceeds `most` bytes.
     pub(super) async fn read(&self, answer: Answer, most: u64) -> Result<Vec<u8>, HttpError> {
         let (bytes, whole) = self.begin(answer, most).await?;
         whole.map(|()| bytes)
     }
 
-    /// What comes of an answer up to so many bytes, and whether that is all.
+    /// Reads up to `most` bytes of a response body. The inner result reports whether the body is complete.
     pub(super) async fn begin(
         &self,
         answer: Answer,
@@ -348,12 +348,12 @@ async fn speak(stream: Box<dyn Io>, url: &Uri) -> Result<SendRequest<Full<Bytes>
         source,
     };
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-    // Ends with the sender and the last body; what breaks it is told to whoever waits for an answer.
+    // The task exits once the sender and the last body are dropped. Connection errors reach the caller through the response.
     tokio::spawn(async move { drop(connection.with_upgrades().await) });
     Ok(sender)
 }
 
-/// Has a proxy connect us (RFC 9110, 9.3.6).
+/// Opens a CONNECT tunnel through a proxy (RFC 9110, 9.3.6).
 async fn tunnel(stream: Box<dyn Io>, proxy: &Intercept, url: &Uri) -> Result<Box<dyn Io>, HttpError> {
     let port = url.port_u16().unwrap_or(443);
     let target = format!("{}:{port}", url.host().unwrap_or_default());
@@ -389,7 +389,7 @@ pub(super) fn origin(url: &Uri) -> String {
     format!("{}://{}", url.scheme_str().unwrap_or_default(), host(url))
 }
 
-/// Host and port as they are written, without a user.
+/// Returns the URL's host and explicit port, without user information.
 pub(super) fn host(url: &Uri) -> String {
     let host = url.host().unwrap_or_default();
     match url.port() {
@@ -398,7 +398,7 @@ pub(super) fn host(url: &Uri) -> String {
     }
 }
 
-/// Whether two URLs are those of one server, reached the same way.
+/// Whether two URLs have the same scheme, host and port.
 pub(super) fn same_origin(one: &Uri, other: &Uri) -> bool {
     let port = |url: &Uri| {
         let default = if url.scheme() == Some(&Scheme::HTTPS) {
@@ -415,7 +415,7 @@ pub(super) fn same_origin(one: &Uri, other: &Uri) -> bool {
     one.scheme() == other.scheme() && same_host && port(one) == port(other)
 }
 
-/// Where a `Location` leads (RFC 9110, 10.2.2: it may be relative).
+/// Resolves a `Location` header, which may be relative (RFC 9110, 10.2.2).
 fn resolve(base: &Uri, location: &HeaderValue) -> Result<Uri, HttpError> {
     let text = String::from_utf8_lossy(location.as_bytes()).into_owned();
     let scheme = base.scheme_str().unwrap_or_default();
@@ -438,14 +438,14 @@ fn resolve(base: &Uri, location: &HeaderValue) -> Result<Uri, HttpError> {
     }
 }
 
-/// Whether a host, an address or `localhost`, is this machine.
+/// Whether a host is `localhost` or a loopback address.
 pub(super) fn is_loopback(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse();
     host == "localhost" || address.is_ok_and(|address: std::net::IpAddr| address.is_loopback())
 }
 
-/// Whether a server answered a TLS handshake as one that has never heard of TLS: with something else, or not at all. A
-/// certificate that is not trusted is no such answer.
+/// Whether a handshake failure indicates a server without TLS: it sent non-TLS data or closed the connection. An untrusted
+/// certificate does not count.
 pub(super) fn speaks_no_tls(error: &HttpError) -> bool {
     let HttpError::Tls { source, .. } = error else {
         return false;

@@ -1,4 +1,4 @@
-//! URLs, and the way through proxies.
+//! Tests of URL handling and proxy support.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

@@ -1,6 +1,7 @@
-//! Imports an archive: an OCI layout, what `docker save` writes, or a root file system; plain, gzip or zstd.
+//! Imports an OCI image layout, a `docker save` archive or a root file system tarball. The archive may be uncompressed, gzip or
+//! zstd.
 //!
-//! The archive lies in a file (the caller spooled it), so that its parts are read where they stand, in any order.
+//! The caller spools the archive to a file, so its members can be read in place and in any order.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -17,46 +18,46 @@ use super::manifest::{DEPTH_MAX, Descriptor, Manifest, Platform, TRIED_MAX, cand
 use super::parts::{Part, Parts, blob_path, rewound};
 use super::{Digest, Document, Image, ImageError, Record, Store, document, normalize, now_ms, unpack};
 
-/// Why an archive was not imported. Nothing of it is left.
+/// An import failed. It leaves nothing behind.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// It is no archive, or a damaged one.
+    /// The input is not an archive, or is corrupt.
     #[error("the archive is not readable")]
     Archive {
         /// Cause.
         source: io::Error,
     },
-    /// It has no name of its own and none was given.
+    /// Neither the archive nor the caller names the image.
     #[error("the archive names no image; give a name: `ctl image import FILE NAME`")]
     Nameless,
-    /// The name given, or one in it, is not an image's name.
+    /// A name from the caller or the archive is not a valid image reference.
     #[error("`{name}` is not an image name: {reason}")]
     Name {
-        /// The text.
+        /// The invalid name.
         name: String,
-        /// Why not.
+        /// The reason why it is invalid.
         reason: String,
     },
-    /// A part that it speaks of is not in it.
+    /// The archive references a file that it does not contain.
     #[error("the archive has no {part}")]
     Missing {
-        /// Which.
+        /// The missing file.
         part: String,
     },
-    /// A part could not be taken over.
+    /// A file of the archive could not be added to the store.
     #[error(transparent)]
     Image(#[from] ImageError),
 }
 
-/// What a root file system's image says of its containers.
+/// The container defaults for an image imported from a root file system.
 #[derive(Clone, Debug, Default)]
 pub struct RootDefaults {
-    /// Its program.
+    /// The default command.
     pub cmd: Vec<String>,
 }
 
 impl Store {
-    /// A new file in the store's own scratch directory, for spooling an archive; removed when dropped.
+    /// Creates a temporary file in the store for spooling an archive. Dropping it removes the file.
     pub fn spool(&self) -> Result<Spool, ImageError> {
         let path = self.temporary();
         let file = File::options()
@@ -70,7 +71,7 @@ impl Store {
         })
     }
 
-    /// Imports a spooled archive. `name` is given to its only image; without it the archive's own names are taken.
+    /// Imports a spooled archive. `name` names the archive's only image. Without it, the names in the archive are used.
     pub fn import(
         &self,
         archive: &File,
@@ -103,7 +104,7 @@ impl Store {
         )?])
     }
 
-    /// What a compressed archive holds, which must not be more than `most` bytes.
+    /// Decompresses an archive to a temporary file. Fails if the result exceeds `most` bytes.
     pub(super) fn decompressed(&self, archive: &File, most: u64) -> Result<Spool, ImportError> {
         let failed = |source| ImportError::Archive { source };
         let reader = decompress(rewound(archive).map_err(failed)?).map_err(failed)?;
@@ -122,7 +123,7 @@ impl Store {
             }
             .into());
         };
-        // Entries of one name are the same image for several platforms.
+        // Entries with the same name are platform variants of one image.
         let mut found: Vec<(Option<String>, Vec<Descriptor>)> = Vec::new();
         for entry in entries {
             let own = own_name(&entry);
@@ -150,14 +151,14 @@ impl Store {
         }
     }
 
-    /// The image of this machine among entries of an index and the indexes that they lead to.
+    /// Imports the image for this platform from the entries of an index, including nested indexes.
     fn import_one(
         &self,
         parts: &Parts,
         reference: &str,
         entries: Vec<Descriptor>,
     ) -> Result<Image, ImportError> {
-        // What the name stands for, as in a registry; an only one needs no platform to be taken.
+        // The name resolves to the top-level entry's digest, as in a registry. A single entry is accepted without a platform.
         let (entries, only) = match entries.len() {
             1 => (entries, true),
             _ => (candidates(entries), false),
@@ -218,7 +219,7 @@ impl Store {
                 .map(|layer| parts.part(Path::new(layer)))
                 .collect::<Result<_, _>>()?;
             for reference in names {
-                // There is no manifest with a digest: the configuration's stands for the image, as docker's id does.
+                // The format has no manifest digest, so the configuration's digest identifies the image, like Docker's image ID.
                 images.push(self.take(
                     &reference,
                     Digest::of(&config).to_string(),
@@ -235,7 +236,7 @@ impl Store {
         }
     }
 
-    /// A root file system is one layer.
+    /// Imports a root file system as an image with one layer.
     fn import_root(&self, archive: &File, name: &str, defaults: &RootDefaults) -> Result<Image, ImportError> {
         let reference = name_of(name)?;
         let failed = |source| ImportError::Archive { source };
@@ -261,7 +262,7 @@ impl Store {
         Ok(self.add(&reference, record, &config)?)
     }
 
-    /// Unpacks an image's layers out of an archive and records it.
+    /// Unpacks an image's layers from the archive and records the image.
     fn take(
         &self,
         reference: &str,
@@ -300,7 +301,7 @@ impl Store {
     }
 }
 
-/// A file of the store's scratch directory.
+/// A temporary file in the store.
 #[derive(Debug)]
 pub struct Spool {
     /// Open for reading and writing.
@@ -316,7 +317,7 @@ impl Drop for Spool {
     }
 }
 
-/// The name that an entry of a layout's index gives its image (annotations.md, and containerd's own).
+/// Returns the image name from an index entry's annotations: containerd's, or the standard one (annotations.md).
 fn own_name(entry: &Descriptor) -> Option<String> {
     let annotations = entry.annotations.as_ref()?;
     ["io.containerd.image.name", "org.opencontainers.image.ref.name"]
@@ -326,7 +327,7 @@ fn own_name(entry: &Descriptor) -> Option<String> {
         .cloned()
 }
 
-/// Of an index that has no image which runs here.
+/// Builds the error for an index that has no image for this platform.
 pub(super) fn not_for_this_machine(reference: &str) -> ImageError {
     ImageError::Invalid {
         what: reference.to_owned(),

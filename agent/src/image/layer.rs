@@ -1,4 +1,4 @@
-//! One layer, from the bytes that were sent to a directory and the digests of both forms.
+//! Decompresses and unpacks one layer, and computes its compressed and uncompressed digests.
 
 use std::io::{self, BufReader, Read};
 use std::os::fd::BorrowedFd;
@@ -9,20 +9,20 @@ use super::digest::{Digest, Digesting};
 use super::read_ahead;
 use super::unpack::{self, UnpackError, Unpacked};
 
-/// What a layer was.
+/// The result of reading a layer.
 #[derive(Debug)]
 pub(super) struct Layer {
-    /// Digest of it as it was sent.
+    /// The digest of the blob as received.
     pub blob: Digest,
-    /// Digest of the plain archive.
+    /// The digest of the uncompressed archive.
     pub diff_id: Digest,
-    /// What was made of it.
+    /// A summary of the unpacked content.
     pub unpacked: Unpacked,
 }
 
-/// Decompresses a layer and unpacks it into `root`, an empty directory, to lie on those `below`; on an error that holds a part, for the caller to
-/// remove. `checked` says that the digests will be compared: then the padding of the archive's last entry may be missing,
-/// as whether it was cut is told by them.
+/// Decompresses a layer and unpacks it into the empty directory `root`, on top of the layers `below`. After an error, the caller
+/// must remove the partial content. Set `checked` if the digests will be verified. The last entry's padding may then be missing,
+/// because the digests detect truncation.
 pub(super) fn read(
     root: BorrowedFd,
     below: &Below,
@@ -87,18 +87,18 @@ pub(super) enum Compression {
     Zstd,
 }
 
-/// What a stream that begins so is compressed with.
+/// Detects the compression format from the magic bytes.
 pub(super) fn kind_of(magic: &[u8]) -> Compression {
     match magic {
         [0x1f, 0x8b, ..] => Compression::Gzip,
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Compression::Zstd,
-        // RFC 8878, 3.1.2: frames to be skipped, with a table of contents or nothing in them, may come first.
+        // RFC 8878, 3.1.2: a stream may start with skippable frames, which are empty or hold a table of contents.
         [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Compression::Zstd,
         _ => Compression::None,
     }
 }
 
-/// The plain content of a stream, by what it begins with.
+/// Detects the compression format of a stream and returns a decompressing reader.
 pub(super) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     (&mut reader).take(4).read_to_end(&mut magic)?;

@@ -1,9 +1,9 @@
-//! Unpacked layers: where they lie, and how one comes to its place.
+//! Names, verifies and publishes the directories of unpacked layers.
 //!
-//! Images share layers. One that says nothing but what its own archive says lies under a name made of its diff id alone; one
-//! that took over something from those below (`unpack`) is right on these only, and its name is made of all their diff ids.
-//! The lowest has nothing below it, and its diff id is its name. Earlier versions named every layer so; images that they
-//! unpacked go on with theirs.
+//! Images share layers. The directory name of a self-contained layer depends only on its diff ID. A layer that inherited anything
+//! from lower layers (see `unpack`) is valid only on top of them, so its name also depends on their diff IDs. The name of the
+//! lowest layer is its diff ID. Earlier releases named every layer by its diff ID, and the images that they unpacked keep those
+//! directories.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -16,27 +16,27 @@ use super::layer::{self, Layer};
 use super::recovery::mark_unsynced;
 use super::{Digest, ImageError, LAYERS_MAX, Record, Store, now_ms, sync_directory};
 
-/// A layer in its place.
+/// An unpacked layer in the store.
 #[derive(Debug)]
 pub(super) struct Unpacked {
     /// The name of its directory.
     pub name: Digest,
     pub bytes: u64,
-    /// Largest user or group that owns something in it.
+    /// The largest user or group ID that owns a file in the layer.
     pub id_max: u32,
 }
 
-/// What a layer has to be.
+/// The digests that a layer must match.
 #[derive(Clone, Copy)]
 pub(super) struct Expected<'a> {
-    /// Digest of it as it was sent, where that is known.
+    /// The digest of the blob, if known.
     pub blob: Option<&'a Digest>,
-    /// Its diff id, behind those of all below it.
+    /// The diff IDs of all lower layers, followed by this layer's.
     pub diff_ids: &'a [Digest],
     pub below: &'a Below,
 }
 
-/// An image's layers as they come together, lowest first.
+/// Accumulates the layers of an image, lowest first.
 #[derive(Debug, Default)]
 pub(super) struct Stack {
     pub names: Vec<Digest>,
@@ -52,7 +52,7 @@ impl Stack {
     }
 }
 
-/// The names that the last of some layers can have: on any others, and on these alone.
+/// Returns the two possible directory names of the last layer: the self-contained name, and the name tied to these lower layers.
 fn places(diff_ids: &[Digest]) -> [Digest; 2] {
     match diff_ids {
         [.., last] if diff_ids.len() > 1 => {
@@ -65,7 +65,7 @@ fn places(diff_ids: &[Digest]) -> [Digest; 2] {
     }
 }
 
-/// All names that the layers of an image can have.
+/// Returns every possible directory name of an image's layers.
 pub(super) fn all_places(diff_ids: &[Digest]) -> Vec<Digest> {
     (1..=diff_ids.len())
         .filter_map(|count| diff_ids.get(..count))
@@ -74,7 +74,7 @@ pub(super) fn all_places(diff_ids: &[Digest]) -> Vec<Digest> {
 }
 
 impl Store {
-    /// The last of some layers, if it is here.
+    /// Returns the last layer of `diff_ids` if the store has it.
     pub(super) fn find_layer(&self, diff_ids: &[Digest]) -> Result<Option<Unpacked>, ImageError> {
         let found = places(diff_ids)
             .into_iter()
@@ -82,7 +82,7 @@ impl Store {
         found.map(|name| self.measure(name)).transpose()
     }
 
-    /// Counts what is in a layer, as was done when it was unpacked.
+    /// Recomputes the size and the largest owner ID of an unpacked layer.
     fn measure(&self, name: Digest) -> Result<Unpacked, ImageError> {
         let (mut bytes, mut id_max) = (0, 0);
         let mut directories = vec![self.layer(&name)];
@@ -113,7 +113,7 @@ impl Store {
         fs::create_dir(&temporary).map_err(ImageError::io("create", &temporary))?;
         let result = self.fill_layer(&temporary, compressed, compressed_bytes, expected);
         if result.is_err() {
-            // The cause is what matters; what stays is removed when the store is opened next.
+            // Return the original error. The next `Store::open` removes any leftovers.
             if let Err(error) = fs::remove_dir_all(&temporary) {
                 tracing::warn!(path = %temporary.display(), %error, "failed to remove a partial layer");
             }
@@ -158,7 +158,7 @@ impl Store {
         }
         let path = self.layer(&name);
         match fs::rename(directory, &path) {
-            // Another pull was quicker: the same content.
+            // A concurrent pull has already published the same content.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -180,10 +180,10 @@ impl Store {
         })
     }
 
-    /// What `images.json` is to say of an image whose layers are all there.
+    /// Builds the `images.json` record of an image whose layers are all unpacked.
     pub(super) fn record(&self, digest: String, config: Digest, stack: Stack) -> Result<Record, ImageError> {
         let mut layers = stack.names;
-        // overlayfs merges the roots of its layers whatever they say: one that hides all below has nothing below.
+        // overlayfs ignores the opaque mark on a layer's root, so drop the layers below such a layer here.
         for number in (1..layers.len()).rev() {
             let path = layers
                 .get(number)
@@ -206,7 +206,7 @@ impl Store {
     }
 }
 
-/// Compares a layer with what it has to be, and says where it belongs.
+/// Verifies the digests of a layer and returns its directory name.
 fn check(read: &Layer, expected: Option<Expected>) -> Result<Digest, ImageError> {
     let Some(expected) = expected else {
         return Ok(read.diff_id.clone());

@@ -1,5 +1,5 @@
-//! Layers on each other: the kernel's overlay of what is unpacked, against a tree in memory that does what the OCI image
-//! specification says (1.1, layer.md, "Applying Changesets" and "Whiteouts").
+//! Compares the kernel's overlay of unpacked layers with an in-memory model of the OCI image specification (1.1, layer.md,
+//! "Applying Changesets" and "Whiteouts").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -39,7 +39,7 @@ fn is_below(path: &str, directory: &str) -> bool {
         .is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Applies those changes of a layer that can be in one archive, and says which they were.
+/// Applies and returns the subset of `changes` that one archive can contain.
 fn apply(tree: &mut Tree, changes: Changes) -> Changes {
     let lower = tree.clone();
     // "applied first ... regardless of the ordering in which the whiteout file was encountered"
@@ -142,7 +142,7 @@ fn archive(changes: &Changes) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-/// What the kernel shows of layers, topmost first.
+/// Mounts the layers (topmost first) with overlayfs and returns the merged tree.
 fn merged(layers: &[PathBuf], empty: &Path) -> Tree {
     let mut all: Vec<String> = layers.iter().map(|layer| layer.display().to_string()).collect();
     all.push(empty.display().to_string()); // it takes two at least

@@ -1,5 +1,5 @@
-//! How a registry is satisfied that we may read: its challenges, and tokens from the service that it names (distribution's
-//! "Token Authentication Specification" and "OAuth2 Token Authentication").
+//! Registry authentication: parses challenges and builds token requests (distribution's "Token Authentication Specification" and
+//! "OAuth2 Token Authentication").
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::http::Call;
 
-/// What the node's configuration has for a registry.
+/// The credentials for a registry.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) enum Login {
     #[default]
@@ -22,14 +22,14 @@ pub(super) enum Login {
         name: String,
         password: String,
     },
-    /// For the registry itself: `registrytoken`.
+    /// `registrytoken`: a token that is sent directly to the registry.
     Bearer(String),
-    /// For its token service, which gives tokens for it: `identitytoken`.
+    /// `identitytoken`: a refresh token that the token service exchanges for an access token.
     Refresh(String),
 }
 
 impl fmt::Debug for Login {
-    /// Without what is secret.
+    /// Omits the secrets.
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         f.write_str(match self {
             Self::Anonymous => "Anonymous",
@@ -40,14 +40,14 @@ impl fmt::Debug for Login {
     }
 }
 
-/// One way to be let in (RFC 9110, 11.3): a scheme in lower case, and its parameters.
+/// An authentication challenge (RFC 9110, 11.3): a lower-case scheme and its parameters.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Challenge {
     pub scheme: String,
     pub parameters: BTreeMap<String, String>,
 }
 
-/// All that an answer has, in one header or several.
+/// Parses the challenges in all `WWW-Authenticate` headers of a response.
 pub(super) fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
     let mut found: Vec<Challenge> = Vec::new();
     for value in headers.get_all(WWW_AUTHENTICATE) {
@@ -77,7 +77,7 @@ pub(super) fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
     found
 }
 
-/// Splits at commas that stand in no quotes.
+/// Splits at commas outside quoted strings.
 fn items(text: &str) -> Vec<String> {
     let mut items = vec![String::new()];
     let (mut quoted, mut escaped) = (false, false);
@@ -113,7 +113,7 @@ fn header(text: &str) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-/// The request to a token service that a challenge names, for reading one repository.
+/// Builds the request for a pull token for one repository, addressed to the token service in the challenge.
 pub(super) fn token_call(challenge: &Challenge, repository: &str, login: &Login) -> Result<Call, String> {
     let parameter = |name: &str| {
         let value = challenge.parameters.get(name).map(String::as_str);
@@ -150,7 +150,7 @@ pub(super) fn token_call(challenge: &Challenge, repository: &str, login: &Login)
     Ok(call)
 }
 
-/// As forms and queries have it.
+/// Percent-encodes key-value pairs for a form body or query string.
 fn encode<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let mut text = String::new();
     for (key, value) in pairs {
@@ -169,7 +169,7 @@ fn encode<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     text
 }
 
-/// The token in the answer of a token service.
+/// Extracts the token from a token service's response.
 pub(super) fn token_of(answer: &[u8]) -> Result<HeaderValue, String> {
     #[derive(Deserialize)]
     struct Answer {

@@ -1,4 +1,4 @@
-//! Manifests and indexes, and which image of an index is this machine's.
+//! Parses image manifests and indexes, and selects the image for this platform.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use serde::de::IgnoredAny;
 
 use super::{Digest, ImageError, document};
 
-/// Deepest nesting of indexes, and most manifests that are looked at on the way to an image.
+/// Limits on the nesting depth of indexes, and on the number of manifests examined to find an image.
 pub(super) const DEPTH_MAX: u32 = 4;
 pub(super) const TRIED_MAX: usize = 16;
 
-/// What a reference leads to.
+/// The document that an image reference resolves to.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant)] // there is one of them, for a moment
 pub(super) enum Manifest {
@@ -19,7 +19,7 @@ pub(super) enum Manifest {
     Image(Image),
 }
 
-/// The parts of one image.
+/// An image manifest: the descriptors of the configuration and the layers.
 #[derive(Debug)]
 pub(super) struct Image {
     pub config: Descriptor,
@@ -35,12 +35,12 @@ pub(super) struct Descriptor {
     #[serde(default)]
     pub size: i64,
     pub annotations: Option<BTreeMap<String, String>>,
-    /// Where a layer is that its registry does not have (descriptor.md, `urls`).
+    /// Download URLs of a foreign layer, which the registry does not store (descriptor.md, `urls`).
     pub urls: Option<Vec<String>>,
     pub platform: Option<Platform>,
 }
 
-/// What an image runs on: of an entry of an index, and of a configuration.
+/// The platform of an index entry or an image configuration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Platform {
@@ -51,7 +51,7 @@ pub(super) struct Platform {
     os_features: Option<Vec<String>>,
 }
 
-/// What all kinds of manifests may hold.
+/// The union of the fields of all manifest formats.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Either {
@@ -64,11 +64,11 @@ struct Either {
 }
 
 impl Manifest {
-    /// Reads a document that came as `media_type` (nothing where that is not known).
+    /// Parses a document that was served as `media_type` (empty if unknown).
     ///
-    /// One that is an index and a manifest at once means different images to different readers, under one digest
-    /// (CVE-2021-41190): it is refused, as is one that says it is the other kind (OCI image specification 1.1, manifest.md and
-    /// image-index.md, `mediaType`; distribution specification 1.1, "Pulling manifests").
+    /// Rejects a document that is both an index and a manifest, because clients could resolve one digest to different images
+    /// (CVE-2021-41190). Also rejects a document whose media type contradicts its content (OCI image specification 1.1,
+    /// manifest.md and image-index.md, `mediaType`; distribution specification 1.1, "Pulling manifests").
     pub(super) fn parse(
         bytes: &[u8],
         media_type: &str,
@@ -113,7 +113,7 @@ fn is_layer_type(media_type: &str) -> bool {
         || media_type.starts_with("application/vnd.docker.image.rootfs.")
 }
 
-/// Whether a media type is that of an index; none of those that are neither.
+/// Returns true for an index media type, false for a manifest media type, and `None` for any other.
 fn is_index_type(media_type: &str) -> Option<bool> {
     match media_type.split(';').next().unwrap_or_default().trim() {
         "application/vnd.oci.image.index.v1+json"
@@ -124,9 +124,9 @@ fn is_index_type(media_type: &str) -> Option<bool> {
     }
 }
 
-/// The entries of an index that this machine may run, the best first: its own architecture, the 32-bit one, those that do not
-/// say, whose configuration does. As containerd chooses (`images/image.go`, `Manifest`; `platforms.Only`): an entry for a newer
-/// processor (`variant`) is nobody's default. Attestations are for `unknown/unknown`.
+/// Returns the index entries that can run on this machine, best first: amd64, then 386, then entries without a platform, for
+/// which the configuration decides. As in containerd (`images/image.go`, `Manifest`; `platforms.Only`), an entry for a newer CPU
+/// `variant` is never selected. Attestations have the platform `unknown/unknown`.
 pub(super) fn candidates(index: Vec<Descriptor>) -> Vec<Descriptor> {
     let mut fitting: Vec<(u32, Descriptor)> = index
         .into_iter()
@@ -142,7 +142,8 @@ pub(super) fn candidates(index: Vec<Descriptor>) -> Vec<Descriptor> {
 }
 
 impl Platform {
-    /// How well it fits here, the best first; none when it does not (containerd's `platforms`, `Normalize` and `Match`).
+    /// Ranks the platform for this machine, lowest best. Returns `None` if it is incompatible (containerd's `platforms`,
+    /// `Normalize` and `Match`).
     fn rank(&self) -> Option<u32> {
         let variant = self.variant.as_deref().unwrap_or_default().to_ascii_lowercase();
         let os = self.os.to_ascii_lowercase();
@@ -156,7 +157,7 @@ impl Platform {
         }
     }
 
-    /// Whether a configuration is one for this machine. One that does not say is taken at its word.
+    /// Whether an image configuration is compatible with this machine. One without an architecture is accepted.
     pub(super) fn fits(&self) -> bool {
         self.architecture.is_empty() || self.rank().is_some()
     }

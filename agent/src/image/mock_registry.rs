@@ -20,7 +20,7 @@ pub(super) struct Reply {
     pub status: u16,
     pub headers: Vec<(&'static str, String)>,
     pub body: Vec<u8>,
-    /// The connection breaks after so many bytes of the body; or that goes on without end.
+    /// Closes the connection after this many bytes of the body.
     pub breaks_at: Option<usize>,
     pub endless: bool,
 }
@@ -58,7 +58,7 @@ impl Received {
 
 pub(super) type Answers = Box<dyn Fn(&Received) -> Reply + Send + Sync>;
 
-/// A server on loopback, without TLS. It ends with the test's runtime.
+/// A plain HTTP server on loopback. It stops with the test's runtime.
 pub(super) struct Server {
     pub host: String,
     received: Arc<Mutex<Vec<String>>>,
@@ -78,7 +78,7 @@ impl Server {
                     async move { Ok::<_, io::Error>(answer(request, &answers, &log).await) }
                 });
                 let connection = hyper::server::conn::http1::Builder::new();
-                // A client that breaks off, or speaks TLS, is what some tests are about.
+                // Ignore connection errors: some tests deliberately disconnect or attempt TLS.
                 tokio::spawn(connection.serve_connection(TokioIo::new(stream), service));
             }
         });
@@ -119,7 +119,7 @@ async fn answer(request: Request<Incoming>, answers: &Answers, log: &Mutex<Vec<S
     };
     let body = match reply.endless {
         true => stream::repeat_with(|| Ok(Frame::data(Bytes::from_static(&[b' '; 64 << 10])))).boxed(),
-        // What came before a break is sent, once there is nothing more at hand.
+        // Yield between parts, so that the server flushes the data before the connection breaks.
         false => stream::iter(parts)
             .then(|part| async {
                 tokio::task::yield_now().await;
@@ -144,7 +144,7 @@ pub(super) fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-/// What a registry holds: by `manifests/TAG`, `manifests/DIGEST` and `blobs/DIGEST`.
+/// The content of a registry, keyed by `manifests/TAG`, `manifests/DIGEST` and `blobs/DIGEST`.
 #[derive(Clone, Default)]
 pub(super) struct Content(pub BTreeMap<String, Vec<u8>>);
 
@@ -156,7 +156,7 @@ impl Content {
         descriptor
     }
 
-    /// An image of these layers, and what leads to it.
+    /// Adds an image with these layers and returns the descriptor of its manifest.
     pub(super) fn image(&mut self, layers: &[Vec<u8>]) -> Value {
         let diff_ids: Vec<Digest> = layers.iter().map(|layer| Digest::of(layer)).collect();
         let config =
@@ -175,7 +175,7 @@ impl Content {
         self.add("manifests", index.to_string().into_bytes())
     }
 
-    /// Has a tag lead to a manifest; its digest.
+    /// Points a tag at a manifest and returns the manifest's digest.
     pub(super) fn tag(&mut self, tag: &str, descriptor: &Value) -> String {
         let digest = descriptor["digest"].as_str().unwrap().to_owned();
         let manifest = self.0[&format!("manifests/{digest}")].clone();
@@ -183,7 +183,7 @@ impl Content {
         digest
     }
 
-    /// As a registry should answer.
+    /// Returns the response of a conforming registry.
     pub(super) fn reply(&self, received: &Received) -> Reply {
         let path = received
             .line
@@ -247,7 +247,7 @@ impl Node {
     }
 }
 
-/// A registry's content with the tag `latest` of these layers.
+/// Returns registry content in which the tag `latest` is an image with these layers.
 pub(super) fn content_of(layers: &[Vec<u8>]) -> Content {
     let mut content = Content::default();
     let image = content.image(layers);

@@ -1,15 +1,15 @@
-//! Images on a node: a content-addressed store of unpacked layers, filled by pulls and imports.
+//! The node's image store: content-addressed, unpacked layers from pulls and imports.
 //!
 //! ```text
-//! images.json           which reference is which image; replaced whole, synced
-//! blobs/sha256/HEX      configurations
-//! layers/HEX            one layer unpacked, there only when complete; `layers` says how it is named
-//! shifted/START-COUNT/HEX   copies with shifted owners, where the kernel cannot idmap
-//! partial/HEX           the beginning of a layer as it is sent, to go on with when a download broke
-//! quarantine/BOOT_ID/   layers that a crash may have damaged; see `recovery`
-//! tmp/                  what is being made; emptied when the store is opened
+//! images.json               maps references to images; replaced atomically and synced
+//! blobs/sha256/HEX          image configurations
+//! layers/HEX                a completely unpacked layer; see `layers` for the naming scheme
+//! shifted/START-COUNT/HEX   copies with shifted owners, for kernels without idmapped mounts
+//! partial/HEX               an interrupted download that can be resumed
+//! quarantine/BOOT_ID/       layers that a crash may have damaged; see `recovery`
+//! tmp/                      work in progress; emptied when the store is opened
 //! ```
-//! Layers are shared by all containers; the runtime maps their ids 0..65535 at mount time.
+//! All containers share the layers. The runtime maps their IDs 0..65535 at mount time.
 
 mod archive;
 mod below;
@@ -67,21 +67,21 @@ pub use unpack::UnpackError;
 pub(crate) use unpack::remove as remove_entry;
 pub use user::{User, UserError};
 
-/// Largest configuration or manifest that is kept; the registry's own limit is 4 MiB (distribution spec 1.1, "Pushing
+/// Size limit of a configuration or manifest. It matches the registries' limit of 4 MiB (distribution spec 1.1, "Pushing
 /// Manifests").
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
-/// Most layers of an image: overlayfs takes 500 lower directories.
+/// Maximum number of layers in an image. overlayfs supports 500 lower directories.
 pub(crate) const LAYERS_MAX: usize = 500;
 
-/// Why the store could not do something.
+/// An operation of the image store failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// A file of the store failed.
+    /// A file operation failed.
     #[error("failed to {what} {}", .path.display())]
     Io {
-        /// What was being done.
+        /// The operation.
         what: &'static str,
-        /// With which file.
+        /// The affected file.
         path: PathBuf,
         /// Cause.
         source: io::Error,
@@ -94,22 +94,22 @@ pub enum ImageError {
         /// Cause.
         source: UnpackError,
     },
-    /// Content is not what its digest says.
+    /// Content does not match its digest.
     #[error("{what} has the digest {found}, not {expected} as it should")]
     Mismatch {
-        /// What was checked.
+        /// The object that was verified.
         what: String,
-        /// Digest of what came.
+        /// The computed digest.
         found: String,
-        /// Digest that was announced.
+        /// The expected digest.
         expected: String,
     },
-    /// A manifest or configuration is not usable.
+    /// A manifest or configuration is invalid.
     #[error("{what}: {reason}")]
     Invalid {
-        /// Which document.
+        /// The document.
         what: String,
-        /// Why.
+        /// The reason why it is invalid.
         reason: String,
     },
 }
@@ -124,19 +124,20 @@ impl ImageError {
 /// An image that is on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// The name that it was asked for by, in full.
+    /// The normalized reference under which the image was requested.
     pub reference: String,
-    /// The digest that its name has in its registry, `sha256:...`: of an index, if it is one there.
+    /// The digest (`sha256:...`) that the reference resolves to in the registry. For a multi-platform image, this is the index's
+    /// digest.
     pub digest: String,
-    /// What it says of its containers.
+    /// The image's defaults for its containers.
     pub config: ImageConfig,
     /// The directories of its layers, topmost first, each only once.
     pub layers: Vec<PathBuf>,
-    /// Bytes of its layers' files.
+    /// The total size of the files in its layers.
     pub size_bytes: u64,
-    /// Largest user or group that owns something in it.
+    /// The largest user or group ID that owns a file in the image.
     pub id_max: u32,
-    /// When it came to the node, in milliseconds since 1970.
+    /// When the image was added to the store, in milliseconds since the Unix epoch.
     pub created_ms: i64,
 }
 
@@ -146,7 +147,7 @@ pub struct Image {
 struct Record {
     digest: String,
     config: Digest,
-    /// Names of their directories, lowest first.
+    /// The directory names of the layers, lowest first.
     layers: Vec<Digest>,
     size_bytes: u64,
     #[serde(default, skip_serializing_if = "is_common")]
@@ -154,20 +155,21 @@ struct Record {
     created_ms: i64,
 }
 
-/// The node's images. Cheap calls are synchronous; pulls and imports hold what they make until it is complete.
+/// The node's image store. Cheap calls are synchronous. Pulls and imports protect their layers from garbage collection until they
+/// finish.
 #[derive(Debug)]
 pub struct Store {
     dir: PathBuf,
-    /// By full reference.
+    /// The images, keyed by normalized reference.
     index: Mutex<BTreeMap<String, Record>>,
-    /// Layers that an unfinished pull or import counts on: not collected meanwhile.
+    /// Reference counts of the layers that running pulls and imports need. Garbage collection skips these layers.
     held: Mutex<BTreeMap<String, usize>>,
-    /// One pull of a reference or layer at a time; the others then find it there.
+    /// One lock for each reference or blob, so that concurrent pulls download it only once.
     turns: tokio::sync::Mutex<BTreeMap<String, pull::Turn>>,
-    /// Registries that want to be left alone for a time.
+    /// Registries that have rate-limited this node.
     later: Mutex<BTreeMap<String, pull::Later>>,
     unsynced: recovery::Unsynced,
-    /// Names in `tmp`.
+    /// The counter for file names in `tmp`.
     next: std::sync::atomic::AtomicU64,
 }
 
@@ -198,7 +200,7 @@ impl Store {
         Ok(store)
     }
 
-    /// The image of a reference, if it is here.
+    /// Returns the image for a reference if the store has it.
     pub fn resolve(&self, reference: &str) -> Result<Option<Image>, ImageError> {
         let Ok(name) = normalize(reference) else {
             return Ok(None);
@@ -207,7 +209,7 @@ impl Store {
         record.map(|record| self.image(name, &record)).transpose()
     }
 
-    /// Every image.
+    /// Returns all images.
     pub fn list(&self) -> Result<Vec<Image>, ImageError> {
         let records = lock(&self.index).clone();
         records
@@ -216,8 +218,8 @@ impl Store {
             .collect()
     }
 
-    /// The images as the node's status lists them: each under its digest and its tags. None while the store changes: that may take
-    /// seconds, and who asks has heartbeats to send.
+    /// Lists the images for the Node status, each with its digest and tags. Returns `None` while the index is locked, because
+    /// that can last seconds and the caller must keep sending heartbeats.
     pub(crate) fn listed(&self) -> Option<Vec<ContainerImage>> {
         let index = match self.index.try_lock() {
             Ok(index) => index,
@@ -235,7 +237,7 @@ impl Store {
         Some(model::image::listed(by_digest.into_values().collect()))
     }
 
-    /// Forgets a reference and removes what no other one needs. Fine when it is not there.
+    /// Removes a reference and the layers that no other image needs. Succeeds if the reference does not exist.
     pub fn remove(&self, reference: &str) -> Result<(), ImageError> {
         let name = normalize(reference).unwrap_or_else(|_| reference.to_owned());
         {
@@ -244,7 +246,7 @@ impl Store {
                 return Ok(());
             };
             if let Err(error) = self.write_index(&index) {
-                // Still there, and to be removed later: else nobody would take its layers away.
+                // Restore the record so that the removal can be retried. Otherwise its layers would leak.
                 index.insert(name, record);
                 return Err(error);
             }
@@ -252,7 +254,8 @@ impl Store {
         self.collect_layers()
     }
 
-    /// References whose image is none of `digests`, the oldest first: what may be removed when the disk fills up.
+    /// Returns the references whose image is not in `digests`, oldest first. They are the candidates for removal under disk
+    /// pressure.
     pub fn unused(&self, digests: &BTreeSet<String>) -> Vec<String> {
         let index = lock(&self.index);
         let mut unused: Vec<_> = index
@@ -266,7 +269,7 @@ impl Store {
             .collect()
     }
 
-    /// How full the store's file system is, in percent.
+    /// Returns the usage of the store's file system in percent.
     pub fn disk_used_percent(&self) -> Result<u8, ImageError> {
         let stat = rustix::fs::statvfs(&self.dir)
             .map_err(|error| ImageError::io("stat", &self.dir)(error.into()))?;
@@ -297,8 +300,8 @@ impl Store {
         })
     }
 
-    /// Records an image whose layers are all there. One that had its name keeps its layers under NAME@DIGEST: containers may
-    /// run from them. It goes as all others do that are no longer used.
+    /// Records an image whose layers are all unpacked. A previous image with the same reference is kept as NAME@DIGEST, because
+    /// containers may still use it. It is garbage-collected like any other unused image.
     fn add(&self, reference: &str, record: Record, config: &[u8]) -> Result<Image, ImageError> {
         self.write(&self.blob(&record.config), config)?;
         let mut index = lock(&self.index);
@@ -313,8 +316,8 @@ impl Store {
         self.image(reference.to_owned(), &record)
     }
 
-    /// Gives a name to an image that is here whole and has one of these digests, and to that the first of them, which the
-    /// name has in its registry.
+    /// Adds `reference` for a complete local image that has one of `digests`. The new record gets the first digest, which is the
+    /// one that the reference resolves to in the registry.
     fn reuse(&self, reference: &str, digests: &[Digest]) -> Result<Option<Image>, ImageError> {
         let [digest, ..] = digests else {
             return Ok(None);
@@ -350,13 +353,13 @@ impl Store {
         self.write(&path, &bytes)
     }
 
-    /// Replaces a file: after a crash there is the old one or the new one, whole.
+    /// Replaces a file atomically: a crash leaves either the old or the new content.
     fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), ImageError> {
         let temporary = self.temporary();
         let mut file = File::create(&temporary).map_err(ImageError::io("create", &temporary))?;
         let written = file.write_all(bytes).and_then(|()| file.sync_all());
         if let Err(error) = written {
-            // The first error is the one to tell; what cannot be removed goes when the store is opened next.
+            // Report the write error. If the removal fails too, the next `Store::open` deletes the file.
             drop(fs::remove_file(&temporary));
             return Err(ImageError::io("write", &temporary)(error));
         }
@@ -372,13 +375,13 @@ impl Store {
         self.dir.join("layers").join(diff_id.hex())
     }
 
-    /// A path in `tmp` that nobody else uses.
+    /// Returns a unique path in `tmp`.
     fn temporary(&self) -> PathBuf {
         let number = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         self.dir.join("tmp").join(number.to_string())
     }
 
-    /// Keeps layers from being collected until the hold is dropped.
+    /// Protects layers from garbage collection until the guard is dropped.
     fn hold(&self, layers: &[Digest]) -> Hold<'_> {
         let names: Vec<String> = layers.iter().map(|layer| layer.hex().to_owned()).collect();
         let mut held = lock(&self.held);
@@ -389,7 +392,7 @@ impl Store {
         Hold { store: self, names }
     }
 
-    /// Removes layers and configurations that no image has.
+    /// Removes the layers and configurations that no image references.
     fn collect_layers(&self) -> Result<(), ImageError> {
         let index = lock(&self.index);
         let held = lock(&self.held);
@@ -416,7 +419,7 @@ impl Store {
             };
         let wanted_layer = |name: &str| layers.contains(name) || held.contains_key(name);
         for path in unwanted(self.dir.join("layers"), &wanted_layer)? {
-            // Out of sight first: a layer that is half removed must not be found under its name.
+            // Rename first, so that a lookup never finds a partly removed layer.
             let temporary = self.temporary();
             fs::rename(&path, &temporary).map_err(ImageError::io("remove", &path))?;
             fs::remove_dir_all(&temporary).map_err(ImageError::io("remove", &temporary))?;
@@ -428,7 +431,7 @@ impl Store {
     }
 }
 
-/// Layers that an unfinished pull or import counts on.
+/// A guard that protects the layers of a running pull or import from garbage collection.
 struct Hold<'a> {
     store: &'a Store,
     names: Vec<String>,
@@ -448,7 +451,7 @@ impl Drop for Hold<'_> {
     }
 }
 
-/// The parts of an image configuration that are read; the rest is kept as it is.
+/// The fields of an image configuration that the agent reads. The stored blob keeps all fields.
 #[derive(Debug, Deserialize)]
 struct Document {
     #[serde(default, alias = "Config", deserialize_with = "config::deserialize")]
@@ -469,7 +472,7 @@ fn document<T: for<'a> Deserialize<'a>>(bytes: &[u8], what: impl Fn() -> String)
     })
 }
 
-/// Ids that every pod has: of them `images.json` says nothing, which earlier versions would not read.
+/// Whether the ID is in the range that every pod has. `images.json` then omits the field, which earlier releases would reject.
 fn is_common(id_max: &u32) -> bool {
     *id_max < 65_536
 }
@@ -481,7 +484,7 @@ fn sync_directory(path: &Path) -> Result<(), ImageError> {
         .map_err(ImageError::io("sync", directory))
 }
 
-/// A panic elsewhere leaves these maps whole: each change of them is one insertion or removal.
+/// Ignores poisoning. Each update of these maps is a single insertion or removal, so a panic leaves them consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

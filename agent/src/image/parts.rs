@@ -1,4 +1,4 @@
-//! The files of an archive that an image is imported from, read where they stand.
+//! Random access to the files in an image archive, without extracting it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,16 +12,17 @@ use super::import::ImportError;
 use super::manifest::Descriptor;
 use super::{DOCUMENT_BYTES_MAX, Digest, ImageError, archive, document};
 
-/// Most parts of an archive that are remembered; the largest images have some hundreds.
+/// Maximum number of indexed files in an archive. The largest images have a few hundred.
 const PARTS_MAX: usize = 100_000;
-/// Longest name of a part; layouts have some 80 bytes, and a root file system's names are not asked for.
+/// Maximum length of an indexed file name. Names in an OCI layout have about 80 bytes, and files of a root file system are never
+/// looked up.
 const PART_NAME_BYTES_MAX: usize = 512;
 
-/// Where the files of an archive stand.
+/// The offset and size of each file in an archive.
 pub(super) struct Parts {
     archive: File,
     pub(super) files: BTreeMap<PathBuf, (u64, u64)>,
-    /// `docker save` of old links a layer to another's file.
+    /// Older versions of `docker save` store a duplicate layer as a link to another layer's file.
     links: BTreeMap<PathBuf, PathBuf>,
 }
 
@@ -33,7 +34,7 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// Reads it from its beginning, whatever else reads the archive.
+    /// Returns a reader for the file that is independent of other readers of the archive.
     pub(super) fn open(&self) -> io::Result<impl Read + Send> {
         Ok(At {
             file: self.archive.try_clone()?,
@@ -43,7 +44,7 @@ impl Part {
     }
 }
 
-/// Reads from a position of its own.
+/// A reader with its own file offset.
 struct At {
     file: File,
     offset: u64,
@@ -135,7 +136,7 @@ impl Parts {
         Ok(document(&self.bytes(path)?, || path.to_owned())?)
     }
 
-    /// A document by its digest, which is checked.
+    /// Reads a blob and verifies its digest.
     pub(super) fn blob(&self, descriptor: &Descriptor) -> Result<Vec<u8>, ImportError> {
         let path = blob_path(&descriptor.digest);
         let bytes = self.bytes(&path.display().to_string())?;

@@ -1,7 +1,7 @@
-//! Pulls images from registries that speak the OCI distribution protocol.
+//! Pulls images from registries that implement the OCI distribution specification.
 //!
-//! What comes is checked against the digests and sizes that the manifest announces, and unpacked from a file: nothing is kept
-//! in memory that a registry sets the size of. What is here already is not fetched again.
+//! Downloads are verified against the digests and sizes in the manifest. Layers are unpacked from a file, so a registry cannot
+//! control the agent's memory usage. Content that is already in the store is not downloaded again.
 
 use std::fs;
 use std::io::{self, Seek};
@@ -25,31 +25,31 @@ use super::registries::Registries;
 use super::registry::{Registry, RegistryError};
 use super::{DOCUMENT_BYTES_MAX, Digest, Document, Image, ImageError, Store, document, lock, now_ms};
 
-/// How long an answer may take that is read whole: manifests, tokens and errors; and the next part of a blob.
+/// Timeout for a buffered response (manifest, token or error), and for the next part of a blob.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Longest that a registry is left alone because it said so: the longest window in which one counts pulls.
+/// Upper limit on a registry's `Retry-After`. It equals the longest rate-limit window that a registry uses.
 const LATER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// Why an image was not pulled. Nothing of it is left but whole layers that others may use, and the beginning of one.
+/// A pull failed. It leaves behind only complete layers and partial downloads, which later pulls can reuse.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    /// Not the name of an image.
+    /// The image reference is invalid.
     #[error("`{reference}` is not an image name: {reason}")]
     Name {
-        /// The text.
+        /// The invalid reference.
         reference: String,
-        /// Why not.
+        /// The reason why it is invalid.
         reason: String,
     },
     /// A file of the node's registry settings is invalid.
     #[error("{}: {reason}", .path.display())]
     Credentials {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The reason why it is invalid.
         reason: String,
     },
-    /// The registry does not let us in.
+    /// The registry denied access.
     #[error(
         "{registry} refuses: not authorized to pull {reference}; name a Secret with its credentials in imagePullSecrets, or write them \
          to registries/config.json of the node"
@@ -59,7 +59,7 @@ pub enum PullError {
         registry: String,
         /// Image.
         reference: String,
-        /// Its words, or those of its token service.
+        /// The error from the registry or its token service.
         source: Box<RegistryError>,
     },
     /// There is no such image.
@@ -70,7 +70,7 @@ pub enum PullError {
         /// Image.
         reference: String,
     },
-    /// The registry could not be reached, or answered what it should not.
+    /// The registry is unreachable or sent an unexpected response.
     #[error("failed to pull {reference} from {registry}")]
     Registry {
         /// Host.
@@ -107,13 +107,13 @@ pub enum PullError {
         /// The error of the registry.
         source: Box<PullError>,
     },
-    /// What came is not usable.
+    /// The downloaded content is invalid or could not be stored.
     #[error(transparent)]
     Image(#[from] ImageError),
 }
 
 impl PullError {
-    /// The word that Kubernetes has for it.
+    /// Returns the Kubernetes reason for the container status.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Name { .. } => "InvalidImageName",
@@ -138,17 +138,17 @@ impl PullError {
     }
 }
 
-/// Until when a registry is left alone by those who log in like this.
+/// The time until which a registry has rate-limited requests with this login.
 #[derive(Debug)]
 pub(super) struct Later {
     until: Instant,
     login: Login,
 }
 
-/// Held by whoever does something that others wait for; with it the credentials by which it went well, if it was a pull.
+/// The lock of a reference or blob. For a reference, it stores the credentials of the last successful pull.
 pub(super) type Turn = Arc<tokio::sync::Mutex<Vec<Login>>>;
 
-/// One pull under way.
+/// A pull in progress.
 pub(super) struct Pull<'a> {
     pub store: &'a Arc<Store>,
     pub registry: Registry,
@@ -379,7 +379,7 @@ impl Pull<'_> {
         {
             return Ok(image);
         }
-        // By digest, so that the tag cannot move meanwhile; one that was asked for is checked in its own words.
+        // Fetch by digest, so that the tag cannot move in between. A digest in the reference is used and verified as written.
         let wanted = match (&self.reference.digest, &told) {
             (None, Some(digest)) => digest.to_string(),
             _ => wanted.to_owned(),
@@ -394,7 +394,7 @@ impl Pull<'_> {
             }
             Manifest::Index(entries) => self.choose(entries).await?,
         };
-        // Earlier versions noted the digest of the machine's own manifest, and other tags may lead to the same.
+        // Earlier releases recorded the digest of the platform's manifest, and other tags may resolve to the same manifest.
         if let Some(image) = self.reuse(vec![digest.clone(), own]).await? {
             return Ok(image);
         }
@@ -418,7 +418,7 @@ impl Pull<'_> {
         blocking(self.store, move || store.reuse(&name, &digests)).await
     }
 
-    /// The image of an index, and of those that it leads to, that this machine is to run, with its manifest's digest and its
+    /// Selects this platform's image from an index, including nested indexes. Returns its manifest digest, manifest and
     /// configuration.
     async fn choose(
         &self,
@@ -451,7 +451,7 @@ impl Pull<'_> {
         Err(not_for_this_machine(&self.reference.to_string()).into())
     }
 
-    /// A manifest; one that is asked for by its digest has that.
+    /// Fetches a manifest. If `wanted` is a digest, verifies the manifest against it.
     async fn manifest(&self, wanted: &str) -> Result<(Vec<u8>, String), PullError> {
         let (bytes, media_type) = self
             .registry
@@ -478,7 +478,7 @@ impl Pull<'_> {
         Ok((bytes, media_type))
     }
 
-    /// A configuration, checked against its digest.
+    /// Returns an image configuration from the store or the registry, verified against its digest.
     async fn config(&self, descriptor: &Descriptor) -> Result<Vec<u8>, PullError> {
         let known = fs::read(self.store.blob(&descriptor.digest)).unwrap_or_default();
         if Digest::of(&known) == descriptor.digest {
@@ -515,7 +515,7 @@ impl Pull<'_> {
     }
 }
 
-/// The size that a descriptor announces, when it is one that is taken.
+/// Returns the size in a descriptor. Fails if it is negative or exceeds `limit`.
 pub(super) fn announced(descriptor: &Descriptor, limit: u64) -> Result<u64, ImageError> {
     let size = u64::try_from(descriptor.size).ok().filter(|size| *size <= limit);
     size.ok_or_else(|| ImageError::Invalid {

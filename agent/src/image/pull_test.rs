@@ -55,7 +55,7 @@ async fn an_image_of_the_last_release_is_found_again() {
     let node = Node::new();
     let pulled = node.pull(&server).await.unwrap();
     node.store.sync_layers().unwrap();
-    // As it was written: the manifest's own digest, and each layer under its diff id.
+    // Recreate the format of earlier releases: the platform manifest's digest, and layers named by diff ID.
     let path = node.dir.path().join("images");
     let diff_ids = layers.map(|layer| Digest::of(&layer));
     for (layer, diff_id) in pulled.layers.iter().rev().zip(&diff_ids) {
@@ -290,7 +290,7 @@ async fn a_registry_is_asked_again_when_it_said() {
     let refused = node.refusal(&server).await;
     assert!(refused.contains("asked too often"), "{refused}");
     assert_eq!(server.received(), Vec::<String>::new());
-    // With a login it may let in whom it did not before.
+    // The rate limit for anonymous pulls does not apply to an authenticated pull.
     node.logins(json!({&server.host: {"username": "me", "password": "word"}}));
     node.pull(&server).await.unwrap();
 }

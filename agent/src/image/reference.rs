@@ -1,8 +1,8 @@
-//! Names of images, in full.
+//! Parses and normalizes image references.
 
 use std::fmt;
 
-/// Where an image is: its registry, and what to ask for there.
+/// A parsed image reference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reference {
     pub registry: String,
@@ -12,7 +12,7 @@ pub(super) struct Reference {
 }
 
 impl Reference {
-    /// As docker reads it: docker.io, `library/` and `latest` are filled in.
+    /// Parses a reference with Docker's defaults: docker.io, `library/` and `latest`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let parts = model::image::parse(text)?;
         let (registry, repository) = parts.home();
@@ -28,7 +28,7 @@ impl Reference {
         })
     }
 
-    /// What a registry is asked for: the digest, or else the tag.
+    /// Returns the digest to request from the registry, or the tag if there is no digest.
     pub(super) fn wanted(&self) -> &str {
         let tag = self.tag.as_deref().unwrap_or("latest");
         self.digest.as_deref().unwrap_or(tag)
@@ -56,7 +56,7 @@ impl fmt::Display for Reference {
     }
 }
 
-/// A reference in full: docker.io, `library/` and `latest` filled in as docker does.
+/// Normalizes a reference with Docker's defaults: docker.io, `library/` and `latest`.
 pub fn normalize(reference: &str) -> Result<String, String> {
     Ok(Reference::parse(reference)?.to_string())
 }

@@ -1,6 +1,7 @@
-//! One repository of a registry (OCI distribution specification 1.1, "Pull"): what its tags are, its manifests and blobs.
+//! A client for one repository of a registry (OCI distribution specification 1.1, "Pull"). It resolves tags and fetches manifests
+//! and blobs.
 //!
-//! Whatever it sends has an end here: answers by size and time, blobs by the size that their manifest announces.
+//! Every response is bounded. Buffered responses have size and time limits, and a blob is limited to the size in its manifest.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,82 +22,83 @@ use super::manifest::Descriptor;
 use super::mirrors::Endpoint;
 use super::{DOCUMENT_BYTES_MAX, Digest, lock};
 
-/// Manifests that are read, and indexes of them.
+/// The `Accept` header: the supported manifest and index media types.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
-/// Largest answer of a token service; tokens have some 4 KiB.
+/// Size limit of a token service's response. Tokens have about 4 KiB.
 const TOKEN_BYTES_MAX: u64 = 1 << 20;
-/// Most that is read of an error, and most characters of it that are told.
+/// Limits on the bytes read from an error response, and on the characters reported from it.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 const ERROR_SHOWN_MAX: usize = 400;
-/// What has to come of a blob while an answer may take (`Http::patience`): a byte now and then would hold the pull, and all
-/// others of its image, without end. Low enough for a slow line that many pulls share.
+/// The minimum progress of a blob download in each `Http::patience` period. Otherwise a trickle of bytes would block this pull
+/// and all other pulls of the image forever. The value is low enough for a slow link that many pulls share.
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
-/// Most connections in a row that bring less than that of a blob.
+/// Maximum number of consecutive connections that make less than the minimum progress.
 const ATTEMPTS_MAX: u32 = 5;
 /// Retries of one request after a 401 response.
 const CHALLENGES_MAX: usize = 4;
-/// A registry that says "later" is waited for so often and so long; then the pull fails, and none asks before it is time.
+/// Limits on the number and length of waits after a rate-limit response. Beyond them the pull fails, and no pull retries before
+/// the `Retry-After` time.
 const WAITS_MAX: u32 = 3;
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// What "later" is where it does not say.
+/// The wait after a 429 response without `Retry-After`.
 const WAIT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Why a registry did not give what it was asked for.
+/// A request to a registry failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// There was no answer.
+    /// The request got no usable response.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// It refuses.
+    /// The registry returned an error status.
     #[error("{host} answers {status}{message}")]
     Refused {
-        /// Who.
+        /// The server.
         host: String,
-        /// Its answer.
+        /// The response status.
         status: StatusCode,
-        /// What it says, behind a colon.
+        /// The server's message, prefixed with a colon.
         message: String,
     },
-    /// It wants credentials that there are none of.
+    /// The registry requires credentials, but none are available.
     #[error("{host} requires credentials")]
     Stranger {
-        /// Who.
+        /// The server.
         host: String,
     },
-    /// The service that gives its tokens does not.
+    /// The token service returned an error status.
     #[error("its token service at {host} answers {status}{message}")]
     TokenService {
         /// The service.
         host: String,
-        /// Its answer.
+        /// The response status.
         status: StatusCode,
-        /// What it says, behind a colon.
+        /// The service's message, prefixed with a colon.
         message: String,
     },
-    /// The token, or what it is asked for with, is unusable.
+    /// The token, or the input for the token request, is invalid.
     #[error("no token from its token service: {reason}")]
     Token {
-        /// Why not.
+        /// The reason why it is invalid.
         reason: String,
     },
-    /// It has been asked too often.
+    /// The registry has rate-limited this node.
     #[error("{host} has been asked too often: it wants to be asked again in {} s", .wait.as_secs())]
     Later {
-        /// Who.
+        /// The server.
         host: String,
-        /// When it may be asked again.
+        /// The time until the next request is allowed.
         wait: Duration,
     },
-    /// A blob that its manifest announced otherwise.
+    /// A blob's size differs from the size in the manifest.
     #[error("{host} sends another size of {blob} than its manifest announces")]
     Size {
-        /// Who.
+        /// The server.
         host: String,
         /// The blob.
         blob: String,
     },
-    /// The node's disk.
+    /// Writing the blob to the node's disk failed.
     #[error("failed to write what came")]
     Write {
         /// Cause.
@@ -105,12 +107,12 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
-    /// What a registry's status means, wherever it came from.
+    /// Returns the HTTP status that the error corresponds to, whether it came from the registry or its token service.
     pub(super) fn status(&self) -> Option<StatusCode> {
         match self {
             Self::Refused { status, .. } => Some(*status),
             Self::Stranger { .. } => Some(StatusCode::UNAUTHORIZED),
-            // A service that is broken is no refusal.
+            // Other errors of the token service do not mean that access was denied.
             Self::TokenService { status, .. } => {
                 Some(*status).filter(|status| matches!(status.as_u16(), 401 | 403))
             }
@@ -118,7 +120,7 @@ impl RegistryError {
         }
     }
 
-    /// Whether the same request may do better.
+    /// Whether the error is transient, so that a retry may succeed.
     fn passes(&self) -> bool {
         match self {
             Self::Http(error) => !matches!(
@@ -143,7 +145,7 @@ pub(super) struct Registry {
     query: String,
     /// The latest `Authorization` header, by origin.
     authorizations: Mutex<BTreeMap<String, HeaderValue>>,
-    /// Between attempts to go on with a blob: this long, then twice, and so on.
+    /// The base delay of the exponential backoff between attempts to resume a blob.
     pub pause: Duration,
 }
 
@@ -170,8 +172,8 @@ impl Registry {
         }
     }
 
-    /// The digest that a tag has now; none when the registry does not say. Asked by HEAD, which registries that count pulls
-    /// do not count (Docker Hub, "Docker Hub pull usage and limits").
+    /// Resolves a tag to its digest. Returns `None` if the registry does not report one. Uses HEAD, which does not count towards
+    /// pull rate limits (Docker Hub, "Docker Hub pull usage and limits").
     pub(super) async fn digest(&self, reference: &str) -> Result<Option<Digest>, RegistryError> {
         let path = format!("manifests/{reference}");
         match self.ask(Method::HEAD, &path, ACCEPT, MANIFESTS).await {
@@ -180,13 +182,13 @@ impl Registry {
                 let told = told.and_then(|digest| digest.to_str().ok());
                 Ok(told.and_then(|digest| Digest::try_from(digest.to_owned()).ok()))
             }
-            // Without a body it does not say why, and some have no HEAD: GET will tell.
+            // Fall back to GET: a HEAD response has no error message, and some registries do not support HEAD.
             Err(RegistryError::Refused { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// A manifest by tag or digest, and the media type that it comes as.
+    /// Fetches a manifest by tag or digest, and returns it with its media type.
     pub(super) async fn manifest(&self, reference: &str) -> Result<(Vec<u8>, String), RegistryError> {
         let path = format!("manifests/{reference}");
         let answer = self.ask(Method::GET, &path, ACCEPT, MANIFESTS).await?;
@@ -196,8 +198,8 @@ impl Registry {
         Ok((self.http.read(answer, DOCUMENT_BYTES_MAX).await?, media_type))
     }
 
-    /// Fetches a blob of a size into a file that may have its beginning already, and goes on after breaks. Its digest is for
-    /// the caller to check.
+    /// Downloads a blob into `file`, which may already hold a prefix of it. Resumes after interruptions. The caller verifies the
+    /// digest.
     pub(super) async fn blob(
         &self,
         blob: &Descriptor,
@@ -231,13 +233,14 @@ impl Registry {
                     tracing::debug!(blob = %blob.digest, have, size, "a download broke and goes on");
                 }
             }
-            // The first time at once: most breaks are of one connection.
+            // The first retry is immediate, because most failures affect only one connection.
             tokio::time::sleep(self.pause * ((1 << (attempts - 1)) - 1)).await;
         }
         Ok(())
     }
 
-    /// One connection's part of a blob (distribution specification, "Pulling blobs": registries SHOULD support `Range`).
+    /// Downloads the rest of a blob with one request (distribution specification, "Pulling blobs": registries SHOULD support
+    /// `Range`).
     async fn part(
         &self,
         blob: &Descriptor,
@@ -253,7 +256,7 @@ impl Registry {
             }
             other => other?,
         };
-        // Whoever ignores `Range` begins anew, with 200.
+        // A server that ignores `Range` responds with 200 and sends the blob from the start.
         let from = match response.status() {
             StatusCode::PARTIAL_CONTENT => begins_at(response.headers()).filter(|from| *from <= have),
             _ => Some(0),
@@ -303,7 +306,7 @@ impl Registry {
         };
         let path = format!("blobs/{}", blob.digest);
         let mut answer = self.ask(Method::GET, &path, RANGE, &range).await;
-        // Layers that may not be distributed lie elsewhere; nobody there is told our credentials.
+        // Non-distributable layers are hosted elsewhere. Those hosts never receive the credentials.
         for url in blob
             .urls
             .iter()
@@ -324,7 +327,7 @@ impl Registry {
         answer
     }
 
-    /// A request below the repository, with the credentials that it asks for.
+    /// Sends a request for a path in the repository, and authenticates if the registry sends a challenge.
     async fn ask(
         &self,
         method: Method,
@@ -411,7 +414,7 @@ impl Registry {
         token_of(&bytes).map_err(|reason| token(format!("the answer of {host} is unusable: {reason}")))
     }
 
-    /// Sends a request, again when the server says "later" and that is soon (RFC 6585, 4; RFC 9110, 10.2.3).
+    /// Sends a request, and retries after a 429 or 503 response if the requested wait is short (RFC 6585, 4; RFC 9110, 10.2.3).
     async fn patiently(&self, call: Call) -> Result<Answer, RegistryError> {
         let mut waits = 0;
         loop {
@@ -439,7 +442,7 @@ impl Registry {
         }
     }
 
-    /// What an error says, behind a colon; nothing where it does not speak in time.
+    /// Returns the message of an error response, prefixed with a colon. Returns an empty string if the body times out.
     async fn message(&self, answer: Answer) -> String {
         let Ok((bytes, _)) = self.http.begin(answer, ERROR_BYTES_MAX).await else {
             return String::new();
@@ -466,7 +469,8 @@ fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     }
 }
 
-/// The words of an error's body: of a registry (distribution specification, "Error Codes"), of a token service, or plain.
+/// Extracts the message from an error body: a registry's JSON (distribution specification, "Error Codes"), a token service's
+/// JSON, or plain text.
 fn said(body: &[u8]) -> String {
     let body = String::from_utf8_lossy(body);
     let text = match serde_json::from_str::<Value>(&body) {
@@ -492,7 +496,7 @@ fn said(body: &[u8]) -> String {
         .collect()
 }
 
-/// Seconds, or a date.
+/// Parses `Retry-After`, which is a number of seconds or a date.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse() {
@@ -505,7 +509,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     Some(Duration::from_secs(u64::try_from(left).unwrap_or(0)))
 }
 
-/// Where the part that came begins: `bytes 100-199/200`.
+/// Returns the start offset from a `Content-Range` such as `bytes 100-199/200`.
 fn begins_at(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get(CONTENT_RANGE)?.to_str().ok()?;
     range

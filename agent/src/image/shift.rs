@@ -1,6 +1,6 @@
-//! Copies of layers with shifted owners, for kernels and file systems that cannot idmap a mount.
+//! Copies of layers with shifted owners, for kernels and file systems without idmapped mounts.
 //!
-//! One copy for each range of ids, made when it is first asked for and removed with the range.
+//! Each ID range has its own copy, which is created on first use and removed with the range.
 
 use std::fs;
 use std::io;
@@ -13,11 +13,11 @@ use rustix::io::Errno;
 
 use super::{ImageError, Store};
 
-/// Deepest tree that is walked.
+/// Maximum directory depth of the walk.
 const DEPTH_MAX: usize = 1_000;
 
 impl Store {
-    /// A layer whose ids 0..count are `start..start + count` on disk.
+    /// Returns a copy of a layer in which the IDs `0..count` are shifted to `start..start + count`.
     pub fn shifted(&self, layer: &Path, start: u32, count: u32) -> Result<PathBuf, ImageError> {
         let name = layer.file_name().unwrap_or_default();
         let range = self.dir.join("shifted").join(format!("{start}-{count}"));
@@ -27,7 +27,7 @@ impl Store {
         }
         fs::create_dir_all(&range).map_err(ImageError::io("create", &range))?;
         let temporary = self.temporary();
-        // cp(1) keeps hard links, attributes, sparse files and times; a whiteout is copied as the device that it is.
+        // cp(1) preserves hard links, extended attributes, sparse files and timestamps, and copies whiteouts as device nodes.
         let status = Command::new("cp")
             .args(["--archive", "--no-target-directory"])
             .arg(layer)
@@ -49,7 +49,7 @@ impl Store {
         Ok(target)
     }
 
-    /// Removes the copies of a range. Fine when there are none.
+    /// Removes the copies for an ID range. Succeeds if there are none.
     pub fn remove_shifted(&self, start: u32, count: u32) -> Result<(), ImageError> {
         remove(&self.dir.join("shifted").join(format!("{start}-{count}")))
     }
@@ -63,12 +63,12 @@ fn remove(path: &Path) -> Result<(), ImageError> {
 }
 
 const CAPABILITIES: &str = "security.capability";
-/// linux/capability.h: `struct vfs_cap_data`, and `struct vfs_ns_cap_data`, which has the id of the root whom it is for
-/// behind the same fields. Its revision is in the highest byte of the first.
+/// linux/capability.h: `struct vfs_cap_data` is revision 2. Revision 3, `struct vfs_ns_cap_data`, appends the root user ID of the
+/// namespace. The revision is in the highest byte of the first field.
 const REVISION_2_BYTES: usize = 20;
 const REVISION_3_BYTES: usize = 24;
 
-/// A file's capabilities, as they are to be for the root of a range; none where it has none.
+/// Returns a file's capabilities, converted for the user namespace whose root is `root`. Returns `None` if it has none.
 fn capabilities(path: &Path, root: u32) -> io::Result<Option<[u8; REVISION_3_BYTES]>> {
     let mut value = [0; REVISION_3_BYTES];
     match lgetxattr(path, CAPABILITIES, &mut value) {
@@ -77,13 +77,13 @@ fn capabilities(path: &Path, root: u32) -> io::Result<Option<[u8; REVISION_3_BYT
             value[REVISION_2_BYTES..].copy_from_slice(&root.to_le_bytes());
             Ok(Some(value))
         }
-        // Those of another root mean nobody here.
+        // Capabilities for another namespace's root have no effect here.
         Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The tree is the store's own: nobody else changes it while it is walked.
+/// Shifts the owners of a tree. The tree is private to the store, so it cannot change during the walk.
 fn shift(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageError> {
     let failed = || ImageError::io("shift the owner of", path);
     let meta = fs::symlink_metadata(path).map_err(failed())?;
@@ -96,12 +96,12 @@ fn shift(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageE
             .filter(|id| *id < count)
             .map_or(id.saturating_add(start), |id| id + start)
     };
-    // A second name of a file that was shifted by its first is left alone: its id is in the range already.
+    // Skip a hard link to a file that has already been shifted: its IDs are in the target range.
     let (uid, gid) = (shifted(meta.uid()), shifted(meta.gid()));
     if (uid, gid) != (meta.uid(), meta.gid()) {
         let capabilities = capabilities(path, start).map_err(failed())?;
         lchown(path, Some(uid), Some(gid)).map_err(failed())?;
-        // What chown(2) takes away.
+        // Restore the setuid and setgid bits and the capabilities, which chown(2) clears.
         if meta.is_file() {
             fs::set_permissions(path, meta.permissions()).map_err(failed())?;
         }

@@ -1,4 +1,4 @@
-//! The store, filled from archives made here.
+//! Tests of the image store with generated archives.
 
 use std::io::Write;
 
@@ -26,7 +26,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 
 type Compressor = fn(&[u8]) -> Vec<u8>;
 
-/// An OCI layout of these layers; the compressor of each is given.
+/// Builds an OCI layout from layers, each with its own compressor.
 fn oci_layout(layers: &[(Vec<u8>, Compressor)], wrong_diff_id: bool) -> Vec<u8> {
     let mut files: Vec<(String, Vec<u8>)> =
         vec![("oci-layout".into(), br#"{"imageLayoutVersion":"1.0.0"}"#.to_vec())];
@@ -144,7 +144,7 @@ fn an_image_is_listed_once_with_its_digest_and_its_tags_and_nobody_waits_for_tha
 #[test]
 fn a_layer_without_its_last_padding_is_taken_and_a_cut_one_refused() {
     let whole = tar_of(&[("bin/app", b"program")]);
-    // Header and content, without what fills the block and ends the archive.
+    // The header and content, without the block padding and the end-of-archive marker.
     let unpadded = whole[..512 + 7].to_vec();
     let image = Fixture::new()
         .import(&oci_layout(&[(unpadded.clone(), gzip)], false), Some("app"))
@@ -224,7 +224,7 @@ fn a_layout_for_several_platforms_gives_the_image_of_this_machine() {
         .into_bytes();
     let digest = Digest::of(&inner);
     files.insert(format!("blobs/sha256/{}", digest.hex()), inner);
-    // Side by side, as some tools write them, and in an index of their own.
+    // Platform variants listed side by side, as some tools write them, and in a nested index.
     for (entries, expected) in [
         (
             serde_json::json!([newer, own]),
@@ -267,7 +267,7 @@ fn a_user_is_found_where_passwd_is_a_link_into_another_layer() {
     assert_eq!(image.user("web").unwrap().uid, 33);
 }
 
-/// An archive of one entry with an owner: a directory where the name ends so.
+/// Builds an archive with one entry owned by `uid`. A trailing slash makes the entry a directory.
 fn owned(path: &str, uid: u64) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
@@ -301,7 +301,7 @@ fn a_layer_without_its_directories_is_another_one_on_each_base() {
     assert_eq!((one.id_max, two.id_max), (1000, 70_000));
     let again = Store::open(fixture.dir.path()).unwrap();
     assert_eq!(again.resolve("on:70000").unwrap(), Some(two));
-    // One with all of its directories is shared.
+    // A layer without implicit directories is shared between images.
     let whole = owned("x", 7);
     let layers = ["a", "b"].map(|base| {
         let layout = oci_layout(&[(tar_of(&[(base, b"1")]), plain), (whole.clone(), plain)], false);

@@ -1,9 +1,9 @@
-//! Unpacks one layer of an image into a directory. The archive is hostile input.
+//! Unpacks one image layer into a directory. The archive is untrusted input.
 //!
-//! Nothing is done by path: each entry's parent directory is opened inside the root by openat2(2) with RESOLVE_IN_ROOT
-//! and without magic links, and the entry itself is made by its last name alone, never through a link. Owners, modes and
-//! times are set on descriptors. Whiteouts become what overlayfs reads (kernel, overlayfs.rst, "whiteouts and opaque
-//! directories"). Device nodes are left out: a container has a /dev of its own.
+//! No operation uses a full path. openat2(2) opens each entry's parent with RESOLVE_IN_ROOT and without magic links. The entry is
+//! then created by its final component, never through a symlink. Owners, modes and timestamps are set on descriptors. Whiteouts
+//! are converted to the overlayfs format (kernel, overlayfs.rst, "whiteouts and opaque directories"). Device nodes are skipped,
+//! because a container has its own /dev.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -26,18 +26,18 @@ use super::bounded::TooLarge;
 use super::directories::{DEPTH_MAX, Directories, is_taken, open_directory, times};
 use super::entry::{Attributes, attributes, inside, link_name, shown};
 
-/// Most bytes of a layer when unpacked.
+/// Size limit of an unpacked layer.
 const BYTES_MAX: u64 = 64 << 30;
-/// Most bytes that one compressed byte may become beyond the first gigabyte; gzip itself ends at 1,032.
+/// Maximum compression ratio beyond the first gigabyte. gzip cannot exceed 1,032.
 const RATIO_MAX: u64 = 1_100;
 const RATIO_FREE_BYTES: u64 = 1 << 30;
-/// Most of a layer's bytes kept in the page cache while copying.
+/// The size of the buffer for copying file content.
 const COPY_BYTES: usize = 128 << 10;
 
-/// What a hole reads as.
+/// The content of a hole, for detecting chunks that need not be written.
 static ZEROS: [u8; COPY_BYTES] = [0; COPY_BYTES];
 
-/// Why a layer was not unpacked.
+/// Unpacking a layer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
     /// The archive is not readable.
@@ -46,21 +46,21 @@ pub enum UnpackError {
         /// Cause.
         source: io::Error,
     },
-    /// The archive holds what no image may hold.
+    /// The archive contains a forbidden entry.
     #[error("entry `{}` is refused: {reason}", .path.display())]
     Refused {
-        /// The entry's name as it stands in the archive.
+        /// The entry's name in the archive.
         path: PathBuf,
-        /// Why.
+        /// The reason for the rejection.
         reason: String,
     },
-    /// The archive is larger than is allowed.
+    /// The archive exceeds a limit.
     #[error("the layer is refused: {reason}")]
     TooLarge {
-        /// Which limit.
+        /// The exceeded limit.
         reason: String,
     },
-    /// The file system refused.
+    /// Writing an entry failed.
     #[error("failed to write `{}`", .path.display())]
     Write {
         /// The entry's name.
@@ -71,7 +71,7 @@ pub enum UnpackError {
 }
 
 impl UnpackError {
-    /// Why the archive could not be read on.
+    /// Classifies an error from reading the archive.
     pub(super) fn archive(source: io::Error) -> Self {
         match TooLarge::of(&source) {
             Some(reason) => Self::TooLarge {
@@ -82,22 +82,22 @@ impl UnpackError {
     }
 }
 
-/// What was unpacked.
+/// A summary of an unpacked layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unpacked {
     /// Bytes of file content.
     pub bytes: u64,
-    /// Device nodes that were left out.
+    /// The number of skipped device nodes.
     pub devices_left_out: u64,
-    /// Largest user or group that owns something.
+    /// The largest user or group ID that owns a file.
     pub id_max: u32,
-    /// Whether what was made hangs on the layers below, so that it is right on them alone.
+    /// Whether the result depends on the lower layers, and is therefore valid only on top of them.
     pub leans: bool,
 }
 
-/// Unpacks an uncompressed tar stream of a layer into `root`, an empty directory, as it is to lie on those `below`.
-/// `compressed_bytes` is the size of the archive as it was sent, against which its growth is judged. On an error the
-/// directory holds a part, for the caller to remove.
+/// Unpacks a layer's uncompressed tar stream into the empty directory `root`, on top of the layers `below`. `compressed_bytes` is
+/// the size of the blob, which determines the limit on the unpacked size. After an error, the caller must remove the partial
+/// content.
 pub(super) fn unpack(
     root: BorrowedFd,
     below: &Below,
@@ -118,7 +118,7 @@ pub(super) fn unpack(
     let limit = bytes_max(compressed_bytes);
     let mut bytes = 0u64;
     archive::walk(layer, UnpackError::archive, |entry| {
-        // Of every entry: what is not a file's is read over, and holes of a sparse file take their time too.
+        // Count every entry: skipped content must still be read, and the holes of a sparse file also take time.
         bytes = bytes.saturating_add(entry.size);
         if bytes > limit {
             return Err(UnpackError::TooLarge {
@@ -133,7 +133,7 @@ pub(super) fn unpack(
     Ok(target.done)
 }
 
-/// Most bytes that an archive of a size may become.
+/// Returns the limit on the unpacked size for a compressed size.
 pub(super) fn bytes_max(compressed_bytes: u64) -> u64 {
     compressed_bytes
         .saturating_mul(RATIO_MAX)
@@ -208,7 +208,7 @@ impl Target<'_> {
             }
             EntryType::Char | EntryType::Block => {
                 self.done.devices_left_out += 1;
-                // It took the place of what was there, and nothing shows instead.
+                // The skipped device node still hides any earlier file at this path.
                 self.done.leans = true;
                 if existing.is_some() || self.below.find(&path).map_err(failed)?.is_some() {
                     white_out(parent.as_fd(), &name).map_err(failed)?;
@@ -222,8 +222,9 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// One more name of a file: of the layer, or of those below, where most tools would fail (OCI image specification 1.1,
-    /// layer.md, "Hardlinks": "may fail"). Also of one that the same layer removes, which is how a file is moved.
+    /// Creates a hard link. The target may be in this layer or in a lower one, where most tools would fail (OCI image
+    /// specification 1.1, layer.md, "Hardlinks": "may fail"). The same layer may also delete the target, which is how a layer
+    /// moves a file.
     fn link(
         &mut self,
         entry: &Entry<impl Read>,
@@ -240,7 +241,7 @@ impl Target<'_> {
             return Err(refused("a hard link to the root".to_owned()));
         };
         let failed = |error: Errno| refused(format!("a hard link to {}: {error}", link.display()));
-        // No AT_SYMLINK_FOLLOW: a link to a symbolic link is one more name of that link.
+        // No AT_SYMLINK_FOLLOW: a hard link to a symlink refers to the symlink itself.
         match open_directory(self.root, link.parent().unwrap_or(Path::new(""))) {
             Ok(source) => match kind_of(source.as_fd(), file).map_err(failed)? {
                 None | Some(FileType::CharacterDevice) => {}
@@ -275,7 +276,7 @@ impl Target<'_> {
             let Some(chunk) = self.buffer.get(..count).filter(|chunk| !chunk.is_empty()) else {
                 break;
             };
-            // Zeros are left out, or a small archive would fill the disk with them.
+            // Write zeros as holes, so that a small archive cannot fill the disk with them.
             hole = ZEROS.starts_with(chunk);
             let written = if hole {
                 io::Seek::seek_relative(&mut file, chunk.len() as i64)
@@ -292,7 +293,7 @@ impl Target<'_> {
         if hole {
             rustix::fs::ftruncate(&file, size).map_err(failed)?;
         }
-        // Owner, then mode, then attributes: chown(2) takes away set-user-id bits and file capabilities.
+        // Set the owner before the mode and extended attributes, because chown(2) clears setuid bits and file capabilities.
         set(file.as_fd(), attributes).map_err(failed)?;
         self.xattrs(entry, file.as_fd(), shown)?;
         futimens(&file, &times(attributes.time)).map_err(failed)
@@ -322,8 +323,9 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// `.wh.NAME` hides NAME of the layers below, `.wh..wh..opq` all that its directory has there, and neither hides what
-    /// the same layer has, before or after it (OCI image specification 1.1, layer.md, "Whiteouts").
+    /// Applies a whiteout. `.wh.NAME` hides NAME in the lower layers, and `.wh..wh..opq` hides all lower content of its
+    /// directory. Neither hides entries of the same layer, whatever their order (OCI image specification 1.1, layer.md,
+    /// "Whiteouts").
     fn whiteout(&mut self, parent: BorrowedFd, hidden: &[u8], shown: &Path) -> Result<(), UnpackError> {
         let failed = |source: Errno| UnpackError::Write {
             path: shown.to_owned(),
@@ -345,7 +347,7 @@ impl Target<'_> {
         }
         match kind_of(parent, hidden).map_err(failed)? {
             None => white_out(parent, hidden).map_err(failed),
-            // A new one in the place of that which is removed.
+            // This layer's directory replaces the deleted lower one.
             Some(FileType::Directory) => {
                 let directory = openat(parent, hidden, DIRECTORY, Mode::empty()).map_err(failed)?;
                 make_opaque(&directory).map_err(failed)?;
@@ -374,8 +376,8 @@ fn set(file: BorrowedFd, attributes: Attributes) -> Result<(), Errno> {
     fchmod(file, attributes.mode)
 }
 
-/// Removes a file, or a directory with all that is in it; refuses one that is nested deeper than a layer's, and one on which something is
-/// mounted: what is there may be a server's, and others'.
+/// Removes a file or a directory tree. Fails on a tree that is deeper than a layer may be. Also fails at a mount point, because
+/// the mount may hold shared data from a file server.
 pub(crate) fn remove(parent: BorrowedFd, name: &OsStr, depth: usize) -> Result<(), Errno> {
     match unlinkat(parent, name, AtFlags::empty()) {
         Err(Errno::ISDIR | Errno::PERM) => {}

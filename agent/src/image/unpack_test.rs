@@ -1,4 +1,4 @@
-//! Archives made here, the hostile ones among them.
+//! Tests of layer unpacking with generated archives, including malicious ones.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -7,7 +7,8 @@ use tar::{Builder, EntryType, Header};
 
 use super::*;
 
-/// An archive of entries (name as it stands, type, content or link target); names are written raw, as a hostile tool does.
+/// Builds an archive from (name, type, content or link target). Names are written without validation, as a malicious tool would
+/// write them.
 fn archive(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
     for (name, kind, content) in entries {
@@ -34,7 +35,7 @@ fn archive(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
 }
 
 struct Layer {
-    /// Holds `root` and beside it `outside`, which no archive may reach.
+    /// Contains `root` and its sibling `outside`, which no archive may modify.
     dir: tempfile::TempDir,
 }
 
@@ -124,7 +125,7 @@ fn absolute_names_stay_inside() {
 
 #[test]
 fn links_lead_nowhere_outside() {
-    // Through an absolute link, through one that climbs, and over a link in place of a file.
+    // Write through an absolute symlink, through a symlink with `..`, and over a symlink that stands in place of a file.
     let layer = Layer::new();
     layer
         .unpack(&archive(&[
@@ -156,13 +157,13 @@ fn hard_links_out_of_the_layer_are_refused() {
 #[test]
 fn a_link_of_proc_does_not_lead_out() {
     let layer = Layer::new();
-    // The root of a process by its magic link would be the host's.
+    // Following this magic link would reach the host's root.
     let result = layer.unpack(&archive(&[
         ("p", Symlink, "/proc/self/root"),
         ("p/tmp/bulkhead-escape", Regular, "bad"),
     ]));
     assert!(!Path::new("/tmp/bulkhead-escape").exists());
-    // Either refused, or made inside: /proc/self/root below the layer's own root.
+    // The entry is either rejected or created under the layer's own root.
     if result.is_ok() {
         assert!(layer.root("proc/self/root/tmp/bulkhead-escape").exists());
     }
@@ -344,7 +345,7 @@ fn attributes_keep_newlines() {
     let mut found = [0; 64];
     let length = rustix::fs::lgetxattr(layer.root("file"), "user.note", &mut found).unwrap();
     assert_eq!(&found[..length], value);
-    // CAP_NET_BIND_SERVICE, and as many others as have a newline in them.
+    // CAP_NET_BIND_SERVICE, plus capabilities whose bits encode a newline byte.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0];
     layer
         .unpack(&extended("SCHILY.xattr.security.capability", &capability))
@@ -464,7 +465,7 @@ mod layer_checks;
 #[path = "../../../tests/fuzz/checks/replay.rs"]
 mod replay;
 
-/// The fuzzer's corpus: what `tests/fuzz` found once is found here ever after.
+/// Replays the fuzzer's corpus, so that every input that `tests/fuzz` has found remains a regression test.
 #[test]
 fn no_layer_of_the_corpus_reaches_out_or_brings_what_it_may_not() {
     let corpora = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fuzz/corpus");
@@ -483,7 +484,7 @@ fn nothing_is_removed_of_what_is_mounted_in_a_tree() {
         crate::skip::skip("nothing_is_removed_of_what_is_mounted_in_a_tree", "needs root");
         return;
     }
-    // In a namespace of its own, which takes the mount away.
+    // Use a private mount namespace, so that the mount disappears with the thread.
     let tried = std::thread::spawn(|| {
         use nix::mount::{MsFlags, mount};
         let none = None::<&str>;

@@ -1,4 +1,4 @@
-//! Who a container runs as: `USER[:GROUP]` of an image looked up in the image's own /etc/passwd and /etc/group.
+//! Resolves a container's `USER[:GROUP]` with the image's /etc/passwd and /etc/group.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -11,30 +11,30 @@ use rustix::fs::{FileType, Mode, OFlags, openat, readlinkat};
 use super::Image;
 use super::below::{Below, Found, plain};
 
-/// Largest /etc/passwd or /etc/group that is read.
+/// Size limit for reading /etc/passwd or /etc/group.
 const BYTES_MAX: u64 = 1 << 20;
-/// Most supplementary groups of one user that are taken: the kernel's own limit (getgroups(2), NGROUPS_MAX).
+/// Maximum number of supplementary groups. This is the kernel's limit (getgroups(2), NGROUPS_MAX).
 const GROUPS_MAX: usize = 65_536;
-/// Most links on the way to a file.
+/// Maximum number of symlinks in the path of a file.
 const LINKS_MAX: usize = 8;
 
-/// Ids inside the container.
+/// A user's identity inside the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     /// User id.
     pub uid: u32,
     /// Group id.
     pub gid: u32,
-    /// Groups whose member the user is by name.
+    /// The groups that list the user as a member.
     pub additional_gids: Vec<u32>,
-    /// The user's home, when /etc/passwd has one.
+    /// The user's home directory, if /etc/passwd specifies one.
     pub home: Option<String>,
 }
 
-/// Why nobody was found.
+/// A user or group could not be resolved.
 #[derive(Debug, thiserror::Error)]
 pub enum UserError {
-    /// No such name.
+    /// The name does not exist in the image.
     #[error("the image's {file} has no {name}")]
     Unknown {
         /// /etc/passwd or /etc/group.
@@ -45,7 +45,7 @@ pub enum UserError {
     /// A file of the image could not be read.
     #[error("failed to read the image's {file}")]
     Read {
-        /// Which.
+        /// The file.
         file: &'static str,
         /// Cause.
         source: io::Error,
@@ -53,7 +53,7 @@ pub enum UserError {
 }
 
 impl Image {
-    /// The ids that `spec` means in this image; an empty one is root.
+    /// Resolves `USER[:GROUP]` in this image. An empty `spec` means root.
     pub fn user(&self, spec: &str) -> Result<User, UserError> {
         let (name, group) = spec.split_once(':').unwrap_or((spec, ""));
         let name = if name.is_empty() { "0" } else { name };
@@ -102,7 +102,7 @@ impl Image {
         Ok(user)
     }
 
-    /// A file of the image; empty when there is none, or a layer has taken it away.
+    /// Reads a file of the image. Returns an empty string if the file does not exist or a layer has deleted it.
     fn file(&self, path: &'static str) -> Result<String, UserError> {
         let failed = |source| UserError::Read { file: path, source };
         let read = || -> io::Result<String> {
@@ -122,8 +122,8 @@ impl Image {
     }
 }
 
-/// What a path leads to in all layers together, by links that are followed as inside the container: also into another
-/// layer, as in images that Nix builds.
+/// Resolves a path in the merged layers, following symlinks as the container would. A symlink may point into another layer, as in
+/// images built by Nix.
 fn follow(layers: &Below, path: &Path) -> io::Result<Option<Found>> {
     let mut path = plain(path);
     'links: for _ in 0..=LINKS_MAX {
@@ -152,7 +152,7 @@ fn fields(line: &str) -> Vec<&str> {
     line.trim().split(':').collect()
 }
 
-/// By name, or by number when the name is one.
+/// Whether an entry matches `wanted` by name, or by ID if `wanted` is numeric.
 fn matches(fields: &[&str], wanted: &str) -> bool {
     let number = wanted.parse::<u32>().is_ok();
     fields.first() == Some(&wanted) || (number && fields.get(2) == Some(&wanted))
