@@ -1,4 +1,5 @@
-//! Writes the schema's messages as constants, with all that `options.proto` says of them: `src/schema/outline.rs` has their types.
+//! Generates constants that describe the schema's messages, including their options from `options.proto`. Their types are in
+//! `src/schema/outline.rs`.
 
 use std::error::Error;
 use std::fmt::Write;
@@ -7,7 +8,7 @@ use std::path::PathBuf;
 use protox::prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 
 const SCHEMA: &str = "../schema";
-/// These import all others that have objects or commands.
+/// These files import every other file that defines objects or commands.
 const FILES: [&str; 2] = ["node.proto", "state.proto"];
 const TIMESTAMP: &str = "google.protobuf.Timestamp";
 const OBJECT: &str = "bulkhead.v1.Object";
@@ -127,7 +128,7 @@ fn facts(field: &FieldDescriptor) -> Code {
     ))
 }
 
-/// Whether a field of the message, or of one within it, has such options.
+/// Whether any field of the message, or of a nested message, has options that satisfy `counts`.
 fn anywhere(
     message: &MessageDescriptor,
     seen: &mut Vec<MessageDescriptor>,

@@ -1,22 +1,22 @@
-//! Times as people read them: `5s`, `3m`, `2h`, `4d`. `now` is in seconds since 1970.
+//! Human-readable durations (`5s`, `3m`, `2h`, `4d`) and timestamps. `now` is in seconds since the Unix epoch.
 
 use proto::Timestamp;
 
 use crate::time;
 
-/// How long ago `then` was, in Kubernetes' short form; `-` without a time.
+/// Formats the time since `then` in Kubernetes' short form. Returns `-` for `None`.
 pub fn since(then: Option<&Timestamp>, now: i64) -> String {
     then.map_or_else(|| "-".to_owned(), |then| duration(now - then.seconds))
 }
 
-/// How far away `then` is; empty when it is past.
+/// Formats the time until `then`. Returns an empty string if it has passed.
 pub fn until(then: Option<&Timestamp>, now: i64) -> String {
     then.map(|then| then.seconds - now)
         .filter(|seconds| *seconds > 0)
         .map_or_else(String::new, duration)
 }
 
-/// A number of seconds in one or two units, as `kubectl get` shows them.
+/// Formats seconds with one or two units, as `kubectl get` does.
 pub fn duration(seconds: i64) -> String {
     let seconds = seconds.max(0);
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
@@ -39,17 +39,17 @@ pub fn duration(seconds: i64) -> String {
     }
 }
 
-/// A time as RFC 3339 in UTC, to the second.
+/// Formats a timestamp as RFC 3339 in UTC, with second precision.
 pub fn stamp(time: &Timestamp) -> String {
     time::format(time.seconds, 0)
 }
 
-/// The same to the microsecond.
+/// Formats a timestamp as RFC 3339 in UTC, with microsecond precision.
 pub fn micro_stamp(time: &Timestamp) -> String {
     time::micros(time.seconds, time.nanos)
 }
 
-/// A time of RFC 3339 in seconds since 1970.
+/// Parses an RFC 3339 timestamp into seconds since the Unix epoch.
 pub fn parse(text: &str) -> Option<i64> {
     time::parse(text).map(|(seconds, _)| seconds)
 }

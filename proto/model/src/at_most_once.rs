@@ -1,21 +1,21 @@
-//! Pods that must not run twice: whether one asks for it.
+//! The annotation that requests at-most-once execution of a pod.
 
 use std::collections::BTreeMap;
 
 use crate::schema;
 
-/// The annotation of a pod, or of a pod template, that must never run in two places at the same time, nor beside the pod that
-/// it replaces, whatever becomes of its node. Its node ends it by itself when no controller has confirmed the node in time.
+/// Marks a pod or pod template that must never run on two nodes at once, or alongside the pod that it replaces, even if its node
+/// fails. The node terminates the pod itself if no controller confirms the node in time.
 pub const ANNOTATION: &str = "bulkhead.io/at-most-once";
-/// What asks for it; `false` says the same as no annotation. Anything else is refused.
+/// The value that enables the guarantee. `false` is the same as no annotation, and any other value is rejected.
 pub const ASKED: &str = "true";
 
-/// Whether a pod with these annotations asks for it.
+/// Whether these annotations request at-most-once execution.
 pub fn is_asked(annotations: &BTreeMap<String, String>) -> bool {
     annotations.get(ANNOTATION).is_some_and(|value| value == ASKED)
 }
 
-/// Whether the annotation can have this value.
+/// Validates the annotation's value.
 pub(crate) fn check(value: &str) -> Result<(), String> {
     schema::one_of(value, &[ASKED, "false"])
 }

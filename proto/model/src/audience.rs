@@ -1,5 +1,5 @@
-//! Whom a token of a service account is for (RFC 7519, section 4.1.3). One for somebody else opens nothing at this cluster, so that they
-//! can't act as whoever shows it to them.
+//! Audiences of ServiceAccount tokens (RFC 7519, section 4.1.3). This cluster rejects a token for another audience, so the
+//! recipient of such a token cannot impersonate its sender.
 
 use std::collections::BTreeSet;
 
@@ -7,29 +7,29 @@ use proto::v1::PodSpec;
 
 use crate::uses;
 
-/// What programs call this cluster's API. Saying nothing means it too.
+/// The audiences that identify this cluster's API. An empty audience does too.
 const OWN: [&str; 2] = [
     "https://kubernetes.default.svc.cluster.local",
     "https://kubernetes.default.svc",
 ];
-/// The longest name: that of a host.
+/// Maximum length of an audience, equal to that of a host name.
 const BYTES_MAX: usize = 253;
-/// Most audiences of one token: with more it could be too long to be looked at.
+/// Maximum number of audiences in one token. More could make the token exceed the size limit for verification.
 pub const COUNT_MAX: usize = 4;
 
-/// Whether it means this cluster's API.
+/// Whether the audience identifies this cluster's API.
 pub fn is_own(audience: &str) -> bool {
     audience.is_empty() || OWN.contains(&audience)
 }
 
-/// Why it can't be one.
+/// Returns the reason why an audience is invalid, if it is.
 pub fn refusal(audience: &str) -> Option<String> {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\');
     let fits = audience.len() <= BYTES_MAX && audience.bytes().all(is_plain);
     (!fits).then(|| format!("must be a name or URL of at most {BYTES_MAX} characters of ASCII, without spaces, quotes or backslashes"))
 }
 
-/// Those of the tokens in a pod's volumes; the cluster's own as the empty one.
+/// Returns the audiences of the tokens in a pod's volumes. The cluster's own audience is returned as an empty string.
 pub fn of(pod: &PodSpec) -> BTreeSet<&str> {
     let all = uses::tokens(pod).map(|token| token.audience.as_str());
     all.map(|audience| if is_own(audience) { "" } else { audience })

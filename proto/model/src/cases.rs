@@ -1,5 +1,5 @@
-//! Messages on the wire that say two things of which only one is possible, as a volume with two sources: decoding keeps the last in
-//! silence.
+//! Detects encoded messages that set two cases of one `oneof`, such as a volume with two sources. The protobuf decoder silently
+//! keeps the last case.
 
 use std::collections::HashMap;
 
@@ -7,8 +7,8 @@ use prost_reflect::{FieldDescriptor, MessageDescriptor};
 
 use crate::wire::{Fields, Value};
 
-/// Where an encoded message has a second case of a `oneof`, if anywhere, and the names of both:
-/// `items[0].object.pod.spec.volumes[1]: emptyDir and hostPath`. What is no such message has none: whoever decodes it says so.
+/// Returns the path of a `oneof` with two cases, and the names of both: `items[0].object.pod.spec.volumes[1]: emptyDir and
+/// hostPath`. Returns `None` for malformed input, which the decoder reports.
 pub fn second(message: &MessageDescriptor, bytes: &[u8]) -> Option<String> {
     Search::default().message(message, bytes)
 }
@@ -16,7 +16,7 @@ pub fn second(message: &MessageDescriptor, bytes: &[u8]) -> Option<String> {
 #[derive(Default)]
 struct Search {
     path: String,
-    /// The case of each `oneof`, by its place: what is written in two parts is one message.
+    /// The case of each `oneof`, keyed by path, because a message that is encoded in two parts is merged into one.
     seen: HashMap<String, FieldDescriptor>,
 }
 
@@ -103,7 +103,7 @@ mod tests {
         let two = pod(vec![volume("a", empty()), volume("b", host())]);
         assert_eq!(second(&message, &two), None);
 
-        // One volume, encoded as two messages behind each other: readers merge them.
+        // One volume, encoded as two concatenated messages, which decoders merge.
         let both = [volume("a", empty()), volume("", host())]
             .map(|part| part.encode_to_vec())
             .concat();
@@ -117,7 +117,7 @@ mod tests {
         let found = second(&message, &pod);
         assert_eq!(found.as_deref(), Some("spec.volumes[0]: emptyDir and hostPath"));
 
-        // The same of a message that is no item: its parts are merged too.
+        // The parts of a singular message field are merged too.
         let message = schema::message("bulkhead.v1.EnvVar").unwrap();
         let parts = [field(3, field(1, Vec::new())), field(3, field(2, Vec::new()))].concat();
         let found = second(&message, &parts);

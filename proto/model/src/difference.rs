@@ -1,4 +1,4 @@
-//! In which fields two objects differ.
+//! Lists the fields in which two objects differ.
 
 use std::collections::BTreeSet;
 
@@ -8,9 +8,9 @@ use proto::v1::Object;
 use crate::merge::{held, keyed, keys};
 use crate::schema::{self, is_atomic};
 
-/// Paths of the fields that differ, as refusals name them: `spec.template.spec.containers[0].image`, `metadata.labels[app]`.
-/// Items of a list that have keys are compared by them, under the number that they have in `new`, or in `old` when they are
-/// gone. Empty for objects of two kinds.
+/// Returns the paths of the differing fields in the format of validation errors: `spec.template.spec.containers[0].image`,
+/// `metadata.labels[app]`. List items with merge keys are matched by key. Their path uses the index in `new`, or in `old` if the
+/// item was removed. The result is empty if the kinds differ.
 pub fn paths(old: &Object, new: &Object) -> Vec<String> {
     let mut paths = Vec::new();
     if let (Some(old), Some(new)) = (schema::inner(old), schema::inner(new))
@@ -78,7 +78,7 @@ fn list(field: &FieldDescriptor, old: &[Value], new: &[Value], path: &str, paths
         }
     }
     if paths.len() == before {
-        // The same items in another order.
+        // Only the order of the items differs.
         paths.push(path.to_owned());
     }
 }

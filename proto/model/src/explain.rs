@@ -1,4 +1,5 @@
-//! What kinds and fields are for, told from the schema: the comments there, types, allowed values and what has to be written.
+//! Documentation of kinds and fields for `explain`, derived from the schema: descriptions, types, allowed values and required
+//! fields.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -9,15 +10,15 @@ use crate::Kind;
 use crate::schema::{self, facts, hint, nearest};
 use crate::text::shown;
 
-/// A kind, or a field somewhere in one.
+/// The documentation of a kind or of one of its fields.
 #[derive(Clone, Debug)]
 pub struct Explained {
     message: Option<MessageDescriptor>,
-    /// None of a kind itself.
+    /// `None` for the kind itself.
     field: Option<FieldDescriptor>,
 }
 
-/// What a path leads to, such as `spec.strategy` or `spec.containers[0].image`; the kind itself for an empty one.
+/// Looks up a field path such as `spec.strategy` or `spec.containers[0].image`. An empty path returns the kind itself.
 pub fn find(kind: Kind, path: &str) -> Result<Explained, String> {
     let message = schema::message(&kind.message()).expect("the schema has every kind");
     let mut found = Explained {
@@ -44,7 +45,7 @@ pub fn find(kind: Kind, path: &str) -> Result<Explained, String> {
     Ok(found)
 }
 
-/// Names between the dots, without the places in lists and maps that refusals show.
+/// Splits a path into field names, dropping the list indexes and map keys that appear in validation errors.
 fn steps(path: &str) -> Vec<&str> {
     let mut steps = Vec::new();
     let mut rest = path;
@@ -72,12 +73,12 @@ impl Explained {
         }
     }
 
-    /// The field's name; empty of a kind itself.
+    /// Returns the field's name, or an empty string for the kind itself.
     pub fn name(&self) -> &str {
         self.field.as_ref().map_or("", FieldDescriptor::name)
     }
 
-    /// Its type, in the words of Kubernetes' documentation: `integer`, `[]Container`, `map[string]string`.
+    /// Returns the type in the notation of Kubernetes' documentation: `integer`, `[]Container`, `map[string]string`.
     pub fn kind(&self) -> String {
         let Some(field) = &self.field else {
             return self
@@ -95,12 +96,12 @@ impl Explained {
         }
     }
 
-    /// Whether it has to be written.
+    /// Whether the field is required.
     pub fn is_required(&self) -> bool {
         self.field.as_ref().is_some_and(|field| facts(field).required)
     }
 
-    /// The only values that there are; none: any.
+    /// Returns the allowed values. An empty list means that any value is allowed.
     pub fn values(&self) -> Vec<&'static str> {
         let texts = self.field.iter().filter(|field| field.kind() == Type::String);
         texts
@@ -109,7 +110,7 @@ impl Explained {
             .collect()
     }
 
-    /// What it is for, a paragraph each: the comment above the field, or above its type where the field has none.
+    /// Returns the description as paragraphs: the field's schema comment, or its type's comment if the field has none.
     pub fn about(&self) -> Vec<String> {
         let field = self.field.as_ref();
         let own = field.and_then(|field| comment(field.full_name()));
@@ -127,7 +128,7 @@ impl Explained {
         about
     }
 
-    /// What stands in it, in the schema's order.
+    /// Returns the child fields in schema order.
     pub fn fields(&self) -> Vec<Explained> {
         let message = self.message.iter().filter(|_| self.has_fields());
         message
@@ -136,35 +137,35 @@ impl Explained {
             .collect()
     }
 
-    /// What stands in it under this name.
+    /// Returns the child field with this name.
     pub fn field(&self, name: &str) -> Option<Explained> {
         let message = self.message.as_ref().filter(|_| self.has_fields());
         message?.get_field_by_name(name).map(Explained::of)
     }
 
-    /// Names in it that Kubernetes has and that are not supported yet.
+    /// Returns the names of child fields that exist in Kubernetes but are not supported yet.
     pub fn unsupported(&self) -> Vec<&str> {
         let message = self.message.iter().filter(|_| self.has_fields());
         message.flat_map(MessageDescriptor::reserved_names).collect()
     }
 
-    /// Whether a zero that is written says something else than silence.
+    /// Whether an explicit zero value differs from an unset field.
     pub fn is_optional(&self) -> bool {
         let field = self.field.as_ref();
         field.is_some_and(|field| field.supports_presence() && field.kind().as_message().is_none())
     }
 
-    /// Of a list: by which fields its items are told apart when it is merged; none where it is taken whole.
+    /// Returns the merge keys of a list. They are empty for an atomic list.
     pub fn keys(&self) -> &'static [&'static str] {
         self.field.as_ref().map_or(&[][..], |field| facts(field).keys)
     }
 
-    /// Of a list: each of its words is somebody's own.
+    /// Whether the list is merged as a set, with separate ownership of each value.
     pub fn is_set(&self) -> bool {
         self.field.as_ref().is_some_and(|field| facts(field).set)
     }
 
-    /// Some messages are written as a single value.
+    /// Some messages appear as a scalar in manifests.
     fn has_fields(&self) -> bool {
         self.message
             .as_ref()
@@ -172,7 +173,7 @@ impl Explained {
     }
 }
 
-/// A type as Kubernetes' documentation calls it.
+/// Returns the name of a type as in Kubernetes' documentation.
 fn plain(kind: &Type) -> String {
     match kind {
         Type::Message(message) if message.full_name() == "google.protobuf.Timestamp" => "Time".to_owned(),
@@ -184,7 +185,7 @@ fn plain(kind: &Type) -> String {
     }
 }
 
-/// Fields that each kind has, with the same meaning.
+/// Returns the description of a field that all kinds share.
 fn of_every_kind(field: &FieldDescriptor) -> Option<&'static str> {
     match field.name() {
         "apiVersion" => Some("Group and version of the kind."),
@@ -193,7 +194,7 @@ fn of_every_kind(field: &FieldDescriptor) -> Option<&'static str> {
     }
 }
 
-/// The comment above a field or a message, in one line.
+/// Returns the schema comment of a field or message as one line.
 fn comment(full_name: &str) -> Option<String> {
     static COMMENTS: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
         proto::COMMENTS
@@ -219,7 +220,7 @@ mod tests {
         assert_eq!(kind.values(), ["RollingUpdate", "Recreate"]);
         assert!(rolling.values().is_empty() && !rolling.is_required());
 
-        // As refusals name it.
+        // A path in the format of validation errors.
         let found = find(
             Kind::Pod,
             "spec.containers[0].resources.limits[bulkhead.io/read-bps]",

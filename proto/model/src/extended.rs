@@ -1,26 +1,28 @@
-//! Extended resources: what nodes have besides cpu, memory and disk, under a name of somebody's own, as `example.com/gpu`
-//! (Kubernetes, "Resource Management for Pods and Containers"). They are counted in whole numbers, and never given out twice.
+//! Extended resources: node resources with a third-party name, such as `example.com/gpu` (Kubernetes, "Resource Management for
+//! Pods and Containers"). They are counted in integers and cannot be overcommitted.
 
 use crate::huge_pages::Size;
 use crate::name;
 
-/// Stands for all of them among the `values` of a map in the schema.
+/// The placeholder for any extended resource in the `values` option of a map in the schema.
 pub(crate) const ANY: &str = "DOMAIN/NAME";
-/// Most kinds of them that a container asks for or a node has: each is a sum that placing keeps for each node.
+/// Maximum number of distinct extended resources of a container or node. The scheduler keeps a sum for each of them on every
+/// node.
 pub const KINDS_MAX: usize = 32;
-/// What stands before the name of one in a quota.
+/// The prefix of an extended resource's name in a ResourceQuota.
 const IN_QUOTAS: &str = "requests.";
-/// Domains whose names mean something to the cluster itself.
+/// Domains that are reserved for the cluster.
 const TAKEN: [&str; 2] = ["kubernetes.io", "bulkhead.io"];
 
-/// Whether a name is meant as one; [`check`] says whether it is well written.
+/// Whether a name denotes an extended resource. [`check`] validates its syntax.
 pub fn is_one(resource: &str) -> bool {
     resource
         .split_once('/')
         .is_some_and(|(domain, _)| !is_taken(domain))
 }
 
-/// Whether a resource is given out once, so that a request is the limit: an extended one, or huge pages.
+/// Whether a resource cannot be overcommitted, so that its request must equal its limit. This applies to extended resources and
+/// huge pages.
 pub fn is_unshared(resource: &str) -> bool {
     is_one(resource) || Size::of(resource).is_some()
 }
@@ -31,7 +33,7 @@ fn is_taken(domain: &str) -> bool {
     rests.any(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-/// Err: why no extended resource can have this name.
+/// Validates the name of an extended resource.
 pub fn check(resource: &str) -> Result<(), String> {
     if !is_one(resource) {
         return Err(format!(

@@ -1,25 +1,25 @@
-//! Huge pages: memory that a node has set aside, and gives out once (Kubernetes, "Manage HugePages").
+//! Huge pages: memory that a node preallocates and that cannot be overcommitted (Kubernetes, "Manage HugePages").
 
 use proto::v1::{Container, PodSpec};
 
 use crate::quantity::{self, Amount};
 use crate::sidecar;
 
-/// What the names of their resources begin with.
+/// The prefix of huge page resource names.
 pub(crate) const PREFIX: &str = "hugepages-";
-/// The `medium` of a volume whose pages are of the one size that its pod asks for.
+/// The `medium` of a volume that uses the only page size that its pod requests.
 const MEDIUM: &str = "HugePages";
 
-/// A size of pages.
+/// A huge page size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// Among the resources of containers and nodes.
+    /// The resource name in containers and nodes.
     pub resource: &'static str,
-    /// Of one page.
+    /// The size of one page.
     pub bytes: i64,
 }
 
-/// Those of x86-64.
+/// The page sizes of x86-64.
 pub const SIZES: [Size; 2] = [
     Size {
         resource: "hugepages-2Mi",
@@ -32,12 +32,13 @@ pub const SIZES: [Size; 2] = [
 ];
 
 impl Size {
-    /// The one that a resource counts, if it is one of these.
+    /// Returns the page size of a resource, if it is a huge page resource.
     pub fn of(resource: &str) -> Option<Size> {
         SIZES.into_iter().find(|size| size.resource == resource)
     }
 
-    /// That of an `emptyDir`; none where it is of something else. Err: why its pod can't have it.
+    /// Returns the page size of an `emptyDir` medium, or `None` for other media. Fails if the pod's resources do not permit the
+    /// medium.
     pub fn of_medium(medium: &str, pod: &PodSpec) -> Result<Option<Size>, String> {
         let Some(rest) = medium.strip_prefix(MEDIUM) else {
             return Ok(None);
@@ -62,7 +63,7 @@ impl Size {
         }
     }
 
-    /// Err: why no container can have so much of it.
+    /// Validates that an amount is a whole number of pages.
     pub(crate) fn check(self, amount: Amount) -> Result<(), String> {
         match amount.is_whole() && amount.bytes() % self.bytes == 0 {
             true => Ok(()),
@@ -70,22 +71,22 @@ impl Size {
         }
     }
 
-    /// As `2Mi`.
+    /// Returns the size as a string such as `2Mi`.
     pub fn text(self) -> &'static str {
         &self.resource[PREFIX.len()..]
     }
 
-    /// Bytes that a container may have of it.
+    /// Returns a container's limit for this page size, in bytes.
     pub fn of_container(self, container: &Container) -> i64 {
         let resources = container.resources.as_ref();
         let limit = resources.and_then(|resources| resources.limits.get(self.resource));
-        // What is no quantity was refused when the pod was written.
+        // Validation has already rejected invalid quantities.
         limit
             .and_then(|limit| quantity::of(limit).ok())
             .map_or(0, |amount| amount.bytes())
     }
 
-    /// Bytes that those of a pod may have which run at the same time.
+    /// Returns the largest total limit of a pod's concurrently running containers for this page size, in bytes.
     pub fn of_pod(self, pod: &PodSpec) -> i64 {
         let sums = sidecar::together(pod).into_iter().map(|containers| {
             let amounts = containers

@@ -1,4 +1,4 @@
-//! References of images: `nginx`, `registry.example.com:5000/team/app:1.2@sha256:...`.
+//! Image references: `nginx`, `registry.example.com:5000/team/app:1.2@sha256:...`.
 
 use std::borrow::Cow;
 
@@ -7,16 +7,16 @@ use proto::v1::ContainerImage;
 
 use crate::text::shown;
 
-/// Longest name of a repository, as registries have it.
+/// The registries' limit on the length of a repository name.
 const NAME_MAX: usize = 255;
-/// Most images in a node's status: as many as a kubelet lists.
+/// Maximum number of images in a Node's status, as in the kubelet.
 const LISTED_MAX: usize = 50;
-/// Most names of each there, likewise.
+/// Maximum number of names for each listed image, as in the kubelet.
 const LISTED_NAMES_MAX: usize = 5;
-/// Longest name there, in bytes: a repository's and a digest's, and 120 for the registry.
+/// Maximum bytes of a listed name: a repository, a digest and 120 bytes for the registry.
 const LISTED_NAME_BYTES_MAX: usize = 512;
-/// Most bytes of all of them: twice what 50 with usual names take. Each member keeps that of each node, and each change of a status has
-/// them in the log again.
+/// Maximum total size of the list: twice the size of 50 images with typical names. Every member stores the list of every node,
+/// and every status update writes it to the log again.
 const LISTED_BYTES_MAX: usize = 20 << 10;
 
 /// The parts of a reference, as written.
@@ -33,7 +33,7 @@ pub struct Reference<'a> {
 }
 
 impl<'a> Reference<'a> {
-    /// Registry and repository as docker reads them: docker.io and `library/` are filled in.
+    /// Returns the registry and repository with Docker's defaults: docker.io and `library/`.
     pub fn home(&self) -> (&'a str, Cow<'a, str>) {
         let registry = match self.registry {
             None | Some("index.docker.io") => "docker.io",
@@ -48,8 +48,8 @@ impl<'a> Reference<'a> {
     }
 }
 
-/// The name by which images are compared: with its registry, and with its digest or else its tag, `latest` where there is neither.
-/// None: it is no reference.
+/// Normalizes a reference for comparison. The result has the registry, and the digest or else the tag (`latest` by default).
+/// Returns `None` for an invalid reference.
 pub fn in_full(text: &str) -> Option<String> {
     let parts = parse(text).ok()?;
     let (registry, repository) = parts.home();
@@ -59,8 +59,8 @@ pub fn in_full(text: &str) -> Option<String> {
     })
 }
 
-/// Images as a node's status has them: the largest first, their names in full, within the limits above. What is beyond those, or no image,
-/// is left out: the rest of a status has to get through.
+/// Prepares the image list of a Node's status: largest first, with normalized names, within the limits above. Excess and invalid
+/// entries are dropped, so that they cannot block the status update.
 pub fn listed(mut images: Vec<ContainerImage>) -> Vec<ContainerImage> {
     images.sort_by(|one, other| (other.size_bytes, &one.names).cmp(&(one.size_bytes, &other.names)));
     let good = images.into_iter().filter_map(|image| {
@@ -81,7 +81,7 @@ pub fn listed(mut images: Vec<ContainerImage>) -> Vec<ContainerImage> {
     within.collect()
 }
 
-/// Takes a reference apart; an error says what is wrong.
+/// Parses an image reference.
 pub fn parse(text: &str) -> Result<Reference<'_>, String> {
     if text.is_empty() {
         return Err("must not be empty".to_owned());
@@ -117,7 +117,7 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
             ));
         }
     }
-    // The first part is a registry when it cannot be part of a repository's name: that is every tool's rule.
+    // By common convention, the first component is a registry if it contains `.` or `:`, or is `localhost`.
     let (registry, path) = match rest.split_once('/') {
         Some((first, path)) if first.contains(['.', ':']) || first == "localhost" => (Some(first), path),
         _ => (None, rest),
@@ -165,7 +165,7 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
     })
 }
 
-/// Lower case letters and digits, between them `.`, `_`, `__` or any number of `-`.
+/// Whether a path component consists of lower-case letters and digits, separated by `.`, `_`, `__` or any number of `-`.
 fn component(part: &str) -> bool {
     let alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     part.starts_with(alphanumeric)
@@ -178,7 +178,7 @@ fn component(part: &str) -> bool {
 
 fn host(registry: &str) -> Result<(), String> {
     let bad = || format!("`{}` is not a registry's host and port", shown(registry));
-    // An IPv6 address stands in brackets.
+    // An IPv6 address is enclosed in brackets.
     let (name, port) = match registry.strip_prefix('[') {
         Some(rest) => {
             let (address, port) = rest.split_once(']').ok_or_else(bad)?;
@@ -208,7 +208,7 @@ fn host(registry: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The policy that Kubernetes gives an image without one: what may move is asked for again.
+/// Returns Kubernetes' default `imagePullPolicy`, which is `Always` for `latest` or no tag, unless there is a digest.
 pub fn default_pull_policy(image: &str) -> &'static str {
     match parse(image) {
         Ok(Reference {

@@ -1,16 +1,16 @@
-//! Indexes of an Indexed Job, as its status and policies write them: `1,3-5,7`.
+//! Sets of completion indexes of an Indexed Job, in the format of its status and policies: `1,3-5,7`.
 
 use std::fmt;
 
-/// Whole numbers from 0 on, each once.
+/// A set of non-negative integers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes {
-    /// First and last of each row without a gap, in order; between two rows at least one is missing.
+    /// Sorted inclusive ranges, with a gap between any two.
     rows: Vec<(i32, i32)>,
 }
 
 impl Indexes {
-    /// What a person wrote: numbers that grow, and rows of them. None below 0 or from `end` on.
+    /// Parses user input: increasing numbers and ranges, all within `0..end`.
     pub fn parse(text: &str, end: i32) -> Result<Indexes, String> {
         let mut indexes = Indexes::default();
         let mut last = -1;
@@ -34,12 +34,12 @@ impl Indexes {
         Ok(indexes)
     }
 
-    /// What the cluster wrote; nothing of another text.
+    /// Parses a value that the cluster wrote. Invalid input yields the empty set.
     pub fn of(text: &str) -> Indexes {
         Self::parse(text, i32::MAX).unwrap_or_default()
     }
 
-    /// Behind all others.
+    /// Appends a range that follows all existing ones.
     fn push(&mut self, first: i32, last: i32) {
         match self.rows.last_mut() {
             Some((_, before)) if *before + 1 == first => *before = last,
@@ -47,7 +47,7 @@ impl Indexes {
         }
     }
 
-    /// Adds one; whether it was not there.
+    /// Adds an index. Returns true if it was not in the set.
     pub fn insert(&mut self, index: i32) -> bool {
         let at = self.rows.partition_point(|(_, last)| *last < index);
         if self.rows.get(at).is_some_and(|(first, _)| *first <= index) {
@@ -67,19 +67,19 @@ impl Indexes {
         true
     }
 
-    /// Whether one is among them.
+    /// Whether the set contains the index.
     pub fn contains(&self, index: i32) -> bool {
         let at = self.rows.partition_point(|(_, last)| *last < index);
         self.rows.get(at).is_some_and(|(first, _)| *first <= index)
     }
 
-    /// How many there are.
+    /// Returns the number of indexes.
     pub fn count(&self) -> i32 {
         let rows = self.rows.iter().map(|(first, last)| last - first + 1);
         rows.fold(0, i32::saturating_add)
     }
 
-    /// Those below a number.
+    /// Keeps only the indexes below `end`.
     pub fn below(mut self, end: i32) -> Indexes {
         self.rows.retain(|(first, _)| *first < end);
         if let Some((_, last)) = self.rows.last_mut() {
@@ -88,7 +88,7 @@ impl Indexes {
         self
     }
 
-    /// The numbers from 0 to `end` that are not among them, in order.
+    /// Returns the indexes in `0..end` that are not in the set, in order.
     pub fn missing(&self, end: i32) -> impl Iterator<Item = i32> {
         let starts = std::iter::once(0).chain(self.rows.iter().map(|(_, last)| last + 1));
         let ends = self.rows.iter().map(|(first, _)| *first).chain([end]);
@@ -98,7 +98,7 @@ impl Indexes {
     }
 }
 
-/// As Kubernetes: two that follow each other are no row yet.
+/// As in Kubernetes, two consecutive indexes are not written as a range.
 impl fmt::Display for Indexes {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         for (place, (first, last)) in self.rows.iter().enumerate() {

@@ -1,26 +1,26 @@
-//! Templates of `-o jsonpath=`, in kubectl's dialect, which is older than RFC 9535: `{.items[*].metadata.name}{"\n"}`.
+//! Templates for `-o jsonpath=` in kubectl's dialect, which predates RFC 9535: `{.items[*].metadata.name}{"\n"}`.
 //!
-//! Of kubectl's there are no `..`, no slices and no lists of keys. What an object does not have is nothing, as there.
+//! Recursive descent (`..`), slices and unions are not supported. As in kubectl, a missing field produces no output.
 
 use std::str::FromStr;
 
 use serde_json::Value;
 
-/// What stands outside of a field's name.
+/// The characters that terminate a field name.
 const ENDS: [char; 14] = [
     '.', '[', ']', '{', '}', '(', ')', '=', '!', '<', '>', '"', '\'', ' ',
 ];
 
-/// A text with places for values.
+/// A parsed JSONPath template.
 #[derive(Clone, Debug)]
 pub struct Template(Vec<Part>);
 
 #[derive(Clone, Debug)]
 enum Part {
     Text(String),
-    /// What a path leads to, with spaces between.
+    /// Prints the values that a path selects, separated by spaces.
     Values(Vec<Step>),
-    /// `{range PATH}...{end}`: once for each value, which its paths begin at.
+    /// `{range PATH}...{end}`: evaluates the body once for each value, with paths relative to that value.
     Range(Vec<Step>, Vec<Part>),
 }
 
@@ -29,9 +29,9 @@ enum Step {
     Field(String),
     /// `[*]`
     All,
-    /// `[0]`; from the end if it is negative.
+    /// `[0]`. A negative index counts from the end.
     Item(i64),
-    /// `[?(@.type=="Ready")]`; without a value whatever has the path.
+    /// `[?(@.type=="Ready")]`. Without a comparison, it selects the items in which the path exists.
     Where(Vec<Step>, Option<Comparison>),
 }
 
@@ -42,12 +42,12 @@ struct Comparison {
 }
 
 impl Template {
-    /// The text for a value.
+    /// Evaluates the template for a value.
     pub fn fill(&self, value: &Value) -> Result<String, String> {
         self.fill_with(value, " ")
     }
 
-    /// Likewise, with `between` between the values of one place.
+    /// Evaluates the template, separating the values of one expression with `between`.
     pub fn fill_with(&self, value: &Value, between: &str) -> Result<String, String> {
         let mut text = String::new();
         fill(&self.0, value, between, &mut text)?;
@@ -141,7 +141,7 @@ impl Step {
 
 struct Reader<'t> {
     text: &'t str,
-    /// Bytes that were read.
+    /// The byte offset of the next character.
     at: usize,
 }
 
@@ -170,7 +170,7 @@ impl<'t> Reader<'t> {
         Err(self.wrong(self.at, &format!("expected `{word}`")))
     }
 
-    /// What is wrong and where, from 1.
+    /// Formats a syntax error with its 1-based character position.
     fn wrong(&self, at: usize, what: &str) -> String {
         let place = self.text[..at].chars().count() + 1;
         match self.text[at..].chars().next() {
@@ -179,7 +179,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// All up to the end, or up to the `{end}` of the range that begins at `range`.
+    /// Parses to the end of the input, or to the `{end}` of the range that starts at offset `range`.
     fn parts(&mut self, range: Option<usize>) -> Result<Vec<Part>, String> {
         let mut parts = Vec::new();
         loop {
@@ -218,7 +218,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// `.a.b[0]['c']`, with `@` or `$` in front or not.
+    /// Parses `.a.b[0]['c']`, with an optional leading `@` or `$`.
     fn path(&mut self) -> Result<Vec<Step>, String> {
         self.blanks();
         let begin = self.at;
@@ -232,7 +232,7 @@ impl<'t> Reader<'t> {
             } else if self.take(".") {
                 let at = self.at;
                 match self.name().as_str() {
-                    // `{.}` is all of it, and `.[0]` the same as `[0]`.
+                    // `{.}` is the whole value, and `.[0]` is the same as `[0]`.
                     "" if self.rest().starts_with('.') => {
                         return Err(self.wrong(at, "`..` is not supported: write the whole path"));
                     }
@@ -248,7 +248,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// A field's name; `\` takes the next character as it is: `.metadata.labels.example\.com/team`.
+    /// Parses a field name. `\` escapes the next character: `.metadata.labels.example\.com/team`.
     fn name(&mut self) -> String {
         let mut name = String::new();
         let mut escaped = false;
@@ -265,7 +265,7 @@ impl<'t> Reader<'t> {
         name
     }
 
-    /// What stands in brackets, behind the first.
+    /// Parses a subscript after its opening bracket.
     fn brackets(&mut self) -> Result<Step, String> {
         let begin = self.at;
         let step = if self.take("*") {
@@ -284,7 +284,7 @@ impl<'t> Reader<'t> {
         Ok(step)
     }
 
-    /// `@.type=="Ready")`
+    /// Parses the rest of a filter: `@.type=="Ready")`.
     fn condition(&mut self) -> Result<Step, String> {
         let path = self.path()?;
         self.blanks();
@@ -307,7 +307,7 @@ impl<'t> Reader<'t> {
         Ok(Step::Where(path, Some(Comparison { equal, value })))
     }
 
-    /// A text in either kind of quotes.
+    /// Parses a string in single or double quotes.
     fn quoted(&mut self) -> Result<String, String> {
         let begin = self.at;
         let mut letters = self.rest().chars();

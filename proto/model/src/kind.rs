@@ -1,4 +1,4 @@
-//! Kinds by what people call them.
+//! Names and properties of the built-in kinds, and lookup by name.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -8,31 +8,31 @@ use crate::kinds::{Kind, UNSUPPORTED};
 use crate::rules::{MadeBy, Scope};
 use crate::{object, schema, text};
 
-/// Why a text names none of our kinds.
+/// A string does not name a supported kind.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KindError {
-    /// Kubernetes has it, we do not yet.
+    /// The kind exists in Kubernetes but is not supported yet.
     #[error("kind {kind} is not supported yet")]
     Unsupported {
         /// The kind as Kubernetes spells it.
         kind: String,
     },
-    /// Nobody has it.
+    /// The kind does not exist.
     #[error("unknown kind `{text}`{}", schema::hint(.suggestion.as_deref()))]
     Unknown {
-        /// What was written.
+        /// The input.
         text: String,
-        /// The nearest of the names that are known.
+        /// The most similar known name.
         suggestion: Option<String>,
     },
-    /// The kind is ours, the group or version is not.
+    /// The kind is supported, but not with this group or version.
     #[error("{kind} has apiVersion {expected}, not `{found}`")]
     Version {
         /// The kind.
         kind: &'static str,
-        /// Its apiVersion.
+        /// The supported apiVersion.
         expected: &'static str,
-        /// What was written.
+        /// The apiVersion in the input.
         found: String,
     },
 }
@@ -41,7 +41,7 @@ pub enum KindError {
 static SINGULARS: LazyLock<[String; Kind::LISTED.len()]> =
     LazyLock::new(|| Kind::LISTED.map(|kind| kind.as_str().to_ascii_lowercase()));
 
-/// Those of one rank stay in the order of the list.
+/// Sorts the kinds by rank. The sort is stable.
 const fn by_rank() -> [Kind; Kind::LISTED.len()] {
     let mut kinds = Kind::LISTED;
     let mut next = 1;
@@ -57,50 +57,50 @@ const fn by_rank() -> [Kind; Kind::LISTED.len()] {
 }
 
 impl Kind {
-    /// Every kind, in the order in which dependencies are made: what others need comes first.
+    /// Every kind in creation order: dependencies come first.
     pub const ALL: [Kind; Kind::LISTED.len()] = by_rank();
 
-    /// Lower case, one: `pod` in `pod/web`. Kubernetes' tools print a group behind it; ours do not.
+    /// The lower-case singular name: `pod` in `pod/web`. Unlike kubectl's output, it has no group suffix.
     pub fn singular(self) -> &'static str {
         SINGULARS[self as usize].as_str()
     }
 
-    /// Lower case, many.
+    /// The lower-case plural name.
     pub fn plural(self) -> &'static str {
         self.about().plural
     }
 
-    /// What fingers type instead.
+    /// The short names, such as `po`.
     pub fn short_names(self) -> &'static [&'static str] {
         self.about().short
     }
 
-    /// As in `apiVersion:`.
+    /// The value of `apiVersion`.
     pub fn api_version(self) -> &'static str {
         self.about().api_version
     }
 
-    /// The part of `apiVersion` before the slash, as rules name it; empty for `v1`.
+    /// The API group, as used in RBAC rules. It is empty for `v1`.
     pub fn group(self) -> &'static str {
         self.api_version().split_once('/').map_or("", |(group, _)| group)
     }
 
-    /// Whether its objects live in a namespace.
+    /// Whether the kind is namespaced.
     pub fn namespaced(self) -> bool {
         self.about().scope == Scope::Namespaced
     }
 
-    /// Whether people may write objects of this kind; the others are made by the cluster itself.
+    /// Whether users may write objects of this kind. Only the cluster creates objects of the other kinds.
     pub fn applicable(self) -> bool {
         !matches!(self.about().made_by, MadeBy::Cluster { .. })
     }
 
-    /// Whether its objects are of kinds that programs have brought along: people see those kinds, and never this one.
+    /// Whether this is an internal kind that stores custom resources. Users see only the kinds that their CRDs define.
     pub fn is_custom(self) -> bool {
         matches!(self, Kind::CustomObject | Kind::ClusterCustomObject)
     }
 
-    /// Why people may not write objects of this kind; none where they may.
+    /// Returns the reason why users may not write this kind, or `None` if they may.
     pub fn refusal(self) -> Option<String> {
         let MadeBy::Cluster { instead } = self.about().made_by else {
             return None;
@@ -111,7 +111,7 @@ impl Kind {
         ))
     }
 
-    /// Where the template of its pods stands in its objects.
+    /// The field path of the pod template.
     pub fn template_path(self) -> &'static str {
         match self {
             Kind::CronJob => "spec.jobTemplate.spec.template",
@@ -119,22 +119,22 @@ impl Kind {
         }
     }
 
-    /// Whether its objects make pods of a template.
+    /// Whether objects of this kind create pods from a template.
     pub fn makes_pods(self) -> bool {
         object::pods(&mut self.empty()).is_some()
     }
 
-    /// Whether its objects say how many pods there are to be.
+    /// Whether objects of this kind have a replica count.
     pub fn has_replicas(self) -> bool {
         object::pods(&mut self.empty()).is_some_and(|pods| pods.replicas.is_some())
     }
 
-    /// Whether another template is rolled out: its pods are replaced by new ones.
+    /// Whether a template change triggers a rollout that replaces the pods.
     pub fn rolls_out(self) -> bool {
         object::pods(&mut self.empty()).is_some_and(|pods| pods.rolls)
     }
 
-    /// The kinds of which something holds, for people: `Deployment or StatefulSet`.
+    /// Lists the kinds that satisfy a predicate, for messages: `Deployment or StatefulSet`.
     pub fn those(holds: fn(Kind) -> bool) -> String {
         let names = Kind::ALL
             .into_iter()
@@ -143,7 +143,7 @@ impl Kind {
         schema::list(&names.collect::<Vec<_>>())
     }
 
-    /// The kinds that a word such as `all` means; none where it is no such word.
+    /// Returns the kinds in a category such as `all`. The result is empty for an unknown category.
     pub fn of_category(word: &str) -> Vec<Kind> {
         let kinds = Kind::LISTED.into_iter();
         kinds
@@ -151,7 +151,7 @@ impl Kind {
             .collect()
     }
 
-    /// The kind of this very name, as in `kind:` and in keys.
+    /// Looks up a kind by its exact name, as used in `kind:` and in keys.
     pub fn named(text: &str) -> Option<Kind> {
         Kind::LISTED.into_iter().find(|kind| kind.as_str() == text)
     }
@@ -161,7 +161,7 @@ impl Kind {
         format!("bulkhead.v1.{}", self.as_str())
     }
 
-    /// What a person typed: `po`, `pod`, `pods`, `Pod`, `deployments.apps`, `deployments.v1.apps`, in any case.
+    /// Parses user input, ignoring case: `po`, `pod`, `pods`, `Pod`, `deployments.apps`, `deployments.v1.apps`.
     pub fn parse(text: &str) -> Result<Kind, KindError> {
         let lower = text.to_ascii_lowercase();
         let (resource, group) = match lower.split_once('.') {
@@ -201,7 +201,7 @@ impl Kind {
         })
     }
 
-    /// `kind:` and `apiVersion:` of a manifest, in their exact spelling.
+    /// Looks up the `kind` and `apiVersion` of a manifest, which must match exactly.
     pub fn from_manifest(api_version: &str, kind: &str) -> Result<Kind, KindError> {
         let Some(found) = Kind::named(kind) else {
             if UNSUPPORTED.iter().any(|(name, ..)| *name == kind) {
@@ -213,7 +213,7 @@ impl Kind {
                 .iter()
                 .map(|kind| kind.as_str())
                 .chain(UNSUPPORTED.iter().map(|(kind, ..)| *kind));
-            // A group of somebody else's has kinds of its own: a `Route` of OpenShift is no misspelled `Role`.
+            // Suggest nothing for a third-party group: OpenShift's `Route` is not a misspelled `Role`.
             let group = api_version.split_once('/').map_or("", |(group, _)| group);
             let foreign = group.contains('.') && !group.ends_with(".k8s.io");
             return Err(KindError::Unknown {

@@ -1,7 +1,7 @@
-//! The kinds that there are: one list, and a file each for what is particular to one.
+//! The list of built-in kinds. Each kind's specific rules are in its own submodule.
 //!
-//! A new kind has its message and a case of `Object` in `schema/`, its file here, and its two lines below: `mod`, since rustfmt
-//! finds files by it, and its place in the list.
+//! To add a kind, add its message and a case of `Object` in `schema/`, a submodule, and two lines below: the `mod` declaration
+//! (rustfmt needs it to find the file) and the entry in the list.
 
 mod cluster_role;
 mod cluster_role_binding;
@@ -46,8 +46,8 @@ use proto::v1::{self, Object, ObjectMeta};
 use crate::object::Typed;
 use crate::rules::{About, Rules};
 
-/// Makes [`Kind`] of the list, and all that differs between the types of the schema by their names alone. `$d` is a dollar,
-/// which the macro that is made in here needs.
+/// Generates [`Kind`] from the list, along with the code that differs between schema types only by name. `$d` is a dollar sign,
+/// which the nested macro definition needs.
 macro_rules! kinds {
     (($d:tt) $($(#[$doc:meta])* $kind:ident $(: $status:ident)?,)*) => {
         /// A kind of object.
@@ -58,22 +58,22 @@ macro_rules! kinds {
             /// Every kind, in the order of the list.
             pub(crate) const LISTED: [Kind; [$(stringify!($kind)),*].len()] = [$(Kind::$kind),*];
 
-            /// As in `kind:`.
+            /// The value of `kind`.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Kind::$kind => stringify!($kind),)* }
             }
 
-            /// What is known of the kind.
+            /// Returns the static properties of the kind.
             pub const fn about(self) -> &'static About {
                 match self { $(Kind::$kind => const { &<v1::$kind as Rules>::ABOUT },)* }
             }
 
-            /// An object that says nothing.
+            /// Returns an object of this kind with no fields set.
             pub fn empty(self) -> Object {
                 match self { $(Kind::$kind => v1::$kind::default().into_object(),)* }
             }
 
-            /// Whether its objects say what was observed of them.
+            /// Whether objects of this kind have a status.
             pub const fn has_status(self) -> bool {
                 match self { $(Kind::$kind => kinds!(@has $($status)?),)* }
             }
@@ -114,7 +114,7 @@ macro_rules! kinds {
             }
         })*
 
-        /// The same expression for whichever type is in an `Object`.
+        /// Evaluates one expression for whichever type an `Object` contains.
         macro_rules! each {
             ($d any:expr, $d inner:ident => $d then:expr) => {
                 match $d any { $(proto::v1::object::Object::$kind(boxed) => {
@@ -137,7 +137,7 @@ macro_rules! kinds {
     (@change $this:ident $status:ident) => { Some(&mut $this.status) };
 }
 
-/// What is in a box that is lent, lent in the same way.
+/// Converts a reference to a box into a reference to its content, with the same mutability.
 pub(crate) trait Boxed {
     type Inner;
     fn inner(self) -> Self::Inner;
@@ -157,10 +157,10 @@ impl<'a, T> Boxed for &'a mut Box<T> {
     }
 }
 
-// Each with the type of its status, if it has one. NEW KINDS STAND LAST: the state's maps are in this order, and applying gives
-// out revisions by it, so that members of two versions would differ for ever.
+// Each kind is followed by its status type, if it has one. ADD NEW KINDS AT THE END. The state's maps use this order, and
+// applying a command assigns revisions in it, so members of different versions would otherwise diverge permanently.
 kinds! { ($)
-    /// A room of names.
+    /// A scope for object names.
     Namespace: NamespaceStatus,
     /// A machine that runs pods.
     Node: NodeStatus,
@@ -168,76 +168,76 @@ kinds! { ($)
     Pod: PodStatus,
     /// Configuration as keys and values.
     ConfigMap,
-    /// Keys and values that nobody else is to know.
+    /// Confidential keys and values.
     Secret,
-    /// Whom the processes of a pod act for.
+    /// The identity of a pod's processes.
     ServiceAccount,
-    /// What may be done in a namespace.
+    /// RBAC permissions within a namespace.
     Role,
-    /// What may be done anywhere.
+    /// Cluster-wide RBAC permissions.
     ClusterRole,
-    /// Who has a role in a namespace.
+    /// Grants a role to subjects within a namespace.
     RoleBinding,
-    /// Who has a role everywhere.
+    /// Grants a ClusterRole to subjects cluster-wide.
     ClusterRoleBinding,
     /// Replicas of a pod template, with revisions.
     Deployment: DeploymentStatus,
     /// One revision of a deployment.
     ReplicaSet: ReplicaSetStatus,
-    /// Something that happened.
+    /// A report of an occurrence in the cluster.
     Event,
-    /// One name and one address for pods.
+    /// A stable DNS name and address for a set of pods.
     Service: ServiceStatus,
-    /// How important pods are.
+    /// A named pod priority.
     PriorityClass,
-    /// Pods that run to their end.
+    /// Pods that run to completion.
     Job: JobStatus,
-    /// Pods with names that last.
+    /// Pods with stable identities.
     StatefulSet: StatefulSetStatus,
-    /// A template that pods have or had.
+    /// A current or past revision of a pod template.
     ControllerRevision,
-    /// Data that outlives pods.
+    /// A request for storage that outlives pods.
     PersistentVolumeClaim: PersistentVolumeClaimStatus,
-    /// Where the data of a claim lie.
+    /// The storage that backs a PersistentVolumeClaim.
     PersistentVolume: PersistentVolumeStatus,
-    /// How volumes are made.
+    /// Parameters for provisioning volumes.
     StorageClass,
-    /// A Job again and again, at the times of a schedule.
+    /// Creates Jobs on a schedule.
     CronJob: CronJobStatus,
     /// A pod on every node.
     DaemonSet: DaemonSetStatus,
-    /// Who may reach pods, and whom they may reach.
+    /// Rules for the ingress and egress traffic of pods.
     NetworkPolicy,
-    /// Who serves which Ingresses.
+    /// Selects the controller that serves an Ingress.
     IngressClass,
-    /// By which names and paths visitors reach Services.
+    /// Routes HTTP requests to Services by host and path.
     Ingress: IngressStatus,
-    /// How many pods may be missing while nodes are emptied.
+    /// Limits voluntary disruptions, such as evictions during a node drain.
     PodDisruptionBudget: PodDisruptionBudgetStatus,
     /// Replicas of a pod template, without revisions.
     ReplicationController: ReplicaSetStatus,
-    /// How many replicas there are to be, by what pods use.
+    /// Scales a workload by the resource usage of its pods.
     HorizontalPodAutoscaler: HorizontalPodAutoscalerStatus,
-    /// What each pod and claim of a namespace may ask for.
+    /// Resource limits and defaults for each pod and PersistentVolumeClaim in a namespace.
     LimitRange,
-    /// What a namespace may take in all.
+    /// Limits the total resource usage of a namespace.
     ResourceQuota: ResourceQuotaStatus,
-    /// Who of several programs leads.
+    /// A lock for leader election.
     Lease,
-    /// A kind that a program brings along.
+    /// Defines a custom resource.
     CustomResourceDefinition: CustomResourceDefinitionStatus,
-    /// An object of such a kind.
+    /// A namespaced custom resource.
     CustomObject: CustomObjectStatus,
-    /// The same of a kind that is in no namespace.
+    /// A cluster-scoped custom resource.
     ClusterCustomObject: CustomObjectStatus,
-    /// Who serves a Service.
+    /// The backends of a Service.
     EndpointSlice,
-    /// The same in an older form.
+    /// The predecessor of EndpointSlice.
     Endpoints,
 }
 
-/// Built-in kinds of Kubernetes 1.35 (and some that were removed) that are not here and are refused by name, with their plurals
-/// and short names.
+/// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short
+/// names.
 pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ("APIService", "apiservices", &[]),
     ("Binding", "bindings", &[]),
@@ -311,7 +311,7 @@ mod tests {
     use super::*;
     use crate::schema;
 
-    /// The maps of members that are older have this order.
+    /// Members of earlier versions order their maps this way.
     #[test]
     fn new_kinds_stand_last() {
         let names = Kind::LISTED.map(Kind::as_str).join(" ");

@@ -1,4 +1,4 @@
-//! ClusterRole: what may be done anywhere, or in one namespace where a RoleBinding names it.
+//! ClusterRole: RBAC permissions that apply cluster-wide, or in one namespace through a RoleBinding.
 
 use proto::v1::ClusterRole;
 

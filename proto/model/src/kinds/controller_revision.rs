@@ -1,4 +1,4 @@
-//! ControllerRevision: a template that pods of a StatefulSet or DaemonSet have or had. Made by the cluster.
+//! ControllerRevision: a current or past pod template of a StatefulSet or DaemonSet. The cluster creates it.
 
 use proto::v1::ControllerRevision;
 
@@ -39,7 +39,7 @@ impl Rules for ControllerRevision {
         Progress::Reached
     }
 
-    /// None: those that it describes are made by its owner.
+    /// The revision's owner creates the pods, not the revision.
     fn pods(&mut self) -> Option<Pods<'_>> {
         None
     }

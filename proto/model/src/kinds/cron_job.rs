@@ -1,4 +1,4 @@
-//! CronJob: a Job at each time of a schedule (Kubernetes, pkg/apis/batch/validation).
+//! CronJob: creates Jobs on a schedule (Kubernetes, pkg/apis/batch/validation).
 
 use proto::v1::{Condition, CronJob, CronJobSpec, CronJobStatus};
 
@@ -8,18 +8,18 @@ use crate::schedule::{Schedule, zone};
 use crate::validate::{self, Errors};
 use crate::{age, default, name, workload};
 
-/// Names of its Jobs have the minute behind a dash, and are values of labels.
+/// Job names append a dash and the scheduled minute, and must still be valid label values.
 const NAME_BYTES_MAX: usize = 52;
-/// Jobs that were complete and are kept, where nobody says how many.
+/// The default `successfulJobsHistoryLimit`.
 pub const SUCCESSFUL: i32 = 3;
-/// The same of those that have failed.
+/// The default `failedJobsHistoryLimit`.
 pub const FAILED: i32 = 1;
-/// Not before the one before has ended.
+/// The concurrency policy that starts no Job while the previous one is running.
 pub const FORBID: &str = "Forbid";
-/// In the place of the one before.
+/// The concurrency policy that replaces a running Job.
 pub const REPLACE: &str = "Replace";
 
-/// Nothing, as kubectl has it in its table.
+/// kubectl's placeholder for an empty table cell.
 const NONE: &str = "<none>";
 
 impl Rules for CronJob {
@@ -81,7 +81,7 @@ impl Rules for CronJob {
 
     fn check_change(&self, _: &Self, _: &mut Errors) {}
 
-    /// It is as it should be from the start on.
+    /// A CronJob has no rollout to wait for.
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }

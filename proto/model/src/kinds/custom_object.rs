@@ -1,4 +1,4 @@
-//! CustomObject and ClusterCustomObject: objects of kinds that programs bring along. What they may say is a matter of their definitions
+//! CustomObject and ClusterCustomObject: the internal kinds that store custom resources. Their CRDs determine the valid content
 //! ([`crate::custom`]).
 
 use proto::v1::{ClusterCustomObject, Condition, CustomObject, CustomObjectStatus, Json};
@@ -8,10 +8,10 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::Errors;
 use crate::{custom, name};
 
-/// Of both kinds; clients never see it.
+/// The internal apiVersion of both kinds. Clients never see it.
 const API_VERSION: &str = "bulkhead.io/v1";
 
-/// The name of a definition and that of an object.
+/// Validates a stored name, which joins the CRD's name and the object's name.
 fn name_of_both(text: &str) -> name::NameResult {
     match text.split_once(custom::SEPARATOR) {
         Some((definition, own)) => {

@@ -1,4 +1,4 @@
-//! DaemonSet: one pod on every node that its template fits (Kubernetes, pkg/apis/apps/validation).
+//! DaemonSet: one pod on every eligible node (Kubernetes, pkg/apis/apps/validation).
 
 use proto::v1::int_or_string::Value;
 use proto::v1::{
@@ -75,7 +75,7 @@ impl Rules for DaemonSet {
         }
     }
 
-    /// How far the rollout is, in `kubectl rollout status`'s words.
+    /// Reports the rollout's progress with the messages of `kubectl rollout status`.
     fn progress(&self, _: i64) -> Progress {
         let meta = self.metadata.clone().unwrap_or_default();
         let status = self.status.clone().unwrap_or_default();
@@ -84,7 +84,7 @@ impl Rules for DaemonSet {
             return say("waiting for the spec to be observed".to_owned());
         }
         let wanted = status.desired_number_scheduled;
-        // Nobody knows when somebody deletes the old ones.
+        // With `OnDelete`, old pods stay until a user deletes them, so do not wait for the update.
         if !is_on_delete(self.spec.as_ref()) && status.updated_number_scheduled < wanted {
             return say(format!(
                 "{} of {wanted} new pods have been updated",
@@ -152,13 +152,14 @@ impl Status for DaemonSetStatus {
     }
 }
 
-/// What pods of a revision have as the label `controller-revision-hash`: the end of its name alone, as the set's may be longer than a
-/// label.
+/// Returns the `controller-revision-hash` label for a revision's pods. It is only the hash suffix, because the DaemonSet's name
+/// may be too long for a label value.
 pub fn mark(revision: &str) -> &str {
     revision.rsplit_once('-').map_or(revision, |(_, hash)| hash)
 }
 
-/// Has a pod bear what says how its node is: it is to be there all the same. With the node's network it needs none of its own.
+/// Adds tolerations for node condition taints, because DaemonSet pods must run regardless. A `hostNetwork` pod also tolerates an
+/// unavailable pod network.
 pub fn tolerate(spec: &mut PodSpec) {
     let own = [
         ("not-ready", taint::NO_EXECUTE),
@@ -181,7 +182,7 @@ pub fn tolerate(spec: &mut PodSpec) {
     spec.tolerations.extend(new);
 }
 
-/// Whether pods of an old template stay until somebody deletes them.
+/// Whether the update strategy is `OnDelete`.
 fn is_on_delete(spec: Option<&DaemonSetSpec>) -> bool {
     let strategy = spec.and_then(|spec| spec.update_strategy.as_ref());
     strategy.is_some_and(|strategy| strategy.r#type == "OnDelete")
@@ -236,7 +237,7 @@ fn strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
     }
 }
 
-/// A port of the node that a pod has to itself.
+/// Returns a host port that the pod occupies, if any.
 fn host_port(spec: &PodSpec) -> Option<i32> {
     let ports = spec
         .containers

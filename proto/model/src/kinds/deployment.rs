@@ -88,7 +88,7 @@ impl Rules for Deployment {
         }
     }
 
-    /// How far the rollout is, in `kubectl rollout status`'s words.
+    /// Reports the rollout's progress with the messages of `kubectl rollout status`.
     fn progress(&self, _: i64) -> Progress {
         let meta = self.metadata.clone().unwrap_or_default();
         let status = self.status.clone().unwrap_or_default();
@@ -167,7 +167,7 @@ impl Status for DeploymentStatus {
     }
 }
 
-/// Where no pod may run beside the one that it replaces, a rollout can't begin with one more.
+/// An at-most-once pod must not run alongside the pod that it replaces, so its rollout cannot surge.
 fn runs_at_most_once(errors: &mut Errors, spec: &DeploymentSpec) {
     let meta = spec
         .template

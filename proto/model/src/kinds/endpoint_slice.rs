@@ -1,4 +1,4 @@
-//! EndpointSlice: who serves a Service. People write those of Services that select no pods.
+//! EndpointSlice: the backends of a Service. Users write them for Services without a selector.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -12,9 +12,9 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::text::shown;
 use crate::validate::Errors;
 
-/// The label that says whose it is.
+/// The label that names the slice's Service.
 pub const SERVICE: &str = "kubernetes.io/service-name";
-/// The label of Endpoints beside which somebody has written an EndpointSlice that says the same: with `true` they count no more.
+/// If this label is `true`, an Endpoints object is ignored, because an equivalent EndpointSlice exists.
 pub const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Kubernetes' own limits.
 const ENDPOINTS_MAX: usize = 1_000;
@@ -31,8 +31,8 @@ impl Rules for EndpointSlice {
         made_by: MadeBy::People,
         pruned: true,
         read_by: Least::View,
-        // Whoever writes one leads the clients of a Service anywhere, also where policies keep him out himself: as in Kubernetes since
-        // 1.22 (CVE-2021-25740).
+        // Write access would let a user route a Service's clients to any address, bypassing NetworkPolicies. Kubernetes restricts
+        // it too, since 1.22 (CVE-2021-25740).
         written_by: Least::ClusterAdmin,
         stored: true,
         rank: Rank::Named,
@@ -85,7 +85,7 @@ impl Rules for EndpointSlice {
     }
 }
 
-/// As many as fit a table, and how many more there are; kubectl's words.
+/// Formats the first few items and the number of remaining ones for a table cell, as kubectl does.
 pub(super) fn some(all: impl Iterator<Item = String>, none: &str) -> String {
     const SHOWN: usize = 3;
     let all: Vec<String> = all.collect();
@@ -143,7 +143,7 @@ fn endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint) {
 pub(super) fn address(errors: &mut Errors, path: String, text: &str) {
     match text.parse::<Ipv4Addr>() {
         Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", shown(text))),
-        // Nodes would lead others to their own programs, or to the metadata of a cloud.
+        // Such an address would route clients to a node's local services or to a cloud metadata service.
         Ok(address) if is_special(address) => {
             errors.add(path, format!("{address} means something else to every machine"));
         }
@@ -157,7 +157,7 @@ pub(super) fn hostname(errors: &mut Errors, path: &str, text: &str) {
     }
 }
 
-/// The port of endpoints that serves a Service's; 0: they do not serve it.
+/// Returns the endpoint port for a Service port, or 0 if the endpoints do not serve it.
 pub fn port_of(ports: &[EndpointPort], name: &str, protocol: &str) -> u32 {
     let same = ports
         .iter()
@@ -165,7 +165,7 @@ pub fn port_of(ports: &[EndpointPort], name: &str, protocol: &str) -> u32 {
     same.and_then(|port| u32::try_from(port.port).ok()).unwrap_or(0)
 }
 
-/// What an endpoint says of itself, with what it leaves out: whether it is ready, and whether it serves although it is to go.
+/// Returns whether an endpoint is ready, and whether it is serving while terminating. Unset conditions take their defaults.
 pub fn condition(endpoint: &Endpoint) -> (bool, bool) {
     let said = endpoint.conditions.unwrap_or_default();
     let ready = said.ready.unwrap_or(true);

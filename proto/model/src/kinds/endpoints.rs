@@ -1,4 +1,4 @@
-//! Endpoints: what EndpointSlices say, in the form that came before them.
+//! Endpoints: the predecessor of EndpointSlice.
 
 use proto::v1::Endpoints;
 
@@ -7,7 +7,8 @@ use crate::name;
 use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
 use crate::validate::Errors;
 
-/// Of one object; Kubernetes' own programs write no more (`endpoints.kubernetes.io/over-capacity`).
+/// Maximum number of addresses in one object. Kubernetes' controllers truncate at this number
+/// (`endpoints.kubernetes.io/over-capacity`).
 const ADDRESSES_MAX: usize = 1_000;
 
 impl Rules for Endpoints {

@@ -1,4 +1,4 @@
-//! Event: something that happened.
+//! Event: a report of an occurrence in the cluster.
 
 use proto::Timestamp;
 use proto::v1::{Event, MicroTime};
@@ -7,10 +7,10 @@ use crate::rules::{About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scop
 use crate::validate::Errors;
 use crate::{age, default, name};
 
-/// Where events about objects are that have no namespace.
+/// The namespaces for events about cluster-scoped objects.
 const OF_THE_CLUSTER: [&str; 2] = [default::NAMESPACE, "kube-system"];
 
-/// Says in the older fields, which tables and most clients read, what a program has said in the newer ones.
+/// Fills in the legacy fields, which tables and most clients read, from the newer fields.
 pub fn say_both_ways(event: &mut Event) {
     let plain = |time: &MicroTime| Timestamp {
         seconds: time.seconds,
@@ -57,7 +57,7 @@ impl Rules for Event {
         default::text(&mut self.r#type, "Normal");
     }
 
-    /// Kubernetes, pkg/apis/core/validation/events.go: who may write events in one namespace says nothing of objects in others.
+    /// Kubernetes, pkg/apis/core/validation/events.go: an event must not refer to an object in another namespace.
     fn check(&self, errors: &mut Errors) {
         let Some(about) = self
             .involved_object

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscaler: how many replicas there are to be, by what pods use (Kubernetes, pkg/apis/autoscaling/validation).
+//! HorizontalPodAutoscaler: scales a workload by the resource usage of its pods (Kubernetes, pkg/apis/autoscaling/validation).
 
 use proto::v1::object::Object as Any;
 use proto::v1::{
@@ -13,17 +13,17 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::Errors;
 use crate::{name, quantity};
 
-/// An older version of the kind, with `targetCPUUtilizationPercentage` alone.
+/// The older API version, whose only metric is `targetCPUUtilizationPercentage`.
 pub const OLDER_VERSION: &str = "autoscaling/v1";
-/// A metric in percent of what is requested.
+/// The target type that is a percentage of the resource requests.
 pub const UTILIZATION: &str = "Utilization";
-/// A metric of whole pods.
+/// The metric type for whole pods.
 pub const RESOURCE: &str = "Resource";
-/// A metric of one container of each pod.
+/// The metric type for one container of each pod.
 pub const CONTAINER_RESOURCE: &str = "ContainerResource";
-/// Percent of the cpu requests that are used where nothing else is said.
+/// The default target, in percent of the CPU requests.
 const CPU_PERCENT: i32 = 80;
-/// Most seconds of wishes, and of changes, that are looked back at; as in Kubernetes.
+/// Kubernetes' limits on the stabilization window and on the period of a scaling policy.
 const WINDOW_SECONDS_MAX: i32 = 3600;
 const PERIOD_SECONDS_MAX: i32 = 1800;
 
@@ -62,7 +62,7 @@ impl Rules for HorizontalPodAutoscaler {
             Some(target) => check_target(errors, target),
         }
         let least = spec.min_replicas.unwrap_or(1);
-        // Kubernetes takes 0 with metrics of other sources alone, which are not here.
+        // Kubernetes allows 0 only with metric sources that are not supported here.
         errors.range("spec.minReplicas".to_owned(), least, 1, i32::MAX);
         if spec.max_replicas < least.max(1) {
             let message = format!("must be at least {}, is {}", least.max(1), spec.max_replicas);
@@ -126,14 +126,14 @@ impl Status for HorizontalPodAutoscalerStatus {
     }
 }
 
-/// What autoscaling/v1 says, as autoscaling/v2 does.
+/// Converts an autoscaling/v1 spec to autoscaling/v2.
 fn modernise(spec: &mut HorizontalPodAutoscalerSpec) {
     if let Some(percent) = spec.target_cpu_utilization_percentage.take() {
         spec.metrics = vec![cpu(percent)];
     }
 }
 
-/// The same of an object that was just read: what is kept is what is compared with.
+/// Converts a freshly parsed object to autoscaling/v2, so that it can be compared with the stored form.
 pub(crate) fn read_older(object: &mut Object) {
     if let Some(Any::HorizontalPodAutoscaler(autoscaler)) = &mut object.object
         && let Some(spec) = &mut autoscaler.spec
@@ -142,7 +142,7 @@ pub(crate) fn read_older(object: &mut Object) {
     }
 }
 
-/// So many percent of the cpu that pods request.
+/// Returns a metric that targets this percentage of the pods' CPU requests.
 pub fn cpu(percent: i32) -> MetricSpec {
     MetricSpec {
         r#type: RESOURCE.to_owned(),
@@ -159,7 +159,7 @@ pub fn cpu(percent: i32) -> MetricSpec {
     }
 }
 
-/// What a metric measures, whichever its type.
+/// Returns the resource source of a metric of either type.
 pub fn source(metric: &MetricSpec) -> Option<&ResourceMetricSource> {
     match metric.r#type.as_str() {
         CONTAINER_RESOURCE => metric.container_resource.as_ref(),
@@ -167,7 +167,7 @@ pub fn source(metric: &MetricSpec) -> Option<&ResourceMetricSource> {
     }
 }
 
-/// The kind of what is scaled.
+/// Returns the kind of the scale target.
 pub fn scaled(target: &CrossVersionObjectReference) -> Result<Kind, String> {
     let kind = Kind::named(&target.kind).filter(|kind| kind.has_replicas());
     let kind = kind.ok_or_else(|| format!("must be {}", Kind::those(Kind::has_replicas)))?;
@@ -256,7 +256,7 @@ fn check_rules(errors: &mut Errors, path: &str, rules: &HpaScalingRules) {
     }
 }
 
-/// As `cpu: 12%/80%`, or `<unknown>` in place of what was not measured.
+/// Formats the current and target values as `cpu: 12%/80%`. A missing measurement appears as `<unknown>`.
 fn against(metric: &MetricSpec, measured: &[MetricStatus]) -> String {
     let Some(source) = source(metric) else {
         return String::new();

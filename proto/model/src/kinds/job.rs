@@ -1,4 +1,4 @@
-//! Job: pods that run to their end (Kubernetes, pkg/apis/batch/validation).
+//! Job: pods that run to completion (Kubernetes, pkg/apis/batch/validation).
 
 mod policy;
 
@@ -9,16 +9,16 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::{Errors, pod};
 use crate::{age, name, workload};
 
-/// Pods that may fail where nobody says how many.
+/// The default `backoffLimit`.
 pub const BACKOFF_LIMIT: i32 = 6;
-/// The mode in which each pod has a part of the work.
+/// The completion mode in which each pod has a completion index.
 pub const INDEXED: &str = "Indexed";
-/// Label and annotation of a pod: its part.
+/// The pod label and annotation that hold the completion index.
 pub const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// Label of a pod: the uid of its Job, unless that has a selector of somebody's own.
+/// The pod label that holds the Job's UID, unless the Job has a manual selector.
 pub const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
 
-/// Condition of a pod that its Job has given up: it ends, and its logs stay.
+/// The condition of a pod that its Job has abandoned. The pod is terminated, but its logs are kept.
 pub const GIVEN_UP: &str = "bulkhead.io/GivenUp";
 
 impl Rules for Job {
@@ -49,7 +49,7 @@ impl Rules for Job {
             return errors.add("spec", "is required");
         };
         check(errors, "spec", spec);
-        // Pods are called NAME-INDEX and five letters more.
+        // Pod names are NAME-INDEX plus a five-character suffix.
         let last = spec.completions.unwrap_or(1).saturating_sub(1).max(0);
         let most = name::GENERATED_PREFIX_MAX - format!("-{last}-").len();
         let length = self.metadata.as_ref().map_or(0, |meta| meta.name.len());
@@ -78,7 +78,7 @@ impl Rules for Job {
         let waits = before.suspend && !has_begun;
         let name = self.metadata.as_ref().map_or("", |meta| &meta.name);
         let message = format!("cannot change: `ctl delete job/{name}` first, then apply it again");
-        // An Indexed Job may grow and shrink with its pods, as programs do that share their work anew.
+        // An elastic Indexed Job may change `completions` together with `parallelism`, for programs that redistribute their work.
         let is_elastic = after.completion_mode == INDEXED && after.completions == after.parallelism;
         for (field, is_same) in [
             (
@@ -108,7 +108,7 @@ impl Rules for Job {
         }
     }
 
-    /// Complete; one that is suspended is as it should be.
+    /// The goal is reached when the Job is complete or suspended.
     fn progress(&self, _: i64) -> Progress {
         let conditions = self.status.as_ref().map_or(&[][..], |status| &status.conditions);
         let is_suspended = self.spec.as_ref().is_some_and(|spec| spec.suspend);
@@ -160,7 +160,7 @@ impl Status for JobStatus {
     }
 }
 
-/// Fills in what was not written of one.
+/// Applies the defaults to a Job spec.
 pub(super) fn complete(spec: &mut JobSpec) {
     if spec.parallelism.is_none() {
         spec.completions.get_or_insert(1);
@@ -174,7 +174,7 @@ pub(super) fn complete(spec: &mut JobSpec) {
     workload::complete(&mut spec.template);
 }
 
-/// What is wrong with one, or with that of a template.
+/// Validates the spec of a Job or of a Job template.
 pub(super) fn check(errors: &mut Errors, path: &str, spec: &JobSpec) {
     for (field, value) in [
         ("parallelism", spec.parallelism),
@@ -205,7 +205,8 @@ pub(super) fn check(errors: &mut Errors, path: &str, spec: &JobSpec) {
     template(errors, &format!("{path}.template"), spec.template.as_ref());
 }
 
-/// Clients of Kubernetes' API are shown the selector by which they find the pods of a Job, and send it back. It is not stored.
+/// Removes the generated selector, which is not stored. Kubernetes API clients receive it to find the Job's pods, and send it
+/// back.
 pub(crate) fn forget_made_selector(object: &mut Object) {
     let Some(Any::Job(job)) = &mut object.object else {
         return;
@@ -219,7 +220,7 @@ pub(crate) fn forget_made_selector(object: &mut Object) {
     }
 }
 
-/// Whether a pod that is to go is followed by another only when it has ended.
+/// Whether a terminating pod is replaced only after it has fully terminated.
 pub fn replaces_ended(spec: &JobSpec) -> bool {
     match spec.pod_replacement_policy.as_str() {
         "" => spec.pod_failure_policy.is_some(),
@@ -227,7 +228,7 @@ pub fn replaces_ended(spec: &JobSpec) -> bool {
     }
 }
 
-/// Whether only that differs which says where pods go: a queue lets a Job go on that waits, and decides where.
+/// Whether only the scheduling directives differ. A queue controller sets them when it resumes a suspended Job.
 fn goes_elsewhere(before: &JobSpec, after: &JobSpec) -> bool {
     let parts = |spec: &JobSpec| {
         let template = PodTemplate::from(spec.template.clone().unwrap_or_default());
@@ -239,7 +240,7 @@ fn goes_elsewhere(before: &JobSpec, after: &JobSpec) -> bool {
         meta.annotations.clear();
         pods.node_selector.clear();
         pods.tolerations.clear();
-        // As in Kubernetes it is about the nodes alone, and not about other pods.
+        // As in Kubernetes, node affinity may change, but inter-pod affinity may not.
         if let Some(affinity) = &mut pods.affinity {
             affinity.node_affinity = None;
         }
@@ -249,7 +250,7 @@ fn goes_elsewhere(before: &JobSpec, after: &JobSpec) -> bool {
     parts(before) == parts(after)
 }
 
-/// What a table says of a Job, in kubectl's words (pkg/printers/internalversion, `printJob`).
+/// The table cells of a Job, as in kubectl (pkg/printers/internalversion, `printJob`).
 trait Shown {
     fn word(&self) -> &'static str;
     fn completions(&self) -> String;
@@ -303,7 +304,7 @@ fn holding<'a>(conditions: &'a [Condition], name: &str) -> Option<&'a Condition>
         .find(|condition| condition.r#type == name && condition.status == "True")
 }
 
-/// Its pods have it as the value of a label.
+/// A Job's name must also be a valid label value, because its pods carry it in a label.
 fn job_name(text: &str) -> Result<(), String> {
     name::dns1123_subdomain(text)?;
     name::label_value(text)

@@ -1,4 +1,4 @@
-//! Lease: who of several does something (Kubernetes, pkg/apis/coordination/validation).
+//! Lease: a lock for leader election (Kubernetes, pkg/apis/coordination/validation).
 
 use proto::Timestamp;
 use proto::v1::{Lease, LeaseSpec};

@@ -1,5 +1,5 @@
-//! LimitRange: what each container, pod and claim of a namespace may ask for (Kubernetes, pkg/apis/core/validation,
-//! ValidateLimitRange; pkg/apis/core/v1/defaults.go, SetDefaults_LimitRangeItem).
+//! LimitRange: resource limits and defaults for each container, pod and PersistentVolumeClaim in a namespace (Kubernetes,
+//! pkg/apis/core/validation, ValidateLimitRange; pkg/apis/core/v1/defaults.go, SetDefaults_LimitRangeItem).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,11 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::Errors;
 use crate::{name, schema};
 
-/// The type of bounds that hold for each container.
+/// The type of limits that apply to each container.
 pub const CONTAINER: &str = "Container";
-/// The type of those for all containers of a pod together.
+/// The type of limits that apply to the sum of a pod's containers.
 pub const POD: &str = "Pod";
-/// The type of those for claims.
+/// The type of limits that apply to PersistentVolumeClaims.
 pub const CLAIM: &str = "PersistentVolumeClaim";
 
 impl Rules for LimitRange {
@@ -31,7 +31,7 @@ impl Rules for LimitRange {
         made_by: MadeBy::People,
         pruned: true,
         read_by: Least::View,
-        // As in Kubernetes: who is bound does not say by what.
+        // As in Kubernetes, the users of a namespace cannot change their own limits.
         written_by: Least::ClusterAdmin,
         stored: true,
         rank: Rank::Named,
@@ -115,7 +115,7 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
                 Ok(amount) if field == "maxLimitRequestRatio" && amount < Amount::from_units(1) => {
                     errors.add(path, "must be at least 1: no limit is below its request");
                 }
-                // Containers get these.
+                // Defaults are copied into containers, so they must be valid there.
                 Ok(amount) if is_default => {
                     errors.check(&path, Size::of(name).map_or(Ok(()), |size| size.check(amount)));
                 }
@@ -130,7 +130,7 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     unshared(errors, path, item);
 }
 
-/// Huge pages are given out once: a container requests its limit.
+/// Huge pages cannot be overcommitted, so the default request must equal the default limit.
 fn unshared(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     for name in SIZES.map(|size| size.resource) {
         if let (Some(request), Some(limit)) = (item.default_request.get(name), item.default.get(name))
@@ -143,7 +143,7 @@ fn unshared(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     }
 }
 
-/// What is less is written as less.
+/// Validates that `min <= defaultRequest <= default <= max`.
 fn order(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
     let pairs = [
         ("min", &item.min, "max", &item.max),

@@ -90,7 +90,7 @@ impl Status for NodeStatus {
     }
 }
 
-/// Ready, NotReady or Unknown, and whether it takes new pods.
+/// Returns Ready, NotReady or Unknown, with a suffix if the node is unschedulable.
 pub fn state(node: &Node) -> String {
     let status = node.status.as_ref();
     let mut conditions = status.into_iter().flat_map(|status| &status.conditions);

@@ -1,4 +1,5 @@
-//! PersistentVolume: a directory with the data of a claim (Kubernetes, pkg/apis/core/validation, ValidatePersistentVolume).
+//! PersistentVolume: a directory that backs a PersistentVolumeClaim (Kubernetes, pkg/apis/core/validation,
+//! ValidatePersistentVolume).
 
 use proto::v1::persistent_volume_spec::Source;
 use proto::v1::{Condition, NodeSelector, PersistentVolume, PersistentVolumeSpec, PersistentVolumeStatus};
@@ -8,12 +9,12 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::{Errors, limits, placement, volume};
 use crate::{default, name};
 
-/// The policy that leaves the data where they are.
+/// The reclaim policy that keeps the data.
 pub const RETAIN: &str = "Retain";
-/// Where agents keep what the cluster has made, below their data directory.
+/// The directory of dynamically provisioned volumes, relative to the agent's data directory.
 const OWN: &str = "volumes/";
 
-/// Options of one mount; all of them together are a page for the kernel.
+/// Maximum number of mount options. Together they must fit in the one page that the kernel accepts.
 const MOUNT_OPTIONS_MAX: usize = 32;
 const MOUNT_OPTION_BYTES_MAX: usize = 100;
 
@@ -140,7 +141,7 @@ fn mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
         return;
     }
     for (index, option) in spec.mount_options.iter().enumerate() {
-        // With a comma it would be several, of which one could say another server.
+        // A comma would inject further options, which could name another server.
         let is_word = |byte: u8| byte.is_ascii_graphic() && byte != b',';
         let is_ours = ["addr=", "clientaddr="].iter().any(|own| option.starts_with(own));
         let is_good =
@@ -154,7 +155,7 @@ fn mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     }
 }
 
-/// Of the nodes that may have it.
+/// Validates the volume's node affinity.
 fn affinity(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     let Some(affinity) = &spec.node_affinity else {
         return;
@@ -172,7 +173,7 @@ fn terms(selector: Option<&NodeSelector>) -> &[proto::v1::NodeSelectorTerm] {
     selector.map_or(&[], |selector| &selector.node_selector_terms)
 }
 
-/// The only node that has a volume, by its name.
+/// Returns the node's name if the volume's node affinity selects exactly one node.
 pub fn home(volume: &PersistentVolume) -> Option<&str> {
     let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
     let [term] = terms(affinity.required.as_ref()) else {
@@ -187,15 +188,15 @@ pub fn home(volume: &PersistentVolume) -> Option<&str> {
     })
 }
 
-/// The label that has a node's name.
+/// The label that holds a node's name.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// The path of what the cluster has made, which is that of no other volume.
+/// Returns the unique path of a dynamically provisioned volume.
 pub fn own_path(uid: &str) -> String {
     format!("{OWN}{uid}/data")
 }
 
-/// Whether the cluster has made it, so that an agent makes and removes its directory.
+/// Whether the cluster provisioned the volume, so that an agent creates and removes its directory.
 pub fn is_own(volume: &PersistentVolume) -> bool {
     let source = volume.spec.as_ref().and_then(|spec| spec.source.as_ref());
     matches!(source, Some(Source::Local(local)) if local.path.starts_with(OWN))

@@ -1,4 +1,5 @@
-//! PersistentVolumeClaim: data that outlives pods (Kubernetes, pkg/apis/core/validation, ValidatePersistentVolumeClaim).
+//! PersistentVolumeClaim: a request for storage that outlives pods (Kubernetes, pkg/apis/core/validation,
+//! ValidatePersistentVolumeClaim).
 
 use std::collections::BTreeMap;
 
@@ -11,19 +12,19 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::Errors;
 use crate::{default, name, quantity, workload};
 
-/// What sizes are called among the requests.
+/// The resource name of the requested size.
 pub const STORAGE: &str = "storage";
-/// The phase of a claim that has its volume.
+/// The phase of a claim that is bound to a volume.
 pub const BOUND: &str = "Bound";
-/// The node that has the claim's data, as an annotation of the claim (Kubernetes' own).
+/// Kubernetes' annotation for the node that stores the claim's data.
 pub const NODE: &str = "volume.kubernetes.io/selected-node";
-/// The class, as claims name it that were written before there was a field for it.
+/// The legacy annotation that preceded `storageClassName`.
 pub const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// The mode that gives the data to a single pod.
+/// The access mode that restricts the volume to a single pod.
 pub const ONE_POD: &str = "ReadWriteOncePod";
-/// What a volume shows; there are no raw devices.
+/// The only supported `volumeMode`. Raw block devices are not supported.
 pub(super) const FILES: &str = "Filesystem";
-/// The modes that there are, as tables have them.
+/// The access modes and their abbreviations in tables.
 const MODES: [(&str, &str); 4] = [
     ("ReadWriteOnce", "RWO"),
     ("ReadOnlyMany", "ROX"),
@@ -71,7 +72,7 @@ impl Rules for PersistentVolumeClaim {
         if new.access_modes != old.access_modes {
             errors.add("spec.accessModes", message);
         }
-        // What the cluster has put in need not be repeated.
+        // An update may omit the values that the cluster filled in.
         if new.storage_class_name.is_some() && new.storage_class_name != old.storage_class_name {
             errors.add("spec.storageClassName", message);
         }
@@ -81,7 +82,7 @@ impl Rules for PersistentVolumeClaim {
         growth(errors, "spec", new, old);
     }
 
-    /// Whoever waits for a claim would wait for a pod that nobody has made yet.
+    /// A claim is bound only after a pod that uses it is scheduled, so a client may be waiting for a pod that does not exist yet.
     fn progress(&self, _: i64) -> Progress {
         match self.status.as_ref().map_or("", |status| &status.phase) {
             BOUND => Progress::Reached,
@@ -114,16 +115,16 @@ impl Rules for PersistentVolumeClaim {
     }
 }
 
-/// Fills in what was not written, also of the claims that a StatefulSet or a pod makes.
+/// Applies the defaults to a claim, or to a claim template of a StatefulSet or pod.
 pub(crate) fn complete(meta: Option<&ObjectMeta>, spec: &mut PersistentVolumeClaimSpec) {
     default::text(&mut spec.volume_mode, FILES);
-    // The older way to name a class, which goes before the other (Kubernetes, GetPersistentVolumeClaimClass).
+    // The legacy annotation takes precedence over the field (Kubernetes, GetPersistentVolumeClaimClass).
     if let Some(class) = meta.and_then(|meta| meta.annotations.get(CLASS)) {
         spec.storage_class_name = Some(class.clone());
     }
 }
 
-/// What is wrong with what a claim asks for.
+/// Validates the spec of a claim.
 pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PersistentVolumeClaimSpec) {
     modes(errors, path, &spec.access_modes, &spec.volume_mode);
     if spec.access_modes.len() > 1 && spec.access_modes.iter().any(|mode| mode == ONE_POD) {
@@ -151,7 +152,7 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PersistentVolumeClaim
     }
 }
 
-/// How pods may have the data.
+/// Validates the access modes and the volume mode.
 pub(super) fn modes(errors: &mut Errors, path: &str, modes: &[String], volume_mode: &str) {
     if modes.is_empty() {
         errors.add(
@@ -173,7 +174,7 @@ pub(super) fn modes(errors: &mut Errors, path: &str, modes: &[String], volume_mo
     }
 }
 
-/// The size, which stands alone in its map.
+/// Validates the storage size, which must be the only entry in its map.
 pub(super) fn size(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>) {
     let storage = format!("{path}[{STORAGE}]");
     match amounts.get(STORAGE).map(quantity::of) {
@@ -189,7 +190,7 @@ pub(super) fn size(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Q
     }
 }
 
-/// Nothing can make a volume smaller under its files.
+/// Rejects a smaller size, because a volume cannot shrink.
 pub(super) fn growth(
     errors: &mut Errors,
     path: &str,
@@ -204,18 +205,18 @@ pub(super) fn growth(
     }
 }
 
-/// The size that a claim asks for.
+/// Returns the requested size in bytes.
 pub fn bytes(spec: &PersistentVolumeClaimSpec) -> Option<i64> {
     let size = spec.resources.as_ref()?.requests.get(STORAGE)?;
     Some(quantity::of(size).ok()?.bytes())
 }
 
-/// As tables have a size.
+/// Formats the capacity for a table.
 pub(super) fn capacity(capacity: &BTreeMap<String, Quantity>) -> &str {
     capacity.get(STORAGE).map_or("", |size| &size.text)
 }
 
-/// As tables have modes: `RWO,RWX`.
+/// Formats access modes for a table: `RWO,RWX`.
 pub(super) fn access_modes(modes: &[String]) -> String {
     let short = modes.iter().filter_map(|mode| {
         let known = MODES.iter().find(|(known, _)| known == mode)?;

@@ -14,7 +14,7 @@ use crate::{at_most_once, default, name, sidecar};
 
 pub use summary::{Summary, end_text, summary};
 
-/// A row with a longer reason would no longer be read as one.
+/// A longer reason would make the table row unreadable.
 const REASON_CHARS_MAX: usize = 80;
 
 impl Rules for Pod {
@@ -37,7 +37,7 @@ impl Rules for Pod {
     fn complete(&mut self) {
         if let Some(spec) = &mut self.spec {
             default::pod_spec(spec);
-            // Of pods alone, as in Kubernetes: a template stays as it was written.
+            // As in Kubernetes, this default applies only to pods, not to templates.
             default::text(&mut spec.service_account_name, default::SERVICE_ACCOUNT);
         }
     }
@@ -64,7 +64,7 @@ impl Rules for Pod {
         if let (Some(before), Some(after)) = (&before.spec, &self.spec) {
             change::check(errors, before, after);
         }
-        // Its node was told at the start.
+        // The annotation is immutable, because the node reads it when the pod starts.
         let asked = |pod: &Self| {
             let meta = pod.metadata.as_ref();
             meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations))
@@ -77,7 +77,7 @@ impl Rules for Pod {
         }
     }
 
-    /// Ready, or done.
+    /// The goal is reached when the pod is ready or has succeeded.
     fn progress(&self, now: i64) -> Progress {
         let status = self.status.clone().unwrap_or_default();
         if status.phase == "Succeeded" {
@@ -118,7 +118,7 @@ impl Rules for Pod {
             rules::age(self, now),
             wide("IP", self.status.as_ref().map_or("", |status| &status.pod_ip)),
             wide("NODE", self.spec.as_ref().map_or("", |spec| &spec.node_name)),
-            // Free text stays last.
+            // The free-text column must come last.
             cell("REASON", shortened(reason)),
         ]
     }
@@ -141,7 +141,7 @@ impl Status for PodStatus {
     }
 }
 
-/// In a table: `ctl describe` and `ctl why` have the rest.
+/// Truncates a reason for a table. `ctl describe` and `ctl why` show it in full.
 fn shortened(reason: String) -> String {
     match reason.char_indices().nth(REASON_CHARS_MAX) {
         None => reason,

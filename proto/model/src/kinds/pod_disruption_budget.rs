@@ -1,4 +1,5 @@
-//! PodDisruptionBudget: how many pods may be missing while nodes are emptied (Kubernetes, pkg/apis/policy/validation).
+//! PodDisruptionBudget: limits voluntary disruptions, such as evictions during a node drain (Kubernetes,
+//! pkg/apis/policy/validation).
 
 use proto::v1::int_or_string::Value;
 use proto::v1::{Condition, IntOrString, PodDisruptionBudget, PodDisruptionBudgetStatus};
@@ -35,7 +36,7 @@ impl Rules for PodDisruptionBudget {
         }
         match (&spec.min_available, &spec.max_unavailable) {
             (Some(_), Some(_)) => errors.add("spec.maxUnavailable", "cannot stand beside minAvailable"),
-            // Deviation: Kubernetes takes it, and never lets a pod go.
+            // Deviation: Kubernetes accepts such a budget and then blocks every eviction.
             (None, None) => errors.add("spec", "says neither minAvailable nor maxUnavailable"),
             _ => {}
         }
@@ -87,7 +88,7 @@ impl Status for PodDisruptionBudgetStatus {
     }
 }
 
-/// A number or a share as it was written.
+/// Formats a number or percentage as it was written.
 pub fn shown(value: Option<&IntOrString>) -> String {
     match value.and_then(|value| value.value.as_ref()) {
         Some(Value::Number(number)) => number.to_string(),

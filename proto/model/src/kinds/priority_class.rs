@@ -1,4 +1,4 @@
-//! PriorityClass: how important pods are (Kubernetes, pkg/apis/scheduling/validation).
+//! PriorityClass: a named pod priority (Kubernetes, pkg/apis/scheduling/validation).
 
 use proto::v1::{ObjectMeta, PriorityClass};
 
@@ -6,17 +6,17 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::Errors;
 use crate::{default, name};
 
-/// The highest value that people may give; what is above it is the cluster's own.
+/// The highest user-defined priority. Higher values are reserved for the system.
 const VALUE_MAX: i32 = 1_000_000_000;
-/// A policy: its pods go first, and nobody is ended for them.
+/// The preemption policy of pods that are scheduled first but never preempt other pods.
 pub const NEVER: &str = "Never";
-/// What is done when nobody says it.
+/// The default `preemptionPolicy`.
 const POLICY: &str = "PreemptLowerPriority";
-/// Names that begin so are the cluster's own.
+/// The name prefix that is reserved for built-in classes.
 const SYSTEM: &str = "system-";
-/// From this priority on a pod is one that its node or cluster can't do without.
+/// The lowest priority of pods that are critical to their node or cluster.
 pub const CRITICAL: i32 = 2_000_000_000;
-/// The cluster's own classes.
+/// The built-in classes.
 const SYSTEM_CLASSES: [(&str, i32); 2] = [
     ("system-cluster-critical", CRITICAL),
     ("system-node-critical", 2_000_001_000),
@@ -88,7 +88,7 @@ impl Rules for PriorityClass {
     }
 }
 
-/// The classes that are always there.
+/// Returns the built-in classes, which always exist.
 pub fn of_the_cluster() -> [PriorityClass; 2] {
     SYSTEM_CLASSES.map(|(name, value)| PriorityClass {
         metadata: Some(ObjectMeta {

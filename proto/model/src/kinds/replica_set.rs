@@ -1,4 +1,4 @@
-//! ReplicaSet: one revision of a deployment. Made by the cluster.
+//! ReplicaSet: one revision of a Deployment. The cluster creates it.
 
 use proto::v1::{Condition, ReplicaSet, ReplicaSetStatus};
 
@@ -54,7 +54,7 @@ impl Rules for ReplicaSet {
         }
     }
 
-    /// Its deployment tells how far it is.
+    /// The owning Deployment reports the rollout's progress.
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }

@@ -1,4 +1,4 @@
-//! ReplicationController: a ReplicaSet that people write, from before there were Deployments (Kubernetes, pkg/apis/core/validation).
+//! ReplicationController: the user-managed predecessor of ReplicaSet and Deployment (Kubernetes, pkg/apis/core/validation).
 
 use proto::v1::{LabelSelector, ReplicaSet, ReplicaSetSpec, ReplicationController};
 
@@ -105,7 +105,7 @@ impl Rules for ReplicationController {
     }
 }
 
-/// Labels as a selector of today.
+/// Converts a label map to a `LabelSelector`.
 pub fn selector(labels: &std::collections::BTreeMap<String, String>) -> LabelSelector {
     LabelSelector {
         match_labels: labels.clone(),
@@ -113,7 +113,7 @@ pub fn selector(labels: &std::collections::BTreeMap<String, String>) -> LabelSel
     }
 }
 
-/// The ReplicaSet that does the same.
+/// Returns the equivalent ReplicaSet.
 pub fn as_replica_set(controller: &ReplicationController) -> ReplicaSet {
     let spec = controller.spec.as_ref().map(|spec| ReplicaSetSpec {
         replicas: spec.replicas,

@@ -1,4 +1,4 @@
-//! What a Job says of single indexes, and of how its pods fail (Kubernetes, pkg/apis/batch/validation).
+//! Validates the per-index settings and the pod failure policy of a Job (Kubernetes, pkg/apis/batch/validation).
 
 use proto::v1::{
     JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodSpec, SuccessPolicyRule,
@@ -9,16 +9,17 @@ use crate::indexes::Indexes;
 use crate::name;
 use crate::validate::Errors;
 
-/// Most indexes: Kubernetes' limit of pods at a time, so that the list of those that are complete stays small.
+/// Maximum number of indexes, equal to Kubernetes' parallelism limit. It keeps the list of completed indexes small.
 const INDEXES_MAX: i32 = 100_000;
-/// Most indexes that are tried one by one: the cluster remembers of each how often it has failed, and says so with each pod.
+/// Maximum number of indexes with `backoffLimitPerIndex`. The cluster tracks a failure count for each index and records it on
+/// each pod.
 const TRIED_MAX: i32 = 10_000;
-/// Most rules of a policy, and conditions of a rule.
+/// Maximum number of rules in a policy, and of conditions in a rule.
 const RULES_MAX: usize = 20;
-/// Most exit codes of a rule.
+/// Maximum number of exit codes in a rule.
 const CODES_MAX: usize = 255;
 
-/// What only an Indexed Job may say, and has to.
+/// Validates the fields that only an Indexed Job may or must set.
 pub(super) fn indexes(errors: &mut Errors, path: &str, spec: &JobSpec) {
     let is_indexed = spec.completion_mode == INDEXED;
     for (field, is_said) in [
@@ -88,7 +89,7 @@ fn success(errors: &mut Errors, path: &str, rule: &SuccessPolicyRule, completion
     }
 }
 
-/// What follows when pods fail.
+/// Validates `podFailurePolicy`.
 pub(super) fn failures(errors: &mut Errors, path: &str, spec: &JobSpec) {
     let Some(policy) = &spec.pod_failure_policy else {
         return;

@@ -1,4 +1,5 @@
-//! What may change of a pod: its images; more tolerations, an earlier deadline (Kubernetes, pkg/apis/core/validation, ValidatePodUpdate).
+//! Validates pod updates. An update may change images, add tolerations and shorten the deadline (Kubernetes,
+//! pkg/apis/core/validation, ValidatePodUpdate).
 
 use proto::v1::{Container, Pod, PodSpec};
 use serde_json::Value;
@@ -6,7 +7,7 @@ use serde_json::Value;
 use crate::validate::Errors;
 use crate::{image, object, resize, write};
 
-/// Everything else that differs is an error.
+/// Reports every change other than the permitted ones as an error.
 pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     let mut allowed = before.clone();
     images(&mut allowed.init_containers, &after.init_containers);
@@ -40,7 +41,7 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
         );
     }
     allowed.active_deadline_seconds = after.active_deadline_seconds;
-    // Binding is a call of its own: a manifest that does not name the node keeps it.
+    // Binding is a separate call, so a manifest without `nodeName` keeps the current node.
     if after.node_name.is_empty() {
         allowed.node_name.clear();
     }
@@ -61,7 +62,8 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     }
 }
 
-/// Takes over the images, and with an image the policy that nobody wrote: from `nginx` to `nginx:1.27` its default changes.
+/// Copies the new images, and their pull policies where those are defaults. The default changes from `nginx` to `nginx:1.27`, for
+/// example.
 fn images(before: &mut [Container], after: &[Container]) {
     for (mine, theirs) in before.iter_mut().zip(after) {
         if mine.image != theirs.image && has_default_policy(mine) && has_default_policy(theirs) {
@@ -75,7 +77,7 @@ fn has_default_policy(container: &Container) -> bool {
     container.image_pull_policy == image::default_pull_policy(&container.image)
 }
 
-/// As a manifest has it.
+/// Converts a pod spec to its manifest JSON.
 fn written(spec: PodSpec) -> Value {
     let pod = Pod {
         spec: Some(spec),
@@ -87,7 +89,7 @@ fn written(spec: PodSpec) -> Value {
         .unwrap_or_default()
 }
 
-/// Paths of what differs, as deep as both sides have the same shape.
+/// Collects the paths of the differences, descending as long as both sides have the same shape.
 fn differences(old: &Value, new: &Value, path: &str, paths: &mut Vec<String>) {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {

@@ -1,27 +1,27 @@
-//! What a table says of a pod: the words of `kubectl get pods` (kubernetes, pkg/printers/internalversion/printers.go, printPod),
-//! and the reason in full.
+//! Summarizes a pod for tables: the status of `kubectl get pods` (kubernetes, pkg/printers/internalversion/printers.go,
+//! printPod), plus the full reason.
 
 use proto::v1::{Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Pod};
 
 use crate::{age, sidecar};
 
-/// A pod in a few words.
+/// The table summary of a pod.
 pub struct Summary {
-    /// Containers that run and are ready.
+    /// The number of containers that are running and ready.
     pub ready: usize,
-    /// Deviation: without the time of the last one behind it, `3 (2m ago)`: who reads our columns by number would find
-    /// another one in each place after it.
+    /// Deviation: the time of the last restart, as in `3 (2m ago)`, is omitted. It would shift the later columns for scripts that
+    /// select columns by position.
     pub restarts: i64,
-    /// STATUS.
+    /// The STATUS column.
     pub word: String,
-    /// REASON; empty where there is none.
+    /// The REASON column. It may be empty.
     pub reason: String,
 }
 
-/// A word and the reason for it.
+/// A status and its reason.
 type Said = (String, String);
 
-/// What is to be said of a pod. `now`: seconds since 1970.
+/// Summarizes a pod. `now` is in seconds since the Unix epoch.
 pub fn summary(pod: &Pod, now: i64) -> Summary {
     let status = pod.status.clone().unwrap_or_default();
     let holds = |name: &str| {
@@ -91,7 +91,7 @@ fn is_sidecar(init: &[Container], status: &ContainerStatus) -> bool {
     all.any(|container| container.name == status.name)
 }
 
-/// What the first init container that has not done its work says, or the first sidecar that has not started; none when all have.
+/// Returns the status of the first unfinished init container or unstarted sidecar, or `None` if initialization is complete.
 fn initializing(statuses: &[ContainerStatus], init: &[Container], now: i64) -> Option<Said> {
     let total = init.len();
     let state = |container: &ContainerStatus| container.state.clone().unwrap_or_default();
@@ -118,7 +118,7 @@ fn initializing(statuses: &[ContainerStatus], init: &[Container], now: i64) -> O
     })
 }
 
-/// What the containers say, the first one having the last word; `said` where they have none.
+/// Derives the status from the app containers; the first container takes precedence. Falls back to `said`.
 fn main(statuses: &[ContainerStatus], has_running: bool, is_ready: bool, said: Said, now: i64) -> Said {
     let mut said = said;
     let mut failed = None;
@@ -141,7 +141,7 @@ fn main(statuses: &[ContainerStatus], has_running: bool, is_ready: bool, said: S
     if said.0 != "Completed" {
         return said;
     }
-    // One that has done its work says nothing of a pod that goes on.
+    // A completed container does not determine the status of a pod that is still running.
     let word = |word: &str| (word.to_owned(), String::new());
     match failed {
         _ if has_running && is_ready => word("Running"),
@@ -164,9 +164,9 @@ fn end_word(ended: &ContainerStateTerminated) -> String {
     }
 }
 
-/// Why it waits, and how it ended before.
+/// Describes why a container is waiting and how it last terminated.
 fn waiting_text(waiting: &ContainerStateWaiting, container: &ContainerStatus, now: i64) -> String {
-    // The node says the time of day, for those who read the object; here it is said how long that is.
+    // The node's message has the absolute retry time, for readers of the object. Replace it with the remaining time.
     let said = waiting.message.split("; next try at ").next().unwrap_or_default();
     let text = match age::until(waiting.next_try_at.as_ref(), now) {
         next if next.is_empty() => waiting.message.clone(),
@@ -184,7 +184,7 @@ fn waiting_text(waiting: &ContainerStateWaiting, container: &ContainerStatus, no
     }
 }
 
-/// How a container ended, in a few words.
+/// Briefly describes how a container terminated.
 pub fn end_text(ended: &ContainerStateTerminated) -> String {
     let mut text = match ended.signal {
         0 => format!("{} (exit code {})", ended.reason, ended.exit_code),
@@ -206,7 +206,8 @@ mod tests {
 
     use super::*;
 
-    /// `ready`, `starting`, or a reason that it waits for or ended with, each with its restarts behind: `Error=1 x3`.
+    /// Builds a status from `ready`, `starting`, or a waiting or termination reason, with an optional restart count: `Error=1
+    /// x3`.
     fn container(text: &str) -> ContainerStatus {
         let (text, restarts) = text.split_once(" x").unwrap_or((text, "0"));
         let mut state = ContainerState::default();
