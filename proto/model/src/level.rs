@@ -1,8 +1,8 @@
-//! The least schema level that knows what a message says: the highest of `since` and `values` (`schema/options.proto`) among the
-//! fields that are set in it, at any depth.
+//! Computes the minimum schema level that a message requires: the highest `since` or `values` level (`schema/options.proto`)
+//! among the fields that are set, at any depth.
 //!
-//! One walk over the encoded bytes. What has no level anywhere below it is stepped over, so
-//! that reports of a thousand pods cost next to nothing.
+//! The computation is one pass over the encoded bytes. It skips submessages that cannot contain a level, so a status report for a
+//! thousand pods is cheap.
 
 use proto::Message;
 
@@ -10,17 +10,18 @@ use crate::extended;
 use crate::schema::{Count, NOBODY, Outline};
 use crate::wire::{Fields, Value};
 
-/// The least level that knows all that a message says; 0 where nothing in it has one. `name`: its full name in the schema.
+/// Returns the minimum schema level for a message, or 0 if none of its content has a level. `name` is the message's full name in
+/// the schema.
 pub fn of(message: &impl Message, name: &str) -> u32 {
     of_encoded(&message.encode_to_vec(), name)
 }
 
-/// As [`of`], of a message that is encoded already.
+/// Like [`of`], for an encoded message.
 pub fn of_encoded(message: &[u8], name: &str) -> u32 {
     Outline::find(name).map_or(NOBODY, |outline| walk(outline, message, &[]))
 }
 
-/// As [`of`], as if the message did not have the fields of these names.
+/// Like [`of`], but ignores the named fields.
 pub fn without(message: &impl Message, name: &str, fields: &[&str]) -> u32 {
     Outline::find(name).map_or(NOBODY, |outline| walk(outline, &message.encode_to_vec(), fields))
 }
@@ -55,7 +56,7 @@ fn walk(message: &Outline, bytes: &[u8], left_out: &[&str]) -> u32 {
     level
 }
 
-/// That of an entry of a map, as `values` has it.
+/// Returns the key of a map entry as it appears in the `values` option.
 fn key(entry: &[u8]) -> &[u8] {
     match Fields(entry).find(|(number, _)| *number == 1) {
         Some((_, Value::Bytes(key))) if str::from_utf8(key).is_ok_and(extended::is_one) => {

@@ -1,9 +1,11 @@
-//! What objects mean: read, default, validate; quantities, selectors, names.
+//! The API object model: parsing, defaulting and validation, plus quantities, selectors and names.
 //!
-//! Pure: no I/O, no clock, no randomness. Whoever reads a manifest starts at [`read::manifests`]; the API server takes
-//! objects that came over the wire through [`unknown::fields`] and [`cases::second`], [`default::object`] and [`validate::object`], in this order.
-//! What always holds: no input panics, no recursion goes deeper than [`read::DEPTH_MAX`] or the limits of rules in CEL, and nothing that was written in
-//! a manifest is dropped without a refusal that names its place.
+//! The crate is pure: it uses no I/O, clock or randomness. The entry point for manifests is [`read::manifests`]. The API server
+//! passes objects from the wire through [`unknown::fields`], [`cases::second`], [`default::object`] and [`validate::object`], in
+//! this order.
+//!
+//! Invariants: no input causes a panic. Recursion is bounded by [`read::DEPTH_MAX`] and by the limits on CEL rules. No content of
+//! a manifest is dropped without an error that gives its position.
 
 pub mod age;
 pub mod at_most_once;

@@ -1,9 +1,9 @@
-//! The short way of an apply comes to what the long one does.
+//! Checks that the fast path of apply gives the same result as the field-by-field merge.
 
 use super::*;
 use crate::read;
 
-/// Forms of one object each.
+/// Several revisions of one object for each kind.
 const FORMS: [(&str, &[&str]); 4] = [
     (
         "apiVersion: v1\nkind: ConfigMap",
@@ -65,7 +65,7 @@ fn an_object_that_is_one_managers_alone_becomes_what_merging_its_fields_gives() 
             };
             for new in &objects {
                 assert!(is_as_left(&live, &implied, new), "{live:?}");
-                // Also where somebody has made another form of it since, without an apply.
+                // The results must also match if the live object was changed outside of apply.
                 for mut live in objects.iter().cloned() {
                     default::object(&mut live);
                     let long = by_fields(&live, new, &BTreeSet::new(), known, Some(&implied));

@@ -1,26 +1,27 @@
-//! What names may be: objects, labels, ports, variables; and names made from given random bytes.
+//! Validates the names of objects, labels, ports and environment variables, and generates names from caller-supplied random
+//! bytes.
 
 use crate::text::shown;
 
-/// Longest label of DNS, RFC 1123.
+/// Maximum length of a DNS label (RFC 1123).
 pub const LABEL_MAX: usize = 63;
-/// Longest name of DNS, RFC 1123.
+/// Maximum length of a DNS subdomain (RFC 1123).
 pub const SUBDOMAIN_MAX: usize = 253;
-/// Longest prefix of a generated name: prefix and suffix are a label together.
+/// Maximum prefix length of a generated name. The prefix and suffix together must fit in a DNS label.
 pub const GENERATED_PREFIX_MAX: usize = LABEL_MAX - SUFFIX_LEN;
 /// Length of a generated suffix.
 pub const SUFFIX_LEN: usize = 5;
-/// Kubernetes' alphabet of suffixes: no vowels and nothing that looks like one, so that no word appears.
+/// Kubernetes' suffix alphabet. It has no vowels or digits that resemble vowels, so a suffix cannot spell a word.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// Why a text is no such name; says what is allowed.
+/// The result of validating a name. The error describes the allowed format.
 pub type NameResult = Result<(), String>;
 
 fn edge(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// Something, and not too long.
+/// Validates that `text` is not empty and has at most `max` bytes.
 fn within(text: &str, max: usize) -> NameResult {
     match text.len() {
         0 => Err("must not be empty".to_owned()),
@@ -29,7 +30,7 @@ fn within(text: &str, max: usize) -> NameResult {
     }
 }
 
-/// A label of DNS: names of namespaces, containers, volumes.
+/// Validates a DNS label, the format of namespace, container and volume names.
 pub fn dns1123_label(text: &str) -> NameResult {
     within(text, LABEL_MAX)?;
     let bytes = text.as_bytes();
@@ -44,7 +45,7 @@ pub fn dns1123_label(text: &str) -> NameResult {
     ))
 }
 
-/// A name of DNS, labels joined by dots: names of most objects.
+/// Validates a DNS subdomain, the format of most object names.
 pub fn dns1123_subdomain(text: &str) -> NameResult {
     within(text, SUBDOMAIN_MAX)?;
     let label = |part: &str| {
@@ -64,14 +65,14 @@ pub fn dns1123_subdomain(text: &str) -> NameResult {
     ))
 }
 
-/// What a person would have written instead, if a small change is enough.
+/// Suggests a valid name if a small change is enough.
 fn fixed(text: &str, check: fn(&str) -> NameResult) -> String {
     if !text.is_ascii() || text.len() > SUBDOMAIN_MAX {
         return String::new();
     }
     let lower = text.to_ascii_lowercase().replace(['_', ' '], "-");
     let trimmed = lower.trim_matches(['-', '.']);
-    // Without this, check and hint would call each other for what no change helps.
+    // Without this test, `check` and this function would recurse forever on a name that cannot be fixed.
     let legal = trimmed
         .bytes()
         .all(|byte| edge(byte) || byte == b'-' || byte == b'.');
@@ -82,7 +83,7 @@ fn fixed(text: &str, check: fn(&str) -> NameResult) -> String {
     }
 }
 
-/// Names of roles and bindings: whatever can stand between the slashes of a URL's path, as `system:node`.
+/// Validates a URL path segment such as `system:node`, the format of role and binding names.
 pub fn path_segment(text: &str) -> NameResult {
     within(text, SUBDOMAIN_MAX)?;
     if text == "." || text == ".." || text.contains(['/', '%']) || text.chars().any(char::is_control) {
@@ -94,7 +95,7 @@ pub fn path_segment(text: &str) -> NameResult {
     Ok(())
 }
 
-/// Key of a label or annotation: `app`, `example.com/role`.
+/// Validates a label or annotation key: `app`, `example.com/role`.
 pub fn label_key(text: &str) -> NameResult {
     let (prefix, name) = match text.split_once('/') {
         Some((prefix, name)) => (Some(prefix), name),
@@ -109,7 +110,7 @@ pub fn label_key(text: &str) -> NameResult {
     qualified(name)
 }
 
-/// Value of a label: empty, or like the name of a key.
+/// Validates a label value, which is empty or has the format of a key's name part.
 pub fn label_value(text: &str) -> NameResult {
     if text.is_empty() { Ok(()) } else { qualified(text) }
 }
@@ -134,7 +135,7 @@ fn qualified(text: &str) -> NameResult {
     ))
 }
 
-/// Name of an environment variable. Kubernetes 1.34: any printable ASCII but `=`.
+/// Validates an environment variable name. Kubernetes 1.34 allows any printable ASCII character except `=`.
 pub fn env(text: &str) -> NameResult {
     if text.is_empty() {
         return Err("must not be empty".to_owned());
@@ -151,7 +152,8 @@ pub fn env(text: &str) -> NameResult {
     ))
 }
 
-/// Name of a port, an IANA service name: at most 15, lower case letters, digits, single `-`, at least one letter.
+/// Validates a port name (an IANA service name): at most 15 lower-case letters, digits and non-adjacent hyphens, with at least
+/// one letter.
 pub fn port(text: &str) -> NameResult {
     let bytes = text.as_bytes();
     let ok = !bytes.is_empty()
@@ -170,7 +172,7 @@ pub fn port(text: &str) -> NameResult {
     ))
 }
 
-/// Key of a config map: a file name.
+/// Validates a ConfigMap key, which must be usable as a file name.
 pub fn config_key(text: &str) -> NameResult {
     within(text, SUBDOMAIN_MAX)?;
     if !text
@@ -191,7 +193,7 @@ pub fn config_key(text: &str) -> NameResult {
     Ok(())
 }
 
-/// A uid as the server makes them.
+/// Whether `text` has the format of a server-generated UID.
 pub fn is_uid(text: &str) -> bool {
     text.len() == 36
         && text.bytes().enumerate().all(|(index, byte)| match index {
@@ -200,7 +202,7 @@ pub fn is_uid(text: &str) -> bool {
         })
 }
 
-/// A uid, RFC 9562 version 4, from given random bytes.
+/// Builds a UID (RFC 9562, version 4) from random bytes.
 pub fn uid(random: [u8; 16]) -> String {
     let mut bytes = random;
     bytes[6] = bytes[6] & 0x0f | 0x40;
@@ -217,8 +219,8 @@ pub fn uid(random: [u8; 16]) -> String {
     text
 }
 
-/// Five characters from given random bytes, for the end of a generated name. (The last bytes of the alphabet are a little
-/// less likely: collisions are refused by the state, so that even spread is not needed.)
+/// Builds the five-character suffix of a generated name from random bytes. The last characters of the alphabet are slightly less
+/// likely. That is harmless, because the state machine rejects collisions.
 pub fn suffix(random: [u8; SUFFIX_LEN]) -> String {
     random
         .iter()
@@ -226,9 +228,9 @@ pub fn suffix(random: [u8; SUFFIX_LEN]) -> String {
         .collect()
 }
 
-/// `prefix` and a suffix, together no longer than a label: a pod's name is its hostname.
+/// Appends a suffix to `prefix`, truncating the prefix so that the result fits in a DNS label. A pod's name is its host name.
 pub fn generate(prefix: &str, random: [u8; SUFFIX_LEN]) -> String {
-    // Before a colon stands what the name belongs to.
+    // The qualifier before a colon does not count towards the limit.
     let begin = prefix.rfind(':').map_or(0, |colon| colon + 1);
     let mut end = prefix.len().min(begin + GENERATED_PREFIX_MAX);
     while !prefix.is_char_boundary(end) {

@@ -1,4 +1,4 @@
-//! Any object: its kind, key and metadata, whichever type it has.
+//! Accessors for the kind, key, metadata and status of an object of any kind.
 
 use std::sync::LazyLock;
 
@@ -10,49 +10,49 @@ use crate::kinds::each;
 use crate::rules::{Cell, Pods, Progress, Rules, Status};
 use crate::{Kind, custom};
 
-/// The finalizer of an owner that goes after what it owns (Kubernetes' word).
+/// Kubernetes' finalizer for an owner that is deleted after its dependents.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// What objects without metadata share.
+/// The shared empty metadata for objects that have none.
 static NO_META: LazyLock<ObjectMeta> = LazyLock::new(ObjectMeta::default);
 
-/// One of the kinds' types.
+/// The typed message of a kind.
 pub trait Typed: Sized {
-    /// Its kind.
+    /// The kind of this type.
     const KIND: Kind;
-    /// What the cluster says of it; nothing of most kinds.
+    /// The status type. Most kinds have an empty one.
     type Status: Status;
-    /// As any object; fills in `apiVersion` and `kind`.
+    /// Wraps the value in an `Object`, and sets `apiVersion` and `kind`.
     fn into_object(self) -> Object;
-    /// Out of any object, when it is of this kind.
+    /// Unwraps an `Object` of this kind.
     fn from_object(object: Object) -> Option<Self>;
-    /// A look into any object, when it is of this kind.
+    /// Borrows the content of an `Object` of this kind.
     fn of(object: &Object) -> Option<&Self>;
-    /// Its metadata, if any was given.
+    /// Returns the metadata, if set.
     fn metadata(&self) -> Option<&ObjectMeta>;
-    /// Whether both have the same spec; kinds without a status have none that is looked at.
+    /// Whether both have the same spec. For kinds without a status, no spec is compared.
     fn spec_equal(&self, other: &Self) -> bool;
-    /// Its status, if it has one.
+    /// Returns the status, if set.
     fn status(&self) -> Option<&Self::Status>;
-    /// The place of its status; none where the kind has none.
+    /// Returns the status field, or `None` if the kind has no status.
     fn status_mut(&mut self) -> Option<&mut Option<Self::Status>>;
 }
 
-/// A typed object as any object.
+/// Wraps a typed object in an `Object`.
 pub fn from<T: Typed>(typed: T) -> Object {
     typed.into_object()
 }
 
-/// A look into any object, when it is of type `T`.
+/// Borrows the content of an `Object` if it has type `T`.
 pub fn of<T: Typed>(object: &Object) -> Option<&T> {
     T::of(object)
 }
 
-/// Out of any object, when it is of type `T`.
+/// Unwraps an `Object` if it has type `T`.
 pub fn into<T: Typed>(object: Object) -> Option<T> {
     T::from_object(object)
 }
 
-/// The kind; `None` for an empty message, which only a raw call can send.
+/// Returns the kind, or `None` for an empty message, which only a raw RPC can send.
 pub fn try_kind(object: &Object) -> Option<Kind> {
     fn of<T: Typed>(_: &T) -> Kind {
         T::KIND
@@ -60,32 +60,32 @@ pub fn try_kind(object: &Object) -> Option<Kind> {
     Some(each!(object.object.as_ref()?, inner => of(inner)))
 }
 
-/// The kind. The API refuses empty messages first (see [`try_kind`]).
+/// Returns the kind. The API rejects empty messages beforehand (see [`try_kind`]).
 ///
 /// # Panics
-/// On an empty `Object`: inside the cluster only a bug makes one.
+/// Panics on an empty `Object`. Inside the cluster, only a bug can create one.
 pub fn kind(object: &Object) -> Kind {
     try_kind(object).expect("an object has a kind: empty ones are refused where they arrive")
 }
 
-/// The metadata; empty when none was given.
+/// Returns the metadata, or empty metadata if it is unset.
 pub fn meta(object: &Object) -> &ObjectMeta {
     let any = object.object.as_ref();
     any.and_then(|any| each!(any, inner => inner.metadata.as_ref()))
         .unwrap_or(&NO_META)
 }
 
-/// The metadata, to change; made when none was given.
+/// Returns the metadata for modification, and creates it if it is unset.
 ///
 /// # Panics
-/// On an empty `Object`, as [`kind`].
+/// Panics on an empty `Object`, like [`kind`].
 pub fn meta_mut(object: &mut Object) -> &mut ObjectMeta {
     let any = object.object.as_mut();
     let any = any.expect("an object has a kind: empty ones are refused where they arrive");
     each!(any, inner => inner.metadata.get_or_insert_default())
 }
 
-/// `apiVersion` and `kind` as the object says them.
+/// Returns the object's `apiVersion` and `kind` fields.
 pub fn type_meta(object: &Object) -> (&str, &str) {
     let any = object.object.as_ref();
     any.map_or(
@@ -94,7 +94,7 @@ pub fn type_meta(object: &Object) -> (&str, &str) {
     )
 }
 
-/// Sets `apiVersion` and `kind` to what the object is.
+/// Sets `apiVersion` and `kind` from the object's type.
 pub fn set_type_meta(object: &mut Object) {
     let (Some(kind), Some(any)) = (try_kind(object), &mut object.object) else {
         return;
@@ -105,13 +105,13 @@ pub fn set_type_meta(object: &mut Object) {
     });
 }
 
-/// The name under which the object is stored.
+/// Returns the key under which the object is stored.
 pub fn key(object: &Object) -> Key {
     let meta = meta(object);
     key_of(kind(object), &meta.namespace, &meta.name)
 }
 
-/// A key from its parts.
+/// Builds a key from its parts.
 pub fn key_of(kind: Kind, namespace: &str, name: &str) -> Key {
     Key {
         kind: kind.as_str().to_owned(),
@@ -124,7 +124,7 @@ pub fn key_of(kind: Kind, namespace: &str, name: &str) -> Key {
     }
 }
 
-/// An object that says nothing but its key.
+/// Returns an object in which only the key fields are set.
 pub fn named(kind: Kind, namespace: &str, name: &str) -> Object {
     let mut object = kind.empty();
     let key = key_of(kind, namespace, name);
@@ -133,7 +133,7 @@ pub fn named(kind: Kind, namespace: &str, name: &str) -> Object {
     object
 }
 
-/// `pod/web`, as tables and messages show it; `widgets.example.com/one` of a program's kind.
+/// Formats the name for tables and messages: `pod/web`, or `widgets.example.com/one` for a custom resource.
 pub fn display(object: &Object) -> String {
     if kind(object).is_custom() {
         let (definition, own) = custom::split(&meta(object).name);
@@ -142,29 +142,30 @@ pub fn display(object: &Object) -> String {
     format!("{}/{}", kind(object).singular(), meta(object).name)
 }
 
-/// The row of an object in a table of its kind; of one that says nothing ([`named`]) it is the heading. `now`: seconds since 1970.
+/// Returns the object's table row. The row of an empty object ([`named`]) provides the headings. `now` is in seconds since the
+/// Unix epoch.
 pub fn row(object: &Object, now: i64) -> Vec<Cell> {
     let any = object.object.as_ref();
     any.map_or_else(Vec::new, |any| each!(any, inner => inner.row(now)))
 }
 
-/// How far an object is on the way to what it is for. `now`: seconds since 1970.
+/// Returns the object's progress towards its desired state. `now` is in seconds since the Unix epoch.
 pub fn progress(object: &Object, now: i64) -> Progress {
     let any = object.object.as_ref();
     any.map_or(Progress::Reached, |any| each!(any, inner => inner.progress(now)))
 }
 
-/// What an object says of the pods that it makes; none where its kind makes none.
+/// Returns the pod template and related fields of a workload, or `None` if the kind creates no pods.
 pub fn pods(object: &mut Object) -> Option<Pods<'_>> {
     each!(object.object.as_mut()?, inner => inner.pods())
 }
 
-/// Another object, where it is of the same type.
+/// Borrows the content of `other` if it has the same type as the first argument.
 pub(crate) fn like<'a, T: Typed>(_: &T, other: &'a Object) -> Option<&'a T> {
     T::of(other)
 }
 
-/// Whether both ask for the same: else one is another generation of the other. Only kinds with a status count generations.
+/// Whether both objects have the same spec. A different spec means a new generation. Only kinds with a status track generations.
 pub fn spec_equal(a: &Object, b: &Object) -> bool {
     match &a.object {
         Some(any) => each!(any, a => like(a, b).is_some_and(|b| a.spec_equal(b))),
@@ -172,7 +173,7 @@ pub fn spec_equal(a: &Object, b: &Object) -> bool {
     }
 }
 
-/// Whether the status of both says the same.
+/// Whether both objects have the same status.
 pub fn status_equal(a: &Object, b: &Object) -> bool {
     match &a.object {
         Some(any) => each!(any, a => like(a, b).is_some_and(|b| a.status() == b.status())),
@@ -180,7 +181,7 @@ pub fn status_equal(a: &Object, b: &Object) -> bool {
     }
 }
 
-/// Bytes of the status; 0 also for one that is there and says nothing.
+/// Returns the encoded size of the status, which is 0 if it is unset or empty.
 pub fn status_bytes(object: &Object) -> usize {
     let any = object.object.as_ref();
     any.map_or(
@@ -189,7 +190,7 @@ pub fn status_bytes(object: &Object) -> usize {
     )
 }
 
-/// Takes the status out of an object.
+/// Removes the status.
 pub fn clear_status(object: &mut Object) {
     if let Some(any) = &mut object.object {
         each!(any, inner => if let Some(status) = inner.status_mut() {
@@ -198,7 +199,7 @@ pub fn clear_status(object: &mut Object) {
     }
 }
 
-/// Gives an object the status that its kind begins with, if it has one.
+/// Sets the initial status, if the kind has a status.
 pub fn begin_status(object: &mut Object) {
     fn begin<T: Typed>(inner: &mut T) {
         if let Some(status) = inner.status_mut() {
@@ -210,7 +211,7 @@ pub fn begin_status(object: &mut Object) {
     }
 }
 
-/// Gives an object the status of another one of its kind.
+/// Copies the status from another object of the same kind.
 pub fn take_status(object: &mut Object, from: &Object) {
     if let Some(any) = &mut object.object {
         each!(any, inner => {
@@ -222,14 +223,14 @@ pub fn take_status(object: &mut Object, from: &Object) {
     }
 }
 
-/// The conditions of an object's status.
+/// Returns the conditions in the object's status.
 pub fn conditions(object: &Object) -> &[Condition] {
     let any = object.object.as_ref();
     let conditions = any.and_then(|any| each!(any, inner => inner.status().and_then(Status::conditions)));
     conditions.map_or(&[][..], Vec::as_slice)
 }
 
-/// The same, to change; none where the kind has no conditions.
+/// Returns the conditions for modification, or `None` if the kind has no conditions.
 pub fn conditions_mut(object: &mut Object) -> Option<&mut Vec<Condition>> {
     each!(object.object.as_mut()?, inner => inner.status_mut()?.get_or_insert_default().conditions_mut())
 }

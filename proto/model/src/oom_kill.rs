@@ -1,22 +1,22 @@
-//! What ends when the kernel kills a process for want of memory: whether a pod asks for less than all of its container.
+//! The annotation that selects whether an OOM kill terminates the whole container or only one process.
 
 use std::collections::BTreeMap;
 
 use crate::schema;
 
-/// The annotation of a pod, or of a pod template, that says it.
+/// The annotation key on a pod or pod template.
 pub const ANNOTATION: &str = "bulkhead.io/oom-kill";
-/// The whole container, which is then started again as its restart policy says; the same as no annotation.
+/// The default: kill the whole container, which then restarts according to its restart policy.
 pub const CONTAINER: &str = "container";
-/// The one process alone: for containers whose first process looks after the others.
+/// Kill only the chosen process. This suits containers whose first process supervises the others.
 pub const PROCESS: &str = "process";
 
-/// Whether a pod with these annotations wants its containers to go on without the process that was killed.
+/// Whether these annotations let a container keep running after one of its processes is OOM-killed.
 pub fn is_of_process(annotations: &BTreeMap<String, String>) -> bool {
     annotations.get(ANNOTATION).is_some_and(|value| value == PROCESS)
 }
 
-/// Whether the annotation can have this value.
+/// Validates the annotation's value.
 pub(crate) fn check(value: &str) -> Result<(), String> {
     schema::one_of(value, &[CONTAINER, PROCESS])
 }

@@ -1,38 +1,38 @@
-//! Amounts in Kubernetes' notation: `500m`, `1Gi`, `1e3`, `0.5`. Exact to a billionth, as Kubernetes' own.
+//! Kubernetes resource quantities: `500m`, `1Gi`, `1e3`, `0.5`. As in Kubernetes, the precision is one billionth.
 
 use std::iter::Sum;
 use std::ops::{Add, Sub};
 
 use crate::text::shown;
 
-/// A billionth: the finest step that is kept; finer ones round up, as in Kubernetes.
+/// Billionths per unit. Finer amounts are rounded up, as in Kubernetes.
 const NANO: i128 = 1_000_000_000;
-/// Kubernetes' own largest amount, 2^63-1.
+/// Kubernetes' largest quantity, 2^63-1.
 const MAX: i128 = i64::MAX as i128 * NANO;
-/// More digits than any amount below [`MAX`] needs; refuses long inputs before they are computed with.
+/// Maximum input length, checked before any arithmetic. It is more than any amount below [`MAX`] needs.
 const TEXT_MAX: usize = 64;
 
-/// An amount.
+/// A parsed quantity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Amount {
     nano: i128,
 }
 
-/// Why a text is no amount.
+/// A string is not a valid quantity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
-    /// Not of the form.
+    /// The syntax is invalid.
     #[error("`{text}` is not a quantity such as 500m, 0.5, 2 or 1Gi{hint}")]
     Syntax {
-        /// What was written, cut when long.
+        /// The input, truncated if long.
         text: String,
-        /// What was probably meant.
+        /// A suggested correction.
         hint: &'static str,
     },
-    /// Above 2^63-1.
+    /// The value exceeds 2^63-1.
     #[error("`{text}` is larger than a quantity may be (2^63-1)")]
     Range {
-        /// What was written.
+        /// The input.
         text: String,
     },
 }
@@ -45,7 +45,7 @@ const BINARY: [(&str, u32); 6] = [
     ("Pi", 50),
     ("Ei", 60),
 ];
-/// Suffix and power of ten.
+/// The decimal suffixes and their powers of ten.
 const DECIMAL: [(&str, i32); 10] = [
     ("n", -9),
     ("u", -6),
@@ -59,7 +59,7 @@ const DECIMAL: [(&str, i32); 10] = [
     ("E", 18),
 ];
 
-/// Reads an amount.
+/// Parses a quantity.
 pub fn parse(text: &str) -> Result<Amount, QuantityError> {
     let refused = |hint| QuantityError::Syntax {
         text: shown(text),
@@ -87,7 +87,7 @@ pub fn parse(text: &str) -> Result<Amount, QuantityError> {
     let range = || QuantityError::Range {
         text: text.to_owned(),
     };
-    // The digits as one integer, and how many of them stand behind the point.
+    // Collect the digits as one integer. `scale` counts the digits after the decimal point.
     let mut digits: i128 = 0;
     let mut scale: i32 = 0;
     let mut lost = false;
@@ -101,7 +101,7 @@ pub fn parse(text: &str) -> Result<Amount, QuantityError> {
         }
     }
     for digit in fraction.bytes() {
-        // Behind 18 places even the largest suffix leaves less than a billionth.
+        // Beyond this many decimal places, a digit is worth less than a billionth even with the largest suffix.
         if scale >= 27 || digits > i128::MAX / 10_000 {
             lost |= digit != b'0';
             continue;
@@ -116,7 +116,7 @@ pub fn parse(text: &str) -> Result<Amount, QuantityError> {
             (1, *power)
         } else if let Some(exponent) = suffix.strip_prefix(['e', 'E']) {
             let power: i32 = exponent.parse().map_err(|_| refused(suffix_hint(suffix)))?;
-            // Beyond that everything but 0 is out of range or below a billionth.
+            // With a larger exponent, every non-zero value is out of range or below a billionth.
             (1, power.clamp(-60, 60))
         } else {
             return Err(refused(suffix_hint(suffix)));
@@ -159,60 +159,60 @@ fn suffix_hint(suffix: &str) -> &'static str {
     }
 }
 
-/// The amount of a schema's quantity.
+/// Parses a `Quantity` message.
 pub fn of(quantity: &proto::v1::Quantity) -> Result<Amount, QuantityError> {
     parse(&quantity.text)
 }
 
 impl Amount {
-    /// None.
+    /// The zero amount.
     pub const ZERO: Amount = Amount { nano: 0 };
 
-    /// From whole units: cores, bytes.
+    /// Creates an amount from whole units, such as cores or bytes.
     pub const fn from_units(units: i64) -> Amount {
         Amount {
             nano: units as i128 * NANO,
         }
     }
 
-    /// From thousandths: `500` is half a core.
+    /// Creates an amount from thousandths: `500` is half a core.
     pub const fn from_millis(millis: i64) -> Amount {
         Amount {
             nano: millis as i128 * (NANO / 1000),
         }
     }
 
-    /// Thousandths, rounded up.
+    /// Returns the amount in thousandths, rounded up.
     pub fn cpu_millis(self) -> i64 {
         ceil(self.nano, NANO / 1000)
     }
 
-    /// Whole units, rounded up: bytes.
+    /// Returns the amount in whole units, rounded up.
     pub fn bytes(self) -> i64 {
         ceil(self.nano, NANO)
     }
 
-    /// In whole units, as near as a float gets.
+    /// Returns the amount in units as a floating-point approximation.
     pub(crate) fn approximately(self) -> f64 {
         self.nano as f64 / NANO as f64
     }
 
-    /// Whether it is below zero.
+    /// Whether the amount is negative.
     pub fn is_negative(self) -> bool {
         self.nano < 0
     }
 
-    /// Whether it is nothing.
+    /// Whether the amount is zero.
     pub fn is_zero(self) -> bool {
         self.nano == 0
     }
 
-    /// Whether it has no part of a unit: `1`, `1Gi`, not `500m`.
+    /// Whether the amount is an integer: `1` and `1Gi` are, `500m` is not.
     pub fn is_whole(self) -> bool {
         self.nano % NANO == 0
     }
 
-    /// In powers of ten: `500m`, `2`, `1500k`. Reads back as the same amount.
+    /// Formats the amount without loss, using a decimal suffix: `500m`, `2`, `1500k`.
     pub fn decimal(self) -> String {
         if self.nano == 0 {
             return "0".to_owned();
@@ -229,7 +229,7 @@ impl Amount {
         format!("{number}{suffix}")
     }
 
-    /// In powers of two where that is exact and short: `512Mi`, `1536Mi`; else as [`Amount::decimal`].
+    /// Formats the amount with a binary suffix if that is exact and short: `512Mi`, `1536Mi`. Otherwise uses [`Amount::decimal`].
     pub fn binary(self) -> String {
         if !self.is_whole() || self.nano.abs() < 1024 * NANO {
             return self.decimal();
@@ -243,12 +243,12 @@ impl Amount {
         units.to_string()
     }
 
-    /// For the schema, in powers of ten.
+    /// Converts the amount to a `Quantity` message with a decimal suffix.
     pub fn to_decimal(self) -> proto::v1::Quantity {
         proto::v1::Quantity { text: self.decimal() }
     }
 
-    /// For the schema, in powers of two.
+    /// Converts the amount to a `Quantity` message with a binary suffix.
     pub fn to_binary(self) -> proto::v1::Quantity {
         proto::v1::Quantity { text: self.binary() }
     }
@@ -259,7 +259,7 @@ fn ceil(nano: i128, step: i128) -> i64 {
     i64::try_from(whole).unwrap_or(if whole < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Saturating at the largest amount: a sum of many must not wrap.
+/// Saturates at the largest amount, so that a long sum cannot wrap.
 impl Add for Amount {
     type Output = Amount;
 
@@ -270,7 +270,7 @@ impl Add for Amount {
     }
 }
 
-/// Saturating, as the sum.
+/// Saturates, like addition.
 impl Sub for Amount {
     type Output = Amount;
 

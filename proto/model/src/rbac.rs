@@ -1,4 +1,4 @@
-//! What roles and bindings have in common (Kubernetes 1.34, pkg/apis/rbac/validation).
+//! Defaulting, validation and table cells that roles and bindings share (Kubernetes 1.34, pkg/apis/rbac/validation).
 
 use proto::v1::{PolicyRule, RoleRef, Subject};
 
@@ -8,7 +8,7 @@ use crate::rules::{Cell, cell, wide};
 use crate::validate::Errors;
 use crate::{age, name};
 
-/// Fills in what was not written of a binding.
+/// Applies the defaults to a binding.
 pub(crate) fn complete(role: &mut Option<RoleRef>, subjects: &mut [Subject]) {
     if let Some(role) = role {
         text(&mut role.api_group, RBAC_GROUP);
@@ -20,19 +20,19 @@ pub(crate) fn complete(role: &mut Option<RoleRef>, subjects: &mut [Subject]) {
     }
 }
 
-/// When a role was made.
+/// Returns the table cell with a role's creation time.
 pub(crate) fn created(role: &impl Typed) -> Cell {
     let made = role.metadata().and_then(|meta| meta.creation_timestamp.as_ref());
     cell("CREATED AT", made.map_or_else(String::new, age::stamp))
 }
 
-/// The role that a binding gives.
+/// Returns the table cell with the role that a binding grants.
 pub(crate) fn role(role: Option<&RoleRef>) -> Cell {
     let role = role.map_or_else(String::new, |role| format!("{}/{}", role.kind, role.name));
     cell("ROLE", role)
 }
 
-/// Whom a binding gives it.
+/// Returns the table cells with a binding's subjects.
 pub(crate) fn people(subjects: &[Subject]) -> [Cell; 3] {
     let columns = [
         ("USERS", "User"),
@@ -49,7 +49,7 @@ pub(crate) fn people(subjects: &[Subject]) -> [Cell; 3] {
     })
 }
 
-/// What is wrong with a rule.
+/// Validates a policy rule.
 pub(crate) fn rule(errors: &mut Errors, path: &str, rule: &PolicyRule) {
     if rule.verbs.is_empty() {
         errors.add(format!("{path}.verbs"), "at least one verb is required");
@@ -73,7 +73,7 @@ pub(crate) fn rule(errors: &mut Errors, path: &str, rule: &PolicyRule) {
     }
 }
 
-/// What is wrong with the role that a binding names.
+/// Validates a binding's `roleRef`.
 pub(crate) fn role_ref(errors: &mut Errors, role: Option<&RoleRef>, kinds: &[&str]) {
     let Some(role) = role else {
         return errors.add("roleRef", "is required");
@@ -85,7 +85,7 @@ pub(crate) fn role_ref(errors: &mut Errors, role: Option<&RoleRef>, kinds: &[&st
     }
 }
 
-/// What is wrong with those whom a binding names.
+/// Validates a binding's subjects.
 pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
     for (index, subject) in subjects.iter().enumerate() {
         let path = format!("subjects[{index}]");
@@ -98,7 +98,7 @@ pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
                 let message = format!("must be empty for a ServiceAccount, is `{}`", subject.api_group);
                 errors.add(format!("{path}.apiGroup"), message);
             }
-            // That of a RoleBinding was filled in.
+            // In a RoleBinding, defaulting has already set the namespace.
             let namespace = match subject.namespace.as_str() {
                 "" => {
                     Err("is required: a ClusterRoleBinding is in no namespace that could be meant".to_owned())
@@ -108,7 +108,7 @@ pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
             errors.check(format!("{path}.namespace"), namespace);
         } else if USER_KINDS.contains(&subject.kind.as_str()) {
             errors.one_of(format!("{path}.apiGroup"), &subject.api_group, &[RBAC_GROUP]);
-            // Kubernetes ignores it, and whoever wrote it believes that it binds less.
+            // Kubernetes ignores this field, so the binding would be broader than its author expects.
             if !subject.namespace.is_empty() {
                 let message = format!("a {} is in no namespace: remove it", subject.kind);
                 errors.add(format!("{path}.namespace"), message);
@@ -119,7 +119,7 @@ pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
     }
 }
 
-/// What a binding gives cannot change: who may change the subjects need not be who may give the role.
+/// `roleRef` is immutable, because a user who may change the subjects is not necessarily allowed to grant the role.
 pub(crate) fn role_change(errors: &mut Errors, before: Option<&RoleRef>, after: Option<&RoleRef>) {
     if before != after {
         errors.add("roleRef", "cannot change: delete the binding and create it again");

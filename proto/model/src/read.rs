@@ -1,11 +1,11 @@
-//! Manifests: YAML or JSON text to objects, strictly, with every refusal of every document at once.
+//! Strictly parses YAML and JSON manifests into objects, and reports the errors of all documents at once.
 //!
-//! The parser's events become a tree that knows its places (`tree`); one walk of it against the schema's descriptors makes
-//! a message or refusals (`walk`); the message becomes the typed object, which is then validated as the server would.
+//! `tree` turns the parser's events into a tree with source positions. `walk` traverses the tree with the schema's descriptors
+//! and produces a message or errors. The message is decoded into a typed object, which is then validated as the server would.
 //!
-//! Nothing written is ignored: what is not in the schema is refused, as not supported yet when Kubernetes has it, as
-//! unknown when nobody has it. Only `null` is nothing, as in Kubernetes, and what asks for what happens anyway: most
-//! defaults of Kubernetes', a toleration of a taint that no node has; and what was observed in another cluster (`status`).
+//! Fields outside the schema are rejected: as not supported yet if Kubernetes has them, and otherwise as unknown. Only this input
+//! is ignored: `null` (as in Kubernetes), values that request the existing behaviour (most Kubernetes defaults, or a toleration
+//! of a taint that no node has), and a `status` exported from another cluster.
 
 mod anything;
 mod custom;
@@ -26,17 +26,17 @@ use proto::v1::{Object, ObjectMeta};
 use crate::custom::Definitions;
 use crate::{object, text};
 
-/// Largest text of one file: above the largest transaction, below what would trouble a small machine.
+/// Size limit of one file. It exceeds the largest transaction but is safe for a small machine.
 pub const TEXT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Deepest nesting: a Deployment needs 12.
+/// Maximum nesting depth. A Deployment needs 12.
 pub const DEPTH_MAX: usize = 64;
-/// Most values in one file, each use of an alias counted with all that is below it: what the largest text can say in
-/// earnest, and the end of a bomb.
+/// Maximum number of values in one file, with every alias expanded. It is enough for any realistic file within the size limit,
+/// and stops alias expansion bombs.
 pub const NODES_MAX: usize = 1_000_000;
-/// Most refusals told in full; the rest is counted. A person fixes a few at a time.
+/// Maximum number of errors that are reported in full. Further errors are only counted, since users fix a few at a time.
 pub const REFUSALS_MAX: usize = 100;
 
-/// A place in a file, from 1; the column counts characters.
+/// A 1-based position in a file. The column counts characters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Line.
@@ -45,23 +45,23 @@ pub struct Position {
     pub column: u32,
 }
 
-/// An object as written (no defaults filled in), and where each of its fields stands.
+/// A parsed object without defaults, and the source positions of its fields.
 #[derive(Clone, Debug)]
 pub struct Manifest {
     /// The object.
     pub object: Object,
-    /// The file's name as it was given.
+    /// The file name as the caller passed it.
     pub file: String,
     /// Line on which the object begins.
     pub line: u32,
-    /// Paths of fields that are written with nothing in them (`false`, `0`, `""`, `[]`, `null`): the object alone does not
-    /// tell them from fields that are not written. Maps are not among them: an empty one says nothing.
+    /// The paths of fields that are explicitly set to an empty value (`false`, `0`, `""`, `[]`, `null`). The object cannot
+    /// distinguish them from unset fields. Empty maps are not listed, because they have no effect.
     pub empty: Vec<String>,
     positions: HashMap<String, Position>,
 }
 
 impl Manifest {
-    /// Where the field with this path stands, or else the nearest field around it.
+    /// Returns the position of a field, or of its nearest ancestor in the file.
     pub fn position(&self, path: &str) -> Position {
         nearest_position(&self.positions, path).unwrap_or(Position {
             line: self.line,
@@ -69,7 +69,7 @@ impl Manifest {
         })
     }
 
-    /// A refusal of this object, at the place of `path`: for what the server says.
+    /// Builds an error at the position of `path`. Used to locate the server's errors in the file.
     pub fn refusal(&self, path: &str, message: &str) -> Refusal {
         let at = self.position(path);
         Refusal {
@@ -95,9 +95,9 @@ fn nearest_position(positions: &HashMap<String, Position>, path: &str) -> Option
     }
 }
 
-/// The path without its last step.
+/// Returns the path without its last component.
 fn parent(path: &str) -> &str {
-    // The key of a map may hold dots: `limits[bulkhead.io/read-bps]`.
+    // A map key may contain dots: `limits[bulkhead.io/read-bps]`.
     let end = match path.strip_suffix(']') {
         Some(inner) => inner.rfind('['),
         None => path.rfind('.'),
@@ -105,18 +105,18 @@ fn parent(path: &str) -> &str {
     &path[..end.unwrap_or(0)]
 }
 
-/// One reason why a file is refused.
+/// One error in a manifest file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Refusal {
-    /// The file's name as it was given.
+    /// The file name as the caller passed it.
     pub file: String,
-    /// Line, from 1.
+    /// The 1-based line.
     pub line: u32,
-    /// Column in characters, from 1.
+    /// The 1-based column, in characters.
     pub column: u32,
-    /// The field: `spec.template.spec.containers[0].imge`; empty where no field is meant.
+    /// The field path, such as `spec.template.spec.containers[0].imge`. It is empty if the error concerns no field.
     pub path: String,
-    /// What is wrong and what to do.
+    /// A description of the problem and its fix.
     pub message: String,
 }
 
@@ -130,17 +130,17 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Every reason, in the order of the file.
+/// All errors, in file order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refusals {
     /// At most [`REFUSALS_MAX`].
     pub refusals: Vec<Refusal>,
-    /// How many more there were.
+    /// The number of errors beyond that limit.
     pub more: usize,
 }
 
 impl Refusals {
-    /// Whether nothing was refused.
+    /// Whether there are no errors.
     pub fn is_empty(&self) -> bool {
         self.refusals.is_empty()
     }
@@ -153,7 +153,7 @@ impl Refusals {
         }
     }
 
-    /// Takes over another file's.
+    /// Appends the errors of another file.
     pub fn extend(&mut self, other: Refusals) {
         self.more += other.more;
         for refusal in other.refusals {
@@ -179,15 +179,15 @@ impl fmt::Display for Refusals {
 
 impl std::error::Error for Refusals {}
 
-/// Reads every document of a file, or tells everything that is wrong with any of them. An empty file is no manifest.
+/// Parses every document in a file, or returns the errors of all documents. An empty file is an error.
 ///
-/// Each object is as written; a copy was defaulted and validated, so that what is returned here is what the server accepts
-/// as far as it depends on the manifest alone.
+/// The returned objects have no defaults applied. A copy of each was defaulted and validated, so the server accepts them unless
+/// cluster state prevents it.
 pub fn manifests(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>, Refusals> {
     Reader::new(file, Rules::OfWhole, None).read(bytes)
 }
 
-/// The same for those who know which kinds programs have brought along.
+/// Like `manifests`, but also accepts the custom resources in `definitions`.
 pub fn manifests_with(
     file: &str,
     bytes: &[u8],
@@ -196,20 +196,20 @@ pub fn manifests_with(
     Reader::new(file, Rules::OfWhole, Some(definitions)).read(bytes)
 }
 
-/// The metadata of an object, written alone.
+/// Parses a document that contains only an object's metadata.
 pub fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, Refusals> {
     custom::metadata(file, bytes)
 }
 
-/// The definitions of further kinds in a file, as if they were there already. What else is in it, and what is wrong with it, is for
-/// [`manifests_with`] to say.
+/// Adds the CustomResourceDefinitions in a file to `into`, as if they had been applied. Ignores other objects and all errors,
+/// which [`manifests_with`] reports.
 pub fn definitions(file: &str, bytes: &[u8], into: &mut Definitions) {
     for manifest in Reader::new(file, Rules::None, None).gather(bytes).0 {
         into.expect(manifest.object);
     }
 }
 
-/// The same, but for objects of kinds that are not here: these are left out, and told of behind the others.
+/// Like `manifests_with`, but skips objects of unsupported kinds and reports them in the second result.
 pub fn of_known_kinds(
     file: &str,
     bytes: &[u8],
@@ -221,26 +221,27 @@ pub fn of_known_kinds(
     Ok((manifests, reader.left_out.unwrap_or_default()))
 }
 
-/// The same of parts of objects, which are merged into what is there: whether they are right shows then.
+/// Parses partial objects without validation. They are validated after they are merged into the live objects.
 pub fn parts(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>, Refusals> {
     Reader::new(file, Rules::None, None).read(bytes)
 }
 
-/// The same of an object that is there and was changed: what was wrong with it before may stay, as rules may be newer.
+/// Parses an edited version of `before`. Existing violations are tolerated, because validation rules may be newer than the
+/// object.
 pub fn changed(file: &str, bytes: &[u8], before: &Object) -> Result<Vec<Manifest>, Refusals> {
     Reader::new(file, Rules::OfChange(before), None).read(bytes)
 }
 
-/// By which rules an object is looked at.
+/// The validation mode.
 #[derive(Clone, Copy)]
 enum Rules<'a> {
     OfWhole,
-    /// What was wrong before may stay.
+    /// Tolerates violations that the previous object already had.
     OfChange(&'a Object),
     None,
 }
 
-/// Objects that are written more than once, in one file or in several: the caller passes all that it applies together.
+/// Reports objects that are defined more than once. The caller passes the manifests of all files that it applies together.
 pub fn duplicates(manifests: &[Manifest]) -> Vec<Refusal> {
     let mut seen = BTreeMap::new();
     let mut refusals = Vec::new();
@@ -275,17 +276,17 @@ fn refusal(file: &str, at: Position, path: &str, message: String) -> Refusal {
     }
 }
 
-/// What is gathered from one file.
+/// The state of parsing one file.
 struct Reader<'a> {
     file: &'a str,
     rules: Rules<'a>,
-    /// Kinds that programs have brought along, where they are known.
+    /// The known custom resource definitions, if any.
     definitions: Option<&'a Definitions>,
     refusals: Refusals,
-    /// Objects of kinds that are not here, where these are no refusals.
+    /// If set, objects of unsupported kinds are recorded here and are not errors.
     left_out: Option<Refusals>,
     manifests: Vec<Manifest>,
-    /// Values walked so far, see [`NODES_MAX`].
+    /// The number of values visited so far; see [`NODES_MAX`].
     nodes: usize,
 }
 
@@ -309,7 +310,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// What could be read, and what is wrong with the rest.
+    /// Returns the valid manifests and the errors of the other documents.
     fn gather(&mut self, bytes: &[u8]) -> (Vec<Manifest>, Refusals) {
         let file = self.file;
         let text = encoding::text(bytes).unwrap_or_else(|(at, message)| {
@@ -338,7 +339,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Names the character that only looks like the right one, if there is one where something was refused: nobody sees it.
+/// Extends an error with any lookalike character at its position, because users cannot see the difference.
 fn explain(refusal: &mut Refusal, text: &str) {
     if text.is_ascii() {
         return;
@@ -366,7 +367,7 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// The place just behind a text.
+/// Returns the position just after the end of `text`.
 fn end_of(text: &str) -> Position {
     let line = text.bytes().filter(|byte| *byte == b'\n').count() + 1;
     let column = text.rsplit('\n').next().unwrap_or_default().chars().count() + 1;

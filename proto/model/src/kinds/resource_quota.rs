@@ -1,4 +1,4 @@
-//! ResourceQuota: what the objects of a namespace may take together (Kubernetes, pkg/apis/core/validation, ValidateResourceQuota;
+//! ResourceQuota: limits the total resource usage of a namespace (Kubernetes, pkg/apis/core/validation, ValidateResourceQuota;
 //! pkg/quota/v1/evaluator).
 
 use proto::v1::{
@@ -10,21 +10,21 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::Errors;
 use crate::{Kind, name, quantity, schema};
 
-/// The scope of pods that end after a time.
+/// The scope of pods with `activeDeadlineSeconds`.
 pub const TERMINATING: &str = "Terminating";
-/// The scope of those that do not.
+/// The scope of pods without `activeDeadlineSeconds`.
 pub const NOT_TERMINATING: &str = "NotTerminating";
-/// The scope of pods that ask for nothing.
+/// The scope of pods in the BestEffort QoS class.
 pub const BEST_EFFORT: &str = "BestEffort";
-/// The scope of those that ask for something.
+/// The scope of pods in any other QoS class.
 pub const NOT_BEST_EFFORT: &str = "NotBestEffort";
-/// The scope of pods by their priority class.
+/// The scope that selects pods by PriorityClass.
 pub const PRIORITY_CLASS: &str = "PriorityClass";
-/// The scope of pods that look at those of other namespaces when they are placed.
+/// The scope of pods with inter-pod affinity terms that refer to other namespaces.
 pub const CROSS_NAMESPACE: &str = "CrossNamespacePodAffinity";
-/// Behind the name of a storage class, of what its claims take.
+/// The string that follows the class name in a per-StorageClass resource name.
 const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
-/// Kinds that can be counted by their plural alone.
+/// The kinds whose object count can be named by the plural, without `count/`.
 const SHORT: [Kind; 6] = [
     Kind::ConfigMap,
     Kind::PersistentVolumeClaim,
@@ -34,29 +34,29 @@ const SHORT: [Kind; 6] = [
     Kind::Service,
 ];
 
-/// What one name among those of `hard` counts.
+/// The quantity that a resource name in `hard` measures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Measure {
-    /// All objects of a kind; of pods also those that have ended.
+    /// All objects of a kind, including terminated pods.
     Objects(Kind),
-    /// Pods that have not ended.
+    /// Pods that have not terminated.
     Pods,
-    /// What they request of a resource.
+    /// The sum of the pods' requests for a resource.
     Requests(String),
-    /// The sum of their limits.
+    /// The sum of the pods' limits for a resource.
     Limits(String),
-    /// Bytes that claims ask for; of a storage class, or of all.
+    /// The bytes that PersistentVolumeClaims request, for one StorageClass or for all.
     Storage(Option<String>),
-    /// Claims of a storage class.
+    /// The PersistentVolumeClaims of a StorageClass.
     Claims(String),
-    /// Services that are reached at an address of their own.
+    /// Services of type LoadBalancer.
     LoadBalancers,
-    /// Ports of the nodes that Services have.
+    /// The node ports of Services.
     NodePorts,
 }
 
 impl Measure {
-    /// What a name counts. Err: why it is none.
+    /// Parses a resource name from `hard`.
     pub fn of(text: &str) -> Result<Measure, String> {
         if let Some(counted) = text.strip_prefix("count/") {
             let found = Kind::ALL.into_iter().find(|kind| {
@@ -87,7 +87,7 @@ impl Measure {
             };
         }
         let is_requested = |name: &&str| REQUESTED.contains(name);
-        // What nodes have besides can't be taken twice, so that its requests are its limits.
+        // Extended resources cannot be overcommitted, so their requests equal their limits.
         let is_extended = |name: &&str| name.starts_with(crate::huge_pages::PREFIX) || name.contains('/');
         match text {
             "pods" => return Ok(Measure::Pods),
@@ -109,12 +109,12 @@ impl Measure {
         }
     }
 
-    /// Whether it is about pods as long as they have not ended: scopes choose among those.
+    /// Whether the measure covers non-terminated pods. Scopes apply only to such measures.
     pub fn is_of_pods(&self) -> bool {
         matches!(self, Measure::Pods | Measure::Requests(_) | Measure::Limits(_))
     }
 
-    /// Whether amounts are bytes, which people write in powers of two.
+    /// Whether the amounts are bytes, which are conventionally written with binary suffixes.
     pub fn is_bytes(&self) -> bool {
         match self {
             Measure::Storage(_) => true,
@@ -123,13 +123,13 @@ impl Measure {
         }
     }
 
-    /// Whether there are parts of one.
+    /// Whether fractional amounts are allowed.
     fn is_divisible(&self) -> bool {
         matches!(self, Measure::Requests(name) | Measure::Limits(name) if name == "cpu")
     }
 }
 
-/// What was probably meant.
+/// Suggests a similar valid name.
 fn hint(text: &str) -> String {
     let fixed = [
         "pods",
@@ -239,7 +239,7 @@ impl Rules for ResourceQuota {
         None
     }
 
-    /// As kubectl has it: what is about limits in a column of its own.
+    /// As in kubectl, limits have their own column.
     fn row(&self, now: i64) -> Vec<Cell> {
         let [mut requests, mut limits] = [Vec::new(), Vec::new()];
         for line in lines(self) {
@@ -259,7 +259,7 @@ impl Rules for ResourceQuota {
     }
 }
 
-/// What is wrong with one expression of a selector.
+/// Validates one expression of a scope selector.
 fn expression(errors: &mut Errors, path: &str, scope: &ScopedResourceSelectorRequirement) {
     let has_values = matches!(scope.operator.as_str(), "In" | "NotIn");
     if has_values && scope.values.is_empty() {
@@ -277,7 +277,7 @@ fn expression(errors: &mut Errors, path: &str, scope: &ScopedResourceSelectorReq
     }
 }
 
-/// All scopes of a quota in one form.
+/// Returns `scopes` and `scopeSelector` as one list of requirements.
 pub fn scopes(spec: &ResourceQuotaSpec) -> Vec<ScopedResourceSelectorRequirement> {
     let named = spec.scopes.iter().map(|name| ScopedResourceSelectorRequirement {
         scope_name: name.clone(),
@@ -288,17 +288,17 @@ pub fn scopes(spec: &ResourceQuotaSpec) -> Vec<ScopedResourceSelectorRequirement
     named.chain(selected.cloned()).collect()
 }
 
-/// One thing that a quota counts, as people read it.
+/// One resource of a quota, formatted for display.
 pub struct Line<'a> {
-    /// As in `hard`.
+    /// The resource name in `hard`.
     pub name: &'a str,
-    /// How much is taken.
+    /// The current usage.
     pub used: &'a str,
-    /// How much there may be.
+    /// The limit.
     pub hard: &'a str,
 }
 
-/// What a quota counts, by name.
+/// Returns the resources of a quota, sorted by name.
 pub fn lines(quota: &ResourceQuota) -> impl Iterator<Item = Line<'_>> {
     let used = quota.status.as_ref().map(|status| &status.used);
     let hard = quota.spec.iter().flat_map(|spec| &spec.hard);

@@ -1,4 +1,4 @@
-//! Role: what may be done in a namespace.
+//! Role: RBAC permissions within a namespace.
 
 use proto::v1::Role;
 

@@ -1,4 +1,4 @@
-//! RoleBinding: who has a role in a namespace.
+//! RoleBinding: grants a role to subjects within a namespace.
 
 use proto::v1::RoleBinding;
 
@@ -26,7 +26,8 @@ impl Rules for RoleBinding {
     fn complete(&mut self) {
         rbac::complete(&mut self.role_ref, &mut self.subjects);
         let namespace = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
-        // Kubernetes leaves it empty and reads it so (pkg/registry/rbac/validation/rule.go, appliesToUser).
+        // Kubernetes stores an empty namespace and interprets it as the binding's (pkg/registry/rbac/validation/rule.go,
+        // appliesToUser).
         let accounts = self.subjects.iter_mut();
         for subject in accounts.filter(|subject| subject.kind == default::ACCOUNT_KIND) {
             default::text(&mut subject.namespace, namespace);

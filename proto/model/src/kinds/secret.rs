@@ -1,4 +1,4 @@
-//! Secret: keys and values that nobody else is to know. What its types ask for is Kubernetes' ("Types of Secret").
+//! Secret: confidential keys and values. Each type requires the same keys as in Kubernetes ("Types of Secret").
 
 use proto::v1::Secret;
 
@@ -6,15 +6,15 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::{CONFIG_BYTES_MAX, Errors};
 use crate::{default, name};
 
-/// Keys of which a type asks for: all, or one at least.
+/// The keys that a type requires: all of a list, or at least one.
 enum Keys {
     All(&'static [&'static str]),
     Any(&'static [&'static str]),
-    /// One, with JSON in it.
+    /// One key, whose value must be JSON.
     Json(&'static str),
 }
 
-/// Types that ask for keys. Any other type is the user's own.
+/// The types with required keys. Any other type is user-defined.
 const TYPES: &[(&str, Keys)] = &[
     ("kubernetes.io/tls", Keys::All(&["tls.crt", "tls.key"])),
     ("kubernetes.io/basic-auth", Keys::Any(&["username", "password"])),
@@ -22,7 +22,7 @@ const TYPES: &[(&str, Keys)] = &[
     ("kubernetes.io/dockercfg", Keys::Json(".dockercfg")),
     ("kubernetes.io/dockerconfigjson", Keys::Json(".dockerconfigjson")),
 ];
-/// Its token would have to be made by the cluster.
+/// This type is not supported: the cluster would have to generate its token.
 const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account-token";
 
 impl Rules for Secret {
@@ -77,7 +77,7 @@ impl Rules for Secret {
                 errors.add("data", message);
             }
             Keys::Any(_) => {}
-            // What is in it is nobody's business here, nor the business of a message.
+            // Check only the JSON syntax, and keep the content out of the error message.
             Keys::Json(key) => match self.data.get(*key) {
                 None => errors.add(format!("data[{key}]"), format!("is required by type {kind}")),
                 Some(value) if serde_json::from_slice::<serde_json::Value>(value).is_err() => {
@@ -126,7 +126,7 @@ impl Rules for Secret {
     }
 }
 
-/// Puts what it says as text to its data.
+/// Moves `stringData` into `data`.
 pub(crate) fn string_data(secret: &mut Secret) {
     let written = std::mem::take(&mut secret.string_data);
     let bytes = written.into_iter().map(|(key, value)| (key, value.into_bytes()));

@@ -1,7 +1,7 @@
-//! Service: one name and one address for the pods that it selects.
+//! Service: a stable DNS name and address for the selected pods.
 //!
-//! What needs the cluster is done elsewhere: addresses and node ports are chosen by the controller's admission and checked as
-//! a command is applied (`state`), and so is whether somebody else has them.
+//! Steps that need cluster state are elsewhere. The controller's admission allocates cluster IPs and node ports, and `state`
+//! validates them and checks for conflicts when it applies the command.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,44 +19,44 @@ use crate::text::shown;
 use crate::validate::{Errors, labels};
 use crate::{name, sidecar};
 
-/// The `clusterIP` of a service without an address: its name leads to the pods themselves.
+/// The `clusterIP` of a headless Service, whose DNS name resolves to the pods.
 pub const HEADLESS: &str = "None";
-/// A type: an address inside the cluster.
+/// The Service type with an address inside the cluster.
 pub const CLUSTER_IP: &str = "ClusterIP";
-/// A type: also ports at every node's addresses.
+/// The Service type that also opens node ports on every node.
 pub const NODE_PORT: &str = "NodePort";
-/// A type: also its own ports at every node's address.
+/// The Service type that also serves its own ports on every node's address.
 pub const LOAD_BALANCER: &str = "LoadBalancer";
-/// A type: nothing but another name.
+/// The Service type that is only a DNS alias.
 pub const EXTERNAL_NAME: &str = "ExternalName";
-/// What keeps a client with its pod.
+/// The session affinity that sends a client to the same pod.
 pub const CLIENT_IP: &str = "ClientIP";
-/// A traffic policy: pods of the node that was asked alone.
+/// The traffic policy that uses only pods on the receiving node.
 pub const LOCAL: &str = "Local";
-/// A traffic policy: all pods.
+/// The traffic policy that uses all pods.
 const CLUSTER: &str = "Cluster";
 /// Kubernetes' range of node ports.
 pub const NODE_PORTS: RangeInclusive<i32> = 30_000..=32_767;
-/// How long a client stays with its pod when nothing is said: three hours, as in Kubernetes.
+/// The default session affinity timeout: three hours, as in Kubernetes.
 const AFFINITY_SECONDS: i32 = 10_800;
 const AFFINITY_SECONDS_MAX: i32 = 86_400;
-/// Of a LoadBalancer that no node serves yet; kubectl's word.
+/// kubectl's placeholder for a LoadBalancer that has no external address yet.
 const PENDING: &str = "<pending>";
-/// A range that has every client.
+/// The source range that matches every client.
 const ANYWHERE: &str = "0.0.0.0/0";
-/// Far more than people write, and few enough for each node.
+/// Far more than typical manifests need, but few enough for every node to enforce.
 const SOURCE_RANGES_MAX: usize = 250;
-/// Whom clients prefer: those of their own node, and else those of their zone.
+/// The traffic distribution that prefers endpoints on the client's node, then in its zone.
 pub const SAME_NODE: &str = "PreferSameNode";
-/// What a node has to keep for one service; the largest of Kubernetes' own examples have a dozen.
+/// Bounds each node's state for one Service. The largest examples in Kubernetes have a dozen ports.
 const PORTS_MAX: usize = 250;
 
-/// Whether it has an address of its own, or is to get one.
+/// Whether the Service has or needs a cluster IP.
 pub fn has_address(spec: &ServiceSpec) -> bool {
     spec.r#type != EXTERNAL_NAME && spec.cluster_ip != HEADLESS
 }
 
-/// Whether its ports have node ports.
+/// Whether node ports are allocated for the Service.
 pub fn has_node_ports(spec: &ServiceSpec) -> bool {
     match spec.r#type.as_str() {
         NODE_PORT => true,
@@ -65,12 +65,12 @@ pub fn has_node_ports(spec: &ServiceSpec) -> bool {
     }
 }
 
-/// Whether it takes ports of the nodes.
+/// Whether the Service occupies ports on the nodes.
 pub fn is_at_nodes(spec: &ServiceSpec) -> bool {
     matches!(spec.r#type.as_str(), NODE_PORT | LOAD_BALANCER)
 }
 
-/// Whether others than pods and nodes reach it.
+/// Whether the Service is reachable from outside the cluster.
 fn is_reached_from_outside(spec: &ServiceSpec) -> bool {
     match spec.r#type.as_str() {
         NODE_PORT | LOAD_BALANCER => true,
@@ -127,7 +127,7 @@ impl Rules for Service {
         for port in &mut spec.ports {
             text(&mut port.protocol, "TCP");
             let target = port.target_port.get_or_insert_default();
-            // A zero is what programs write that have nothing to say.
+            // Clients send 0 for an unset `targetPort`.
             if matches!(&target.value, None | Some(Value::Number(0))) {
                 target.value = Some(Value::Number(port.port));
             }
@@ -146,7 +146,7 @@ impl Rules for Service {
         traffic(errors, spec);
     }
 
-    /// Programs have its address.
+    /// The cluster IP is immutable, because clients depend on it.
     fn check_change(&self, before: &Self, errors: &mut Errors) {
         let (Some(spec), Some(before)) = (&self.spec, &before.spec) else {
             return;
@@ -161,7 +161,7 @@ impl Rules for Service {
         }
     }
 
-    /// Nodes serve it as soon as they know of it, a LoadBalancer too: there is nothing to wait for.
+    /// Nodes serve every Service, including a LoadBalancer, as soon as they receive it, so there is nothing to wait for.
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
@@ -199,8 +199,8 @@ impl Status for ServiceStatus {
     }
 }
 
-/// What the cluster chose for it before stays, and what its new type has no use for goes unless it was written anew: whoever
-/// changes the type of a service does not speak of its address. `before` is what is there.
+/// Carries allocated values over from the stored Service `before`. Values that the new type does not use are cleared unless the
+/// update changed them, so a user can change the type without editing the address.
 pub fn follow(service: &mut Service, before: &Service) {
     let (Some(spec), Some(before)) = (&mut service.spec, &before.spec) else {
         return;
@@ -236,7 +236,7 @@ pub fn follow(service: &mut Service, before: &Service) {
     }
 }
 
-/// A port is the same one while its number or its name is the same.
+/// A port keeps its node port if its number or its name is unchanged.
 fn keep_node_ports(ports: &mut [ServicePort], before: &[ServicePort]) {
     for index in 0..ports.len() {
         let port = &ports[index];
@@ -295,7 +295,7 @@ fn addresses(errors: &mut Errors, spec: &ServiceSpec) {
         }
         match text.parse::<Ipv4Addr>() {
             Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", shown(text))),
-            // What nodes themselves mean by it would be taken from them: a cloud's metadata, the node's own programs.
+            // Such an address would shadow a cloud metadata service or the node's local services.
             Ok(address) if is_special(address) => {
                 errors.add(path, format!("{address} means something else to every machine"));
             }
@@ -467,7 +467,7 @@ fn sources(errors: &mut Errors, spec: &ServiceSpec) {
     }
 }
 
-/// The pod's port behind a port of its Service; 0 where it has none of that name.
+/// Resolves the `targetPort` of a Service port for a pod. Returns 0 if the pod has no port with that name.
 pub fn pod_port(port: &ServicePort, pod: &PodSpec) -> u32 {
     let number = match port.target_port.as_ref().and_then(|target| target.value.as_ref()) {
         None => port.port,
@@ -481,7 +481,7 @@ pub fn pod_port(port: &ServicePort, pod: &PodSpec) -> u32 {
     u32::try_from(number).unwrap_or(0)
 }
 
-/// Where it is reached from outside, as kubectl has it in its table.
+/// Formats the EXTERNAL-IP column as kubectl does.
 pub fn outside(service: &Service) -> String {
     let Some(spec) = &service.spec else {
         return String::new();
@@ -502,7 +502,7 @@ pub fn outside(service: &Service) -> String {
     }
 }
 
-/// `80/TCP,443:30443/TCP`.
+/// Formats the ports: `80/TCP,443:30443/TCP`.
 pub fn ports_text(spec: &ServiceSpec) -> String {
     let port = |port: &ServicePort| match port.node_port {
         0 => format!("{}/{}", port.port, port.protocol),
@@ -511,7 +511,7 @@ pub fn ports_text(spec: &ServiceSpec) -> String {
     spec.ports.iter().map(port).collect::<Vec<_>>().join(",")
 }
 
-/// `app=web,tier=front`.
+/// Formats the selector: `app=web,tier=front`.
 pub fn selector_text(spec: &ServiceSpec) -> String {
     let pairs = spec.selector.iter().map(|(key, value)| format!("{key}={value}"));
     pairs.collect::<Vec<_>>().join(",")

@@ -1,4 +1,4 @@
-//! ServiceAccount: whom the processes of a pod act for.
+//! ServiceAccount: the identity of a pod's processes.
 
 use proto::v1::ServiceAccount;
 

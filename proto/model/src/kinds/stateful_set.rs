@@ -1,4 +1,4 @@
-//! StatefulSet: pods with names that last.
+//! StatefulSet: pods with stable identities.
 
 use std::collections::BTreeSet;
 
@@ -15,18 +15,18 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::{self, Errors};
 use crate::{Kind, default, name, workload};
 
-/// The policy that makes and ends all pods at once.
+/// The pod management policy that creates and terminates all pods in parallel.
 pub const PARALLEL: &str = "Parallel";
-/// The strategy that replaces a pod when somebody deletes it.
+/// The update strategy that replaces a pod only after a user deletes it.
 pub const ON_DELETE: &str = "OnDelete";
-/// Label of a pod: its own name.
+/// The pod label that holds the pod's name.
 pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-/// Label of a pod: its ordinal.
+/// The pod label that holds the ordinal.
 pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// Label of a pod: the name of its revision.
+/// The pod label that holds the revision's name.
 pub const REVISION: &str = "controller-revision-hash";
 
-/// Longest name: with a hash behind it, it is the value of a label; with an ordinal, a host name.
+/// Maximum name length. The name must fit in a label value with a hash suffix, and in a host name with an ordinal suffix.
 const NAME_MAX: usize = 52;
 
 impl Rules for StatefulSet {
@@ -55,7 +55,7 @@ impl Rules for StatefulSet {
         default::text(&mut strategy.r#type, "RollingUpdate");
         workload::complete(&mut spec.template);
         for template in &mut spec.volume_claim_templates {
-            // As clusters write them out.
+            // Manifests exported from a cluster include these fields.
             template.status = None;
             for (said, is) in [
                 (
@@ -141,7 +141,7 @@ impl Rules for StatefulSet {
         }
     }
 
-    /// How far the rollout is, in `kubectl rollout status`'s words.
+    /// Reports the rollout's progress with the messages of `kubectl rollout status`.
     fn progress(&self, _: i64) -> Progress {
         let meta = self.metadata.clone().unwrap_or_default();
         let spec = self.spec.clone().unwrap_or_default();
@@ -208,20 +208,20 @@ impl Status for StatefulSetStatus {
     }
 }
 
-/// How many pods, the lowest, keep the old template.
+/// Returns the number of lowest-ordinal pods that keep the old template.
 pub fn partition(spec: &StatefulSetSpec) -> i32 {
     let strategy = spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     rolling.map_or(0, |rolling| rolling.partition)
 }
 
-/// Whether pods of an old template stay until somebody deletes them.
+/// Whether the update strategy is `OnDelete`.
 pub fn is_on_delete(spec: &StatefulSetSpec) -> bool {
     let strategy = spec.update_strategy.as_ref();
     strategy.is_some_and(|strategy| strategy.r#type == ON_DELETE)
 }
 
-/// Whether the claims of pods go when the set does, or when it is scaled down.
+/// Returns whether PersistentVolumeClaims are deleted when the StatefulSet is deleted, and when it is scaled down.
 pub fn deletes_claims(spec: &StatefulSetSpec) -> (bool, bool) {
     let policy = spec.persistent_volume_claim_retention_policy.as_ref();
     policy.map_or((false, false), |policy| {
@@ -229,7 +229,8 @@ pub fn deletes_claims(spec: &StatefulSetSpec) -> (bool, bool) {
     })
 }
 
-/// Gives pods a volume for each claim of their own, in the place of one of the same name. `name`: that of a template's claim.
+/// Adds a volume for each claim template, replacing any volume with the same name. `name` maps a template's name to its claim's
+/// name.
 pub fn mount_claims(pods: &mut PodSpec, templates: &[PersistentVolumeClaim], name: fn(&str) -> String) {
     for template in templates {
         let volume = template.metadata.as_ref().map_or("", |meta| &meta.name);
@@ -292,7 +293,7 @@ fn without_sizes(templates: &[PersistentVolumeClaim]) -> Vec<PersistentVolumeCla
     templates
 }
 
-/// Kubernetes takes longer names, and no pod ever comes (k8s#64023).
+/// Kubernetes accepts longer names but then never creates a pod (k8s#64023).
 fn short_label(text: &str) -> Result<(), String> {
     name::dns1123_label(text)?;
     if text.len() > NAME_MAX {
@@ -320,7 +321,7 @@ fn strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy) {
     }
 }
 
-/// How many pods may be unavailable while others are replaced: at least one, a share rounded up.
+/// Returns `maxUnavailable` for a rolling update. It is at least one, and a percentage is rounded up.
 pub fn unavailable_max(spec: &StatefulSetSpec) -> i32 {
     let strategy = spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());

@@ -1,4 +1,4 @@
-//! StorageClass: how the volumes of claims are made (Kubernetes, pkg/apis/storage/validation).
+//! StorageClass: parameters for provisioning volumes (Kubernetes, pkg/apis/storage/validation).
 
 use proto::v1::{ObjectMeta, StorageClass};
 
@@ -6,26 +6,26 @@ use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules
 use crate::validate::Errors;
 use crate::{default, name};
 
-/// Of the class whose volumes claims get that name none.
+/// The annotation that marks the default class, which applies to claims that name no class.
 pub const DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
-/// Who makes directories on the disks of nodes; the others are names of the same in clusters of one machine.
+/// The provisioner of directories on node disks, followed by its aliases from single-node distributions.
 const LOCAL: [&str; 4] = [
     "bulkhead.io/local",
     "rancher.io/local-path",
     "k8s.io/minikube-hostpath",
     "docker.io/hostpath",
 ];
-/// Those of them that have no parameters where they come from, and let be whatever a class that was written for another one has.
+/// The aliases whose original provisioners have no parameters and ignore any that a class sets.
 const WITHOUT_PARAMETERS: [&str; 2] = [LOCAL[2], LOCAL[3]];
-/// The one parameter, and what a volume may be by it.
+/// The only supported parameter, and its allowed values.
 const BACKING: &str = "backing";
 const BACKINGS: [&str; 2] = ["directory", "image"];
-/// Of classes whose volumes people write.
+/// The provisioner of classes with statically provisioned volumes.
 const NOBODY: &str = "kubernetes.io/no-provisioner";
-/// A claim gets its volume with its first pod.
+/// The binding mode that delays binding until the claim's first pod is scheduled.
 const FIRST_POD: &str = "WaitForFirstConsumer";
-/// Names of the classes that every cluster has. Manifests of others name the last two, as clusters of one machine have them, and
-/// bring none.
+/// The names of the built-in classes. Third-party manifests use the last two without defining them, because single-node
+/// distributions provide them.
 const OF_THE_CLUSTER: [&str; 3] = ["local", "local-path", "standard"];
 
 impl Rules for StorageClass {
@@ -77,7 +77,7 @@ impl Rules for StorageClass {
     }
 
     fn check_change(&self, before: &Self, errors: &mut Errors) {
-        // Another name of the same: manifests of others bring classes that are there already.
+        // Allow a change between aliases, because third-party manifests may redefine a built-in class.
         let provisioner = match makes_volumes(self) && makes_volumes(before) {
             true => &self.provisioner,
             false => &before.provisioner,
@@ -125,18 +125,18 @@ impl Rules for StorageClass {
     }
 }
 
-/// Whether claims that name no class get its volumes.
+/// Whether this is a default class.
 pub fn is_default(class: &StorageClass) -> bool {
     let meta = class.metadata.as_ref();
     meta.is_some_and(|meta| meta.annotations.get(DEFAULT).is_some_and(|said| said == "true"))
 }
 
-/// Whether claims of the class have volumes made.
+/// Whether the class provisions volumes dynamically.
 pub fn makes_volumes(class: &StorageClass) -> bool {
     LOCAL.contains(&class.provisioner.as_str())
 }
 
-/// Whether those volumes are file systems in files.
+/// Whether the class's volumes are file system images.
 pub fn makes_images(class: &StorageClass) -> bool {
     class
         .parameters
@@ -144,12 +144,12 @@ pub fn makes_images(class: &StorageClass) -> bool {
         .is_some_and(|backing| backing == BACKINGS[1])
 }
 
-/// Whether its claims get their volumes before they have pods.
+/// Whether claims are bound before a pod uses them.
 pub fn is_immediate(class: &StorageClass) -> bool {
     class.volume_binding_mode != FIRST_POD
 }
 
-/// The classes that every cluster has; the first is the default.
+/// Returns the built-in classes. The first is the default.
 pub fn of_the_cluster() -> [StorageClass; 3] {
     OF_THE_CLUSTER.map(|name| {
         let mut class = local(name);
@@ -161,7 +161,7 @@ pub fn of_the_cluster() -> [StorageClass; 3] {
     })
 }
 
-/// A class of this name whose claims get a directory on the node of their first pod.
+/// Returns a class that provisions a directory on the node of a claim's first pod.
 pub fn local(name: &str) -> StorageClass {
     StorageClass {
         metadata: Some(ObjectMeta {

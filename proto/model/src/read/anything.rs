@@ -1,4 +1,4 @@
-//! Values that no message describes, as a schema within a manifest: they become JSON, as Kubernetes' reader makes it of YAML.
+//! Converts schemaless YAML values, such as an OpenAPI schema in a manifest, to JSON as Kubernetes' parser does.
 
 use serde_json::{Map, Number, Value};
 
@@ -8,7 +8,7 @@ use super::walk::Walk;
 use crate::text::shown;
 
 impl Walk<'_> {
-    /// None: it was refused.
+    /// Converts a node to JSON. Returns `None` after reporting an error.
     pub(super) fn anything(&mut self, node: &Node) -> Option<Value> {
         if !self.count(node.at) {
             return None;
@@ -46,7 +46,7 @@ impl Walk<'_> {
     }
 }
 
-/// What an unquoted text says.
+/// Converts an unquoted scalar to JSON.
 fn plain(text: &str) -> Result<Value, String> {
     let number = || {
         let whole = scalar::integer(text).and_then(|number| {

@@ -1,4 +1,4 @@
-//! One document: which kind it is, lists taken apart, the object made, defaulted and validated.
+//! Reads one document: determines its kind, expands lists, and builds, defaults and validates the object.
 
 use std::rc::Rc;
 
@@ -12,9 +12,9 @@ use super::{
 use crate::kinds::{horizontal_pod_autoscaler, job, service};
 use crate::{Kind, KindError, default, object, schema, text, validate};
 
-/// What a list may have besides its items.
+/// The fields that a list document may have.
 const LIST_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "items"];
-/// Keys of an object among which a misspelled one is looked for.
+/// Maximum number of keys to search for a misspelled field.
 const KEYS_MAX: usize = 64;
 
 impl Reader<'_> {
@@ -26,7 +26,7 @@ impl Reader<'_> {
         self.refusals.push(refusal(self.file, at, path, message.into()));
     }
 
-    /// An object of a kind that is not here.
+    /// Skips or rejects an object of an unsupported kind.
     fn leave_out(&mut self, at: Position, why: &str) {
         match &mut self.left_out {
             Some(left_out) => left_out.push(refusal(self.file, at, "kind", why.to_owned())),
@@ -39,12 +39,12 @@ impl Reader<'_> {
         }
     }
 
-    /// `levels`: how many lists may still stand in each other. `of`: apiVersion and kind of what stands in a `PodList` and
-    /// need not say so itself.
+    /// Reads an object or a list. `levels` is the remaining nesting depth for lists. `of` is the default apiVersion and kind for
+    /// the items of a typed list such as `PodList`.
     fn item(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
         self.nodes += 1;
         if self.nodes > NODES_MAX {
-            // Told once, by whoever comes to the limit: here or the walk.
+            // The limit is reported once, either here or in the walk.
             if self.nodes == NODES_MAX + 1 {
                 self.refuse(
                     root.at,
@@ -72,7 +72,7 @@ impl Reader<'_> {
         let (Some((kind, kind_at)), Some((api_version, version_at))) = (kind, api_version) else {
             return;
         };
-        // `List`, and what a list call answers: `PodList`.
+        // Accept `List`, and typed lists such as `PodList`, which list requests return.
         let listed = kind.strip_suffix("List").filter(|listed| {
             let mut kinds = Kind::ALL.iter();
             kinds.any(|ours| ours.as_str() == *listed && ours.api_version() == api_version)
@@ -96,7 +96,7 @@ impl Reader<'_> {
             Err(KindError::Unsupported { kind }) => {
                 self.leave_out(kind_at, &format!("{kind} is not supported yet"));
             }
-            // A custom resource, as many charts have them; what was misspelled has a hint instead.
+            // Probably a custom resource, as in many Helm charts. A misspelled kind would have a suggestion.
             Err(error @ KindError::Unknown { suggestion: None, .. }) => {
                 self.leave_out(kind_at, &error.to_string());
             }
@@ -104,7 +104,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `kind` or `apiVersion`, with its place; absent or empty is refused.
+    /// Returns `kind` or `apiVersion` with its position. Reports an error if it is missing or empty.
     fn type_field(&mut self, root: &Rc<Node>, name: &str) -> Option<(String, Position)> {
         match walk::entry(root, name).map(|entry| &entry.value) {
             Some(node) if !node.is_null() => match &node.value {
@@ -112,7 +112,7 @@ impl Reader<'_> {
                 _ => self.refuse(node.at, name, "must be a text"),
             },
             _ => {
-                // Past the limit it is only counted, and nobody reads a hint.
+                // Errors beyond the limit are only counted, so skip the search for a hint.
                 let told = self.refusals.refusals.len() < REFUSALS_MAX;
                 match told.then(|| misspelled(root, name)).flatten() {
                     Some(entry) => {
@@ -172,14 +172,14 @@ impl Reader<'_> {
         horizontal_pod_autoscaler::read_older(&mut object);
         job::forget_made_selector(&mut object);
         if !kind.namespaced() {
-            // Kubernetes clears it too: tools write the namespace into everything, the Namespace itself included.
+            // Kubernetes clears it too, because tools set the namespace on every object, including the Namespace itself.
             object::meta_mut(&mut object).namespace.clear();
         }
         let mut defaulted = object.clone();
         default::object(&mut defaulted);
         let errors = match self.rules {
             Rules::OfChange(before) => {
-                // As the cluster will, or a new type would be refused for the node ports that came with the old one.
+                // Do as the server will. Otherwise the node ports of the old type would make the new type invalid.
                 if let (Some(Any::Service(new)), Some(old)) = (&mut defaulted.object, object::of(before)) {
                     service::follow(new, old);
                 }
@@ -189,8 +189,8 @@ impl Reader<'_> {
             Rules::None => Vec::new(),
         };
         for error in errors {
-            // What was refused above looks missing now, and so do its neighbours when a name was misspelled: no need to say
-            // that too.
+            // Suppress follow-up errors. A field that was rejected above now appears to be missing, and so does the sibling that
+            // a misspelled name was meant to be.
             let around = parent(&error.path);
             let missing = error.message.contains("required");
             let said = refused.iter().take(REFUSALS_MAX).any(|(_, path, _)| {
@@ -211,7 +211,8 @@ impl Reader<'_> {
     }
 }
 
-/// The key that is nearly `name`, of the first ones: an object has few, and none that is meant is much longer.
+/// Finds a key that resembles `name`. Searches only the first keys and skips long ones, since a real object has few keys and a
+/// typo adds few characters.
 fn misspelled<'n>(root: &'n Node, name: &str) -> Option<&'n Entry> {
     let Value::Map(entries) = &root.value else {
         return None;
@@ -224,7 +225,7 @@ fn misspelled<'n>(root: &'n Node, name: &str) -> Option<&'n Entry> {
     others.into_iter().find(|entry| entry.key == nearest)
 }
 
-/// Whether `path` is `ancestor` or stands in it.
+/// Whether `path` is `ancestor` or one of its descendants.
 fn below(path: &str, ancestor: &str) -> bool {
     path.strip_prefix(ancestor)
         .is_some_and(|rest| rest.is_empty() || ancestor.is_empty() || rest.starts_with(['.', '[']))

@@ -1,13 +1,14 @@
-//! From a file's bytes to its text, however editors, shells and joined files left it.
+//! Decodes a file's bytes to text, handling the encodings and line endings that editors, shells and concatenation produce.
 
 use std::borrow::Cow;
 
 use super::{Position, TEXT_BYTES_MAX, end_of};
 
-/// What programs of Windows begin files with, and some join files with.
+/// The byte order mark. Windows programs start files with it, so concatenated files also contain it in the middle.
 const MARK: char = '\u{feff}';
 
-/// The text, or why there is none, and where. Lines end with `\n`, and marks of byte order are gone where a document begins.
+/// Decodes a file, or returns an error with its position. Lines of the result end with `\n`, and byte order marks at the start of
+/// documents are removed.
 pub(super) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
     let start = Position { line: 1, column: 1 };
     if bytes.len() > TEXT_BYTES_MAX {
@@ -39,7 +40,7 @@ pub(super) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
             }
         },
     };
-    // The parser takes NUL for the end: whatever stands behind it would be ignored.
+    // The parser treats NUL as the end of the input and would ignore the rest.
     let control = |c: char| c.is_ascii_control() && !matches!(c, '\t' | '\n' | '\r');
     if let Some(index) = text.find(control) {
         let byte = text.as_bytes()[index];
@@ -49,13 +50,13 @@ pub(super) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {
     Ok(without_marks(with_new_lines(text)))
 }
 
-/// How wide the units of a text are that is no UTF-8.
+/// The code unit size of a UTF-16 or UTF-32 file.
 enum Units {
     Two(fn([u8; 2]) -> u16),
     Four,
 }
 
-/// YAML 1.2.2, section 5.2: a file's first bytes tell its encoding, since its first character is a mark or an ASCII one.
+/// YAML 1.2.2, section 5.2: the first bytes identify the encoding, because the first character is a byte order mark or ASCII.
 fn units(bytes: &[u8]) -> Option<Units> {
     match bytes {
         [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, _, ..] | [0xff, 0xfe, 0, 0, ..] | [_, 0, 0, 0, ..] => {
@@ -67,7 +68,7 @@ fn units(bytes: &[u8]) -> Option<Units> {
     }
 }
 
-/// To YAML a lone `\r` ends a line too (1.2.2, section 5.4); whoever looks for a line should find the same one.
+/// YAML treats a lone `\r` as a line break (1.2.2, section 5.4). Normalize it, so that line lookups agree with the parser.
 fn with_new_lines(text: Cow<'_, str>) -> Cow<'_, str> {
     let lone = |(at, _): (usize, &str)| text.as_bytes().get(at + 1) != Some(&b'\n');
     if text.match_indices('\r').any(lone) {
@@ -76,7 +77,7 @@ fn with_new_lines(text: Cow<'_, str>) -> Cow<'_, str> {
     text
 }
 
-/// Joined files have a mark at the beginning of each; where `---` separates them it says nothing.
+/// Removes the byte order mark at the start of each `---`-separated document of a concatenated file.
 fn without_marks(text: Cow<'_, str>) -> Cow<'_, str> {
     if !text.contains(MARK) {
         return text;

@@ -1,11 +1,12 @@
-//! JSON values one after another without `---`, as `jq` prints them: Kubernetes' reader takes them, a YAML parser does not.
+//! Splits concatenated JSON values without `---`, as `jq` prints them. Kubernetes accepts this format, but a YAML parser does
+//! not.
 
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
 use super::{Position, end_of};
 
-/// The text's values, each with the place where it begins; the text as it is when it is anything but several JSON objects.
+/// Returns each JSON object with its start position. Any input other than several JSON objects is returned whole.
 pub(super) fn values(text: &str) -> Vec<(Position, &str)> {
     let start = Position { line: 1, column: 1 };
     several(text).unwrap_or_else(|| vec![(start, text)])
@@ -20,7 +21,7 @@ fn several(text: &str) -> Option<Vec<(Position, &str)>> {
     let mut at = Position { line: 1, column: 1 };
     let mut begin = 0;
     while let Some(value) = values.next() {
-        // What is no JSON may be YAML: the parser tells.
+        // Invalid JSON may still be valid YAML, so leave it to the YAML parser.
         value.ok()?;
         let end = values.byte_offset();
         let part = &text[begin..end];

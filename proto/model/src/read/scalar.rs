@@ -1,17 +1,17 @@
-//! What a single value may stand for.
+//! Resolves the type and value of YAML scalars.
 
-/// What an unquoted text is to a YAML reader.
+/// The type that a YAML parser gives to an unquoted scalar.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub(super) enum Plain {
     Null,
     Boolean,
-    /// `yes`, `no`, `on`, `off`, `y`, `n`: a boolean to readers of YAML 1.1, which Kubernetes' are, a text to those of 1.2.
+    /// `yes`, `no`, `on`, `off`, `y`, `n`: booleans in YAML 1.1, which Kubernetes uses, but strings in YAML 1.2.
     OldBoolean,
     Number,
     Text,
 }
 
-/// How YAML readers take an unquoted text.
+/// Returns the type of an unquoted scalar.
 pub(super) fn plain(text: &str) -> Plain {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Plain::Null,
@@ -22,7 +22,7 @@ pub(super) fn plain(text: &str) -> Plain {
         Some(Boolean::Old(_)) => return Plain::OldBoolean,
         None => {}
     }
-    // An integer of 64 bits in any form; what is larger is a number in decimal only.
+    // A 64-bit integer is a number in any base. Larger values are numbers only in decimal.
     let fits = |number: i128| i64::try_from(number).is_ok() || u64::try_from(number).is_ok();
     if integer(text).is_some_and(fits) || float(text) {
         Plain::Number
@@ -31,7 +31,7 @@ pub(super) fn plain(text: &str) -> Plain {
     }
 }
 
-/// A boolean and which version of YAML says so.
+/// A boolean literal, by the YAML version that defines it.
 pub(super) enum Boolean {
     New(bool),
     Old(bool),
@@ -47,10 +47,10 @@ pub(super) fn boolean(text: &str) -> Option<Boolean> {
     })
 }
 
-/// An integer in any form that Kubernetes' reader takes: decimal, `0x1f`, `0o17`, `017`, `0b1`, `1_000`, `1e3`, `2.0`.
-/// `None`: not an integer, or beyond 128 bits.
+/// Parses an integer in any format that Kubernetes accepts: decimal, `0x1f`, `0o17`, `017`, `0b1`, `1_000`, `1e3`, `2.0`. Returns
+/// `None` if it is not an integer or exceeds 128 bits.
 pub(super) fn integer(text: &str) -> Option<i128> {
-    // Longer than any integer that fits anywhere.
+    // No supported integer is this long.
     if text.len() > 64 {
         return None;
     }
@@ -71,7 +71,7 @@ pub(super) fn integer(text: &str) -> Option<i128> {
         [b'0', _, ..] if digits.bytes().all(|byte| byte.is_ascii_digit()) => (8, &digits[1..]),
         _ => (10, digits.as_str()),
     };
-    // from_str_radix takes signs of its own.
+    // `from_str_radix` would accept a second sign.
     if digits.starts_with(['+', '-']) {
         return None;
     }
@@ -83,7 +83,7 @@ pub(super) fn integer(text: &str) -> Option<i128> {
     Some(if negative { -number } else { number })
 }
 
-/// `2.0`, `1e3`: exact, without going through a float.
+/// Parses `2.0` or `1e3` exactly, without floating-point arithmetic.
 fn integral_float(text: &str) -> Option<i128> {
     let (mantissa, exponent) = match text.split_once(['e', 'E']) {
         Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),
@@ -96,7 +96,7 @@ fn integral_float(text: &str) -> Option<i128> {
     }
     let power = exponent.checked_sub(i32::try_from(fraction.len()).ok()?)?;
     let mut number: i128 = all.parse().ok()?;
-    // 128 bits hold less than 39 digits: more steps than that end in zero or out of range.
+    // 128 bits hold at most 39 digits, so further steps end in zero or an overflow.
     for _ in 0..power.unsigned_abs().min(64) {
         if power > 0 {
             number = number.checked_mul(10)?;
@@ -109,14 +109,14 @@ fn integral_float(text: &str) -> Option<i128> {
     Some(number)
 }
 
-/// Whether a number is written as a person writes one in decimal, so that every reader makes the same text of it: `8080`,
-/// not `010`, `1.0` or `1e3`.
+/// Whether a number is in canonical decimal form, so that every parser converts it back to the same string: `8080`, but not
+/// `010`, `1.0` or `1e3`.
 pub(super) fn is_canonical(text: &str) -> bool {
     let digits = text.strip_prefix('-').unwrap_or(text);
     text == "0" || !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Whether it is an integer only because a leading 0 means octal: `010`, which people may mean as ten.
+/// Whether a leading 0 makes the number octal, as in `010`, which the author may have meant as ten.
 pub(super) fn is_old_octal(text: &str) -> bool {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     digits.len() > 1
@@ -124,7 +124,7 @@ pub(super) fn is_old_octal(text: &str) -> bool {
         && digits.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_')
 }
 
-/// Whether a reader takes it for a number with a fraction.
+/// Whether YAML parsers read the scalar as a floating-point number.
 fn float(text: &str) -> bool {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     if matches!(digits, ".inf" | ".Inf" | ".INF" | ".nan" | ".NaN" | ".NAN") {
@@ -138,7 +138,7 @@ fn float(text: &str) -> bool {
         }
         _ => digits,
     };
-    // Beyond the range of a float it stays a text: a commit's `123e4567`.
+    // A value outside the floating-point range stays a string, such as the commit hash `123e4567`.
     let finite = digits.parse::<f64>().is_ok_and(f64::is_finite);
     let (mantissa, exponent) = match digits.split_once(['e', 'E']) {
         Some((mantissa, exponent)) => (mantissa, Some(exponent)),

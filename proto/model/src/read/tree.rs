@@ -1,4 +1,4 @@
-//! From the parser's events to trees that know their places, one a document.
+//! Builds a tree with source positions for each document from the YAML parser's events.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -9,19 +9,19 @@ use super::scalar::{self, Plain};
 use super::{DEPTH_MAX, NODES_MAX, Position, REFUSALS_MAX};
 use crate::text::shown;
 
-/// How the refusal of what is no YAML begins.
+/// The prefix of YAML syntax errors.
 pub(super) const SYNTAX: &str = "not valid YAML";
 
-/// A value and where it begins. Shared where an alias repeats it.
+/// A value and its start position. Aliases share the node of their anchor.
 pub(super) struct Node {
     pub(super) at: Position,
     pub(super) value: Value,
-    /// Levels below and with this one: bounded also where aliases stack up, so that no recursion over a tree is deep.
+    /// The height of this subtree. It is limited even with nested aliases, which bounds every recursion over the tree.
     height: usize,
 }
 
 pub(super) enum Value {
-    /// `plain`: not quoted and no block, so that `true` and `5` are no texts.
+    /// `plain` means neither quoted nor a block scalar, so `true` and `5` are not strings.
     Scalar {
         text: String,
         plain: bool,
@@ -37,12 +37,12 @@ pub(super) struct Entry {
 }
 
 impl Node {
-    /// Whether it says nothing: `null`, `~`, or nothing behind the colon.
+    /// Whether the value is null: `null`, `~` or empty.
     pub(super) fn is_null(&self) -> bool {
         matches!(&self.value, Value::Scalar { text, plain: true } if matches!(text.as_str(), "" | "~" | "null" | "Null" | "NULL"))
     }
 
-    /// In words, for messages.
+    /// Describes the node's type for error messages.
     pub(super) fn what(&self) -> &'static str {
         match &self.value {
             Value::Scalar { .. } => "a single value",
@@ -52,7 +52,7 @@ impl Node {
     }
 }
 
-/// A collection whose end has not come yet.
+/// A collection that is still being parsed.
 enum Open {
     List {
         at: Position,
@@ -70,8 +70,8 @@ enum Open {
     },
 }
 
-/// Every document that could be parsed; what could not is refused and the next document is read. Empty ones are left out.
-/// `origin`: where in the file the text begins. `nodes`: values of the file so far, see [`NODES_MAX`].
+/// Returns the non-empty documents that parse. After an error, parsing continues with the next document. `origin` is the position
+/// of `text` in the file. `nodes` counts the file's values; see [`NODES_MAX`].
 pub(super) fn documents(
     text: &str,
     origin: Position,
@@ -82,7 +82,7 @@ pub(super) fn documents(
     let mut errors = 0;
     let mut syntax = |error: &ScanError| {
         errors += 1;
-        // Looking for the line costs the text's length: for those that are told.
+        // Finding the line takes linear time, so do it only for errors that are reported.
         let text = if errors <= REFUSALS_MAX { text } else { "" };
         (moved(place(error, text), origin), syntax(error, text))
     };
@@ -145,7 +145,7 @@ pub(super) fn documents(
     }
 }
 
-/// What ends the reading of a document or a file.
+/// An error that aborts the current document or the whole file.
 enum Fatal {
     Document,
     File,
@@ -156,7 +156,7 @@ struct Builder {
     open: Vec<Open>,
     anchors: HashMap<usize, Rc<Node>>,
     root: Option<Rc<Node>>,
-    /// What was refused makes the tree another than was meant.
+    /// Set after an error that makes the tree differ from the author's intent.
     broken: bool,
     nodes: usize,
 }
@@ -248,7 +248,7 @@ impl Builder {
                         },
                         anchor,
                     ),
-                    // The parser pairs starts and ends.
+                    // Unreachable, because the parser balances start and end events.
                     None => return Err(Fatal::Document),
                 };
                 self.put(node, anchor, refuse)
@@ -290,7 +290,7 @@ impl Builder {
 
     fn complex_key(&self, at: Position, refuse: &mut dyn FnMut(Position, String)) -> Result<(), Fatal> {
         if self.wants_key() {
-            // `image: {{ .Values.image }}` is how an unrendered template looks to a parser.
+            // An unrendered template such as `image: {{ .Values.image }}` parses as a mapping used as a key.
             refuse(
                 at,
                 "a key must be a name, not a list or a mapping; is this a template that was not rendered?"
@@ -326,7 +326,7 @@ impl Builder {
                 format!("the key `{shown}` must be quoted: YAML takes it for {taken_for}"),
             );
         } else if !seen.insert(text.clone()) {
-            // Both are what they are: the rest can be looked at.
+            // Both entries are well-formed, so the rest of the document can still be checked.
             refuse(at, format!("duplicate key `{}`", shown(&text)));
         }
         *key = Some((text, at));
@@ -380,7 +380,7 @@ impl Builder {
     }
 }
 
-/// What a plain key is to a reader that would change it: Kubernetes' reads `1.0` as `1` and `y` as `true`.
+/// Returns the type of an unquoted key if Kubernetes' parser would alter it. That parser reads `1.0` as `1` and `y` as `true`.
 fn taken_for(key: &str) -> Option<&'static str> {
     match scalar::plain(key) {
         Plain::Text => None,
@@ -391,7 +391,7 @@ fn taken_for(key: &str) -> Option<&'static str> {
     }
 }
 
-/// A place in a text, as a place in the file that the text is a part of.
+/// Converts a position in a fragment that starts at `origin` to a position in the file.
 fn moved(at: Position, origin: Position) -> Position {
     Position {
         line: at.line.saturating_add(origin.line - 1),
@@ -410,7 +410,8 @@ fn position(marker: &Marker) -> Position {
     }
 }
 
-/// Where an error stands. Of a tab before a further line of a value the parser only tells where the value begins.
+/// Returns the position of an error. For a tab on a continuation line, the parser reports only the start of the value, so this
+/// finds the tab.
 fn place(error: &ScanError, text: &str) -> Position {
     let begin = position(error.marker());
     if !matches!(error.kind(), ErrorKind::TabInPlainScalar) {
@@ -430,7 +431,7 @@ fn place(error: &ScanError, text: &str) -> Position {
 
 fn syntax(error: &ScanError, text: &str) -> String {
     let line = text.lines().nth(error.marker().line().saturating_sub(1));
-    // The whole line: the parser stumbles over what stands inside of the braces.
+    // Search the whole line, because the parser fails somewhere inside the braces.
     if line.is_some_and(|line| line.contains("{{")) {
         return "not valid YAML; is this a template that was not rendered?".to_owned();
     }
@@ -462,7 +463,7 @@ fn syntax(error: &ScanError, text: &str) -> String {
     }
 }
 
-/// Whether a line begins an item of a list without the space that makes it one: `-name: web`.
+/// Whether a line looks like a list item without the space after the dash: `-name: web`.
 fn is_glued(line: &str) -> bool {
     let item = line.trim_start().strip_prefix('-');
     item.is_some_and(|item| item.starts_with(|c: char| c.is_ascii_alphabetic()) && item.contains(':'))

@@ -1,4 +1,4 @@
-//! One walk of a tree against a message of the schema: the message, encoded, or refusals with their places.
+//! Walks a YAML tree along a schema message and produces the encoded message, or errors with positions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
@@ -15,10 +15,10 @@ use super::{NODES_MAX, Position, REFUSALS_MAX};
 use crate::schema::{Count, Field, INT_OR_STRING, JSON, MICRO_TIME, Outline, QUANTITY, TIMESTAMP, Type};
 use crate::{custom, quantity, schema, text, time, wire};
 
-/// Base64 as Kubernetes takes it: what the last character has too much is ignored.
+/// Base64 as Kubernetes decodes it: excess bits in the last character are ignored.
 static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// A value as a message holds it.
+/// A field value in its wire representation.
 enum Held {
     Number(u64),
     Bytes(Vec<u8>),
@@ -43,7 +43,7 @@ impl Held {
         }
     }
 
-    /// Whether it says what silence says.
+    /// Whether the value is equivalent to leaving the field unset.
     fn is_silent(&self, field: &Field) -> bool {
         let unsaid = field.facts().unsaid;
         match (self, field.holds) {
@@ -58,7 +58,7 @@ impl Held {
     }
 }
 
-/// A message of these fields.
+/// Encodes a message with these fields.
 fn made<const N: usize>(outline: &Outline, fields: [(&str, Held); N]) -> Vec<u8> {
     let mut message = Vec::new();
     for (name, value) in fields {
@@ -70,21 +70,21 @@ fn made<const N: usize>(outline: &Outline, fields: [(&str, Held); N]) -> Vec<u8>
     message
 }
 
-/// The walk of one object.
+/// The state of walking one object.
 pub(super) struct Walk<'a> {
-    /// Where we are, as the message would say it.
+    /// The current field path, for error messages.
     path: String,
-    /// Where each field stands.
+    /// The source position of each field.
     pub(super) positions: HashMap<String, Position>,
-    /// Place, path, message.
+    /// The errors, as position, path and message.
     pub(super) refusals: Vec<(Position, String, String)>,
-    /// Fields that are written and say nothing in a message.
+    /// The fields that are explicitly set to an empty value, which the encoded message cannot represent.
     pub(super) empty: Vec<String>,
-    /// The object's own message, for fields that stand in the wrong place.
+    /// The object's top-level message, for hints about misplaced fields.
     root: &'a Outline,
-    /// That of the pod which is walked.
+    /// The restart policy of the current pod.
     restart_policy: String,
-    /// Values looked at in the whole file.
+    /// The number of values visited in the whole file.
     nodes: &'a mut usize,
 }
 
@@ -111,7 +111,7 @@ impl<'a> Walk<'a> {
         self.path.truncate(length);
     }
 
-    /// One step down: a field `name`, an index `[0]` or a key `[app]`. Returns what [`String::truncate`] takes back.
+    /// Descends into a field `name`, an index `[0]` or a key `[app]`. Returns the previous path length, for [`String::truncate`].
     pub(super) fn enter(&mut self, step: &str, at: Position) -> usize {
         let length = self.path.len();
         if !self.path.is_empty() && !step.starts_with('[') {
@@ -122,12 +122,12 @@ impl<'a> Walk<'a> {
         length
     }
 
-    /// Back up to where [`Walk::enter`] was called.
+    /// Restores the path from before [`Walk::enter`].
     pub(super) fn leave(&mut self, length: usize) {
         self.path.truncate(length);
     }
 
-    /// Counts; past the limit the rest of the file is a bomb and nothing of it is looked at.
+    /// Counts a value. Returns false beyond the limit; the file is then treated as an alias bomb and the rest is skipped.
     pub(super) fn count(&mut self, at: Position) -> bool {
         *self.nodes += 1;
         if *self.nodes == NODES_MAX + 1 {
@@ -136,7 +136,7 @@ impl<'a> Walk<'a> {
         *self.nodes <= NODES_MAX
     }
 
-    /// The entries of a mapping, or a refusal.
+    /// Returns the entries of a mapping, or reports an error for any other node.
     fn entries<'n>(&mut self, node: &'n Node) -> Option<&'n [Entry]> {
         match &node.value {
             Value::Map(entries) => Some(entries),
@@ -166,7 +166,7 @@ impl<'a> Walk<'a> {
             let policy = unsupported::text(entries, "restartPolicy").unwrap_or("Always");
             policy.clone_into(&mut self.restart_policy);
         }
-        // Of a key that stands twice, which is refused, the last is looked at further.
+        // For a duplicate key, which is already an error, only the last entry is checked further.
         let mut fields = BTreeMap::new();
         for entry in entries {
             if !self.count(entry.at) {
@@ -184,7 +184,7 @@ impl<'a> Walk<'a> {
                 self.path.truncate(length);
                 continue;
             }
-            // Setting the second would take the first away in silence.
+            // Setting a second case of a `oneof` would silently discard the first.
             if let Some(other) = beside(outline, field, entries, entry) {
                 let at = self.positions.get(&self.path).copied().unwrap_or(node.at);
                 self.refuse(at, format!("{other} and {} exclude each other", entry.key));
@@ -214,7 +214,8 @@ impl<'a> Walk<'a> {
         Some(message)
     }
 
-    /// Of the others Kubernetes takes what is so anyway: the pod's own policy.
+    /// Whether the field is allowed only on init containers. On other containers, Kubernetes accepts a value that equals the
+    /// pod's own policy.
     fn is_of_init_containers_alone(&self, outline: &Outline, field: &Field) -> bool {
         (outline.full_name, field.name) == ("bulkhead.v1.Container", "restartPolicy")
             && !unsupported::is_init_container(&self.path)
