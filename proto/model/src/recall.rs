@@ -1,4 +1,4 @@
-//! What a manager must have said of an earlier form of an object, where nobody wrote it down.
+//! Reconstructs a field manager's applied configuration for an earlier revision of an object, when it was not recorded.
 
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
 use proto::v1::Object;
@@ -7,8 +7,9 @@ use crate::merge::{self, held, keyed, keys};
 use crate::schema::{self, is_atomic};
 use crate::{object, same};
 
-/// What the manager is taken to have said of `before`, when an apply of its made `after` of that and said `said`: an apply takes
-/// away or changes what it mentions and what its manager had said before, and nothing else. All are of one kind.
+/// Infers the manager's applied configuration for `before`, given that applying `said` turned `before` into `after`. An apply
+/// changes or removes only fields that it specifies or that its manager specified earlier. All three objects must have the same
+/// kind.
 pub fn said(said: &Object, before: &Object, after: &Object) -> Object {
     let plain = |object: &Object| schema::inner(&merge::said(object));
     let (Some(kind), Some(said), Some(before), Some(after)) = (
@@ -74,7 +75,7 @@ fn list(field: &FieldDescriptor, said: &[Value], before: &[Value], after: &[Valu
             }
             (Some(place), None) => all[place] = (*before).clone(),
             (None, None) => all.push((*before).clone()),
-            // Somebody else's, which the apply left there.
+            // The apply kept this item, so another manager owns it.
             (None, Some(_)) => {}
         }
     }

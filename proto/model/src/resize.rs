@@ -1,39 +1,39 @@
-//! Resize in place: containers of a pod that is there get other amounts of cpu and memory (Kubernetes, KEP-1287).
+//! In-place resize: changes the CPU and memory of an existing pod's containers (Kubernetes, KEP-1287).
 
 use proto::v1::{Container, ContainerResizePolicy, PodSpec, PodStatus, Quantity, ResourceRequirements};
 
 use crate::validate::{Errors, FieldError};
 use crate::{quantity, sidecar};
 
-/// What can be resized.
+/// The resizable resources.
 pub const RESOURCES: [&str; 2] = ["cpu", "memory"];
-/// The condition of a pod whose node has not taken its new size.
+/// The pod condition while the node has not accepted the new size.
 pub const PENDING: &str = "PodResizePending";
-/// The condition of one whose node has, while the kernel does not hold it to that yet.
+/// The pod condition while the node has accepted the new size but the kernel does not enforce it yet.
 pub const IN_PROGRESS: &str = "PodResizeInProgress";
-/// The policy of a container that starts again for another amount.
+/// The resize policy that restarts the container.
 const RESTART: &str = "RestartContainer";
 
-/// Whether a container has to start again for another amount of a resource.
+/// Whether resizing a resource requires a restart of the container.
 pub fn restarts_for(container: &Container, resource: &str) -> bool {
     let mut policies = container.resize_policy.iter();
     policies.any(|policy| policy.resource_name == resource && policy.restart_policy == RESTART)
 }
 
-/// Whether a pod's node has something left to do about its size.
+/// Whether a resize is pending or in progress.
 pub fn is_under_way(status: &PodStatus) -> bool {
     let mut conditions = status.conditions.iter();
     conditions.any(|condition| [PENDING, IN_PROGRESS].contains(&condition.r#type.as_str()))
 }
 
-/// Whether some container has other requests or limits in one than in the other.
+/// Whether the requests or limits of any long-running container differ between the specs.
 pub fn differs(before: &PodSpec, after: &PodSpec) -> bool {
     let mut pairs = sidecar::lasting(before).zip(sidecar::lasting(after));
     pairs.any(|(before, after)| before.resources != after.resources)
 }
 
-/// A spec with the amounts of cpu and memory that another one has, and with its policies for them; all else is as it was. Err: what
-/// no resize can do.
+/// Returns `before` with the CPU and memory amounts and the resize policies of `wanted`. Fails for changes that a resize cannot
+/// make.
 pub fn resized(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldError>> {
     let mut errors = Vec::new();
     let mut after = before.clone();
@@ -68,7 +68,7 @@ fn take_over(container: &mut Container, wanted: &Container, path: &str, errors: 
         return;
     };
     let old = container.resources.get_or_insert_default();
-    // A zero says what silence says.
+    // Zero is equivalent to an unset amount.
     let is_some = |amount: Option<&Quantity>| {
         amount.is_some_and(|amount| !quantity::of(amount).is_ok_and(|amount| amount.is_zero()))
     };
@@ -89,8 +89,8 @@ fn take_over(container: &mut Container, wanted: &Container, path: &str, errors: 
     }
 }
 
-/// Takes out policies that say what silence says: they would ask for a newer agent, and make another template than the same manifest
-/// made before there were any. What is wrong stays, to be refused.
+/// Removes policies that equal the default. They would require a newer agent, and would change the template that an unchanged
+/// manifest produced in earlier releases. An invalid list is kept so that validation rejects it.
 pub(crate) fn forget_defaults(policies: &mut Vec<ContainerResizePolicy>) {
     let is_known = |policy: &ContainerResizePolicy| {
         RESOURCES.contains(&policy.resource_name.as_str())
@@ -101,7 +101,7 @@ pub(crate) fn forget_defaults(policies: &mut Vec<ContainerResizePolicy>) {
     }
 }
 
-/// Where a resource is named for the second time.
+/// Returns the index of the first policy that repeats a resource.
 fn second(policies: &[ContainerResizePolicy]) -> Option<usize> {
     let seconds = RESOURCES.iter().filter_map(|name| {
         let places = policies.iter().enumerate();
@@ -111,7 +111,7 @@ fn second(policies: &[ContainerResizePolicy]) -> Option<usize> {
     seconds.min()
 }
 
-/// What is wrong with the `resizePolicy` of the container at `path`, beyond what the schema says.
+/// Validates the `resizePolicy` of the container at `path`, beyond the schema's own rules.
 pub(crate) fn check_policy(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
     let policies = &container.resize_policy;
     if let Some(index) = second(policies) {

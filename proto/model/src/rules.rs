@@ -1,122 +1,122 @@
-//! What every kind says of itself: [`About`] as facts, `Rules` as code. Nothing here has a default, so the compiler asks a new
-//! kind for all of it.
+//! The interface that every kind implements: [`About`] for static properties and `Rules` for behaviour. Nothing has a default, so
+//! the compiler requires a new kind to define everything.
 
 use proto::v1::{Condition, PodTemplateSpec};
 
 use crate::object::Typed;
 use crate::validate::Errors;
 
-/// Facts about a kind.
+/// The static properties of a kind.
 pub struct About {
-    /// As in a manifest: `apps/v1`.
+    /// The `apiVersion`, such as `apps/v1`.
     pub api_version: &'static str,
-    /// Lower case, many.
+    /// The lower-case plural name.
     pub plural: &'static str,
-    /// What fingers type instead.
+    /// The short names, such as `po`.
     pub short: &'static [&'static str],
-    /// Words by which it is meant together with others: `all`.
+    /// The categories that include the kind, such as `all`.
     pub categories: &'static [&'static str],
-    /// Whether its objects are in a namespace.
+    /// Whether the kind is namespaced.
     pub scope: Scope,
-    /// What is wrong with a name.
+    /// The validator for object names.
     pub name: fn(&str) -> Result<(), String>,
-    /// How its objects come about.
+    /// The origin of the kind's objects.
     pub made_by: MadeBy,
-    /// Whether `apply --prune` deletes what is applied no longer.
+    /// Whether `apply --prune` deletes objects that are no longer in the manifests.
     pub pruned: bool,
-    /// The least of the roles that every cluster has that may read its objects.
+    /// The least privileged built-in role that may read the kind.
     pub read_by: Least,
-    /// The least of them that may write its objects.
+    /// The least privileged built-in role that may write the kind.
     pub written_by: Least,
-    /// Whether its objects are in the replicated state. The others are made up by the calls that read them.
+    /// Whether the objects are stored in the replicated state. Otherwise they are synthesized on read.
     pub stored: bool,
-    /// When its objects are made among others.
+    /// The kind's position in the creation order.
     pub rank: Rank,
-    /// Why its objects are kept and do nothing yet, where it is so: whoever applies one is told.
+    /// If set, the reason why the objects are stored but have no effect yet. Applying one reports this reason to the user.
     pub idle: Option<&'static str>,
 }
 
-/// Whether objects are in a namespace.
+/// The scope of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// They are.
+    /// Each object belongs to a namespace.
     Namespaced,
-    /// They are of the whole cluster.
+    /// The objects are cluster-scoped.
     Cluster,
 }
 
-/// How objects come about.
+/// The origin of a kind's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MadeBy {
-    /// People write them.
+    /// Users create them.
     People,
-    /// A machine joins; people may change them then.
+    /// They are created when a machine joins. Users may then modify them.
     Joining,
-    /// The cluster alone writes them.
+    /// Only the cluster writes them.
     Cluster {
-        /// The kind that people write instead.
+        /// The kind that users should write instead.
         instead: Option<&'static str>,
     },
 }
 
-/// Roles of every cluster, each with the rights of those before it.
+/// The built-in roles. Each includes the permissions of the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Least {
-    /// `view`: everything of a namespace but secrets and rights.
+    /// `view`: reads everything in a namespace except Secrets and RBAC objects.
     View,
-    /// `edit`: who works in a namespace.
+    /// `edit`: manages the workloads in a namespace.
     Edit,
-    /// `admin`: who gives rights in a namespace.
+    /// `admin`: also grants permissions in a namespace.
     Admin,
-    /// `cluster-admin`, which may do everything.
+    /// `cluster-admin`: has every permission.
     ClusterAdmin,
 }
 
-/// What others need is made before them.
+/// The creation order of kinds. Dependencies come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
-    /// Where objects and pods are.
+    /// Objects that contain or host other objects.
     Place,
-    /// What pods and other objects name.
+    /// Objects that pods and other objects reference.
     Named,
-    /// What makes pods.
+    /// Objects that create pods.
     Workload,
     /// Pods.
     Pod,
-    /// What tells of others.
+    /// Objects that report on other objects.
     Report,
 }
 
-/// All that is particular to a kind.
+/// The kind-specific behaviour.
 pub(crate) trait Rules: Typed {
-    /// Its facts.
+    /// The kind's static properties.
     const ABOUT: About;
-    /// Fills in what was not written; a second time changes nothing. What must be written (a spec, a template) is left out, so
-    /// that `check` can say so.
+    /// Applies the defaults. It is idempotent. Missing required fields (a spec, a template) stay unset so that `check` reports
+    /// them.
     fn complete(&mut self);
-    /// What is wrong with an object that is complete; metadata, size and times are looked at for all kinds alike.
+    /// Validates a defaulted object. Metadata, size and timestamps are validated by code that all kinds share.
     fn check(&self, errors: &mut Errors);
-    /// What may not follow `before`; both are complete.
+    /// Validates an update from `before`. Both objects are defaulted.
     fn check_change(&self, before: &Self, errors: &mut Errors);
-    /// How far it is on the way to what it is for. `now`: seconds since 1970.
+    /// Returns the progress towards the desired state. `now` is in seconds since the Unix epoch.
     fn progress(&self, now: i64) -> Progress;
-    /// What it says of the pods that it makes; none where it makes none.
+    /// Returns the pod template and related fields, or `None` if the kind creates no pods.
     fn pods(&mut self) -> Option<Pods<'_>>;
-    /// Its row in a table. The cells of an object that says nothing are the heading.
+    /// Returns the table row. The row of an empty object provides the headings.
     fn row(&self, now: i64) -> Vec<Cell>;
 }
 
-/// What the cluster says of an object.
+/// The status of an object.
 pub trait Status: Clone + Default + PartialEq {
-    /// That of an object that was just made.
+    /// Returns the status of a newly created object.
     fn first() -> Self;
-    /// Its conditions; none where the kind has no such field.
+    /// Returns the conditions, or `None` if the status has no such field.
     fn conditions(&self) -> Option<&Vec<Condition>>;
-    /// The same, to change.
+    /// Returns the conditions for modification.
     fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>>;
 }
 
-/// Of kinds without a status.
+/// The status type of kinds without a status.
 impl Status for () {
     fn first() {}
 
@@ -129,42 +129,42 @@ impl Status for () {
     }
 }
 
-/// How far an object is.
+/// An object's progress towards its desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// There.
+    /// The desired state is reached.
     Reached,
-    /// Not yet, with a line that says how far it is.
+    /// The object is still converging. The string describes its progress.
     Waiting(String),
-    /// It will not come to it, for this reason.
+    /// The desired state cannot be reached. The string gives the reason.
     Failed(String),
 }
 
-/// What an object says of the pods that it makes.
+/// The fields of a workload that describe its pods.
 pub struct Pods<'a> {
-    /// How many there are to be; none where that does not stand in the object.
+    /// The replica count, or `None` if the kind has no such field.
     pub replicas: Option<&'a mut Option<i32>>,
-    /// What they are like.
+    /// The pod template.
     pub template: &'a mut Option<PodTemplateSpec>,
-    /// Whether others follow those that there are when the template changes.
+    /// Whether a template change replaces the existing pods.
     pub rolls: bool,
 }
 
-/// Whether a condition has a status, in any case of letters.
+/// Whether the named condition has this status, ignoring case.
 pub fn holds(conditions: &[Condition], name: &str, status: &str) -> bool {
     conditions.iter().any(|condition| {
         condition.r#type.eq_ignore_ascii_case(name) && condition.status.eq_ignore_ascii_case(status)
     })
 }
 
-/// One place of a table.
+/// One cell of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cell {
-    /// Heading of its column.
+    /// The column heading.
     pub column: &'static str,
-    /// Whether it is shown only to who asks for more (`-o wide`).
+    /// Whether the cell appears only with `-o wide`.
     pub wide: bool,
-    /// What stands there.
+    /// The cell's content.
     pub text: String,
 }
 
@@ -177,7 +177,7 @@ pub(crate) fn cell(column: &'static str, text: impl ToString) -> Cell {
     }
 }
 
-/// A cell that is shown to who asks for more.
+/// A cell that appears only with `-o wide`.
 pub(crate) fn wide(column: &'static str, text: impl ToString) -> Cell {
     Cell {
         wide: true,
@@ -185,12 +185,12 @@ pub(crate) fn wide(column: &'static str, text: impl ToString) -> Cell {
     }
 }
 
-/// The column that nearly every table begins with.
+/// The NAME cell, which starts nearly every row.
 pub(crate) fn name(object: &impl Typed) -> Cell {
     cell("NAME", object.metadata().map_or("", |meta| &meta.name))
 }
 
-/// How long ago the object was made.
+/// The AGE cell.
 pub(crate) fn age(object: &impl Typed, now: i64) -> Cell {
     let made = object
         .metadata()

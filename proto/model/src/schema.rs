@@ -1,4 +1,4 @@
-//! The schema as constants, its descriptors for those who take objects apart, and the nearest of a set of names.
+//! Access to the schema, as constants and as reflection descriptors, and "did you mean" suggestions for names.
 
 mod outline;
 
@@ -12,7 +12,7 @@ use crate::text::shown;
 use crate::{Kind, object, wire};
 pub(crate) use outline::{Count, Facts, Field, NOBODY, Nothing, Outline, Type, Word};
 
-/// What holds an object of any kind.
+/// The message that wraps an object of any kind.
 pub(crate) const OBJECT: &str = "bulkhead.v1.Object";
 pub(crate) const METADATA: &str = "bulkhead.v1.ObjectMeta";
 pub(crate) const INT_OR_STRING: &str = "bulkhead.v1.IntOrString";
@@ -21,7 +21,8 @@ pub(crate) const MICRO_TIME: &str = "bulkhead.v1.MicroTime";
 pub(crate) const QUANTITY: &str = "bulkhead.v1.Quantity";
 pub(crate) const TIMESTAMP: &str = "google.protobuf.Timestamp";
 
-/// Parsed on first use: it takes milliseconds and megabytes, which processes that merge and compare nothing never spend.
+/// Parsed on first use, because it costs milliseconds and megabytes. Processes that never merge or compare objects avoid that
+/// cost.
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(proto::DESCRIPTORS).expect("the build compiled these descriptors")
 });
@@ -31,7 +32,7 @@ pub(crate) fn message(name: &str) -> Option<MessageDescriptor> {
     POOL.get_message_by_name(name)
 }
 
-/// Whether a message of this full name is a single value in JSON and YAML.
+/// Whether the message with this full name is a scalar in JSON and YAML.
 pub(crate) fn is_scalar(message: &str) -> bool {
     matches!(message, INT_OR_STRING | JSON | MICRO_TIME | QUANTITY | TIMESTAMP)
 }
@@ -41,29 +42,29 @@ fn outline(field: &FieldDescriptor) -> &'static Field {
     found.expect("both are made of one schema")
 }
 
-/// What the schema says of a field.
+/// Returns a field's schema options.
 pub(crate) fn facts(field: &FieldDescriptor) -> &'static Facts {
     outline(field).facts()
 }
 
-/// Whether the field's value is one, of which no part is somebody else's.
+/// Whether the field is atomic: it is owned and merged as a whole.
 pub(crate) fn is_atomic(field: &FieldDescriptor) -> bool {
     outline(field).is_atomic()
 }
 
-/// What a `reserved` name of a message may say all the same.
+/// Returns the values that are accepted as no-ops for a `reserved` field.
 pub(crate) fn nothing(message: &str, field: &str) -> Option<&'static Nothing> {
     let message = Outline::find(&format!("bulkhead.v1.{message}"))?;
     message.nothing.iter().find(|nothing| nothing.name == field)
 }
 
-/// A message by its descriptor.
+/// Converts a typed message to a dynamic message.
 pub(crate) fn dynamic(descriptor: MessageDescriptor, message: &impl Message) -> DynamicMessage {
     let bytes = message.encode_to_vec();
     DynamicMessage::decode(descriptor, &*bytes).expect("the descriptors are those of the type")
 }
 
-/// The object itself, without the `Object` around it; none in an empty one.
+/// Returns the message inside an `Object`, or `None` if it is empty.
 pub(crate) fn inner(object: &Object) -> Option<DynamicMessage> {
     let outer = message(OBJECT).expect("the schema has Object");
     let mut any = dynamic(outer, object);
@@ -75,12 +76,12 @@ pub(crate) fn inner(object: &Object) -> Option<DynamicMessage> {
     })
 }
 
-/// The typed object that holds this message.
+/// Converts a dynamic message to an `Object` of this kind.
 pub(crate) fn typed(message: DynamicMessage, kind: Kind) -> Object {
     decoded(&prost::Message::encode_to_vec(&message), kind)
 }
 
-/// The same of an encoded one.
+/// Decodes a message into an `Object` of this kind.
 pub(crate) fn decoded(message: &[u8], kind: Kind) -> Object {
     let is_it = |case: &&Field| case.holds.message().is_some_and(|it| it.name() == kind.as_str());
     let case = Outline::of(OBJECT)
@@ -95,9 +96,9 @@ pub(crate) fn decoded(message: &[u8], kind: Kind) -> Object {
     object
 }
 
-/// The name nearest to what was written, if one is near enough to be meant.
+/// Returns the name that is most similar to `text`, if one is close enough to suggest.
 pub(crate) fn nearest<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) -> Option<String> {
-    // Longer than any name: nothing is near, and the distance would cost its square.
+    // No name is this long, and the edit distance takes quadratic time.
     if text.len() > 64 {
         return None;
     }
@@ -115,14 +116,14 @@ pub(crate) fn nearest<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) 
         .map(|(_, name)| name.to_owned())
 }
 
-/// `; did you mean ...?`, or nothing.
+/// Formats a suggestion as `; did you mean ...?`. Returns an empty string for `None`.
 pub(crate) fn hint(suggestion: Option<&str>) -> String {
     suggestion
         .map(|name| format!("; did you mean `{name}`?"))
         .unwrap_or_default()
 }
 
-/// `a, b or c`.
+/// Formats a list as `a, b or c`.
 pub(crate) fn list(words: &[&str]) -> String {
     let words: Vec<&str> = words.iter().copied().filter(|word| !word.is_empty()).collect();
     match words.split_last() {
@@ -132,7 +133,7 @@ pub(crate) fn list(words: &[&str]) -> String {
     }
 }
 
-/// Whether a text is one of those that are allowed, or what to write.
+/// Validates that `text` is one of the allowed values. The error lists them.
 pub(crate) fn one_of(text: &str, allowed: &[&str]) -> Result<(), String> {
     if allowed.contains(&text) {
         return Ok(());

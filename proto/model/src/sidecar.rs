@@ -1,23 +1,23 @@
-//! Sidecars: init containers that go on beside the others (Kubernetes, "Sidecar Containers"; KEP-753).
+//! Sidecars: init containers that keep running alongside the app containers (Kubernetes, "Sidecar Containers"; KEP-753).
 
 use proto::v1::{Container, PodSpec};
 
-/// What an init container says that is one.
+/// The `restartPolicy` that makes an init container a sidecar.
 pub const ALWAYS: &str = "Always";
 
-/// Whether an init container is one. The others say nothing, or are refused.
+/// Whether an init container is a sidecar. Validation rejects any other non-empty `restartPolicy`.
 pub fn is_one(container: &Container) -> bool {
     container.restart_policy == ALWAYS
 }
 
-/// Containers that are there for as long as their pod: sidecars in their order, then the programs themselves.
+/// Returns the containers that run for the pod's lifetime: the sidecars in order, then the app containers.
 pub fn lasting(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     let sidecars = spec.init_containers.iter().filter(|container| is_one(container));
     sidecars.chain(&spec.containers)
 }
 
-/// Which containers run at the same time, of each time the most: all that last first, then each init container with the sidecars
-/// before it. A pod needs as much as the largest of them.
+/// Returns the maximal sets of containers that run concurrently: first all long-running containers, then each init container with
+/// the sidecars before it. A pod's resource needs are those of the largest set.
 pub fn together(spec: &PodSpec) -> Vec<Vec<&Container>> {
     let mut all = vec![lasting(spec).collect()];
     let mut sidecars = Vec::new();

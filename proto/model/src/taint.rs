@@ -1,30 +1,30 @@
-//! Taints of nodes, and which pods bear them (Kubernetes, "Taints and Tolerations").
+//! Matches node taints against pod tolerations (Kubernetes, "Taints and Tolerations").
 
 use proto::v1::{Taint, Toleration};
 
-/// The effect that keeps new pods away.
+/// The effect that prevents the scheduling of new pods.
 pub const NO_SCHEDULE: &str = "NoSchedule";
-/// The effect that keeps new pods away while another node takes them.
+/// The effect that makes the scheduler prefer other nodes.
 pub const PREFER_NO_SCHEDULE: &str = "PreferNoSchedule";
-/// The effect that ends pods, too.
+/// The effect that also evicts running pods.
 pub const NO_EXECUTE: &str = "NoExecute";
-/// What tolerates this goes to cordoned nodes.
+/// Pods that tolerate this taint can be scheduled on cordoned nodes.
 pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// What tolerates this stays on a node that is lost.
+/// Pods that tolerate this taint stay on an unreachable node.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-/// How long a pod stays where there is a taint with the effect `NoExecute`.
+/// How long a pod may stay on a node with a `NoExecute` taint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stay {
-    /// It goes at once.
+    /// The pod is evicted immediately.
     No,
-    /// So many seconds.
+    /// The pod is evicted after this many seconds.
     For(i32),
-    /// As long as it likes.
+    /// The pod is never evicted.
     Always,
 }
 
-/// A taint of the cluster's own.
+/// Builds a system taint, which has no value.
 pub fn own(key: &str, effect: &str) -> Taint {
     Taint {
         key: key.to_owned(),
@@ -40,12 +40,12 @@ fn matches(toleration: &Toleration, taint: &Taint) -> bool {
         && (toleration.operator == "Exists" || toleration.value == taint.value)
 }
 
-/// Whether a pod with these tolerations bears a taint.
+/// Whether any of the tolerations matches the taint.
 pub fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
     tolerations.iter().any(|one| matches(one, taint))
 }
 
-/// How long a pod with these tolerations stays in spite of a taint: the first that matches decides, as in Kubernetes.
+/// Returns how long a pod may stay despite a taint. As in Kubernetes, the first matching toleration decides.
 pub fn stay(taint: &Taint, tolerations: &[Toleration]) -> Stay {
     match tolerations.iter().find(|one| matches(one, taint)) {
         None => Stay::No,

@@ -1,4 +1,4 @@
-//! The label `pod-template-hash`: equal templates have equal ones, on every machine and in every version.
+//! The `pod-template-hash` label. Equal templates have equal hashes on every machine and in every release.
 
 use proto::Message;
 use proto::v1::PodTemplateSpec;
@@ -6,14 +6,14 @@ use proto::v1::PodTemplateSpec;
 /// The label's key.
 pub const LABEL: &str = "pod-template-hash";
 
-/// A name for the template. Its own label is left out, so that a template read back from a revision hashes the same.
+/// Hashes a template. The hash label itself is excluded, so a template that is read back from a revision has the same hash.
 pub fn of(template: &PodTemplateSpec) -> String {
     let mut template = template.clone();
     let metadata = template.metadata.as_ref();
     if metadata.is_some_and(|metadata| metadata.labels.contains_key(LABEL)) {
         template.metadata.get_or_insert_default().labels.remove(LABEL);
     }
-    // Maps are BTreeMaps and fields are written in the order of their numbers: the encoding is the same everywhere.
+    // The encoding is deterministic: maps are BTreeMaps, and fields are written in field number order.
     let mut hash = fnv1a(&template.encode_to_vec());
     let mut text = String::with_capacity(10);
     for _ in 0..2 {
@@ -27,7 +27,7 @@ pub fn of(template: &PodTemplateSpec) -> String {
     text
 }
 
-/// FNV-1a with 64 bits: fixed by its definition, unlike the standard library's hasher.
+/// 64-bit FNV-1a. Unlike the standard library's hasher, its output is stable by definition.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)

@@ -1,13 +1,13 @@
-//! Texts of people in messages: shown as they are, but for what nobody sees or what would steer a terminal; and characters
-//! that only look like those that were meant, as web pages, word processors and keyboards of other scripts put them in.
+//! Formats user input for messages, escaping invisible characters and terminal control sequences. Also detects lookalike
+//! characters, which come from web pages, word processors and non-Latin keyboards.
 
-/// Most characters of a text that a message repeats: not megabytes of it.
+/// Maximum number of input characters that a message quotes.
 const SHOWN_MAX: usize = 80;
-/// Lines above a syntax error in which its cause is looked for: where a colon does not count, the next line is the first that
-/// makes no sense.
+/// The number of lines above a syntax error to search for its cause. After a lookalike colon, the parser fails only on the next
+/// line.
 const LINES_ABOVE: usize = 2;
 
-/// A text as a message repeats it: its beginning.
+/// Escapes and truncates a string for a message.
 pub fn shown(text: &str) -> String {
     let mut shown = escaped(text.chars().take(SHOWN_MAX));
     if text.chars().nth(SHOWN_MAX).is_some() {
@@ -16,7 +16,7 @@ pub fn shown(text: &str) -> String {
     shown
 }
 
-/// All of a text, with escapes for what cannot be printed.
+/// Escapes the unprintable characters of a string, without truncating it.
 pub fn printable(text: &str) -> String {
     escaped(text.chars())
 }
@@ -27,26 +27,26 @@ fn escaped(text: impl Iterator<Item = char>) -> String {
         if matches!(c, ' '..='~') {
             shown.push(c);
         } else {
-            // Behind a letter, since a mark that combines with it (a vowel of Hindi) is printable only there.
+            // Escape the character after a letter, because a combining mark (such as a Hindi vowel sign) is printable only there.
             shown.extend(['a', c].iter().collect::<String>().escape_debug().skip(1));
         }
     }
     shown
 }
 
-/// What a character is that looks like another, or like none.
+/// The class of a lookalike or invisible character.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Like {
-    /// A space that is none to YAML.
+    /// A space that YAML does not treat as white space.
     Space(&'static str),
-    /// Nothing is to be seen of it.
+    /// An invisible character.
     Nothing(&'static str),
-    /// The same, and files were joined there.
+    /// A byte order mark, left by concatenating files.
     Mark,
     Quote(char),
     Dash,
     Colon,
-    /// The full-width form of what stands on every keyboard.
+    /// The full-width form of an ASCII character.
     Wide(char),
 }
 
@@ -75,7 +75,7 @@ fn like(c: char) -> Option<Like> {
     })
 }
 
-/// `a no-break space (U+00A0); type a plain one`.
+/// Names the character and its fix: `a no-break space (U+00A0); type a plain one`.
 fn advice(c: char, like: Like) -> String {
     let (name, instead) = match like {
         Like::Space(name) => (name, "type a plain space".to_owned()),
@@ -92,8 +92,7 @@ fn advice(c: char, like: Like) -> String {
     format!("{name} (U+{:04X}): {instead}", u32::from(c))
 }
 
-/// What is to be said of a text which a message shows, as [`shown`] shows it, and in which a character misleads: it may be all
-/// that is wrong.
+/// Returns advice if a message quotes a lookalike character, raw or escaped by [`shown`]. That character may be the only mistake.
 pub fn explained(message: &str) -> Option<String> {
     let raw = message.char_indices().find_map(|(at, c)| Some((at, c, like(c)?)));
     let escape = message.match_indices("\\u{").find_map(|(at, start)| {
@@ -105,8 +104,8 @@ pub fn explained(message: &str) -> Option<String> {
     Some(format!("`{}` is {}", printable(&c.to_string()), advice(c, like)))
 }
 
-/// Where a character stands that looks like YAML's syntax and is none, in the line with this number (from 0) or right above it:
-/// line (from 0), column (from 0), and what to do.
+/// Searches line `number` and the lines just above it for a character that only resembles YAML syntax. Returns its line, its
+/// column and advice. Lines and columns are 0-based.
 pub(crate) fn misleading(text: &str, number: usize) -> Option<(usize, usize, String)> {
     if text.is_ascii() {
         return None;
@@ -120,7 +119,7 @@ pub(crate) fn misleading(text: &str, number: usize) -> Option<(usize, usize, Str
     })
 }
 
-/// The first character of a line that misleads where syntax has to stand, not in the middle of a text.
+/// Finds a line's first lookalike character in a position where syntax is expected. Ignores those inside values.
 fn in_syntax(line: &str) -> Option<(usize, char, Like)> {
     let blank = |c: char| c.is_whitespace() || matches!(like(c), Some(Like::Nothing(_) | Like::Mark));
     let mut column = 0;
@@ -132,7 +131,7 @@ fn in_syntax(line: &str) -> Option<(usize, char, Like)> {
         column += 1;
         let Some(like) = like(c) else { continue };
         let before = before.trim_end_matches(blank);
-        // Where a value, a key or an item begins.
+        // Whether a value, key or list item starts here.
         let begins =
             before.trim_matches(blank).is_empty() || before.ends_with([':', '-', '[', '{', ',', '?']);
         let counts = match like {
@@ -141,7 +140,7 @@ fn in_syntax(line: &str) -> Option<(usize, char, Like)> {
             }
             Like::Quote(_) => begins,
             Like::Dash => before.trim_matches(blank).is_empty(),
-            // A key is one word.
+            // Count the colon only after a single word, which is probably a key.
             Like::Colon => {
                 !before.contains(": ") && !before.trim_matches(blank).trim_start_matches("- ").contains(' ')
             }

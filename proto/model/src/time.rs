@@ -1,4 +1,4 @@
-//! RFC 3339 times as Kubernetes writes them, without a clock or a time zone.
+//! Parses and formats RFC 3339 timestamps as Kubernetes does, without a clock or time zone database.
 
 /// Days from 1970-01-01 to a date of the proleptic Gregorian calendar. Years start in March, so that the leap day is last.
 fn days(year: i64, month: i64, day: i64) -> i64 {
@@ -9,7 +9,7 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
 }
 
-/// The date of a day, the reverse of [`days`].
+/// Converts days since 1970-01-01 to a date; the inverse of [`days`].
 pub(crate) fn date(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
@@ -22,7 +22,7 @@ pub(crate) fn date(days: i64) -> (i64, i64, i64) {
     (year + era * 400 + i64::from(month <= 2), month, day)
 }
 
-/// Seconds since 1970 and nanoseconds of `2026-01-31T10:00:00.5Z` or with an offset `+02:00`.
+/// Parses `2026-01-31T10:00:00.5Z`, or a time with an offset such as `+02:00`, into Unix seconds and nanoseconds.
 pub(crate) fn parse(text: &str) -> Option<(i64, i32)> {
     let number = |from: usize, to: usize| -> Option<i64> {
         let part = text.get(from..to)?;
@@ -89,8 +89,8 @@ pub(crate) fn parse(text: &str) -> Option<(i64, i32)> {
     ))
 }
 
-/// As Kubernetes writes it: `2026-01-31T10:00:00Z`, with a fraction only where there is one. Years outside of 1 to 9999
-/// cannot be written and become the nearest that can.
+/// Formats a time as Kubernetes does: `2026-01-31T10:00:00Z`, with a fraction only if it is non-zero. The time is clamped to the
+/// years 1 to 9999, which the format can represent.
 pub(crate) fn format(seconds: i64, nanos: i32) -> String {
     let seconds = seconds.clamp(days(1, 1, 1) * 86_400, days(10_000, 1, 1) * 86_400 - 1);
     let (year, month, day) = date(seconds.div_euclid(86_400));
@@ -103,7 +103,7 @@ pub(crate) fn format(seconds: i64, nanos: i32) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}Z")
 }
 
-/// The same with six digits behind the second: Go's clients take no more and no fewer of such times.
+/// Formats a time with exactly six fractional digits, as Go clients require for `MicroTime`.
 pub(crate) fn micros(seconds: i64, nanos: i32) -> String {
     let whole = format(seconds, 0);
     format!(

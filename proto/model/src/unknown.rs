@@ -1,13 +1,13 @@
-//! Fields on the wire that this schema does not know: prost would drop them silently, the API refuses them.
+//! Finds unknown fields in encoded messages. prost would drop them silently, but the API rejects them.
 
 use prost_reflect::{DynamicMessage, Value};
 
 use crate::schema;
 
-/// Most places told; the rest is counted by nobody, one is enough to refuse.
+/// Maximum number of reported paths. Further ones are not counted, since one is enough to reject the message.
 const PLACES_MAX: usize = 100;
 
-/// A message that cannot be looked into.
+/// A message could not be inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum UnknownError {
     /// The schema has no such message.
@@ -16,17 +16,17 @@ pub enum UnknownError {
         /// Its full name.
         name: String,
     },
-    /// The bytes are no such message.
+    /// The bytes are not a valid message of this type.
     #[error("not a valid message")]
     Decode {
-        /// What the decoder said.
+        /// The decoder's error.
         #[from]
         source: proto::DecodeError,
     },
 }
 
-/// Paths of the unknown fields of `message`, an encoded `bulkhead.v1.Object` or other type by its full name,
-/// as `pod.spec.containers[0].#99` (an unknown field has a number only).
+/// Returns the paths of the unknown fields in an encoded message whose type has the full name `type_name`, such as
+/// `bulkhead.v1.Object`. An unknown field appears as its number: `pod.spec.containers[0].#99`.
 pub fn fields(message: &[u8], type_name: &str) -> Result<Vec<String>, UnknownError> {
     let descriptor = schema::message(type_name).ok_or_else(|| UnknownError::Type {
         name: type_name.to_owned(),
@@ -34,7 +34,7 @@ pub fn fields(message: &[u8], type_name: &str) -> Result<Vec<String>, UnknownErr
     Ok(of(&DynamicMessage::decode(descriptor, message)?))
 }
 
-/// As [`fields`], of a message that the caller has decoded by a schema of its own, such as that of the calls.
+/// Like [`fields`], for a message that the caller has decoded with its own descriptors, such as those of the RPCs.
 pub fn of(message: &DynamicMessage) -> Vec<String> {
     let mut places = Vec::new();
     walk(message, "", &mut places);

@@ -1,4 +1,4 @@
-//! Which other objects a pod is made from.
+//! Finds the objects that a pod references.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,11 @@ use proto::v1::{
 use crate::Kind;
 use crate::default::TOKEN_SECONDS;
 
-/// A ConfigMap, a Secret or a service account: its kind, and NAMESPACE/NAME.
+/// A reference to a ConfigMap, Secret or ServiceAccount: its kind and NAMESPACE/NAME.
 pub type Used = (Kind, String);
 
-/// The ConfigMaps and Secrets that a pod names, whether they are there or not; and its service account, where that says by which
-/// Secrets its images are pulled.
+/// Returns the ConfigMaps and Secrets that a pod references, whether or not they exist. Includes the ServiceAccount if it
+/// determines the pod's image pull Secrets.
 pub fn of(pod: &Pod) -> BTreeSet<Used> {
     let Some(spec) = &pod.spec else {
         return BTreeSet::new();
@@ -71,7 +71,7 @@ fn projected(volume: &ProjectedVolumeSource) -> impl Iterator<Item = (Kind, &str
     })
 }
 
-/// The tokens that a pod has in its volumes.
+/// Returns the ServiceAccount tokens in a pod's projected volumes.
 pub(crate) fn tokens(pod: &PodSpec) -> impl Iterator<Item = &ServiceAccountTokenProjection> {
     let volumes = pod.volumes.iter().filter_map(|volume| match &volume.source {
         Some(volume::Source::Projected(volume)) => Some(&volume.sources),
@@ -83,7 +83,7 @@ pub(crate) fn tokens(pod: &PodSpec) -> impl Iterator<Item = &ServiceAccountToken
     })
 }
 
-/// How long they are to be good: the shortest of them. None where it has none.
+/// Returns the shortest lifetime of the pod's projected tokens, or `None` if it has none.
 pub fn token_seconds(pod: &PodSpec) -> Option<u32> {
     let shortest = tokens(pod)
         .map(|token| token.expiration_seconds.unwrap_or(TOKEN_SECONDS))

@@ -1,6 +1,6 @@
-//! Whether an object makes sense: Kubernetes' own rules for the fields that we have, and refusal of what we do not enforce.
+//! Validates objects. It applies Kubernetes' rules to the supported fields and rejects settings that Bulkhead does not enforce.
 //!
-//! Objects are defaulted first ([`crate::default::object`]). Everything that is wrong is told, not the first only.
+//! Objects must be defaulted first ([`crate::default::object`]). Validation reports all errors, not only the first.
 
 mod container;
 mod downward;
@@ -28,22 +28,22 @@ use crate::wellknown::{self, Of, Place};
 use crate::{Kind, at_most_once, default, encryption, merge, name, object, oom_kill, schema};
 use limits::OBJECT_BYTES_MAX;
 
-/// Most bytes of the values of a config map or a secret, and of an object's annotations (a quarter of it): Kubernetes' own limits.
+/// Kubernetes' size limit for the values of a ConfigMap or Secret. An object's annotations are limited to a quarter of it.
 pub const CONFIG_BYTES_MAX: usize = 1024 * 1024;
-/// Most finalizers of an object: each is somebody to wait for.
+/// Maximum number of finalizers of an object. Deletion waits for each of them.
 const FINALIZERS_MAX: usize = 32;
-/// Keys of a config map or secret that are never too many to be remembered.
+/// Up to this many keys, the applied configuration of a ConfigMap or Secret always fits in the size limit.
 const KEYS_UNSEEN_MAX: usize = 3000;
 
-/// What is said of ephemeral containers in a manifest.
+/// The error message for ephemeral containers in a manifest.
 pub const EPHEMERAL: &str = "are no part of a manifest: `ctl debug` adds them to a pod that runs";
 
-/// One thing that is wrong.
+/// One validation error.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FieldError {
-    /// The field: `spec.containers[0].image`, `metadata.labels[app]`.
+    /// The field path: `spec.containers[0].image`, `metadata.labels[app]`.
     pub path: String,
-    /// What is wrong and what is allowed.
+    /// A description of the problem and the allowed values.
     pub message: String,
 }
 
@@ -56,7 +56,7 @@ impl std::fmt::Display for FieldError {
 /// Maximum number of errors that are collected for one object. Each invalid list item of two bytes would add a path and a message.
 const ERRORS_MAX: usize = 2048;
 
-/// What is gathered.
+/// Collects validation errors.
 #[derive(Default)]
 pub(crate) struct Errors {
     pub(crate) list: Vec<FieldError>,
@@ -73,14 +73,14 @@ impl Errors {
         });
     }
 
-    /// Adds what a check says.
+    /// Records the error in `result`, if any.
     pub(crate) fn check(&mut self, path: impl Into<String>, result: Result<(), String>) {
         if let Err(message) = result {
             self.add(path, message);
         }
     }
 
-    /// Whether it is there.
+    /// Reports an error if `text` is empty. Returns true if it is set.
     pub(crate) fn required(&mut self, path: String, text: &str) -> bool {
         if text.is_empty() {
             self.add(path, "is required");
@@ -103,7 +103,7 @@ impl Errors {
     }
 }
 
-/// Everything that is wrong with a defaulted object.
+/// Validates a defaulted object.
 pub fn object(object: &Object) -> Vec<FieldError> {
     let mut errors = Errors::default();
     let Some(kind) = object::try_kind(object) else {
@@ -128,7 +128,7 @@ pub fn object(object: &Object) -> Vec<FieldError> {
     errors.list
 }
 
-/// What is wrong with an object that was not wrong with it before: what was stored under older rules can still be changed.
+/// Returns only the errors that `before` did not have, so that an object stored under older rules can still be updated.
 pub fn changed(before: &Object, object: &Object) -> Vec<FieldError> {
     let mut errors = self::object(object);
     if !errors.is_empty() {
@@ -140,7 +140,7 @@ pub fn changed(before: &Object, object: &Object) -> Vec<FieldError> {
     errors
 }
 
-/// Everything in `new` that may not follow `old`; both defaulted, both of one key.
+/// Validates an update from `old` to `new`. Both must be defaulted and have the same key.
 pub fn update(old: &Object, new: &Object) -> Vec<FieldError> {
     let mut errors = Errors::default();
     if object::key(old) != object::key(new) {
@@ -161,7 +161,7 @@ fn size(errors: &mut Errors, object: &Object) {
         Some(Any::Secret(secret)) => secret.data.len(),
         _ => 0,
     };
-    // What is remembered of an apply has a digest for each value, which is longer than a short one.
+    // The recorded applied configuration stores a digest for each value, which is larger than a short value.
     if keys > KEYS_UNSEEN_MAX && merge::said(object).encoded_len() > OBJECT_BYTES_MAX {
         let message = format!(
             "has {keys} keys, too many to remember each: make several objects of about {KEYS_UNSEEN_MAX} keys"
@@ -268,19 +268,19 @@ fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
     }
 }
 
-/// Annotations of this domain mean something here: one that is misspelt would be ignored.
+/// The prefix of Bulkhead's annotations. Unknown keys are rejected, because a misspelled one would be ignored silently.
 const OURS: &str = "bulkhead.io/";
 const OUR_ANNOTATIONS: [&str; 2] = [at_most_once::ANNOTATION, oom_kill::ANNOTATION];
-/// Those of one namespace, which speak of all nodes.
+/// Annotations of one Namespace that configure all nodes.
 const ANNOTATIONS_OF_CLUSTER: [&str; 3] = [encryption::ANNOTATION, encryption::KEYS, encryption::PORT];
 
-/// What people write of a template's metadata.
+/// Validates the user-written metadata of a template.
 pub(crate) fn written_metadata(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
     words(errors, path, meta);
     finalizers(errors, path, meta, Kind::Pod);
 }
 
-/// Labels and annotations.
+/// Validates labels and annotations.
 fn words(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
     labels(errors, &format!("{path}.labels"), &meta.labels);
     let mut bytes = 0;
@@ -310,8 +310,8 @@ fn words(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
     }
 }
 
-/// The names of those who have a part in an object's end; some that have no domain are Kubernetes' own, and programs name theirs in their own
-/// objects as they like.
+/// Validates finalizer names. The only names without a domain are Kubernetes' own, except on custom resources, where controllers
+/// may choose any name.
 fn finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind: Kind) {
     if meta.finalizers.len() > FINALIZERS_MAX {
         errors.add(
@@ -336,7 +336,7 @@ fn finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind: Kind) {
     }
 }
 
-/// What is wrong with labels, or with a selector that names some.
+/// Validates labels, or the label map of a selector.
 pub(crate) fn labels(errors: &mut Errors, path: &str, labels: &BTreeMap<String, String>) {
     for (key, value) in labels {
         errors.check(format!("{path}[{key}]"), name::label_key(key));
@@ -344,7 +344,7 @@ pub(crate) fn labels(errors: &mut Errors, path: &str, labels: &BTreeMap<String, 
     }
 }
 
-/// Labels and annotations that mean something in Kubernetes.
+/// Validates Kubernetes' well-known labels and annotations.
 pub(crate) fn well_known(errors: &mut Errors, path: &str, kind: Kind, meta: &ObjectMeta) {
     if kind == Kind::Ingress {
         return; // its annotations depend on its class: see `kinds::ingress::support`

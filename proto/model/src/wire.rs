@@ -1,17 +1,18 @@
-//! Encoded messages, looked at and made field by field (protobuf.dev, "Encoding").
+//! Reads and writes the protobuf wire format field by field (protobuf.dev, "Encoding").
 
-/// What stands behind a field's number.
+/// The value of an encoded field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Value<'a> {
     /// A bool or an integer.
     Number(u64),
-    /// A text, bytes, a message, or packed numbers.
+    /// A string, bytes, a message, or packed numbers.
     Bytes(&'a [u8]),
-    /// Four or eight bytes: the schema has no such type.
+    /// A 32-bit or 64-bit fixed-width value. The schema uses no such type.
     Fixed,
 }
 
-/// The fields of an encoded message with their numbers, as they stand there. Ends where it is broken: whoever decodes it says so.
+/// Iterates over the field numbers and values of an encoded message, in wire order. Stops at malformed input, which the decoder
+/// reports.
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {
@@ -33,13 +34,13 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// Adds a field that is a bool or an integer; a negative one has all of its 64 bits.
+/// Appends a bool or integer field. A negative integer must be sign-extended to 64 bits.
 pub(crate) fn put_number(field: u32, number: u64, message: &mut Vec<u8>) {
     put_varint(u64::from(field) << 3, message);
     put_varint(number, message);
 }
 
-/// Adds one that is a text, bytes or a message.
+/// Appends a string, bytes or message field.
 pub(crate) fn put_bytes(field: u32, bytes: &[u8], message: &mut Vec<u8>) {
     put_varint(u64::from(field) << 3 | 2, message);
     put_varint(bytes.len() as u64, message);
@@ -54,7 +55,7 @@ fn put_varint(mut number: u64, bytes: &mut Vec<u8>) {
     bytes.push(number as u8);
 }
 
-/// The numbers of a packed list.
+/// Iterates over the numbers of a packed list.
 pub(crate) fn numbers(mut bytes: &[u8]) -> impl Iterator<Item = u64> {
     std::iter::from_fn(move || varint(&mut bytes))
 }

@@ -1,4 +1,4 @@
-//! What kinds that make pods of a template have in common.
+//! Defaulting, validation and table cells shared by the kinds that create pods from a template.
 
 use proto::v1::int_or_string::Value;
 use proto::v1::{Container, IntOrString, LabelSelector, PodTemplateSpec};
@@ -9,13 +9,13 @@ use crate::text::shown;
 use crate::validate::{Errors, labels, pod};
 use crate::{default, name};
 
-/// Fills in what was not written of a template.
+/// Applies the defaults to a pod template.
 pub(crate) fn complete(template: &mut Option<PodTemplateSpec>) {
     let spec = template.iter_mut().filter_map(|template| template.spec.as_mut());
     spec.for_each(default::pod_spec);
 }
 
-/// What a table says of a template and of the pods that are meant.
+/// Returns the table cells for a template's containers and images, and for the selector.
 pub(crate) fn cells(template: Option<&PodTemplateSpec>, selector: Option<&LabelSelector>) -> [Cell; 3] {
     let containers = template
         .and_then(|template| template.spec.as_ref())
@@ -30,14 +30,14 @@ pub(crate) fn cells(template: Option<&PodTemplateSpec>, selector: Option<&LabelS
     ]
 }
 
-/// How many pods there are to be.
+/// Validates `spec.replicas`.
 pub(crate) fn replicas(errors: &mut Errors, replicas: Option<i32>) {
     if let Some(count) = replicas {
         errors.range("spec.replicas".to_owned(), count, 0, i32::MAX);
     }
 }
 
-/// The pods of which there are always so many.
+/// Validates the template of a workload whose pods run indefinitely.
 pub(crate) fn template(errors: &mut Errors, template: Option<&PodTemplateSpec>) {
     let Some(template) = template else {
         return errors.add("spec.template", "is required");
@@ -62,7 +62,7 @@ pub(crate) fn template(errors: &mut Errors, template: Option<&PodTemplateSpec>) 
     }
 }
 
-/// What a selector asks of labels.
+/// Validates the requirements of a label selector.
 pub(crate) fn requirements(errors: &mut Errors, path: &str, selector: &LabelSelector) {
     labels(errors, &format!("{path}.matchLabels"), &selector.match_labels);
     for (index, expression) in selector.match_expressions.iter().enumerate() {
@@ -87,7 +87,7 @@ pub(crate) fn requirements(errors: &mut Errors, path: &str, selector: &LabelSele
     }
 }
 
-/// Which pods belong to it: those of the template must.
+/// Validates `spec.selector`, which must match the template's labels.
 pub(crate) fn selector(
     errors: &mut Errors,
     selector: Option<&LabelSelector>,
@@ -121,7 +121,7 @@ pub(crate) fn selector(
     }
 }
 
-/// A count or a percentage; its number.
+/// Validates a count or percentage and returns its numeric value.
 pub(crate) fn share(
     errors: &mut Errors,
     path: String,

@@ -1,6 +1,7 @@
-//! Objects as JSON and YAML, in the schema's field order, such that [`crate::read`] reads them back equal.
+//! Serializes objects as JSON and YAML in schema field order. [`crate::read`] parses the output back to an equal object.
 //!
-//! Written by the schema and not by derived serializers: quantities, times and zeros come out as Kubernetes has them.
+//! Serialization follows the schema instead of using derived serializers, so that quantities, times and zero values appear as in
+//! Kubernetes.
 
 mod encoded;
 
@@ -13,23 +14,23 @@ use crate::schema::{METADATA, OBJECT, Outline};
 
 const WRITABLE: &str = "texts of a typed message are UTF-8, and so are the keys of its maps";
 
-/// The object as JSON; null for an empty one.
+/// Returns the object as JSON, or null for an empty `Object`.
 pub fn json(object: &Object) -> Value {
     tree(Reader::People, object)
 }
 
-/// The object as clients of Kubernetes' API take it: with zeros that their types ask for, with what silence says, and with times in
-/// whole seconds.
+/// Returns the JSON that Kubernetes API clients expect: with the zero values that their types require, explicit defaults, and
+/// times in whole seconds.
 pub fn client_json(object: &Object) -> Value {
     tree(Reader::Clients, object)
 }
 
-/// The text of [`client_json`], behind what is there.
+/// Appends the serialized [`client_json`] to `text`.
 pub fn client_text(object: &Object, text: &mut Vec<u8>) {
     onto(OBJECT, &object.encode_to_vec(), text);
 }
 
-/// The same of its `metadata` alone.
+/// Appends only the client JSON of an object's `metadata` to `text`.
 pub fn client_metadata(metadata: &ObjectMeta, text: &mut Vec<u8>) {
     onto(METADATA, &metadata.encode_to_vec(), text);
 }
@@ -57,12 +58,12 @@ fn onto(message: &str, bytes: &[u8], text: &mut Vec<u8>) {
     .expect(WRITABLE);
 }
 
-/// The object as one YAML document, without `---`.
+/// Formats the object as one YAML document, without `---`.
 pub fn yaml(object: &Object) -> String {
     value_yaml(&json(object))
 }
 
-/// Any JSON value as one YAML document, quoted such that it means the same to readers of YAML 1.1 and 1.2.
+/// Formats a JSON value as one YAML document, quoted so that YAML 1.1 and 1.2 parsers read the same value.
 pub fn value_yaml(value: &Value) -> String {
     let mut text = serde_saphyr::to_string(value).expect("a tree of JSON values has a YAML form");
     if !text.ends_with('\n') {
@@ -71,8 +72,8 @@ pub fn value_yaml(value: &Value) -> String {
     text
 }
 
-/// Any JSON value as indented text. JSON allows a raw DEL in a text, YAML does not: it is escaped, so that our reader, which
-/// reads JSON as YAML, takes it.
+/// Formats a JSON value with indentation. DEL is escaped: JSON allows it raw but YAML does not, and the manifest reader parses
+/// JSON as YAML.
 pub fn value_json(value: &Value) -> String {
     format!("{value:#}").replace('\u{7f}', "\\u007f")
 }

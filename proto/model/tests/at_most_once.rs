@@ -1,5 +1,5 @@
-//! Annotations of pods that mean something here. Of pods that ask not to run twice: where it may stand, and what it does not go
-//! together with.
+//! Tests of Bulkhead's pod annotations, including where the at-most-once annotation is allowed and which settings conflict with
+//! it.
 
 mod refusals;
 

@@ -1,4 +1,4 @@
-//! Which HorizontalPodAutoscalers there may be, in both versions, and what tables say of them.
+//! Validation and table output of HorizontalPodAutoscalers in both API versions.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Which PodDisruptionBudgets there may be, and what tables say of them.
+//! Validation and table output of PodDisruptionBudgets.
 
 #![allow(clippy::unwrap_used)]
 

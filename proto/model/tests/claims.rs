@@ -1,4 +1,4 @@
-//! Which claims, volumes and storage classes there may be, and what of them may change.
+//! Validation of PersistentVolumeClaims, PersistentVolumes and StorageClasses, and of updates to them.
 
 mod refusals;
 
@@ -133,7 +133,7 @@ fn set(templates: &str) -> String {
 fn containers_of_a_set_mount_its_claims_by_their_names() {
     let spec = format!("spec: {{accessModes: [ReadWriteOnce]{SIZE}}}");
     let named = |name: &str, more: &str| set(&format!("{{metadata: {{name: {name}}}, {spec}{more}}}"));
-    // As clusters write them out.
+    // A template as exported from a cluster.
     let written = read(&named(
         "data",
         ", apiVersion: v1, kind: PersistentVolumeClaim, status: {phase: Pending}",

@@ -1,4 +1,4 @@
-//! Which CronJobs there may be.
+//! Validation of CronJobs.
 
 mod refusals;
 

@@ -1,10 +1,10 @@
-//! What a DaemonSet may say, and when it is there.
+//! Validation and rollout progress of DaemonSets.
 
 use model::rules::Progress;
 use model::{object, read};
 use proto::v1::DaemonSet;
 
-/// With a strategy and more of its pods, as YAML in one line; its errors by path.
+/// Returns the error paths of a DaemonSet with this strategy and these extra container fields, both in flow-style YAML.
 fn paths(strategy: &str, more: &str) -> Vec<String> {
     let text = format!(
         "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: log}}, spec: {{updateStrategy: {strategy}, \

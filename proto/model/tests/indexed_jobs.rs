@@ -1,4 +1,4 @@
-//! What a Job may say of its indexes, and of how pods fail.
+//! Validation of Indexed Jobs and pod failure policies.
 
 #![allow(clippy::unwrap_used)]
 
@@ -151,7 +151,7 @@ fn what_waits_may_be_sent_elsewhere_and_what_is_elastic_may_grow() {
     let elsewhere = TEMPLATE.replace("spec: {", "spec: {nodeSelector: {disk: ssd}, ");
     assert!(changed(&waits, &elsewhere));
     assert!(!changed(&waits, &TEMPLATE.replace("a:1", "a:2")));
-    // Kubernetes, KEP-2926: of affinity only what is asked of nodes.
+    // Kubernetes, KEP-2926: node affinity is the only affinity that may change.
     let liking = |affinity: &str| TEMPLATE.replace("spec: {", &format!("spec: {{affinity: {{{affinity}}}, "));
     let term = "matchExpressions: [{key: disk, operator: Exists}]";
     let nodes = format!(

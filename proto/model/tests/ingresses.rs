@@ -1,4 +1,4 @@
-//! Ingresses: what is refused, and what a table shows.
+//! Validation and table output of Ingresses.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Which Jobs there may be, and what tables and `--wait` say of them.
+//! Validation, table output and `--wait` progress of Jobs.
 
 #![allow(clippy::unwrap_used)]
 

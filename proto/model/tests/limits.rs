@@ -1,4 +1,5 @@
-//! What no node could carry out is refused, at the first thing that is too much and with the limit; what fits is taken.
+//! A pod that no node could run is rejected at the first excess item, with the limit in the message. A pod at the limit is
+//! accepted.
 
 mod refusals;
 
@@ -14,7 +15,7 @@ fn fits(text: &str) {
     }
 }
 
-/// So many of something, each with its number.
+/// Joins `count` items, each generated from its index.
 fn many(count: usize, one: impl Fn(usize) -> String) -> String {
     (0..count).map(one).collect::<Vec<_>>().join(", ")
 }

@@ -1,6 +1,6 @@
-//! What an apply makes of what is there, one claim a test; then whatever manifests and other writers come.
+//! Tests of apply: example tests with one claim each, then property tests with arbitrary manifests and other writers.
 
-// The lint's exception for tests ends at their helpers; here everything is test.
+// The lint's exception for tests does not cover their helper functions.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ fn object(yaml: &str) -> Object {
     read.remove(0).object
 }
 
-/// A cluster of one object.
+/// A simulated cluster with one object.
 #[derive(Default)]
 struct One {
     live: Option<Object>,
@@ -55,7 +55,7 @@ impl One {
         merged
     }
 
-    /// Somebody who writes the whole object.
+    /// Replaces the whole object, as a client that does not use apply would.
     fn write(&mut self, yaml: &str) {
         let mut written = object(yaml);
         default::object(&mut written);
@@ -63,7 +63,7 @@ impl One {
     }
 }
 
-/// A Deployment with these further lines: of its spec, its template's labels, its pod, its container.
+/// Builds a Deployment with extra lines in its spec, pod spec and container.
 fn web(spec: &str, pod: &str, container: &str) -> String {
     format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: web}}\nspec:\n  selector: {{matchLabels: {{app: web}}}}\n{spec}  \
@@ -83,7 +83,7 @@ fn a_field_that_another_set_stays_and_one_that_the_last_apply_set_goes() {
         "ctl",
         &web("  minReadySeconds: 5\n", "", "        workingDir: /a\n"),
     );
-    // Somebody scales, and adds a variable.
+    // Another writer scales the Deployment and adds an environment variable.
     one.write(&web(
         "  minReadySeconds: 5\n  replicas: 7\n",
         "",
@@ -115,7 +115,7 @@ fn a_number_that_was_applied_and_then_scaled_is_the_scalers_until_it_is_mentione
         ),
         2
     );
-    // Nobody else set it since: left out, it is Kubernetes' default.
+    // No other writer has set it since, so omitting it restores Kubernetes' default.
     assert_eq!(shows(&one.apply("ctl", &web("", "", "")), "/spec/replicas"), 1);
 }
 
@@ -211,7 +211,7 @@ fn a_variable_and_a_volume_change_their_source() {
         )
     };
     let mut one = One::default();
-    // Not applied: nothing is known of what was said.
+    // The object is written without apply, so it has no applied configuration.
     one.write(&with("value: b", "emptyDir: {}"));
     let merged = one.apply(
         "ctl",
@@ -305,7 +305,7 @@ fn of_data_digests_are_kept_and_they_suffice() {
     );
 }
 
-/// Of a container, of its pod: one way and another.
+/// Pairs of equivalent spellings of container fields and pod fields.
 const SAME: [(&str, &str, &str, &str); 9] = [
     (
         "",
@@ -359,7 +359,7 @@ fn another_way_to_write_the_same_is_no_change() {
             let mut cluster = One::default();
             let there = cluster.apply("ctl", first);
             assert_eq!(cluster.apply("ctl", second), there, "{first}{second}");
-            // Beside a real change too, and written whole.
+            // The same applies alongside a real change, when the whole object is replaced.
             let mut changed = object(&second.replace("web:1", "web:2"));
             default::object(&mut changed);
             same::keep(&mut changed, &there);
@@ -437,7 +437,7 @@ fn manifest() -> impl Strategy<Value = String> {
     (spec, pod, container).prop_map(|(spec, pod, container)| web(&spec, &pod, &container))
 }
 
-/// Labels and annotations of somebody else, and replicas: none of the manifests above has these values.
+/// Simulates another writer, which sets metadata and replicas to values that none of the manifests above use.
 fn disturb(one: &mut One) {
     let live = one.live.as_mut().expect("it was applied");
     model::object::meta_mut(live)
@@ -478,7 +478,7 @@ fn a_default_that_follows_from_the_namespace_goes_with_what_it_came_from() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// As if it were the first: nothing of an earlier manifest is left when nobody else wrote.
+    /// Without other writers, the result equals a first apply of the last manifest.
     #[test]
     fn manifests_of_one_manager_leave_only_the_last(manifests in prop::collection::vec(manifest(), 1..5)) {
         let mut one = One::default();
@@ -518,7 +518,7 @@ proptest! {
         }
     }
 
-    /// What a manifest says is what the object has, whoever wrote before.
+    /// Every field in a manifest is set in the object, regardless of earlier writers.
     #[test]
     fn what_is_mentioned_is_set(first in manifest(), second in manifest()) {
         let mut one = One::default();
@@ -526,7 +526,7 @@ proptest! {
         disturb(&mut one);
         one.apply("ctl", &second);
         let mut merged = one.live.clone().unwrap();
-        // Once more as the only word there is: it must change nothing.
+        // Applying the manifest again, without any recorded configuration, must change nothing.
         let manifest = read::manifests("m.yaml", second.as_bytes()).unwrap().remove(0);
         let empty = manifest.empty.into_iter().collect();
         let mut again = merge::apply(&merged, &manifest.object, &empty, Known::default());
@@ -539,8 +539,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 50, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// What a manager had said follows from what its next apply took away: with it the earlier form is as good as if it had been
-    /// noted.
+    /// A manager's earlier configuration can be inferred from the fields that its next apply removed. The inferred configuration
+    /// behaves like a recorded one.
     #[test]
     fn what_was_said_follows_from_what_an_apply_took_away(
         first in manifest(),

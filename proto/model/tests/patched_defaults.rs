@@ -1,4 +1,4 @@
-//! What a patch makes of the defaults of a template that follow from the fields that it changes.
+//! Tests of how a patch affects template defaults that derive from the patched fields.
 
 #![allow(clippy::unwrap_used)]
 
@@ -38,7 +38,7 @@ fn part(mut container: Value) -> Value {
     json!({ "spec": { "template": { "spec": { "containers": [container] } } } })
 }
 
-/// The object afterwards with the paths that were told, or what is refused.
+/// Returns the patched object and the reported paths, or the error.
 fn patch(live: &Object, patch: &Value) -> Result<(Value, Vec<String>), String> {
     let how = match patch.is_array() {
         true => Patch::Json,
@@ -125,14 +125,14 @@ fn what_is_written_is_refused_rather_than_changed() {
     assert_eq!(patch(&live, &alone).unwrap().1.len(), 1);
 }
 
-/// As `kubectl apply` sends a change.
+/// Adds the last-applied annotation to a patch, as `kubectl apply` does.
 fn applied(mut change: Value, fields: &Value) -> Value {
     let whole = manifest(fields).to_string();
     change["metadata"]["annotations"] = json!({ "kubectl.kubernetes.io/last-applied-configuration": whole });
     change
 }
 
-/// Above all a pod that is privileged no more has its user namespace and its filter again.
+/// Most importantly, a pod that is no longer privileged regains its user namespace and seccomp filter.
 #[test]
 fn a_patch_with_its_manifest_ends_as_that_would_if_it_were_new() {
     for (old, change, new) in [

@@ -1,11 +1,11 @@
-//! Affinity and spread: what is taken, and what is refused.
+//! Validation of affinity and topology spread constraints.
 
 mod refusals;
 
 use model::read::manifests;
 use refusals::{check, pod};
 
-/// The spec's fields, and the one refusal (path below the spec).
+/// Each case has the spec's fields and the only expected error: its path relative to the spec, and its message.
 const REFUSED: &[(&str, &str, &str)] = &[
     (
         "affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {}}}",

@@ -1,4 +1,4 @@
-//! Which priority classes there may be.
+//! Validation of PriorityClasses.
 
 use model::{default, object, validate};
 use proto::v1::{ObjectMeta, PriorityClass};

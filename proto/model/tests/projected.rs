@@ -1,11 +1,11 @@
-//! What volumes and variables may show of a pod, and what tolerations and taints may say.
+//! Validation of the downward API in volumes and environment variables, and of tolerations and taints.
 
 mod refusals;
 
 use model::read;
 use refusals::pod;
 
-/// What is wrong with a pod, by path.
+/// Returns the paths of a pod's validation errors.
 fn paths(text: &str) -> Vec<String> {
     let refused = read::manifests("f.yaml", text.as_bytes()).err();
     let refusals = refused.into_iter().flat_map(|refused| refused.refusals);

@@ -1,4 +1,4 @@
-//! What holds for any input: the reader does not panic, and what the writer writes is read back equal.
+//! Property tests: the reader never panics, and it parses the writer's output back to an equal object.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ const SEEDS: [&str; 5] = [
     include_str!("manifests/anchors.yaml"),
 ];
 
-/// What YAML gives a meaning to, and what it stumbles over.
+/// Fragments that are YAML syntax or that cause parse errors.
 fn piece() -> impl Strategy<Value = Vec<u8>> {
     let pieces = [
         "\n",
@@ -65,7 +65,7 @@ fn piece() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// Texts that need care when they are written.
+/// Strings that need quoting or escaping.
 fn text() -> impl Strategy<Value = String> {
     let hard = [
         "",

@@ -1,4 +1,4 @@
-//! Which bounds and quotas there may be, and how ephemeral containers are kept out of manifests.
+//! Validation of LimitRanges and ResourceQuotas, and the rejection of ephemeral containers in manifests.
 
 use model::{default, level, object, read, validate};
 use proto::v1::{LimitRange, Object};
@@ -8,7 +8,7 @@ fn manifest(text: &str) -> Object {
     read.expect("the schema takes it").remove(0).object
 }
 
-/// Paths of what is wrong.
+/// Returns the paths of the validation errors.
 fn wrong(text: &str) -> Vec<String> {
     let mut read = match read::manifests("m.yaml", text.as_bytes()) {
         Ok(mut read) => read.remove(0).object,

@@ -1,4 +1,4 @@
-//! Service accounts, roles and bindings in manifests: what is taken, what is refused, what may change.
+//! Validation of ServiceAccounts, roles and bindings, and of updates to them.
 
 mod refusals;
 
@@ -7,7 +7,7 @@ use model::{default, object, validate};
 use proto::v1::{Object, Pod, RoleBinding};
 use refusals::check;
 
-/// As the API has it.
+/// Parses and defaults an object, as the API server does.
 fn read(text: &str) -> Object {
     let mut object = manifests("f.yaml", text.as_bytes())
         .expect("a manifest")

@@ -1,4 +1,4 @@
-//! What a ReplicationController may leave out.
+//! Defaults of ReplicationControllers.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! What containers may ask for besides cpu and memory, and how they are resized.
+//! Container resources other than CPU and memory, and in-place resize.
 
 mod refusals;
 

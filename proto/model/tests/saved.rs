@@ -1,8 +1,8 @@
-//! Manifests as people copy and save them: what only looks right is named, what means the same is read.
+//! Manifests as users paste and save them: lookalike characters are reported, and equivalent encodings are accepted.
 
 use model::read::manifests;
 
-/// Every line of the refusals.
+/// Returns the lines of the error output.
 fn refused(text: &str) -> Vec<String> {
     match manifests("f.yaml", text.as_bytes()) {
         Ok(read) => panic!("nothing refused, {} objects read", read.len()),

@@ -1,4 +1,4 @@
-//! What is refused of Secrets, and of the pods that name them.
+//! Validation of Secrets and of the pods that reference them.
 
 mod refusals;
 
@@ -92,7 +92,7 @@ fn secrets_have_what_their_types_ask_for() {
 
 #[test]
 fn data_is_read_as_kubernetes_reads_it() {
-    // Nothing behind the colon is an empty value; the last character of `admin` has bits too many.
+    // A missing value is empty. The last base64 character of `admin` has excess bits.
     let text = "{apiVersion: v1, kind: Secret, metadata: {name: s}, data: {a: , b: YWRtaW5=}}\n";
     let read = manifests("f.yaml", text.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"));
     let json = write::json(&read[0].object);

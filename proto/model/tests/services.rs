@@ -1,4 +1,4 @@
-//! Services: what is filled in, what is refused, what stays when they change.
+//! Defaulting and validation of Services, and the values that an update preserves.
 
 #![allow(clippy::unwrap_used)]
 
@@ -54,7 +54,7 @@ fn kubernetes_defaults_are_filled_in() {
     assert_eq!(spec(&sticky).external_traffic_policy, "Cluster");
 }
 
-/// The spec, and the one refusal: path below the spec, start of the message.
+/// Each case has a spec and the only expected error: its path relative to the spec, and the start of its message.
 const REFUSED: &[(&str, &str, &str)] = &[
     (
         "type: NodePorts, ports: [{port: 80}]",
@@ -149,7 +149,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
         "sessionAffinityConfig.clientIP.timeoutSeconds",
         "must be from 1 to 86400, is 0",
     ),
-    // What we do not enforce.
+    // Settings that Bulkhead does not enforce.
     (
         "loadBalancerClass: x, type: LoadBalancer, ports: [{port: 80}]",
         "loadBalancerClass",
@@ -204,7 +204,7 @@ fn each_mistake_is_refused_with_its_place() {
     }
 }
 
-/// What the cluster chose, as it is stored.
+/// Builds a stored Service with an allocated cluster IP and node port.
 fn chosen(spec: &str, address: &str, node_port: i32) -> Service {
     let mut service = service(spec);
     let it = service.spec.as_mut().unwrap();
@@ -213,7 +213,7 @@ fn chosen(spec: &str, address: &str, node_port: i32) -> Service {
     service
 }
 
-/// A change of the type alone, as a patch makes it: all else is as it was.
+/// Changes only the type, as a patch would.
 fn turned(before: &Service, of: &str) -> Service {
     let mut service = before.clone();
     of.clone_into(&mut service.spec.as_mut().unwrap().r#type);
@@ -319,7 +319,7 @@ fn endpoints_lead_nowhere_that_means_something_else_to_a_node() {
     }
 }
 
-/// As `kubectl patch`, `kubectl apply` and `ctl edit` change it: all else is as it was read.
+/// `kubectl patch`, `kubectl apply` and `ctl edit` send all other fields back unchanged.
 #[test]
 fn a_change_of_the_type_alone_is_not_refused_for_what_the_old_type_brought() {
     let before = read("type: LoadBalancer, clusterIP: 10.96.0.8, ports: [{port: 80, nodePort: 30080}]");

@@ -1,4 +1,4 @@
-//! Which StatefulSets there may be, and when one is there.
+//! Validation and rollout progress of StatefulSets.
 
 mod refusals;
 

@@ -1,10 +1,10 @@
-//! What tables and `--wait` say of objects: programs read the columns by their place.
+//! Table output and `--wait` progress. Scripts select columns by position.
 
 use model::rules::Progress;
 use model::{Kind, object};
 use proto::v1::{Condition, Deployment, DeploymentSpec, DeploymentStatus, Node, ObjectMeta};
 
-/// The headings of a kind; those in brackets are shown to who asks for more.
+/// Returns a kind's column headings, with the `-o wide` columns in brackets.
 fn heading(kind: Kind) -> String {
     let row = object::row(&object::named(kind, "", ""), 0);
     let columns = row.iter().map(|cell| match cell.wide {

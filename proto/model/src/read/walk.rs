@@ -221,7 +221,7 @@ impl<'a> Walk<'a> {
             && !unsupported::is_init_container(&self.path)
     }
 
-    /// A key that is no field of ours here. `entries`: it and those beside it.
+    /// Handles a key that is not a supported field at this position. `entries` holds the entry and its siblings.
     fn unlisted(&mut self, entry: &Entry, entries: &[Entry], outline: &Outline) {
         let step = text::shown(&entry.key);
         let is_known = outline.field(&entry.key).is_some();
@@ -238,7 +238,7 @@ impl<'a> Walk<'a> {
             return;
         }
         if self.refusals.len() >= REFUSALS_MAX {
-            // Only counted: a hint that nobody reads would make a file of wrong keys slow.
+            // This error is only counted. Computing hints for it would slow down a file with many wrong keys.
             return self.refuse_below(entry.at, &step, "unknown field");
         }
         let names = outline
@@ -256,7 +256,7 @@ impl<'a> Walk<'a> {
         self.refuse_below(entry.at, &step, message);
     }
 
-    /// Its value, the items of a list, or the entries of a map.
+    /// Converts a field's single value, list items or map entries.
     fn field(&mut self, node: &Node, field: &Field) -> Option<Vec<Held>> {
         if field.count == Count::Map {
             return self.map(node, field);
@@ -285,7 +285,7 @@ impl<'a> Walk<'a> {
                 } else {
                     self.value(item, field.holds)
                 };
-                // What was refused keeps its number, so that what is said of later items is said in the right place.
+                // A rejected item keeps a placeholder, so that errors in later items have the right index.
                 values.push(value.unwrap_or_else(|| Held::zero(field.holds)));
                 self.path.truncate(length);
             }
@@ -303,7 +303,7 @@ impl<'a> Walk<'a> {
             }
             let length = self.enter(&format!("[{}]", entry.key), entry.at);
             let value = match (kind, entry.value.is_null()) {
-                // `app:` in labels is the empty text, in Kubernetes too.
+                // A label written as `app:` has an empty string as its value, as in Kubernetes.
                 (Type::String | Type::Bytes, true) => Some(Held::zero(kind)),
                 (_, true) => {
                     self.refuse(entry.at, "must have a value");
@@ -367,7 +367,7 @@ impl<'a> Walk<'a> {
     fn quantity(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
         let (text, plain) = self.scalar(node, "a quantity such as 500m or 1Gi")?;
         if let Some(octal) = scalar::integer(text).filter(|_| plain && scalar::is_old_octal(text)) {
-            // Kubernetes' reader makes 8 of `010`.
+            // Kubernetes parses `010` as 8.
             self.refuse(
                 node.at,
                 format!(
@@ -421,7 +421,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// What stands before an entry and can't be there with it: another case of the same `oneof`.
+/// Returns the key of an earlier entry that sets another case of the same `oneof`.
 fn beside<'n>(outline: &Outline, field: &Field, entries: &'n [Entry], entry: &Entry) -> Option<&'n str> {
     let oneof = field.oneof?;
     let before = entries.iter().take_while(|other| other.key != entry.key);
@@ -434,11 +434,11 @@ fn beside<'n>(outline: &Outline, field: &Field, entries: &'n [Entry], entry: &En
     Some(&other.key)
 }
 
-/// Where in an object a field of this name stands, the place nearest to the root: most fields that are unknown are known
-/// elsewhere, as `containers` directly below a deployment's `spec`.
+/// Finds the shallowest path in the object that has a field of this name. Most unknown fields are only misplaced, such as
+/// `containers` directly under a Deployment's `spec`.
 fn place_of(root: &Outline, name: &str) -> Option<String> {
     let mut level = vec![(String::new(), root)];
-    // The schema's messages do not contain themselves; the bound is for the day when one does.
+    // The schema has no recursive messages yet. The depth limit guards against future ones.
     for _ in 0..8 {
         let mut next = Vec::new();
         for (path, message) in level {
@@ -465,7 +465,7 @@ fn place_of(root: &Outline, name: &str) -> Option<String> {
     None
 }
 
-/// A text for a message, quoted.
+/// Quotes and truncates a string for an error message.
 fn short(text: &str) -> String {
     format!("`{}`", text::shown(text))
 }
@@ -505,7 +505,7 @@ fn integer<T: TryFrom<i128> + Bounds>(text: &str, plain: bool) -> Result<T, Stri
     }
 }
 
-/// The ends of an integer type.
+/// The range of an integer type.
 trait Bounds {
     const MIN: i128;
     const MAX: i128;
@@ -521,7 +521,7 @@ macro_rules! bounds {
 }
 bounds!(i32, u32, i64, u64);
 
-/// What is coded, or what is wrong with the code.
+/// Decodes base64, or describes the error.
 fn bytes(text: &str) -> Result<Vec<u8>, String> {
     // Line breaks inside are allowed, as in Kubernetes.
     let joined: String = text.chars().filter(|c| !matches!(c, '\n' | '\r')).collect();
@@ -538,7 +538,7 @@ fn bytes(text: &str) -> Result<Vec<u8>, String> {
     })
 }
 
-/// For the caller's own look at `apiVersion` and `kind` before the walk.
+/// Looks up a key in a mapping. The caller reads `apiVersion` and `kind` with it before the walk.
 pub(super) fn entry<'n>(node: &'n Rc<Node>, key: &str) -> Option<&'n Entry> {
     match &node.value {
         Value::Map(entries) => entries.iter().find(|entry| entry.key == key),

@@ -1,4 +1,4 @@
-//! Which nodes are meant, by their labels and names: a term of a `nodeAffinity`.
+//! Matches nodes by label and name against a `nodeAffinity` term.
 
 use std::fmt;
 
@@ -6,19 +6,19 @@ use proto::v1::{NodeSelectorRequirement, NodeSelectorTerm, ObjectMeta};
 
 use super::{Requirement, SelectorError, Test, refused};
 
-/// The only field of nodes that a term can ask for (Kubernetes, pkg/apis/core/validation: `nodeFieldSelectorValidators`).
+/// The only node field that `matchFields` supports (Kubernetes, pkg/apis/core/validation: `nodeFieldSelectorValidators`).
 pub const NAME: &str = "metadata.name";
 
-/// Nodes that a term means.
+/// A parsed node selector term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Nodes {
     labels: Vec<Requirement>,
-    /// Of the name alone.
+    /// Requirements on the node's name.
     fields: Vec<Requirement>,
 }
 
 impl Nodes {
-    /// From a term that was written.
+    /// Parses a term.
     pub fn of(term: &NodeSelectorTerm) -> Result<Nodes, SelectorError> {
         let all = |list: &[NodeSelectorRequirement]| -> Result<Vec<Requirement>, SelectorError> {
             list.iter().map(requirement).collect()
@@ -29,13 +29,13 @@ impl Nodes {
         })
     }
 
-    /// Whether a node is meant. A term that asks for nothing means none, as in Kubernetes.
+    /// Whether a node matches. As in Kubernetes, an empty term matches no node.
     pub fn matches(&self, node: &ObjectMeta) -> bool {
         let is_empty = self.labels.is_empty() && self.fields.is_empty();
         !is_empty && self.missing(node).next().is_none()
     }
 
-    /// What would have to be true of a node for it to be meant, and is not.
+    /// Returns the requirements that a node does not meet.
     pub fn missing<'a>(&'a self, node: &'a ObjectMeta) -> impl Iterator<Item = impl fmt::Display + 'a> + 'a {
         let labels = self.labels.iter().filter(|requirement| {
             let value = node.labels.get(&requirement.key);

@@ -1,4 +1,4 @@
-//! What a pod shows itself: its fields as files, and what its containers ask for as files and variables.
+//! Validates the downward API: pod fields as files, and container resources as files and environment variables.
 
 use proto::v1::downward_api_volume_file::Source;
 use proto::v1::{DownwardApiVolumeFile, PodSpec, ResourceFieldSelector};
@@ -6,7 +6,8 @@ use proto::v1::{DownwardApiVolumeFile, PodSpec, ResourceFieldSelector};
 use super::{Errors, container};
 use crate::quantity;
 
-/// Fields that a file may show: those that are known of a pod before it runs. With the labels and annotations each, these are all.
+/// The fields that a file may expose, all of which are known before the pod runs. Individual labels and annotations are also
+/// allowed.
 const FIELD_PATHS: [&str; 5] = [
     "metadata.name",
     "metadata.namespace",
@@ -15,7 +16,7 @@ const FIELD_PATHS: [&str; 5] = [
     "metadata.annotations",
 ];
 
-/// Where the files of a volume come from; their paths are another matter.
+/// Validates the sources of a volume's files. Their paths are validated elsewhere.
 pub(super) fn sources(errors: &mut Errors, path: &str, items: &[DownwardApiVolumeFile], pod: &PodSpec) {
     for (index, item) in items.iter().enumerate() {
         let path = format!("{path}.items[{index}]");
@@ -35,7 +36,7 @@ pub(super) fn sources(errors: &mut Errors, path: &str, items: &[DownwardApiVolum
     }
 }
 
-/// What of a container is shown, and in which unit.
+/// Validates a `resourceFieldRef`.
 pub(super) fn resource(errors: &mut Errors, path: &str, from: &ResourceFieldSelector, pod: &PodSpec) {
     let name = from.container_name.as_str();
     let mut containers = pod.init_containers.iter().chain(&pod.containers);

@@ -1,4 +1,4 @@
-//! Hooks of a container.
+//! Validates a container's lifecycle hooks.
 
 use proto::v1::lifecycle_handler::Handler;
 use proto::v1::{Container, Lifecycle, LifecycleHandler, PodSpec};
@@ -33,7 +33,7 @@ pub(super) fn lifecycle(
     }
 }
 
-/// As Kubernetes has them (core/v1, Signal): the names of Linux.
+/// Whether `name` is a Linux signal name that Kubernetes accepts (core/v1, Signal).
 fn is_signal(name: &str) -> bool {
     let Some(name) = name.strip_prefix("SIG") else {
         return false;
@@ -51,7 +51,7 @@ fn is_signal(name: &str) -> bool {
     }
 }
 
-/// Those that have names of their own, without their second ones.
+/// The standard signal names, without aliases.
 const SIGNALS: [&str; 31] = [
     "ABRT", "ALRM", "BUS", "CHLD", "CONT", "FPE", "HUP", "ILL", "INT", "IO", "KILL", "PIPE", "PROF", "PWR",
     "QUIT", "SEGV", "STKFLT", "STOP", "SYS", "TERM", "TRAP", "TSTP", "TTIN", "TTOU", "URG", "USR1", "USR2",

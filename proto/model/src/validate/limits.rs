@@ -1,5 +1,5 @@
-//! What a node can carry out: beyond it no node could start the pod, or it would take the node's room from all others. The agent
-//! holds these limits against its own.
+//! Limits on what a node can run. A pod beyond them could not start, or would exhaust a resource that all pods on the node share.
+//! The agent checks these limits against its own.
 
 use proto::v1::probe::Handler;
 use proto::v1::{Container, PodSpec};
@@ -7,40 +7,41 @@ use proto::v1::{Container, PodSpec};
 use super::Errors;
 use crate::text::shown;
 
-/// Largest object that is stored: etcd's, and so Kubernetes', order of magnitude.
+/// Size limit of a stored object, of the same order as in etcd and Kubernetes.
 pub const OBJECT_BYTES_MAX: usize = 1 << 20;
-/// Most containers of a pod, init containers included: its monitor holds so many, and each has a line in its status.
+/// Maximum number of containers in a pod, including init containers. It is the monitor's capacity, and each container adds an
+/// entry to the pod's status.
 pub const CONTAINERS_MAX: usize = 128;
-/// Most volumes of a pod: a node's 110 pods share a table of 100,000 mounts (sysctl fs.mount-max).
+/// Maximum number of volumes in a pod. A node's 110 pods share a table of 100,000 mounts (sysctl fs.mount-max).
 pub const VOLUMES_MAX: usize = 800;
-/// Most mounts of volumes in a container.
+/// Maximum number of volume mounts in a container.
 pub const MOUNTS_MAX: usize = 960;
-/// Most Secrets with credentials of registries: one after the other is tried.
+/// Maximum number of image pull Secrets, which are tried one after another.
 pub const PULL_SECRETS_MAX: usize = 32;
-/// Most probes by exec that may run at once in a pod.
+/// Maximum number of exec probes that can run concurrently in a pod.
 pub const EXEC_PROBES_MAX: usize = 48;
-/// Longest argument or variable (execve(2): MAX_ARG_STRLEN, with its end).
+/// Maximum length of an argument or environment variable (execve(2): MAX_ARG_STRLEN, less the terminating NUL).
 pub const STRING_BYTES_MAX: usize = (128 << 10) - 1;
-/// Most bytes of all of them (execve(2): a quarter of a stack of 8 MiB).
+/// Maximum total size of the arguments and environment (execve(2): a quarter of an 8 MiB stack).
 pub const STRINGS_BYTES_MAX: usize = 2 << 20;
-/// What each takes besides its text: its end and a pointer.
+/// The overhead of each string: its NUL and a pointer.
 const STRING_BYTES: usize = 9;
-/// Longest path (PATH_MAX, with its end).
+/// Maximum length of a path (PATH_MAX, less the terminating NUL).
 pub const PATH_BYTES_MAX: usize = 4095;
-/// Longest path below a directory of the node's own, which has room for its own.
+/// Maximum length of a path under one of the node's directories. The rest of PATH_MAX is left for that prefix.
 pub const INNER_PATH_BYTES_MAX: usize = 3072;
-/// Longest name of a file or directory (NAME_MAX).
+/// Maximum length of a file name (NAME_MAX).
 pub const NAME_BYTES_MAX: usize = 255;
-/// Deepest place of a mount.
+/// Maximum directory depth of a mount point.
 pub const DEPTH_MAX: usize = 128;
-/// Longest name of a pod and of its namespace together: its logs are in the directory NAMESPACE_NAME_UID.
+/// Maximum combined length of a pod's name and namespace. Its log directory is named NAMESPACE_NAME_UID.
 pub const POD_NAMES_BYTES_MAX: usize = NAME_BYTES_MAX - 2 - 36;
-/// Most supplemental groups (NGROUPS_MAX), less `fsGroup`.
+/// Maximum number of supplemental groups: NGROUPS_MAX, less one for `fsGroup`.
 pub const GROUPS_MAX: usize = 65_535;
-/// More processors than any machine has: `500M` where `500m` was meant.
+/// More CPUs than any machine has. It catches `500M` written for `500m`.
 pub const CPUS_MAX: i64 = 1_000_000;
 
-/// The first thing of a list that is too many; whether there is one.
+/// Reports the first list item beyond the limit. Returns true if there is one.
 pub(crate) fn count(errors: &mut Errors, path: &str, count: usize, most: usize, what: &str) -> bool {
     if count > most {
         errors.add(
@@ -51,7 +52,7 @@ pub(crate) fn count(errors: &mut Errors, path: &str, count: usize, most: usize, 
     count > most
 }
 
-/// Containers in the order in which they start.
+/// Validates the number of containers, counting them in start order.
 pub(super) fn containers(errors: &mut Errors, path: &str, spec: &PodSpec) {
     let (init, main) = (spec.init_containers.len(), spec.containers.len());
     if init + main <= CONTAINERS_MAX {
@@ -71,8 +72,8 @@ pub(super) fn containers(errors: &mut Errors, path: &str, spec: &PodSpec) {
     );
 }
 
-/// Probes that run a program in the pod, and may do so at the same time: a startup probe is over before the others begin.
-/// `containers`: those that last, with their paths.
+/// Validates the number of exec probes that can run concurrently. A startup probe finishes before the container's other probes
+/// start. `containers` holds the long-running containers with their field paths.
 pub(super) fn exec_probes(errors: &mut Errors, containers: &[(String, &Container)]) {
     let mut count = 0;
     for (path, container) in containers {
@@ -95,7 +96,7 @@ pub(super) fn exec_probes(errors: &mut Errors, containers: &[(String, &Container
     }
 }
 
-/// What a container's program is started with, as far as its manifest says it.
+/// Validates the size of the command, arguments and environment that a container's manifest specifies.
 pub(super) fn strings(errors: &mut Errors, path: &str, container: &Container) {
     let mut all = Strings::default();
     for (field, words) in [("command", &container.command), ("args", &container.args)] {
@@ -114,7 +115,7 @@ pub(super) fn strings(errors: &mut Errors, path: &str, container: &Container) {
     }
 }
 
-/// The same of a program that runs beside it.
+/// Validates the size of an additional command, such as a probe or hook.
 pub(super) fn words(errors: &mut Errors, path: &str, words: &[String]) {
     let mut all = Strings::default();
     for (index, word) in words.iter().enumerate() {
@@ -122,14 +123,14 @@ pub(super) fn words(errors: &mut Errors, path: &str, words: &[String]) {
     }
 }
 
-/// Arguments and variables of one program.
+/// The total size of one program's arguments and environment.
 #[derive(Default)]
 struct Strings {
     bytes: usize,
 }
 
 impl Strings {
-    /// `more`: bytes that stand before the text.
+    /// `more` is the length of any prefix that precedes the text.
     fn add(&mut self, errors: &mut Errors, path: String, text: &str, more: usize) {
         let bytes = text.len() + more;
         if text.contains('\0') {
@@ -154,7 +155,7 @@ impl Strings {
     }
 }
 
-/// Whether a path is one that the kernel takes.
+/// Validates that the kernel accepts a path.
 pub(super) fn path(text: &str, most: usize) -> Result<(), String> {
     if text.contains('\0') {
         return Err("must not have a NUL".to_owned());
@@ -175,7 +176,7 @@ pub(super) fn path(text: &str, most: usize) -> Result<(), String> {
     }
 }
 
-/// The same of a place where something is mounted.
+/// Validates a mount path, including its depth.
 pub(super) fn place(text: &str) -> Result<(), String> {
     path(text, PATH_BYTES_MAX)?;
     let depth = text.split('/').filter(|name| !name.is_empty()).count();

@@ -1,4 +1,4 @@
-//! What a pod is called, and whom its containers ask for names.
+//! Validates a pod's host name and DNS settings.
 
 use std::net::IpAddr;
 
@@ -8,9 +8,9 @@ use super::{Errors, limits};
 use crate::name::{self, NameResult};
 use crate::text::shown;
 
-/// Resolvers that C libraries ask (resolv.conf(5), MAXNS).
+/// The number of name servers that C libraries query (resolv.conf(5), MAXNS).
 const NAMESERVERS_MAX: usize = 3;
-/// Domains of a search list and their length together, as Kubernetes has it.
+/// Kubernetes' limits on the number and total length of search domains.
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_BYTES_MAX: usize = 2_048;
 
@@ -83,7 +83,7 @@ fn dns_config(errors: &mut Errors, path: &str, config: &PodDnsConfig) {
     }
 }
 
-/// A domain of a search list. Unlike names of hosts they may have `_`, a dot at the end, or be the root alone.
+/// Validates a search domain. Unlike a host name, it may contain `_`, end with a dot, or be the root domain.
 fn search(domain: &str) -> NameResult {
     match domain {
         "." => Ok(()),

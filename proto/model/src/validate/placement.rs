@@ -1,4 +1,4 @@
-//! Where a pod may go: affinity and spread, by the rules of Kubernetes (pkg/apis/core/validation: `validateAffinity`,
+//! Validates affinity and topology spread constraints by Kubernetes' rules (pkg/apis/core/validation: `validateAffinity`,
 //! `validateTopologySpreadConstraints`).
 
 use std::collections::BTreeSet;
@@ -14,11 +14,12 @@ use crate::selector::NAME;
 use crate::text::shown;
 use crate::{name, workload};
 
-/// Most terms of a list, and constraints of a pod: each may be compared with each node and with the pods there.
+/// Maximum number of terms in a list, and of constraints in a pod. The scheduler may evaluate each against every node and its
+/// pods.
 const COUNT_MAX: usize = 64;
-/// Highest weight of what is preferred.
+/// Maximum weight of a preferred term.
 const WEIGHT_MAX: i32 = 100;
-/// The label of a Job's pod that does one part of the work.
+/// The label that holds the completion index of a Job's pod.
 const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -55,7 +56,7 @@ pub(super) fn affinity(errors: &mut Errors, path: &str, affinity: &Affinity) {
     }
 }
 
-/// Nodes that fit one of several terms.
+/// Validates a node selector, whose terms are alternatives.
 pub(crate) fn node_selector(errors: &mut Errors, path: &str, selector: &NodeSelector) {
     let path = format!("{path}.nodeSelectorTerms");
     let terms = &selector.node_selector_terms;
@@ -99,7 +100,7 @@ fn node_term(errors: &mut Errors, path: &str, term: &NodeSelectorTerm) {
     }
 }
 
-/// Whether the values are those that the operator takes.
+/// Validates that the values suit the operator.
 fn operator(errors: &mut Errors, path: &str, expression: &NodeSelectorRequirement) {
     let path = format!("{path}.values");
     match (expression.operator.as_str(), expression.values.as_slice()) {
@@ -173,7 +174,7 @@ fn topology_key(errors: &mut Errors, path: &str, key: &str) {
     }
 }
 
-/// Which pods are counted, and the labels that they are to have in common with the pod itself.
+/// Validates a pod selector and its label key lists, such as `matchLabelKeys`.
 fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: &[(&str, &Vec<String>)]) {
     let (mut asked, mut named) = (BTreeSet::new(), BTreeSet::new());
     if let Some(selector) = selector {
@@ -204,7 +205,7 @@ fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: 
             let path = format!("{path}[{index}]");
             errors.check(&path, name::label_key(key));
             of_single_pods(errors, path.clone(), key);
-            // A selector may ask that a label is there, and this that it differs.
+            // A key in `mismatchLabelKeys` may also be in the selector, which can require that the label exists.
             let is_twice = *field == "matchLabelKeys" && asked.contains(key.as_str());
             if is_twice || !named.insert(key) {
                 errors.add(path, format!("`{}` is asked for beside it already", shown(key)));
@@ -213,7 +214,7 @@ fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: 
     }
 }
 
-/// Pods are counted by what all those of a template have.
+/// Rejects per-pod labels, because pods are counted by the labels that all pods of a template share.
 fn of_single_pods(errors: &mut Errors, path: String, key: &str) {
     if matches!(key, POD_NAME | POD_INDEX | COMPLETION_INDEX) {
         let message = "is not supported here yet: write a label that all pods of the workload have";

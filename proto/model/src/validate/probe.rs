@@ -1,4 +1,4 @@
-//! Probes.
+//! Validates probes.
 
 use proto::v1::int_or_string::Value;
 use proto::v1::probe::Handler;
@@ -7,7 +7,7 @@ use proto::v1::{Container, ExecAction, HttpGetAction, IntOrString, Probe};
 use super::{Errors, limits};
 use crate::name;
 
-/// What a probe decides.
+/// The type of a probe.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Liveness,
@@ -84,7 +84,7 @@ pub(super) fn probe(errors: &mut Errors, path: &str, probe: &Probe, purpose: Pur
     }
 }
 
-/// What is run in the container.
+/// Validates an `exec` action.
 pub(super) fn exec(errors: &mut Errors, path: &str, action: &ExecAction) {
     let path = format!("{path}.command");
     if action.command.is_empty() {
@@ -93,7 +93,7 @@ pub(super) fn exec(errors: &mut Errors, path: &str, action: &ExecAction) {
     limits::words(errors, &path, &action.command);
 }
 
-/// What an HTTP server is asked.
+/// Validates an `httpGet` action.
 pub(super) fn http_get(errors: &mut Errors, path: &str, get: &HttpGetAction, container: &Container) {
     port(errors, path, get.port.as_ref(), container);
     for (index, header) in get.http_headers.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Taints of nodes and tolerations of pods.
+//! Validates node taints and pod tolerations.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::{Errors, limits};
 use crate::name;
 use crate::taint::NO_EXECUTE;
 
-/// Most taints of a node, and tolerations of a pod: each pair may be compared for each pod that waits.
+/// Maximum number of taints on a node, and of tolerations in a pod. The scheduler may compare every pair for every pending pod.
 const COUNT_MAX: usize = 64;
 
 pub(crate) fn taints(errors: &mut Errors, path: &str, taints: &[Taint]) {

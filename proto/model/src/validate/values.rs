@@ -1,4 +1,4 @@
-//! What the schema alone says of a field: `required`, and `values` of an enumeration that is kept as text.
+//! Validates the constraints that the schema declares: `required`, and the `values` of string enumerations.
 
 use std::fmt::Write;
 
@@ -9,9 +9,9 @@ use super::Errors;
 use crate::schema::{self, Count, OBJECT, Outline, Word};
 use crate::wire::{Fields, Value};
 
-/// Looks at all that people write. What was told about a field already says more.
+/// Validates all user-written fields. Skips a field that already has an error, since that error is more specific.
 pub(super) fn values(errors: &mut Errors, object: &Object) {
-    // An encoded `Object` is its kind's number and the object itself.
+    // An encoded `Object` has one field, whose number identifies the kind.
     for (number, value) in Fields(&object.encode_to_vec()) {
         let kind = Outline::of(OBJECT)
             .numbered(number)
@@ -24,7 +24,7 @@ pub(super) fn values(errors: &mut Errors, object: &Object) {
 
 fn message(errors: &mut Errors, outline: &Outline, bytes: &[u8], path: &mut String) {
     let length = path.len();
-    // Items of a list follow each other.
+    // The items of a list are consecutive in the encoding.
     let (mut last, mut index) = (0, 0_usize);
     for (number, value) in Fields(bytes) {
         (last, index) = (number, if number == last { index + 1 } else { 0 });
@@ -32,7 +32,7 @@ fn message(errors: &mut Errors, outline: &Outline, bytes: &[u8], path: &mut Stri
             continue;
         };
         let below = field.holds.message().filter(|below| below.has_rules);
-        // Nobody writes the status of an object.
+        // Skip the status, which users do not write.
         if below.is_none() && field.facts().values.is_empty() || path.is_empty() && field.name == "status" {
             continue;
         }

@@ -1,7 +1,7 @@
-//! An encoded message as what a serializer is given, with no tree in between: a list of pods has millions of fields.
+//! Serializes an encoded message directly, without an intermediate tree, because a list of pods has millions of fields.
 //!
-//! The bytes are those that prost has just made of a typed message (protobuf.dev, "Encoding"): a field that is not set is not there, a
-//! single one is there once, numbers of a list are packed, and the entries of a map are in the order of their keys.
+//! The input must be prost's encoding of a typed message (protobuf.dev, "Encoding"): unset fields are absent, singular fields
+//! occur once, repeated numbers are packed, and map entries are sorted by key.
 
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
@@ -13,8 +13,9 @@ use crate::schema::{
 use crate::time;
 use crate::wire::{self, Fields, Value};
 
-/// Fields that the types of Kubernetes' clients ask for, also where they say nothing; that of Python refuses a whole list without
-/// them, programs follow pointers, and JSON patches name paths. Those that people may want to see so too are `always` in the schema.
+/// Fields that Kubernetes clients need even when they are empty. Without them the Python client rejects a whole list, programs
+/// dereference nil pointers, and JSON patch paths do not resolve. Fields that users should also always see are marked `always` in
+/// the schema.
 const REQUIRED: [(&str, &[&str]); 16] = [
     ("bulkhead.v1.Condition", &["type", "status"]),
     ("bulkhead.v1.Container", &["resources"]),
@@ -47,35 +48,35 @@ const REQUIRED: [(&str, &[&str]); 16] = [
     ("bulkhead.v1.Sysctl", &["name", "value"]),
 ];
 
-/// Who reads what is written.
+/// The consumer of the output.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Reader {
-    /// People, and programs of ours.
+    /// Users and Bulkhead's own programs.
     People,
-    /// Clients of Kubernetes' API: they follow pointers to what is always there with Kubernetes.
+    /// Kubernetes API clients, which dereference fields that Kubernetes always sets.
     Clients,
 }
 
-/// A message.
+/// An encoded message that can be serialized.
 pub(super) struct Encoded<'a> {
     pub(super) reader: Reader,
     pub(super) outline: &'static Outline,
     pub(super) bytes: &'a [u8],
 }
 
-/// All that a message has of one field.
+/// All values of one field in a message.
 struct Values<'a> {
     reader: Reader,
     field: &'static Field,
     values: &'a [(u32, Value<'a>)],
 }
 
-/// One of them.
+/// One value of a field.
 #[derive(Clone, Copy)]
 struct Single<'a> {
     reader: Reader,
     holds: Type,
-    /// None: the zero of its type.
+    /// `None` stands for the type's zero value.
     value: Option<Value<'a>>,
 }
 

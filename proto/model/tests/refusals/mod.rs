@@ -1,10 +1,10 @@
-//! What is refused of a manifest.
+//! Helpers that assert the errors of a manifest.
 
 #![allow(dead_code, unreachable_pub, reason = "a module of several programs of tests")]
 
 use model::read::manifests;
 
-/// Each refusal, as `PATH: MESSAGE`.
+/// Returns each error as `PATH: MESSAGE`.
 #[track_caller]
 fn refused(text: &str) -> Vec<String> {
     match manifests("f.yaml", text.as_bytes()) {
@@ -17,7 +17,7 @@ fn refused(text: &str) -> Vec<String> {
     }
 }
 
-/// One refusal and no other.
+/// Asserts that the manifest has exactly this error.
 #[track_caller]
 pub fn check(text: &str, path: &str, message: &str) {
     let refused = refused(text);
@@ -29,7 +29,7 @@ pub fn check(text: &str, path: &str, message: &str) {
     );
 }
 
-/// A pod whose container and specification have these fields too.
+/// Builds a pod with extra container and spec fields.
 pub fn pod(container: &str, spec: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{containers: [{{name: c, image: i{container}}}]{spec}}}}}\n"

@@ -1,4 +1,4 @@
-//! What is too long, too deep or too often wrong is refused soon, and in few words.
+//! Input that is too long, too deep or has too many errors is rejected quickly and with short output.
 
 use super::{pod, refused, refused_bytes};
 
@@ -53,7 +53,7 @@ fn ten_thousand_levels_are_refused_in_any_style() {
 
 #[test]
 fn an_alias_bomb_ends_at_the_count() {
-    // The list of a list of ... of items, ten at each level: 10^9 items of a few bytes.
+    // Nested lists with ten items at each level: a few bytes expand to 10^9 items.
     let mut text = "apiVersion: v1\nkind: List\nx0: &a0 {kind: List, apiVersion: v1, items: []}\n".to_owned();
     for level in 1..10 {
         let items = vec![format!("*a{}", level - 1); 10].join(", ");
@@ -84,7 +84,7 @@ fn more_than_a_hundred_refusals_are_counted() {
 
 #[test]
 fn a_file_of_broken_documents_is_told_in_time() {
-    // Each of a million would be looked for in all of the text.
+    // Without the error limit, locating each error would scan the whole text.
     let refused = refused(&"---\n]\n".repeat(100_000));
     assert_eq!(refused.len(), 101);
     assert_eq!(refused[0], "f.yaml:2:1: not valid YAML: misplaced bracket");
