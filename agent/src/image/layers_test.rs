@@ -145,7 +145,7 @@ fn archive(changes: &Changes) -> Vec<u8> {
 /// Mounts the layers (topmost first) with overlayfs and returns the merged tree.
 fn merged(layers: &[PathBuf], empty: &Path) -> Tree {
     let mut all: Vec<String> = layers.iter().map(|layer| layer.display().to_string()).collect();
-    all.push(empty.display().to_string()); // it takes two at least
+    all.push(empty.display().to_string()); // overlayfs needs two lower directories
     let overlay = sys::mount::FsContext::open(c"overlay").unwrap();
     overlay
         .string(c"lowerdir", &CString::new(all.join(":")).unwrap())

@@ -13,7 +13,7 @@ pub(super) const TRIED_MAX: usize = 16;
 
 /// The document that an image reference resolves to.
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant)] // there is one of them, for a moment
+#[allow(clippy::large_enum_variant)] // only one short-lived value exists
 pub(super) enum Manifest {
     Index(Vec<Descriptor>),
     Image(Image),

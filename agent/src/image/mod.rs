@@ -336,7 +336,7 @@ impl Store {
         let whole = Digest::of(&config) == record.config
             && record.layers.iter().all(|layer| self.layer(layer).is_dir());
         if !whole {
-            return Ok(None); // what is missing is fetched
+            return Ok(None); // the pull fetches the missing content
         }
         let record = Record {
             digest: digest.to_string(),

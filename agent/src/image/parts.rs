@@ -67,7 +67,7 @@ impl Parts {
         let reader = BufReader::new(rewound(archive).map_err(failed)?);
         archive::walk(reader, failed, |entry| {
             if files.len() + links.len() >= PARTS_MAX {
-                return Ok(ControlFlow::Break(())); // a root file system: no layout has so many
+                return Ok(ControlFlow::Break(())); // a root file system: no OCI layout has this many files
             }
             let path = clean(entry.path());
             if path.as_os_str().len() > PART_NAME_BYTES_MAX {

@@ -251,7 +251,7 @@ impl Registry {
         let write = |source| RegistryError::Write { source };
         let Answer { response, url } = match self.begin_blob(blob, have).await {
             Err(error) if error.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE) => {
-                file.set_len(0).await.map_err(write)?; // it knows another beginning
+                file.set_len(0).await.map_err(write)?; // the server rejects the range, so restart
                 return Err(error);
             }
             other => other?,
@@ -487,7 +487,7 @@ fn said(body: &[u8]) -> String {
             let told = told.iter().find_map(|key| first.get(key)?.as_str());
             told.unwrap_or_default().to_owned()
         }
-        Err(_) if body.trim_start().starts_with('<') => String::new(), // a page for browsers
+        Err(_) if body.trim_start().starts_with('<') => String::new(), // an HTML page
         Err(_) => body.trim().to_owned(),
     };
     text.chars()

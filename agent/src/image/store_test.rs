@@ -343,7 +343,7 @@ fn an_image_whose_removal_failed_can_be_removed_later() {
     let fixture = Fixture::new();
     fixture.import(&two_layers(false), Some("one")).unwrap();
     let tmp = fixture.store.temporary().parent().unwrap().to_owned();
-    fs::remove_dir_all(&tmp).unwrap(); // as on a disk that takes nothing
+    fs::remove_dir_all(&tmp).unwrap(); // simulates an unwritable disk
     assert!(fixture.store.remove("one").is_err());
     assert!(fixture.store.resolve("one").unwrap().is_some());
     fs::create_dir(&tmp).unwrap();

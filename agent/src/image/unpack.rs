@@ -335,7 +335,7 @@ impl Target<'_> {
             return make_opaque(parent).map_err(failed);
         }
         if hidden.starts_with(b".wh.") {
-            return Ok(()); // aufs's own book-keeping, as .wh..wh.plnk
+            return Ok(()); // aufs metadata, such as .wh..wh.plnk
         }
         let hidden = OsStr::from_bytes(hidden);
         if hidden.is_empty() || hidden == "." || hidden == ".." {

@@ -84,7 +84,7 @@ impl Image {
                 file: "/etc/group",
                 name: group.to_owned(),
             })?;
-            return Ok(user); // a group that is named is the only one, as docker has it
+            return Ok(user); // as in Docker, an explicit group disables supplementary groups
         }
         if let Some(login) = entry.as_ref().and_then(|entry| entry.first()) {
             let member = |entry: &Vec<&str>| {

@@ -248,7 +248,7 @@ pub fn duplicates(manifests: &[Manifest]) -> Vec<Refusal> {
     for manifest in manifests {
         let meta = object::meta(&manifest.object);
         if meta.name.is_empty() {
-            continue; // its name is made by the server
+            continue; // the server generates its name
         }
         let key = (
             object::kind(&manifest.object),
@@ -325,7 +325,7 @@ impl<'a> Reader<'a> {
                 self.document(&document);
             }
             if nodes > NODES_MAX {
-                break; // told
+                break; // already reported
             }
         }
         for refusal in duplicates(&self.manifests) {

@@ -75,7 +75,7 @@ pub enum Least {
 /// The creation order of kinds. Dependencies come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
-    /// Objects that contain or host other objects.
+    /// Objects that contain, host or define other objects.
     Place,
     /// Objects that pods and other objects reference.
     Named,
@@ -83,7 +83,7 @@ pub enum Rank {
     Workload,
     /// Pods.
     Pod,
-    /// Objects that report on other objects.
+    /// Objects that may refer to any other object: Events and custom resources.
     Report,
 }
 

@@ -103,7 +103,7 @@ pub(crate) fn selector(
     }
     requirements(errors, path, selector);
     if errors.list.len() > before {
-        return; // what is broken matches nothing, which would only be said twice
+        return; // an invalid selector matches nothing; avoid a second error
     }
     let (Ok(labels), Some(template)) = (Labels::from_selector(selector), template) else {
         return;

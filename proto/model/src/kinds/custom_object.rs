@@ -48,7 +48,7 @@ macro_rules! custom {
                 read_by: Least::ClusterAdmin,
                 written_by: Least::ClusterAdmin,
                 stored: true,
-                rank: Rank::Report, // behind all that it may speak of
+                rank: Rank::Report, // after every object that it may reference
                 idle: None,
             };
 

@@ -22,7 +22,7 @@ impl Rules for Endpoints {
         made_by: MadeBy::People,
         pruned: true,
         read_by: Least::View,
-        written_by: Least::ClusterAdmin, // as EndpointSlices
+        written_by: Least::ClusterAdmin, // as for EndpointSlices
         stored: true,
         rank: Rank::Named,
         idle: None,

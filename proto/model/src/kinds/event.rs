@@ -48,7 +48,7 @@ impl Rules for Event {
         pruned: false,
         read_by: Least::View,
         written_by: Least::ClusterAdmin,
-        stored: false, // they are many, bounded and of the moment
+        stored: false, // events are numerous and short-lived, and their number is capped
         rank: Rank::Report,
         idle: None,
     };

@@ -63,7 +63,7 @@ impl Rules for Job {
         if spec.completion_mode == INDEXED
             && let Some(meta) = self.metadata.as_ref().filter(|meta| !meta.name.is_empty())
         {
-            errors.check("metadata.name", name::dns1123_label(&meta.name)); // of host names
+            errors.check("metadata.name", name::dns1123_label(&meta.name)); // it becomes part of host names
         }
     }
 
@@ -168,7 +168,7 @@ pub(super) fn complete(spec: &mut JobSpec) {
     spec.parallelism.get_or_insert(1);
     spec.backoff_limit
         .get_or_insert(match spec.backoff_limit_per_index {
-            Some(_) => i32::MAX, // each index has its own
+            Some(_) => i32::MAX, // the per-index limit applies instead
             None => BACKOFF_LIMIT,
         });
     workload::complete(&mut spec.template);

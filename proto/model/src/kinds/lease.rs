@@ -16,7 +16,7 @@ impl Rules for Lease {
         scope: Scope::Namespaced,
         name: name::dns1123_subdomain,
         made_by: MadeBy::People,
-        pruned: false, // programs make them, and would lose what they lead
+        pruned: false, // programs create them and would lose their leadership
         read_by: Least::View,
         written_by: Least::Edit,
         stored: true,

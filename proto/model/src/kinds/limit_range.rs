@@ -86,7 +86,7 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
             .chain(SIZES.map(|size| size.resource))
             .collect(),
         CLAIM => vec![STORAGE],
-        _ => return, // the schema says which types there are
+        _ => return, // the schema validates the type
     };
     let fields = [
         ("max", &item.max),

@@ -27,7 +27,7 @@ impl Rules for PersistentVolume {
         scope: Scope::Cluster,
         name: name::dns1123_subdomain,
         made_by: MadeBy::People,
-        pruned: false, // its data would be nobody's
+        pruned: false, // pruning would orphan its data
         read_by: Least::ClusterAdmin,
         written_by: Least::ClusterAdmin,
         stored: true,

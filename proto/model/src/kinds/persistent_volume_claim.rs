@@ -41,7 +41,7 @@ impl Rules for PersistentVolumeClaim {
         scope: Scope::Namespaced,
         name: name::dns1123_subdomain,
         made_by: MadeBy::People,
-        pruned: false, // its data would go
+        pruned: false, // pruning would delete its data
         read_by: Least::View,
         written_by: Least::Edit,
         stored: true,

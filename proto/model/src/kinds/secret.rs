@@ -35,7 +35,7 @@ impl Rules for Secret {
         name: name::dns1123_subdomain,
         made_by: MadeBy::People,
         pruned: true,
-        read_by: Least::Edit, // `view` is for who is to see no secrets
+        read_by: Least::Edit, // `view` must not expose Secrets
         written_by: Least::Edit,
         stored: true,
         rank: Rank::Named,

@@ -86,7 +86,7 @@ impl Rules for Service {
         short: &["svc"],
         categories: &["all"],
         scope: Scope::Namespaced,
-        name: name::dns1123_label, // it is a part of a name in DNS
+        name: name::dns1123_label, // it becomes a label of a DNS name
         made_by: MadeBy::People,
         pruned: true,
         read_by: Least::View,
@@ -106,7 +106,7 @@ impl Rules for Service {
                 let client = config.client_ip.get_or_insert_default();
                 client.timeout_seconds.get_or_insert(AFFINITY_SECONDS);
             }
-            _ => spec.session_affinity_config = None, // as Kubernetes: it would say nothing
+            _ => spec.session_affinity_config = None, // as in Kubernetes: it would have no effect
         }
         if spec.r#type != EXTERNAL_NAME {
             text(&mut spec.internal_traffic_policy, CLUSTER);

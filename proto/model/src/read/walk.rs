@@ -200,7 +200,7 @@ impl<'a> Walk<'a> {
             if let Some(mut values) = self.field(&entry.value, field) {
                 values.retain(|value| !value.is_silent(field));
                 if values.is_empty() && field.count != Count::Map {
-                    self.empty.truncate(known); // what is not there has no empty fields either
+                    self.empty.truncate(known); // an omitted field has no empty subfields
                     self.empty.push(self.path.clone());
                 }
                 fields.insert(field.number, values);

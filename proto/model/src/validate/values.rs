@@ -43,7 +43,7 @@ fn message(errors: &mut Errors, outline: &Outline, bytes: &[u8], path: &mut Stri
         }
         match below {
             Some(below) => message(errors, below, bytes, path),
-            None if field.count == Count::Map => {} // which keys there are hangs on more than the schema
+            None if field.count == Count::Map => {} // the valid keys depend on more than the schema
             None => text(errors, field.facts().values, bytes, path),
         }
         path.truncate(length);

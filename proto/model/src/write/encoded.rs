@@ -21,7 +21,7 @@ const REQUIRED: [(&str, &[&str]); 16] = [
     ("bulkhead.v1.Container", &["resources"]),
     ("bulkhead.v1.ContainerStatus", &["name", "image", "imageID"]),
     ("bulkhead.v1.CronJobSpec", &["suspend"]),
-    ("bulkhead.v1.EndpointPort", &["name"]), // `kubectl describe service` follows its pointer
+    ("bulkhead.v1.EndpointPort", &["name"]), // `kubectl describe service` dereferences it
     ("bulkhead.v1.Event", &["metadata", "involvedObject"]),
     ("bulkhead.v1.HTTPHeader", &["name", "value"]),
     ("bulkhead.v1.HostIP", &["ip"]),
@@ -83,7 +83,7 @@ struct Single<'a> {
 impl Encoded<'_> {
     fn fields<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut all: Vec<_> = Fields(self.bytes).collect();
-        all.sort_by_key(|(number, _)| *number); // any case of a `oneof` stands where its first would
+        all.sort_by_key(|(number, _)| *number); // every case of a `oneof` sorts at the position of the first
         let (mut rest, reader) = (all.as_slice(), self.reader);
         let required = REQUIRED
             .iter()
