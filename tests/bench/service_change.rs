@@ -33,12 +33,12 @@ spec:
 
 #[derive(Clone, Copy, Debug)]
 enum Change {
-    NewService,
-    NewPort,
-    NewAffinityTimeout,
+    Creation,
+    Port,
+    AffinityTimeout,
 }
 
-const CHANGES: [Change; 3] = [Change::NewService, Change::NewPort, Change::NewAffinityTimeout];
+const CHANGES: [Change; 3] = [Change::Creation, Change::Port, Change::AffinityTimeout];
 
 fn main() -> ExitCode {
     if !can_run("service_change", &["ip", "nft"]) {
@@ -103,9 +103,9 @@ impl Bench<'_> {
         self.turn += 1;
         // The first 256 addresses of the range are allocated last, so they are free.
         let (host, port, extra) = match change {
-            Change::NewService => (20 + self.turn, 80, String::new()),
-            Change::NewPort => (20, 1000 + self.turn, String::new()),
-            Change::NewAffinityTimeout => {
+            Change::Creation => (20 + self.turn, 80, String::new()),
+            Change::Port => (20, 1000 + self.turn, String::new()),
+            Change::AffinityTimeout => {
                 let config = format!("{{clientIP: {{timeoutSeconds: {}}}}}", 100 + self.turn);
                 (
                     20 + self.turn,
