@@ -186,9 +186,9 @@ mod evict_test;
 #[cfg(test)]
 mod lease_test;
 #[cfg(test)]
-mod rest_clients_test;
-#[cfg(test)]
 mod pod_security_test;
+#[cfg(test)]
+mod rest_clients_test;
 #[cfg(test)]
 mod rest_test;
 #[cfg(test)]
