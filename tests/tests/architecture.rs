@@ -26,7 +26,6 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     ("kube", &["model", "proto", "rpc"]),
     ("base2histogram", &[]),
-    ("matchers", &[]),
     ("ctl", &["backup", "model", "proto", "rpc", "seal", "state"]),
     (
         "tests",
