@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tests::{Cluster, ImageRoot, PowerCut, machine, power};
 
-use crate::writer::{Writer, has_all};
-use crate::{LIMIT, field, is_missed, roll_out};
+use super::writer::{Writer, has_all};
+use super::{LIMIT, field, is_missed, roll_out};
 
 const MACHINES: [&str; 4] = ["node-1", "node-2", "node-3", "controller-1"];
 const MEMBERS: [&str; 3] = ["etcd-0", "etcd-1", "etcd-2"];

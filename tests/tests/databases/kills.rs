@@ -11,9 +11,9 @@ use nix::unistd::Pid;
 use tests::cluster::text;
 use tests::{Cluster, can_run, kernel, machine, wait_for};
 
-use crate::postgres::{self, PRIMARY};
-use crate::writer::has_all;
-use crate::{LIMIT, Seeded, size, volumes};
+use super::postgres::{self, PRIMARY};
+use super::writer::has_all;
+use super::{LIMIT, Seeded, size, volumes};
 
 /// The faults of a regular run: each main kind once.
 const BLOWS: usize = 6;

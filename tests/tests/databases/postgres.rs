@@ -11,7 +11,7 @@ use std::time::Duration;
 use tests::cluster::run;
 use tests::{Cluster, ImageRoot, machine};
 
-use crate::writer::Writer;
+use super::writer::Writer;
 
 /// The address of the primary: a node port on the first node.
 pub(crate) const PRIMARY: &str = "host=10.89.0.11 port=30432";

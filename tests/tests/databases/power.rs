@@ -11,9 +11,9 @@ use nix::unistd::Pid;
 use tests::cluster::text;
 use tests::{Cluster, PowerCut, kernel, machine, power, wait_for};
 
-use crate::postgres::{self, PRIMARY};
-use crate::writer::has_all;
-use crate::{LIMIT, Seeded, data_of, size, volumes};
+use super::postgres::{self, PRIMARY};
+use super::writer::has_all;
+use super::{LIMIT, Seeded, data_of, size, volumes};
 
 /// The faults of a regular run: one power cut during each of the three operations.
 const BLOWS: usize = 3;

@@ -7,9 +7,9 @@ use std::time::SystemTime;
 use tests::cluster::{run, text};
 use tests::{Cluster, PowerCut, machine, power, wait_for};
 
-use crate::postgres::{self, PRIMARY};
-use crate::writer::{Writer, has_all};
-use crate::{LIMIT, data_of, field, is_missed, roll_out};
+use super::postgres::{self, PRIMARY};
+use super::writer::{Writer, has_all};
+use super::{LIMIT, data_of, field, is_missed, roll_out};
 
 const MACHINES: [&str; 3] = ["node-1", "node-2", "controller-1"];
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tests::wait_for;
 
-use crate::LIMIT;
+use super::LIMIT;
 
 /// The pause between two rows, which leaves CPU time for the cluster.
 const PACE: Duration = Duration::from_millis(5);

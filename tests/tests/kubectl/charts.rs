@@ -6,7 +6,7 @@ use std::process::Command;
 use tests::cluster::{run, text};
 use tests::{Cluster, ImageRoot, Release, Tools, can_run, machine, wait_for};
 
-use crate::MINUTE;
+use super::MINUTE;
 
 /// A Helm release of a chart, in the namespace of the same name.
 struct Chart<'a> {

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use crate::MINUTE;
+use super::MINUTE;
 
 /// Without limits, most steps below need more than a gigabyte.
 const CAP_MIB: u64 = 400;

@@ -9,7 +9,7 @@ use tests::rest::Rest;
 use tests::tools::{fetches, kubeconfig, succeeded};
 use tests::{Access, can_run, machine};
 
-use crate::{KINDS, MINUTE, inhabited};
+use super::{KINDS, MINUTE, inhabited};
 
 /// Both clients accept JSON if the server does not send protobuf.
 const ACCEPT: &str = "application/vnd.kubernetes.protobuf, */*";

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::MINUTE;
+use super::MINUTE;
 
 /// A quarter of what is left unread. Of the 300 to 400 that are seen, a good part is free and not given back yet, which depends on the
 /// machine's speed.

@@ -4,7 +4,7 @@ use serde_json::Value;
 use tests::cluster::text;
 use tests::{Release, Tools, wait_for};
 
-use crate::{MINUTE, Row};
+use super::{MINUTE, Row};
 
 pub(crate) const ROWS: &[Row] = &[
     ("version", version),

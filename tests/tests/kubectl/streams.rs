@@ -7,7 +7,7 @@ use std::process::Stdio;
 use tests::tools::Following;
 use tests::{Tools, wait_for};
 
-use crate::{MINUTE, Row};
+use super::{MINUTE, Row};
 
 pub(crate) const ROWS: &[Row] = &[
     ("logs", logs),

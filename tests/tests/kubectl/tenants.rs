@@ -2,7 +2,7 @@
 
 use tests::{Cluster, Release, Tools, can_run, wait_for};
 
-use crate::{MINUTE, deployment};
+use super::{MINUTE, deployment};
 
 const SHOP: &str = "\
 apiVersion: v1

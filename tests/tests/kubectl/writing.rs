@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tests::tools::succeeded;
 use tests::{Release, Tools};
 
-use crate::{KINDS, Row, deployment};
+use super::{KINDS, Row, deployment};
 
 pub(crate) const ROWS: &[Row] = &[
     ("apply", apply),
@@ -382,7 +382,7 @@ fn kinds(tools: &Tools) {
     tools.kubectl("delete -n kinds -f kinds --wait=false");
 }
 
-/// What helm keeps of a release; real charts are in [`crate::charts`].
+/// What helm keeps of a release; real charts are in [`super::charts`].
 fn helm(tools: &Tools) {
     std::fs::create_dir_all(tools.directory().join("chart/templates")).expect("a directory");
     tools.write(

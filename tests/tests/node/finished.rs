@@ -3,7 +3,7 @@
 use tests::cluster::text;
 use tests::{Cluster, can_run, kernel, wait_for};
 
-use crate::{LIMIT, TOOLS};
+use super::{LIMIT, TOOLS};
 
 /// Enough pods to fill the ledger's page cache and to use every pod address once. Neither cost grows any further.
 const WARM_UP_PODS: u64 = 260;

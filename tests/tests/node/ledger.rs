@@ -7,7 +7,7 @@ use std::path::Path;
 use tests::cluster::text;
 use tests::{Cluster, can_run, wait_for};
 
-use crate::{LIMIT, TOOLS, data_dir, pod, wait_for_field};
+use super::{LIMIT, TOOLS, data_dir, pod, wait_for_field};
 
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}\n";

@@ -6,7 +6,7 @@ use std::process::Command;
 use tests::tools::succeeded;
 use tests::{Cluster, can_run, wait_for};
 
-use crate::{LIMIT, TOOLS, data_dir};
+use super::{LIMIT, TOOLS, data_dir};
 
 const SET: &str = "
 apiVersion: apps/v1

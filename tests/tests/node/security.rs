@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tests::{Cluster, can_run, wait_for};
 
-use crate::{LIMIT, TOOLS, pod};
+use super::{LIMIT, TOOLS, pod};
 
 const SLEEP: &str = "exec sleep 600";
 

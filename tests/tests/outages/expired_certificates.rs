@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpos
 use tests::cluster::text;
 use tests::{Cluster, can_run, wait_for};
 
-use crate::{MINUTE, config_file, expect_new_session, read_json};
+use super::{MINUTE, config_file, expect_new_session, read_json};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 
-use crate::{MINUTE, expect_new_session, flag};
+use super::{MINUTE, expect_new_session, flag};
 
 const MEMORY_MIB_MAX: u64 = 192;
 /// Connections of each stage to each port: more than the controller keeps of all sources together.
@@ -165,8 +165,8 @@ fn idle_connections_lock_out_no_client_agent_or_member() {
     cluster.ok(&["delete", "node/late"]);
 
     cluster.stop("node-1");
-    let path = crate::config_file(&cluster.process("node-1"), "node.json");
-    let mut identity = crate::read_json(&path);
+    let path = super::config_file(&cluster.process("node-1"), "node.json");
+    let mut identity = super::read_json(&path);
     identity["endpoints"] = serde_json::json!([api.to_string()]);
     std::fs::write(path, identity.to_string()).expect("node.json");
     expect_new_session(&cluster, || cluster.bring_up());

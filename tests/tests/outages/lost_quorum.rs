@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use tests::cluster::run;
 use tests::{Cluster, Output, Process, can_run, wait_for};
 
-use crate::{MINUTE, count_in_agent_log, expect_new_session, flag, read_json};
+use super::{MINUTE, count_in_agent_log, expect_new_session, flag, read_json};
 
 const OBJECTS: &str = "\
 apiVersion: v1

@@ -41,7 +41,7 @@ spec:
   ports: [{port: 80, targetPort: 8080}]
 ";
 
-const KINDS: &str = include_str!("../../clients/kinds.yaml");
+const KINDS: &str = include_str!("../clients/kinds.yaml");
 
 /// Returns a Deployment of web servers.
 fn deployment(name: &str, replicas: u32) -> String {
