@@ -1,5 +1,5 @@
-//! The leader's look at HorizontalPodAutoscalers: every 15 seconds it asks what their pods use, and proposes what
-//! [`state::autoscaler`] makes of it. Without autoscalers it asks nobody.
+//! The leader's HorizontalPodAutoscaler loop. Every 15 seconds it queries the usage of the target pods and proposes the scaling decisions.
+//! It sends no query if there are no autoscalers.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::events::Events;
 use crate::raft::Node;
 use crate::security::new_uuid;
 
-/// As often as nodes say what is used.
+/// Matches the interval at which nodes report usage.
 const INTERVAL: Duration = Duration::from_secs(15);
-/// What was decided on changes while it is scaled: it is looked at so often in a row.
+/// The most consecutive attempts when a target changes concurrently with its scaling.
 const ATTEMPTS_MAX: u32 = 4;
 /// Backoff after the first rejected attempt; it doubles with each further one.
 const BACKOFF: Duration = Duration::from_millis(10);
 
-/// Runs while this member leads, again and again, until consensus ends.
+/// Runs the loop in every term that this member leads, until Raft stops.
 pub(crate) async fn run(node: Node, calls: Calls, events: Events) {
     let mut leadership = node.leadership();
     loop {
@@ -46,7 +46,7 @@ async fn lead(node: &Node, calls: &Calls, events: &Events) {
         tokio::time::sleep(INTERVAL).await;
         match node.read().await {
             Ok(state) => look(node, calls, events, &mut autoscalers, state).await,
-            Err(cause) => tracing::info!(%cause, "autoscalers wait for most of the controllers"),
+            Err(cause) => tracing::info!(%cause, "autoscaling is paused until there is a quorum"),
         }
     }
 }
@@ -95,7 +95,7 @@ async fn figures(calls: &Calls, uids: Vec<String>) -> Figures {
     pods.collect()
 }
 
-/// Whether it was carried out, and not out of date. None: nothing is known of it.
+/// Returns whether the decision was applied or rejected as stale, or `None` if the outcome is unknown.
 async fn propose(node: &Node, decision: &Decision) -> Option<bool> {
     let command = Command {
         request_id: new_uuid(),

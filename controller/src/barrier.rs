@@ -223,7 +223,7 @@ impl Barrier {
             biased;
             ended = listening => {
                 if let Err(status) = ended {
-                    tracing::debug!(leader, %status, "the leader does not hear what nodes have reached");
+                    tracing::debug!(leader, %status, "failed to report node revisions to the leader");
                 }
             }
             () = reporting => {}
@@ -312,7 +312,7 @@ mod tests {
         let first = Member::new(&barrier, &leases);
         let second = Member::new(&barrier, &leases);
         first.says(report(7, &["n1", "n2"])).await;
-        assert_eq!(*settled.borrow(), 0, "nobody speaks for n3");
+        assert_eq!(*settled.borrow(), 0, "no member reports n3");
         second.says(report(5, &["n3"])).await;
         assert_eq!(*settled.borrow(), 5);
         second
@@ -325,7 +325,7 @@ mod tests {
         let idle = Member::new(&barrier, &leases);
         idle.says(report(2, &[])).await;
         first.says(report(8, &["n1", "n2"])).await;
-        assert_eq!(*settled.borrow(), 8, "a member without nodes has no say");
+        assert_eq!(*settled.borrow(), 8, "a member without nodes is ignored");
     }
 
     #[tokio::test(start_paused = true)]

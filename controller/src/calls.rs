@@ -99,7 +99,7 @@ impl Calls {
                 // This member has no such session or is down. Another one may have it.
                 Err(status) if status.code() == Code::NotFound => {}
                 Err(status) => {
-                    tracing::debug!(node, %status, "another controller did not carry a call");
+                    tracing::debug!(node, %status, "another controller failed to relay a call");
                     // A status without a source error is the member's own response, as opposed to a transport failure.
                     if std::error::Error::source(&status).is_none() {
                         failed = status;

@@ -52,12 +52,12 @@ impl TimeProvider for TlsClock {
     }
 }
 
-/// As people and programs read it: `2026-01-31T10:00:00.5Z`.
+/// Formats a time as RFC 3339: `2026-01-31T10:00:00.5Z`.
 pub(crate) fn text(now_ms: i64) -> String {
     jiff::Timestamp::from_millisecond(now_ms).map_or_else(|_| now_ms.to_string(), |time| time.to_string())
 }
 
-/// As the schema has it.
+/// Converts to a protobuf timestamp.
 pub(crate) fn timestamp(now_ms: i64) -> proto::Timestamp {
     let nanos = i32::try_from(now_ms.rem_euclid(1000) * 1_000_000).unwrap_or(0);
     proto::Timestamp {

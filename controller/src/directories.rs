@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn a_directory_that_was_removed_is_the_services_again() {
         if !rustix::process::geteuid().is_root() {
-            return; // nobody else can give a directory away
+            return; // only root can chown
         }
         let top = tempfile::tempdir().unwrap();
         let directory = top.path().join("bulkhead/controller");

@@ -163,9 +163,9 @@ impl Events {
                     match tokio::time::timeout(SEND_TIMEOUT, sent).await {
                         Ok(Ok(_)) => {}
                         Ok(Err(status)) => {
-                            tracing::debug!(member = member.id, %status, "a member did not take events");
+                            tracing::debug!(member = member.id, %status, "failed to forward events to a member");
                         }
-                        Err(_) => tracing::debug!(member = member.id, "a member did not take events in time"),
+                        Err(_) => tracing::debug!(member = member.id, "forwarding events to a member timed out"),
                     }
                 })
             });

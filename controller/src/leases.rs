@@ -1,7 +1,7 @@
-//! Which agents are heard. The leader holds a lease for each node, in memory only: heartbeats never enter the log.
+//! Node liveness. The leader holds a lease for each node, in memory only: heartbeats never enter the Raft log.
 //!
-//! An agent's heartbeat arrives at the member that holds its session; [`Renewals`] gathers those of a member and renews them
-//! at the leader, many in one call. [`Leases`] is what the leader makes of them.
+//! An agent's heartbeat arrives at the member that holds its session. [`Renewals`] batches that member's heartbeats into one call to the
+//! leader, which records them in [`Leases`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,28 +15,28 @@ use tokio::time::Instant;
 
 use crate::raft::Node;
 
-/// How long a node counts as there after its last heartbeat.
+/// How long a node counts as alive after its last heartbeat.
 pub(crate) fn lease(state: &State) -> Duration {
     Duration::from_millis(state.lease_ms().into())
 }
 
-/// How often an agent is to be heard: three times in a lease, so that one lost heartbeat costs nothing. A renewal that takes
-/// longer is of no use to the next one, and neither is a leader that can't say within this time that it leads.
+/// The heartbeat interval: a third of the lease, so that one lost heartbeat is harmless. It is also the timeout of a renewal and of the
+/// leader's quorum check, because the next heartbeat supersedes a slower one.
 pub(crate) fn heartbeat(state: &State) -> Duration {
     lease(state) / 3
 }
 
-/// Renewals that wait at one member: one for each session there can be; those beyond are not granted.
+/// The capacity of a member's renewal queue: one per possible session. Further renewals are not granted.
 const RENEWALS_MAX: usize = 16_384;
-/// Names in one call.
+/// The most node names in one call to the leader.
 const BATCH_MAX: usize = 4096;
 
-/// Since when a node is known, and whether its agent has been heard since this member leads.
+/// A node's last heartbeat in this leader's term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Heard {
-    /// Not yet: it may be alive and have been heard by the leader before.
+    /// No heartbeat since this instant. The node may be alive and hold a lease from the previous leader.
     NotSince(Instant),
-    /// Its last heartbeat.
+    /// The time of the last heartbeat.
     At(Instant),
 }
 
@@ -48,14 +48,14 @@ impl Heard {
     }
 }
 
-/// What a leader knows of agents, as values of time come in.
+/// The leader's record of heartbeats. The caller supplies the time.
 #[derive(Debug)]
 struct Table {
-    /// When this member began to lead.
+    /// When this member became the leader.
     began: Instant,
-    /// Whether the plan has asked since: nodes that turn up later have joined later.
+    /// Whether a snapshot was taken in this term. Nodes that appear after the first snapshot have joined since.
     asked: bool,
-    /// As the state says that was planned for last, by which alone nodes are lost; the usual before that.
+    /// The lease duration of the last snapshot, which decides when nodes are lost. The default before the first snapshot.
     lease: Duration,
     nodes: BTreeMap<String, Heard>,
 }
@@ -70,7 +70,7 @@ impl Table {
         }
     }
 
-    /// Whether a node has become live that was not.
+    /// Records heartbeats. Returns whether any node has become live.
     fn renew(&mut self, nodes: Vec<String>, now: Instant) -> bool {
         let mut news = false;
         for node in nodes {
@@ -80,8 +80,8 @@ impl Table {
         news
     }
 
-    /// The leases of the nodes that there are; others are forgotten. A node that this leader has not heard yet is missing
-    /// until a full lease has passed since it could have been.
+    /// Returns the leases of `nodes` and forgets all other nodes. A node without a heartbeat in this term is omitted until it has had a
+    /// full lease to send one.
     fn world<'a>(
         &mut self,
         lease: Duration,
@@ -115,14 +115,14 @@ impl Table {
         world
     }
 
-    /// When the next lease ends.
+    /// Returns when the next lease expires.
     fn next_end(&self, now: Instant) -> Option<Instant> {
         let ends = self.nodes.values().map(|heard| heard.end(self.lease));
         ends.filter(|end| *end > now).min()
     }
 }
 
-/// The leader's leases; empty while another member leads. Clones are the same ones.
+/// The leader's leases; empty on a follower. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct Leases {
     inner: Arc<Inner>,
@@ -130,7 +130,7 @@ pub(crate) struct Leases {
 
 #[derive(Default)]
 struct Inner {
-    /// None while this member does not lead.
+    /// `None` on a follower.
     leading: Mutex<Option<Table>>,
     changed: Notify,
 }
@@ -140,17 +140,17 @@ impl Leases {
         self.inner.leading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This member leads from now on: nothing is known of any node.
+    /// Starts an empty table when this member becomes the leader.
     pub(crate) fn begin(&self) {
         *self.leading() = Some(Table::new(Instant::now()));
     }
 
-    /// It leads no more.
+    /// Discards the table when this member loses leadership.
     pub(crate) fn end(&self) {
         *self.leading() = None;
     }
 
-    /// Renews the leases of these nodes; false when this member does not lead. Nothing is granted by that alone: [`renew_here`].
+    /// Records heartbeats of these nodes. Returns false on a follower. This does not grant the leases yet: see [`renew_here`].
     pub(crate) fn renew(&self, nodes: Vec<String>) -> bool {
         let news = match self.leading().as_mut() {
             Some(table) => table.renew(nodes, Instant::now()),
@@ -162,7 +162,7 @@ impl Leases {
         true
     }
 
-    /// For a plan over this state; empty when this member does not lead.
+    /// Returns the leases of the nodes in `state`, for the reconciler. Empty on a follower.
     pub(crate) fn world(&self, state: &State, now_ms: i64) -> World {
         match self.leading().as_mut() {
             Some(table) => table.world(lease(state), World::nodes(state), Instant::now(), now_ms),
@@ -170,7 +170,7 @@ impl Leases {
         }
     }
 
-    /// Whether this holds of every node that has a lease; false when this member does not lead.
+    /// Whether the predicate is true for every node with a live lease. False on a follower.
     pub(crate) fn all(&self, mut holds: impl FnMut(&str) -> bool) -> bool {
         let now = Instant::now();
         let leading = self.leading();
@@ -183,7 +183,7 @@ impl Leases {
         })
     }
 
-    /// When a lease ends next, unless it is renewed.
+    /// Returns when the next lease expires, unless it is renewed.
     pub(crate) fn next_end(&self) -> Option<Instant> {
         self.leading().as_ref()?.next_end(Instant::now())
     }
@@ -194,26 +194,26 @@ impl Leases {
     }
 }
 
-/// One heartbeat on its way to the leader.
+/// A heartbeat that waits to be forwarded to the leader.
 pub(crate) struct Renewal {
     node: String,
     answer: oneshot::Sender<bool>,
 }
 
-/// Where sessions hand in their heartbeats.
+/// The queue into which sessions put their heartbeats.
 #[derive(Clone)]
 pub(crate) struct Renewals {
     queue: mpsc::Sender<Renewal>,
 }
 
 impl Renewals {
-    /// With the end that [`forward`] takes.
+    /// Also returns the receiver for [`forward`].
     pub(crate) fn new() -> (Self, mpsc::Receiver<Renewal>) {
         let (queue, renewals) = mpsc::channel(RENEWALS_MAX);
         (Self { queue }, renewals)
     }
 
-    /// Begins to renew a node's lease; what comes back says whether the leader did. An end without an answer means no.
+    /// Queues a renewal. The receiver yields whether the leader granted it; a closed channel means that it did not.
     pub(crate) fn renew(&self, node: &str) -> oneshot::Receiver<bool> {
         let (answer, granted) = oneshot::channel();
         let renewal = Renewal {
@@ -230,7 +230,7 @@ impl Renewals {
     }
 }
 
-/// Renews at the leader whatever was handed in since the last call, until nobody can hand in more.
+/// Forwards queued renewals to the leader in batches, until all senders are dropped.
 pub(crate) async fn forward(mut renewals: mpsc::Receiver<Renewal>, node: Node, leases: Leases) {
     let mut batch = Vec::new();
     while renewals.recv_many(&mut batch, BATCH_MAX).await > 0 {
@@ -250,15 +250,15 @@ pub(crate) async fn forward(mut renewals: mpsc::Receiver<Renewal>, node: Node, l
     }
 }
 
-/// Leases were renewed, by a leader that most members confirmed behind that.
+/// Proof that leases were renewed by a leader that a quorum confirmed afterwards.
 pub(crate) struct Renewed {
-    /// Up to this entry of the log there is all that was committed before; None: a leader of an older version does not say.
+    /// The log index that covers everything committed before the renewal. `None` from a leader of an older version.
     pub(crate) behind: Option<u64>,
 }
 
-/// Renews leases as the leader. Most members are asked once, behind it, for two things: whether another one leads by now, which waits
-/// one lease from its beginning on; and what was committed before. None when this member does not lead, or can't say so in time:
-/// then nobody is granted anything, and the leases that it took for renewed only end later.
+/// Renews leases as the leader, then runs one ReadIndex round. That round proves that there is no newer leader (which would count one lease
+/// from its election), and yields the commit index. Returns `None` if this member is not the leader or cannot confirm it in time. No lease
+/// is granted then, and the recorded heartbeats only delay expiry.
 pub(crate) async fn renew_here(node: &Node, leases: &Leases, names: Vec<String>) -> Option<Renewed> {
     if !leases.renew(names) {
         return None;
@@ -267,9 +267,11 @@ pub(crate) async fn renew_here(node: &Node, leases: &Leases, names: Vec<String>)
     Some(Renewed { behind: Some(behind) })
 }
 
-/// What was committed before the leader renewed leases. A node that is called lost in it is granted nothing yet: what must
-/// not run twice may be on its way from there, and the node is called ready first. So is a node that was deleted. The session
-/// tells its agent what is in this state before it tells of the grant, as `stale` is never older.
+/// Returns a state with everything that was committed before the renewal.
+///
+/// A node that is marked lost in this state gets no lease until it is marked ready, because its at-most-once pods may be moving to another
+/// node. A deleted node gets none either. The session sends this state to the agent before the grant, because the local state is never
+/// older.
 async fn known_since(node: &Node, renewed: Renewed) -> Option<State> {
     let known = async {
         match renewed.behind {
@@ -280,11 +282,11 @@ async fn known_since(node: &Node, renewed: Renewed) -> Option<State> {
     match tokio::time::timeout(heartbeat(&node.stale()), known).await {
         Ok(Ok(state)) => Some(state),
         Ok(Err(cause)) => {
-            tracing::info!(%cause, "leases were renewed, but not what was decided before");
+            tracing::info!(%cause, "leases are not granted: failed to read the committed state");
             None
         }
         Err(_) => {
-            tracing::info!("leases were renewed, but what was decided before did not come in time");
+            tracing::info!("leases are not granted: reading the committed state timed out");
             None
         }
     }
@@ -334,7 +336,7 @@ mod tests {
     const NOW_MS: i64 = 1_700_000_000_000;
     const LEASE: Duration = Duration::from_secs(6);
 
-    /// A leader's table with a clock that goes when it is told.
+    /// A leader's table with a manual clock.
     struct Leader {
         table: Table,
         now: Instant,

@@ -1,4 +1,7 @@
-//! The orchestrator process: API, Raft, leader loop, watches, leases, security.
+//! The controller process: the API server, Raft, the leader's loop, agent sessions, node leases and the certificate authority.
+//!
+//! The replicated state machine is in the crate `state`. Start at [`run::run`], which connects all components, or at [`setup`], which
+//! creates and joins clusters.
 
 mod admission;
 mod api;

@@ -21,15 +21,15 @@ use service::owner::work_as;
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// docs/design/control-plane.md says why this one; `sys::memory` has its settings.
+/// docs/design/control-plane.md explains the choice of jemalloc; `sys::memory` has its settings.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Where `init` and `join` leave what the unit runs with.
+/// The directories that the systemd unit uses, and the defaults of `init` and `join`.
 const DATA_DIR: &str = "/var/lib/bulkhead/controller";
 const CONFIG_DIR: &str = "/etc/bulkhead/controller";
 const UNIT: &str = "bulkhead-controller.service";
-/// Reserved for documentation (RFC 5737): whoever is nowhere near is reached by the machine's own way out.
+/// A documentation address (RFC 5737). Looking up the route to it yields the source address of the default route.
 const ANYWHERE: &str = "192.0.2.1:7443";
 
 /// The controller of a Bulkhead cluster
@@ -42,15 +42,15 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Begin a new cluster with this controller as its first, and start it where it is installed as a service
+    /// Create a cluster with this controller as its first member, and start the systemd service if it is installed
     Init(Init),
-    /// Join this controller to a cluster, and start it where it is installed as a service
+    /// Join this controller to a cluster, and start the systemd service if it is installed
     Join(Join),
     /// Run the controller
     Run(Run),
-    /// Seal new files of this controller with a new key, from its next start on
+    /// Create a new key for encryption at rest; new files use it after the next restart
     RotateStorageKey(RotateStorageKey),
-    /// Make an administrator on a controller's machine, when nobody has a good certificate any more
+    /// Issue an administrator certificate on a controller's machine, for when no valid one is left
     IssueAdmin(IssueAdmin),
     /// Recover a cluster that has permanently lost its quorum, with this stopped controller as its only member
     Recover(Recover),
@@ -59,17 +59,17 @@ enum Verb {
     /// Write the manual pages
     #[command(hide = true)]
     Manual {
-        /// Where to
+        /// Output directory
         directory: PathBuf,
     },
 }
 
 #[derive(Args)]
 struct Directories {
-    /// Log, snapshots and identity of this controller
+    /// Directory for this controller's Raft log, snapshots and identity
     #[arg(long, env = "BULKHEAD_DATA_DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
-    /// Keys and configuration
+    /// Directory for keys and configuration
     #[arg(long, env = "BULKHEAD_CONFIG_DIR", default_value = CONFIG_DIR)]
     config_dir: PathBuf,
 }
@@ -79,8 +79,7 @@ struct Advertised {
     /// Name of this controller in the cluster [default: the machine's host name]
     #[arg(long, env = "BULKHEAD_NAME")]
     name: Option<String>,
-    /// Host name or IP address by which nodes, people and other controllers reach it [default: the machine's address
-    /// toward others]
+    /// Host name or IP address that nodes, clients and other controllers connect to [default: the machine's outbound address]
     #[arg(long, env = "BULKHEAD_ADDRESS")]
     address: Option<String>,
     /// Port of the API
@@ -97,16 +96,16 @@ struct Init {
     directories: Directories,
     #[command(flatten)]
     advertised: Advertised,
-    /// Addresses of pods
+    /// Address range for pods
     #[arg(long, env = "BULKHEAD_POD_CIDR", default_value = "10.244.0.0/16")]
     pod_cidr: String,
-    /// Addresses of services
+    /// Address range for Services
     #[arg(long, env = "BULKHEAD_SERVICE_CIDR", default_value = "10.96.0.0/16")]
     service_cidr: String,
     /// DNS domain of services and pods
     #[arg(long, env = "BULKHEAD_CLUSTER_DOMAIN", default_value = "cluster.local")]
     cluster_domain: String,
-    /// How long a node counts as there after its last heartbeat, in milliseconds: longer for slow machines and networks
+    /// How long a node counts as alive after its last heartbeat, in milliseconds; increase it for slow machines and networks
     #[arg(long, env = "BULKHEAD_LEASE_MS", default_value_t = LEASE_MS)]
     lease_ms: u32,
 }
@@ -117,7 +116,7 @@ struct Join {
     directories: Directories,
     #[command(flatten)]
     advertised: Advertised,
-    /// HOST:PORT of the API of a controller that is in the cluster
+    /// HOST:PORT of the API of a controller that is already in the cluster
     #[arg(long, env = "BULKHEAD_SERVER")]
     server: String,
     /// A token from `ctl token create --role member`
@@ -129,28 +128,28 @@ struct Join {
 struct Run {
     #[command(flatten)]
     directories: Directories,
-    /// Volatile files
+    /// Directory for runtime files
     #[arg(long, env = "BULKHEAD_RUN_DIR", default_value = "/run/bulkhead")]
     run_dir: PathBuf,
-    /// Host name or IP address by which others reach this controller from now on [default: as before]
+    /// Change the host name or IP address that this controller advertises [default: unchanged]
     #[arg(long, env = "BULKHEAD_ADDRESS")]
     address: Option<String>,
-    /// Address to listen on; both ports are those of `init` or `join`
+    /// Address to listen on; the ports are those given to `init` or `join`
     #[arg(long, env = "BULKHEAD_LISTEN", default_value_t = IpAddr::V6(Ipv6Addr::UNSPECIFIED))]
     listen: IpAddr,
-    /// Where metrics and health are served
+    /// Address of the metrics and health endpoints
     #[arg(long, env = "BULKHEAD_METRICS_ADDRESS", default_value = "127.0.0.1:7480")]
     metrics_address: SocketAddr,
     /// Finished pods to keep in the cluster before the oldest are deleted; 0 keeps all
     #[arg(long, env = "BULKHEAD_TERMINATED_POD_GC_THRESHOLD", default_value_t = state::TERMINATED_POD_GC_THRESHOLD)]
     terminated_pod_gc_threshold: usize,
-    /// Whether kubectl and other clients of Kubernetes are answered, at the port 1000 below that of the API
+    /// Serve the Kubernetes API for kubectl and other clients, on the API port minus 1000
     #[arg(long, env = "BULKHEAD_KUBE_API", default_value_t = true, action = clap::ArgAction::Set, value_name = "true|false")]
     kube_api: bool,
-    /// How often the leader says that it is there, in milliseconds [default: 320, less with a shorter election timeout]
+    /// Raft heartbeat interval in milliseconds [default: 320, less with a shorter election timeout]
     #[arg(long, env = "BULKHEAD_HEARTBEAT_MS")]
     heartbeat_ms: Option<u64>,
-    /// Shortest election timeout in milliseconds; the longest is twice that, and so long a silent leader is followed
+    /// Minimum Raft election timeout in milliseconds; followers wait twice this long for a silent leader
     #[arg(long, env = "BULKHEAD_ELECTION_MS", default_value_t = ELECTION_MS)]
     election_ms: u64,
     /// For how many days after its expiry a node's certificate can still be renewed; 0 disables that
@@ -191,7 +190,7 @@ struct BackupKey {
 
 #[derive(Args)]
 struct RotateStorageKey {
-    /// Keys and configuration
+    /// Directory for keys and configuration
     #[arg(long, env = "BULKHEAD_CONFIG_DIR", default_value = CONFIG_DIR)]
     config_dir: PathBuf,
 }
@@ -203,7 +202,7 @@ struct IssueAdmin {
     /// The administrator's name
     #[arg(long, default_value = "admin")]
     name: String,
-    /// Where to write the client configuration, which must not be there
+    /// The client configuration file to write, which must not exist
     #[arg(long, value_name = "FILE")]
     output: PathBuf,
 }
@@ -217,7 +216,7 @@ impl Directories {
     }
 }
 
-/// What others know this controller by.
+/// The name and addresses that this controller advertises.
 struct Known {
     name: String,
     address: String,
@@ -225,7 +224,7 @@ struct Known {
 }
 
 impl Advertised {
-    /// Fills in what the machine knows; `peer`, HOST:PORT, is somebody who must reach it.
+    /// Defaults to the host name and to the local address that routes to `peer` (HOST:PORT).
     fn known(self, peer: &str) -> anyhow::Result<Known> {
         let name = match self.name {
             Some(name) => name,
@@ -249,11 +248,12 @@ impl Advertised {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    // The libraries warn at each heartbeat to a member that is away, where we say ourselves who leads, and at each connection
-    // of a client that takes back its calls: nobody from outside fills the log.
+    // openraft warns at each heartbeat to an unreachable member, and h2 at each connection on which a client cancels calls. Both are
+    // silenced, so that remote peers cannot flood the log. The controller logs leader changes itself.
     let log = service::log::begin("info,openraft=error,h2=error");
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // First come, first served: else each answer wakes its connection and is written alone, ahead of those that are ready too.
+    // Schedule tasks in FIFO order. With the LIFO slot, each response wakes its connection and is written alone, ahead of other responses
+    // that are ready.
     #[cfg(tokio_unstable)]
     runtime.disable_lifo_slot();
     let runtime = runtime.worker_threads(2).enable_all().build();
@@ -280,7 +280,7 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             lease_ms,
         }) => {
             let known = advertised.known(ANYWHERE)?;
-            println!("{} begins a cluster at {}", known.name, known.address);
+            println!("{} creates a cluster at {}", known.name, known.address);
             let new = NewCluster {
                 name: known.name,
                 address: known.address,
@@ -320,7 +320,7 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
         Verb::Run(options) => run_member(options, log).await,
         Verb::RotateStorageKey(RotateStorageKey { config_dir }) => {
             let id = work_as(&config_dir, async { storage_keys::rotate(&config_dir) }).await??;
-            println!("new files are sealed with key {id} once this controller is started again");
+            println!("new files are encrypted with key {id} after this controller restarts");
             Ok(())
         }
         Verb::IssueAdmin(IssueAdmin {
@@ -396,13 +396,13 @@ async fn back_up(options: Backup) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether these are the directories that the unit knows.
+/// Whether these are the directories that the systemd unit uses.
 fn are_the_units(places: &Places) -> bool {
     places.data == Path::new(DATA_DIR) && places.config == Path::new(CONFIG_DIR)
 }
 
-/// Makes the directories of the installed service again where somebody removed them to begin anew: its user may not, and
-/// what root makes there would be root's.
+/// Recreates the service's directories if an operator deleted them to start over. The service's user cannot create them, and root would
+/// otherwise own them.
 fn make_again(places: &Places) -> anyhow::Result<()> {
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let Some(owner) = service_user(&users).filter(|_| are_the_units(places)) else {
@@ -414,7 +414,7 @@ fn make_again(places: &Places) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has the installed service run what was set up.
+/// Starts the systemd service if it is installed.
 fn start(places: &Places) -> anyhow::Result<()> {
     if are_the_units(places) && service::manager::start(UNIT)? {
         println!("{UNIT} runs, and starts at each boot");

@@ -74,22 +74,22 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
         ),
         (
             "disk_free_bytes",
-            "Free on the disk of this controller's data",
+            "Free space on this controller's data disk",
             number(node.disk_free()),
         ),
         (
             "disk_nearly_full",
-            "1 when this controller takes no writes for lack of room on its disk",
+            "1 when this controller rejects writes because its disk is nearly full",
             i64::from(node.nearly_full().is_some()),
         ),
         (
             "state_revision",
-            "Counter of changes of objects",
+            "Revision of the cluster state",
             number(state.revision()),
         ),
         (
             "schema_level",
-            "Schema level that all controllers know",
+            "Schema level that all controllers support",
             i64::from(state.level()),
         ),
         (
@@ -99,12 +99,12 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
         ),
         (
             "leases_lost",
-            "Nodes that are silent, on the leader",
+            "Nodes whose lease has expired, on the leader",
             figures.lost(),
         ),
         (
             "pods_unplaced",
-            "Pods that no node can take, on the leader",
+            "Unschedulable pods, on the leader",
             figures.unplaced(),
         ),
     ] {
@@ -124,32 +124,32 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
     );
     registry.register(
         "drive_passes",
-        "Passes of the leader's loop in this process",
+        "Iterations of the leader's loop in this process",
         figures.passes.clone(),
     );
     registry.register(
         "api_requests",
-        "Calls of the API, by the code of their answer",
+        "API requests, by call and status code",
         figures.answers.clone(),
     );
     registry.register(
         "api_request_duration_seconds",
-        "Time to the answer of a call, or to its beginning",
+        "Time to the response of an API request, or to the start of a streaming response",
         figures.answering.clone(),
     );
     registry.register(
         "raft_proposal_duration_seconds",
-        "Time from a command of this controller to its answer, committed and applied",
+        "Time until a proposal of this controller is committed and applied",
         node.timings().proposals.clone(),
     );
     registry.register(
         "raft_log_write_duration_seconds",
-        "Time of a write to the log's disk with its sync",
+        "Duration of a Raft log write, including its sync",
         node.timings().log_writes.clone(),
     );
     registry.register(
         "pod_start_duration_seconds",
-        "Time from the making of a pod until it has its node, and until a container of it runs, on the leader",
+        "Time from a pod's creation until it is scheduled, and until its first container runs, on the leader",
         figures.pod_starts.clone(),
     );
     let mut text = String::new();

@@ -67,7 +67,7 @@ impl Service {
         match identity_of(request)? {
             Identity::Member(id) if self.node.members().iter().any(|found| found.id == id) => Ok(id),
             other => Err(Status::permission_denied(format!(
-                "{other} is no member of this cluster"
+                "{other} is not a member of this cluster"
             ))),
         }
     }
@@ -78,7 +78,7 @@ impl Service {
     async fn authorize_again(&self, caller: Option<CallerIdentity>, asked: &Open) -> Result<(), Status> {
         let Some(caller) = caller else {
             return Err(Status::permission_denied(
-                "the controller that passes the call on does not say whose it is: upgrade it",
+                "the relaying controller did not identify the caller: upgrade it",
             ));
         };
         let who = Who::authenticated(caller.name, &caller.groups);
@@ -91,7 +91,7 @@ impl Service {
             .ok_or_else(|| Status::invalid_argument("open has no call"))?;
         let state = self.node.read().await.map_err(reading)?;
         let Some(access) = access::passed_on(&state, call, &asked.pod_uid) else {
-            return Err(Status::unavailable("the pod of this call is not there"));
+            return Err(Status::unavailable("the pod of this call does not exist"));
         };
         check_again(&state, &who, &access)
     }
@@ -144,7 +144,8 @@ impl Relay for Service {
         self.member(&request)?;
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(FIRST_FRAME_TIMEOUT, frames.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("the first frame did not come"))??;
+        let first =
+            first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
         let Some(call_down::Frame::Open(open)) = first.and_then(|frame| frame.frame) else {
             return Err(Status::invalid_argument("the first frame has to be open"));
         };
@@ -157,7 +158,7 @@ impl Relay for Service {
         tokio::spawn(feed(frames, down, give_up));
         let given_up = async move {
             if given_up.await.is_err() {
-                std::future::pending::<()>().await; // it went on to a good end
+                std::future::pending::<()>().await; // the client finished without cancelling
             }
         };
         Ok(Response::new(Box::pin(
@@ -192,7 +193,7 @@ impl Relay for Service {
         };
         if rotation.members.contains(&member) {
             return Err(Status::permission_denied(
-                "it was given the key before; if its files were lost, remove it from the cluster and join it again",
+                "this controller has already fetched the key; if its files were lost, remove it from the cluster and join it again",
             ));
         }
         tracing::info!(member, ca, "a controller is given the key of the new CA");

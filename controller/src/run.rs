@@ -1,4 +1,4 @@
-//! The process of a controller: every listener and loop, from start to stop.
+//! Starts and stops the controller process, with all its listeners and loops.
 
 use std::future::Future;
 use std::io;
@@ -41,21 +41,21 @@ use crate::status::Reports;
 use crate::thread::Thread;
 use crate::{api, autoscale, relay, storage_keys};
 
-/// Connections to the API: thousands of agents and some people.
+/// The limit on API connections, enough for thousands of agents and some users.
 const API_CONNECTIONS_MAX: usize = 16_384;
-/// Calls at a time on one connection.
+/// Concurrent calls on one connection.
 const API_STREAMS_MAX: u32 = 256;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Open calls get this long when the process stops.
+/// How long open calls may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for other members, whose streams never end by themselves, and whose calls are made again elsewhere.
+/// The same for the peer port. Its streams never end by themselves, and members retry their calls elsewhere.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
-/// After a failure to note that the log has begun: the disk may be full.
+/// The retry interval for writing `member.json`, which fails while the disk is full.
 const NOTE_PAUSE: Duration = Duration::from_secs(10);
-/// A learner asks for its vote this often until it has it.
+/// The retry interval of a learner's promotion request.
 const PROMOTE_INTERVAL: Duration = Duration::from_millis(500);
-/// It asks once it lags by no more than this many entries.
+/// A learner requests promotion once it lags by at most this many entries.
 const PROMOTE_LAG_MAX: u64 = 100;
 
 /// Settings of the process.
@@ -63,15 +63,15 @@ const PROMOTE_LAG_MAX: u64 = 100;
 pub struct RunOptions {
     /// Directories.
     pub places: Places,
-    /// Where the API listens.
+    /// The listen address of the API.
     pub api: SocketAddr,
-    /// Where members are listened to.
+    /// The listen address of the peer port.
     pub peers: SocketAddr,
-    /// Where metrics and health are served.
+    /// The listen address of the metrics and health endpoints.
     pub metrics: SocketAddr,
     /// Finished pods that the cluster keeps while this member leads; 0: no limit.
     pub terminated_pod_gc_threshold: usize,
-    /// Whether Kubernetes' REST API is served, beside the API.
+    /// Whether to serve the Kubernetes REST API too.
     pub rest: bool,
     /// Raft's heartbeat.
     pub heartbeat: Duration,
@@ -81,44 +81,44 @@ pub struct RunOptions {
     pub renewal_window: Duration,
 }
 
-/// Why the process ended otherwise than asked.
+/// Why the process exited without a stop request.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Files of this member.
+    /// The member's configuration cannot be loaded.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// Its log is gone.
+    /// The member's log was lost.
     #[error(
-        "the log of this controller is empty but was not always: it could vote a second time. Remove it from the \
+        "the log of this controller is empty but had entries before: it could vote a second time. Remove it from the \
          cluster (`ctl cluster remove {name}`), empty its directories and join it again; if it is the only one, \
          restore a backup"
     )]
     LogLost {
-        /// Its name.
+        /// The member's name.
         name: String,
     },
     /// Consensus did not start.
     #[error("failed to start consensus")]
     Start(#[from] StartError),
-    /// A port is taken, say.
+    /// A listener cannot be bound, for example because its port is in use.
     #[error("failed to listen on {address}")]
     Listen {
-        /// Which.
+        /// The listen address.
         address: SocketAddr,
         /// Cause.
         source: io::Error,
     },
-    /// Certificates.
+    /// TLS cannot be configured.
     #[error("failed to set up TLS")]
     Tls(#[from] rpc::tls::TlsError),
-    /// A server ended.
+    /// A server failed.
     #[error("a listener failed")]
     Serve(#[from] tonic::transport::Error),
-    /// Consensus ended; a restart brings this member back.
+    /// Raft stopped; a restart recovers this member.
     #[error("consensus has ended: {0}")]
     Ended(String),
-    /// A loop of this process died; a restart brings it back.
-    #[error("a part of this controller has ended: {0}")]
+    /// A background task exited; a restart recovers it.
+    #[error("a background task of this controller exited: {0}")]
     Part(String),
 }
 
@@ -132,7 +132,7 @@ pub async fn run(
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Neither generic nor of a nameless type, so that the whole process is compiled once, with this crate.
+/// Returns a boxed future, so that the process is compiled once in this crate and not again in the binary.
 fn begin(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>> {
     Box::pin(run_until(options, stop))
 }
@@ -153,7 +153,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let metrics_listener = bind(options.metrics).await?;
     let audit = places.open_audit(&identity.name)?;
     let (log, snapshots) = places.open_store()?;
-    // Before consensus begins: that would take a snapshot that is left for all that there was.
+    // Check before Raft starts, because Raft would treat a leftover snapshot as the complete state.
     let segments = log::segments(&log).map_err(StartError::from)?;
     if identity.began && segments.is_empty() {
         return Err(RunError::LogLost { name: identity.name });
@@ -245,7 +245,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = node.superseded() => Some(places.record_superseded().into()),
         part = loops.join_next() => Some(RunError::Part(match part {
             Some(Err(cause)) => cause.to_string(),
-            Some(Ok(())) | None => "it had nothing more to do".to_owned(),
+            Some(Ok(())) | None => "it returned unexpectedly".to_owned(),
         })),
     };
     notify("STOPPING=1");
@@ -256,12 +256,12 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     if ended.is_none() {
         hand_over(&node).await;
     }
-    // Agents go to another controller; the servers need not wait for them.
+    // Close the sessions, so that agents move to another controller and the servers need not wait for them.
     parts
         .sessions
         .close_all(Status::unavailable("this controller is stopping"));
     loops.abort_all();
-    // One after the other: a call that is still answered may wait for what the new leader has to bring to this member.
+    // Stop the API before the peer port: an open call may be waiting for entries from the new leader.
     stopping.send_replace(true);
     drain("API", api, DRAIN_TIMEOUT).await?;
     if let Some((rest, _thread)) = rest {
@@ -273,20 +273,20 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     ended.map_or(Ok(()), Err)
 }
 
-/// Waits for a server's calls, which it was told to end with.
+/// Waits for a server's open calls after it was signalled to stop.
 async fn drain<E>(name: &str, server: JoinHandle<Result<(), E>>, wait: Duration) -> Result<(), RunError>
 where
     RunError: From<E>,
 {
     match tokio::time::timeout(wait, server).await {
         Ok(Ok(served)) => served?,
-        Ok(Err(cause)) => tracing::error!(error = %cause, "the {name} ended badly"),
+        Ok(Err(cause)) => tracing::error!(error = %cause, "the {name} failed"),
         Err(_) => tracing::info!("calls to the {name} were cut off"),
     }
     Ok(())
 }
 
-/// What the listeners and the loops of a member share.
+/// The components that a member's listeners and loops share.
 pub(crate) struct Parts {
     terminated_pod_gc_threshold: usize,
     leases: Leases,
@@ -311,7 +311,7 @@ impl Parts {
         }
     }
 
-    /// For the members' port.
+    /// Returns the relay service for the peer port.
     pub(crate) fn relay(&self, node: &Node, authorities: &Authorities) -> Routes {
         relay::routes(
             node.clone(),
@@ -323,7 +323,7 @@ impl Parts {
         )
     }
 
-    /// Begins the loops; gives what the API's port serves.
+    /// Spawns the background loops and returns the routes of the API port.
     pub(crate) fn start(
         &self,
         node: &Node,
@@ -381,7 +381,7 @@ impl Parts {
     }
 }
 
-/// On `[::]` both families are heard, unless the machine has no IPv6.
+/// Binds a listener. `[::]` is dual-stack, with a fallback to IPv4 on a machine without IPv6.
 pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, RunError> {
     let bound = match TcpListener::bind(address).await {
         Err(cause) if without_ipv6(&cause) && address.ip() == Ipv6Addr::UNSPECIFIED => {
@@ -399,11 +399,11 @@ fn without_ipv6(cause: &io::Error) -> bool {
 
 pub(crate) async fn wait(mut stopped: watch::Receiver<bool>) {
     if stopped.wait_for(|stopped| *stopped).await.is_err() {
-        tracing::debug!("whoever stops the listeners is gone");
+        tracing::debug!("the sender of the stop signal was dropped");
     }
 }
 
-/// A leader that stops for a while lets another one lead first: nobody waits for an election.
+/// Transfers leadership before a graceful stop, so that the cluster does not wait for an election.
 async fn hand_over(node: &Node) {
     if !node.leadership().borrow().is_me {
         return;
@@ -425,11 +425,11 @@ async fn hand_over(node: &Node) {
         .await
         .is_err()
     {
-        tracing::info!("nobody took over leadership in time");
+        tracing::info!("the leadership transfer timed out");
     }
 }
 
-/// The first other voter that answers: one that is down would take over nothing.
+/// Returns the first other voter that responds.
 async fn successor(node: &Node) -> Option<MemberId> {
     let members = node.members().into_iter();
     let others = members.filter(|member| member.voter && member.id != node.id());
@@ -444,7 +444,7 @@ async fn successor(node: &Node) -> Option<MemberId> {
     None
 }
 
-/// From its first entry on a member has a log to lose.
+/// Records in `member.json` that the log has entries, so that a later loss of the log is detected.
 async fn note_beginning(node: Node, places: Places, identity: Identity) {
     let mut applied = node.applied();
     if applied
@@ -452,7 +452,7 @@ async fn note_beginning(node: Node, places: Places, identity: Identity) {
         .await
         .is_err()
     {
-        return; // it stops before it began
+        return; // Raft stopped before the first entry
     }
     drop((applied, node));
     let identity = Identity {
@@ -460,17 +460,17 @@ async fn note_beginning(node: Node, places: Places, identity: Identity) {
         ..identity
     };
     while let Err(cause) = places.write_identity(&identity) {
-        tracing::error!(error = %cause, "failed to note that the log has begun; trying again");
+        tracing::error!(error = %cause, "failed to record in member.json that the log has entries; retrying");
         tokio::time::sleep(NOTE_PAUSE).await;
     }
 }
 
-/// A member that joined learns first; when it has caught up it asks for its vote.
+/// A new member starts as a learner, and requests promotion to voter once it has caught up.
 pub(crate) async fn ask_for_a_vote(node: Node) {
     let me = |node: &Node| node.members().into_iter().find(|member| member.id == node.id());
     loop {
         match me(&node) {
-            // Not while that is half done: the leader may be gone that was to do the rest.
+            // In joint consensus, keep requesting: the leader may have failed before the second step.
             Some(member) if member.voter && node.settled() => return,
             Some(_) if caught_up(&node) => match node.promote(node.id()).await {
                 Ok(()) => tracing::info!("this controller has a vote now"),
@@ -482,13 +482,13 @@ pub(crate) async fn ask_for_a_vote(node: Node) {
     }
 }
 
-/// Has the others look for this member where it was started. The leader is asked also when this member's own log agrees: that may
-/// end before the last change of the address. Where nothing is to be changed nothing is written.
+/// Publishes this member's current addresses in the membership. It queries the leader even if the local log agrees, because that log may
+/// lack the latest change. Unchanged addresses cause no write.
 async fn tell_where(node: Node, me: Member) {
     let mut said = String::new();
     loop {
         match node.members().into_iter().find(|member| member.id == node.id()) {
-            // One that joins is not known yet.
+            // A joining member is not in its own log yet.
             None => {}
             Some(known) => match node.move_member(node.id(), me.clone()).await {
                 Ok(()) => {
@@ -500,7 +500,11 @@ async fn tell_where(node: Node, me: Member) {
                 Err(cause) => {
                     let cause = cause.to_string();
                     if known.member != me && said != cause {
-                        tracing::warn!(cause, address = me.address, "others may not know this address");
+                        tracing::warn!(
+                            cause,
+                            address = me.address,
+                            "failed to publish this controller's new address"
+                        );
                         said = cause;
                     }
                 }
@@ -516,17 +520,17 @@ fn caught_up(node: &Node) -> bool {
     leader.is_some() && progress.applied_index + PROMOTE_LAG_MAX >= progress.last_log_index
 }
 
-/// Tells the service manager, if there is one.
+/// Notifies systemd, if it manages this process.
 fn notify(state: &str) {
     service::manager::notify(state).unwrap_or_else(untold);
 }
 
 fn holds(cause: io::Error) {
-    tracing::warn!(error = %cause, "failed to give memory back");
+    tracing::warn!(error = %cause, "failed to release memory to the kernel");
 }
 
 fn untold(cause: io::Error) {
-    tracing::warn!(error = %cause, "failed to tell the service manager");
+    tracing::warn!(error = %cause, "failed to notify the service manager");
 }
 
 #[cfg(test)]

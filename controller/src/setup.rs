@@ -1,12 +1,12 @@
 //! A member's files besides its log, and the subcommands that create and repair them.
 //!
-//! | file                    | what                                                          |
+//! | file                    | contents                                                      |
 //! |-------------------------|---------------------------------------------------------------|
 //! | `CONFIG/ca.pem`         | the CA's certificate, see `security/authorities.rs`           |
-//! | `CONFIG/ca.key`         | its key: whoever has it is the cluster                        |
-//! | `CONFIG/storage.keys`   | what log and snapshots are sealed with, see `storage_keys.rs` |
+//! | `CONFIG/ca.key`         | its key, which grants full control of the cluster             |
+//! | `CONFIG/storage.keys`   | the keys for encryption at rest, see `storage_keys.rs`        |
 //! | `CONFIG/admin.yaml`     | client configuration of the first administrator (`init` only) |
-//! | `DATA/member.json`      | who this member is; written last, so that a crash starts over |
+//! | `DATA/member.json`      | the member's identity; written last to mark setup as complete |
 //! | `DATA/log`, `snapshots` | the Raft log and snapshot                                     |
 //! | `DATA/audit`            | the audit log, see `audit.rs`                                 |
 
@@ -52,7 +52,7 @@ const NODE_PREFIX: u32 = 24;
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// `init` or `join` was run before.
-    #[error("{} exists: this controller is already set up; empty the data directory to begin anew", .path.display())]
+    #[error("{} exists: this controller is already set up; empty the data directory to start over", .path.display())]
     Exists {
         /// The existing `member.json`.
         path: PathBuf,
@@ -110,7 +110,7 @@ pub enum SetupError {
     #[error("the first member can't start")]
     Start(#[from] StartError),
     /// The first write failed.
-    #[error("the new cluster takes no writes")]
+    #[error("the first write to the new cluster failed")]
     Propose(#[from] ProposeError),
     /// The cluster's settings are invalid, for example its CIDRs.
     #[error("the settings are refused: {0}")]
@@ -329,7 +329,7 @@ impl Places {
             if let Err(cause) = fs::remove_dir_all(&path)
                 && cause.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(error = %cause, path = %path.display(), "failed to remove what was begun");
+                tracing::warn!(error = %cause, path = %path.display(), "failed to clean up after init");
             }
         }
     }

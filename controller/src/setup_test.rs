@@ -1,5 +1,4 @@
-//! A cluster begun, joined by nodes and a second controller, stopped and started: the verbs of the program in one
-//! process, over loopback.
+//! Tests of `init`, `join`, `run` and `issue-admin`, in one process over loopback.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -32,7 +31,7 @@ use crate::security::token::{Role, create};
 use crate::security::{new_uuid, unix_now};
 use crate::setup::{NewCluster, Places, SetupError, init, issue_admin, join};
 
-/// Each controller has a loopback address of its own, so that no port is fought for.
+/// Returns a unique loopback address, so that controllers do not compete for ports.
 fn address() -> IpAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [_, _, high, low] = std::process::id().to_be_bytes();
@@ -104,7 +103,7 @@ impl Controller {
     fn run(&self) -> Running {
         let (stop, stopped) = oneshot::channel::<()>();
         let stopped = async { stopped.await.unwrap_or(()) };
-        // Else who waits for its answers only says that none came.
+        // Print the cause, because the test would otherwise report only a timeout.
         let running = run(self.options(), stopped).inspect_err(|cause| eprintln!("it has ended: {cause:?}"));
         Running {
             stop,
@@ -112,7 +111,7 @@ impl Controller {
         }
     }
 
-    /// As one of the members.
+    /// Returns a peer client with the certificate of member `id`.
     fn member(&self, id: u64) -> RaftClient<Channel> {
         let ca = self.places.authorities().unwrap().newest();
         let issued = ca
@@ -122,7 +121,7 @@ impl Controller {
         RaftClient::new(rpc::tls::channel(&[self.peers()], ca.certificate(), Some(identity)).unwrap())
     }
 
-    /// Waits until it takes writes, then makes this one.
+    /// Writes a token change, retrying until the controller accepts writes.
     async fn write(&self, change: token_change::Change) {
         let command = Command {
             request_id: new_uuid(),
@@ -165,7 +164,7 @@ impl Controller {
         self.join_node_as("", token, name).await
     }
 
-    /// By a machine that shows this.
+    /// Joins with this machine secret.
     async fn join_node_as(
         &self,
         machine: &str,
@@ -204,7 +203,7 @@ impl Running {
     }
 }
 
-/// Asks until there is an answer.
+/// Polls until the closure returns a value.
 async fn eventually<T>(ask: impl AsyncFn() -> Option<T>) -> T {
     let asking = async {
         loop {
@@ -241,7 +240,7 @@ async fn a_token_lets_one_node_in_once() {
         "{message}"
     );
 
-    // The name of a node that is there is taken only by a token made out to it.
+    // Only a token that is bound to the name can take over an existing node.
     let unbound = controller.token(Role::Node, "").await;
     assert_eq!(refusal(&unbound, "n1").await.0, Code::AlreadyExists);
     let bound = controller.token(Role::Node, "n1").await;
@@ -251,7 +250,7 @@ async fn a_token_lets_one_node_in_once() {
     let member = controller.token(Role::Member, "").await;
     assert_eq!(refusal(&member, "n4").await.0, Code::PermissionDenied);
     assert_eq!(refusal(&unbound, "Not A Name").await.0, Code::InvalidArgument);
-    // Nobody has to be known to send a message, so none is large.
+    // Unauthenticated clients can send requests, so their size is limited.
     let large = "x".repeat(160 << 10);
     assert_eq!(refusal(&unbound, large.as_str()).await.0, Code::OutOfRange);
     let (never_stored, _) = controller.token_that(Role::Node, "");
@@ -273,7 +272,7 @@ async fn a_token_lets_one_node_in_once() {
         ..unbound.clone()
     };
     assert_eq!(refusal(&misled, "n4").await.0, Code::Unavailable);
-    // None of these cost the token its use. An answer that was lost is asked for again, by that machine alone.
+    // None of these failures used up the token. Only the same machine can repeat a successful join.
     for _ in 0..2 {
         controller.join_node_as("this", &unbound, "n4").await.unwrap();
     }
@@ -299,7 +298,7 @@ async fn a_name_is_that_of_one_machine() {
     );
     assert!(first.is_ok() != second.is_ok(), "{first:?} {second:?}");
 
-    // The machine is replaced: what the old one has is good no more, and gets it no new one.
+    // After the machine is replaced, its old certificate is revoked and cannot be renewed.
     let ca = controller.places.authorities().unwrap().newest();
     let subject = Subject::Node { name: "n1".into() };
     let old = ca.issue(&subject, unix_now()).unwrap();
@@ -322,7 +321,7 @@ async fn a_second_controller_joins_gets_a_vote_and_leads() {
     let running = first.run();
     let token = first.token(Role::Member, "").await.to_string();
     let second = Controller::new();
-    // The first answer does not arrive.
+    // Simulate a lost response to the first join.
     std::fs::create_dir_all(&second.places.config).unwrap();
     let parsed: JoinToken = token.parse().unwrap();
     let attempt = Attempt::begin(&second.places.config, &parsed.id).unwrap();
@@ -451,7 +450,7 @@ async fn bad_networks_are_refused_and_leave_no_controller() {
         &controller.places,
         &NewCluster {
             pod_cidr: "10.244.0.0/16".into(),
-            // Of a newer schema level than clusters begin with.
+            // This setting needs a higher schema level than the initial one.
             lease_ms: 60_000,
             ..new
         },

@@ -1,7 +1,7 @@
-//! What stands in for the machine, in tests, while a simulation runs on this thread: its clock, its randomness and its
-//! threads. `simulation` is who uses it; in all other tests the machine itself answers.
+//! Test replacements for the machine's clock, randomness and blocking threads. They are simulated while `simulation` runs on this thread,
+//! and real in all other tests.
 
-#![cfg_attr(not(tokio_unstable), allow(dead_code))] // without it there is no simulation
+#![cfg_attr(not(tokio_unstable), allow(dead_code))] // the simulation needs `tokio_unstable`
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 
-/// When clocks in Berlin skip an hour, in seconds since 1970: 2026-03-29T01:00:00Z.
+/// The start of daylight saving time in Berlin, in seconds since 1970: 2026-03-29T01:00:00Z.
 pub(crate) const SUMMER_TIME: i64 = 1_774_746_000;
-/// Where every simulation begins: so that its trouble lasts into that minute.
+/// The start time of every simulation, chosen so that faults overlap the clock change.
 const EPOCH: Duration = Duration::from_secs(SUMMER_TIME.unsigned_abs() - 14);
 
 thread_local! {
@@ -22,15 +22,15 @@ thread_local! {
 struct World {
     began: Instant,
     random: Random,
-    /// By how many milliseconds the wall clock of a host is wrong.
+    /// The error of each host's wall clock, in milliseconds.
     wrong_ms: BTreeMap<u64, i64>,
     /// The time that each host's controller last set, and when.
     steady: BTreeMap<u64, (Instant, i64)>,
-    /// How long a thread of a host works at most.
+    /// The maximum duration of blocking work on each host.
     busy: BTreeMap<u64, Duration>,
 }
 
-/// A sequence that a seed decides: SplitMix64, as Steele, Lea and Flood describe it.
+/// A seeded random number generator: SplitMix64, by Steele, Lea and Flood.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
@@ -47,12 +47,12 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// Less than `limit`, which is not 0.
+    /// Returns a value below `limit`, which must not be 0.
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
         self.next() % limit
     }
 
-    /// True so many times in a thousand.
+    /// Returns true with a probability of `chance` in 1000.
     pub(crate) fn per_mille(&mut self, chance: u64) -> bool {
         self.below(1000) < chance
     }
@@ -62,10 +62,10 @@ impl Random {
     }
 }
 
-/// Until it is dropped, this thread is a world of its own.
+/// Keeps the simulation active on this thread until it is dropped.
 pub(crate) struct Entered(());
 
-/// Begins one, in a runtime whose clock stands still.
+/// Starts a simulation. The runtime's clock must be paused.
 pub(crate) fn enter(seed: u64) -> Entered {
     let world = World {
         began: Instant::now(),
@@ -84,22 +84,22 @@ impl Drop for Entered {
     }
 }
 
-/// Whether this thread is in one.
+/// Whether a simulation is active on this thread.
 pub(crate) fn inside() -> bool {
     WORLD.with_borrow(Option::is_some)
 }
 
-/// Whose task runs.
+/// Returns the host of the running task.
 pub(crate) fn host() -> u64 {
     HOST.get()
 }
 
-/// From now on a task of this host runs.
+/// Sets the host of the running task.
 pub(crate) fn set_host(host: u64) {
     HOST.set(host);
 }
 
-/// Does this as that host: what it spawns is the host's.
+/// Runs `work` as `host`, so that the tasks it spawns belong to that host.
 pub(crate) fn as_host<T>(host: u64, work: impl FnOnce() -> T) -> T {
     let before = HOST.replace(host);
     let done = work();
@@ -107,7 +107,7 @@ pub(crate) fn as_host<T>(host: u64, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// The wall clock of a host jumps by so much.
+/// Steps a host's wall clock.
 pub(crate) fn jump(host: u64, by_ms: i64) {
     WORLD.with_borrow_mut(|world| {
         if let Some(world) = world {
@@ -116,7 +116,7 @@ pub(crate) fn jump(host: u64, by_ms: i64) {
     });
 }
 
-/// Time since 1970, as the host whose task runs has it.
+/// Returns the running host's wall clock, as the time since 1970.
 pub(crate) fn now() -> Duration {
     WORLD.with_borrow(|world| match world {
         None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
@@ -148,7 +148,7 @@ pub(crate) fn set_steady_ms(now_ms: i64) {
     });
 }
 
-/// Of the world's own sequence.
+/// Returns random bytes, from the seed during a simulation.
 pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     WORLD.with_borrow_mut(|world| {
         let mut bytes = [0; N];
@@ -162,7 +162,7 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     })
 }
 
-/// From now on what a thread of this host does takes up to this long.
+/// Sets the maximum duration of blocking work on a host.
 pub(crate) fn set_busy(host: u64, max: Duration) {
     WORLD.with_borrow_mut(|world| {
         if let Some(world) = world {
@@ -171,7 +171,7 @@ pub(crate) fn set_busy(host: u64, max: Duration) {
     });
 }
 
-/// What else a thread would do: after as long as the host that asks for it takes.
+/// Replaces `spawn_blocking`. In a simulation, the work runs inline after the host's simulated delay.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, tokio::task::JoinError> {

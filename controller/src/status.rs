@@ -180,12 +180,12 @@ impl Reports {
             if state.revision() >= told {
                 keep_news(&state, &mut batch);
             }
-            drop(state); // as long as somebody has one, what changes is copied
+            drop(state); // a live clone forces the state machine to copy on write
             if batch.pods.is_empty() && batch.nodes.is_empty() {
                 continue;
             }
             let command = Command {
-                request_id: String::new(), // the latest wins: proposing it twice does no harm
+                request_id: String::new(), // a duplicate is harmless, so no id is needed
                 time: Some(clock::timestamp(clock::now_ms())),
                 kind: Some(command::Kind::Status(batch.clone())),
                 ..Default::default()
@@ -193,7 +193,7 @@ impl Reports {
             match node.propose(command).await {
                 Ok(reply) => {
                     if let Some(Reply::Applied(applied)) = reply.reply {
-                        told = applied.revision; // nothing in a batch is ever refused
+                        told = applied.revision; // a status batch is never rejected
                     }
                 }
                 Err(ProposeError::TooLarge { bytes }) => {
@@ -203,8 +203,8 @@ impl Reports {
                     );
                 }
                 Err(cause) => {
-                    tracing::info!(%cause, "reports of agents wait");
-                    told = u64::MAX; // it may still be carried out, who knows when
+                    tracing::info!(%cause, "failed to propose status reports; retrying");
+                    told = u64::MAX; // the batch may still be applied at any time
                     self.pending().put_back(batch);
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }

@@ -78,7 +78,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<Key>, StorageKeysError> {
             .parse()
             .map_err(|cause: seal::KeyLineError| refuse(at, cause.to_string()))?;
         if keys.iter().any(|other| other.id() == key.id()) {
-            return Err(refuse(at, format!("key {} stands here twice", key.id())));
+            return Err(refuse(at, format!("key {} is listed twice", key.id())));
         }
         keys.push(key);
     }
@@ -122,7 +122,7 @@ pub fn rotate(config: &Path) -> Result<KeyId, SetupError> {
     }
     let mut fresh = Key::generate();
     while keys.iter().any(|key| key.id() == fresh.id()) {
-        fresh = Key::generate(); // names are short: one in four billion
+        fresh = Key::generate(); // ids have 32 bits and can collide
     }
     let id = fresh.id();
     keys.insert(0, fresh);
@@ -160,7 +160,7 @@ impl Places {
                 source,
             };
             let entries = match fs::read_dir(&directory) {
-                Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue, // not begun
+                Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue, // a new member has no such directory
                 entries => entries.map_err(failed)?,
             };
             for entry in entries {

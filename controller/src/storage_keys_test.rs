@@ -1,4 +1,4 @@
-//! The file of keys: made, rotated, emptied of what nobody needs, and missed.
+//! Tests of the storage key file: creation, rotation, removal of unused keys, and loss.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -68,7 +68,7 @@ async fn a_rotated_key_goes_when_no_file_needs_it() {
     let mut store = log(&places, &before);
     store.save_vote(&Vote::new(1, 7)).await.unwrap();
     let id = rotate(&places.config).unwrap();
-    // The process that runs still writes with the old one.
+    // The running process still encrypts with the old key.
     assert_eq!(places.drop_unused_storage_keys(&before).unwrap(), 2);
     drop(store);
 
@@ -109,7 +109,7 @@ fn keys_pile_up_to_a_limit_and_a_bad_line_is_named() {
     let first = text.lines().next().unwrap();
     for (bad, told) in [
         (format!("{first}\nnonsense\n"), "line 2: not `ID BASE64`"),
-        (format!("{first}\n{first}\n"), "stands here twice"),
+        (format!("{first}\n{first}\n"), "is listed twice"),
         (String::new(), "there is no key"),
     ] {
         fs::write(&path, bad).unwrap();

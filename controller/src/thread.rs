@@ -46,7 +46,7 @@ impl Drop for Thread {
     fn drop(&mut self) {
         drop(self.stop.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("a thread of tasks panicked");
+            tracing::error!("a runtime thread panicked");
         }
     }
 }

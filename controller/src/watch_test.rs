@@ -1,4 +1,4 @@
-//! What watchers are shown, whatever the order in which states and changes arrive.
+//! Tests of the change ring and of the events that watches receive.
 
 use model::object;
 use proto::state::v1::command::Kind as Body;
@@ -124,7 +124,7 @@ fn who_follows_a_kind_is_neither_woken_nor_left_behind_by_others() {
     assert!(news.has_changed().unwrap() && ring.after(last, Some(Kind::Node), 1).is_err());
 }
 
-/// A state with what it was told to do, and the sets of changes that came of it.
+/// A state, with the changes and the resulting state of each command.
 struct Told {
     state: State,
     sets: Vec<(Arc<[Change]>, State)>,
@@ -229,7 +229,7 @@ async fn a_ring_follows_what_is_applied() {
     changes.send(Changed::By([set.to_vec()].into())).unwrap();
     head.wait_for(|head| *head == start + 1).await.unwrap();
     assert_eq!(ring.after(start, None, 10).unwrap().changes.len(), 1);
-    // A snapshot took the place of everything.
+    // A snapshot replaces the whole state.
     changes.send(Changed::All).unwrap();
     drop(changes);
     feeding.await.unwrap();

@@ -87,7 +87,7 @@ impl Cause {
 }
 
 impl Look<'_> {
-    /// Returns at least one reason. A healthy object gets one that says so.
+    /// Returns at least one reason. A healthy object gets the reason `Fine`.
     pub(crate) fn reasons(&self, object: &Object) -> Vec<Reason> {
         let mut causes = self.causes(object);
         if causes.is_empty() {
@@ -96,7 +96,7 @@ impl Look<'_> {
         }
         causes.iter_mut().for_each(admission::add_pod_security_hint);
         causes.extend(self.policies(object));
-        causes.sort_by_key(|cause| cause.severity); // stable: each part tells its own in order
+        causes.sort_by_key(|cause| cause.severity); // a stable sort keeps the order within each severity
         let told = causes.into_iter().map(|cause| Reason {
             severity: cause.severity.as_str().to_owned(),
             subject: cause.subject,
@@ -152,7 +152,7 @@ impl Look<'_> {
             return None;
         }
         let message = format!(
-            "deletion was asked for {} ago; it waits until {} is taken out of metadata.finalizers",
+            "deletion was requested {} ago; it waits until {} is removed from metadata.finalizers",
             self.ago(Some(asked)),
             others.join(" and ")
         );
@@ -192,12 +192,12 @@ fn fine(object: &Object) -> String {
         }
         Some(
             Any::Deployment(_) | Any::ReplicaSet(_) | Any::StatefulSet(_) | Any::ReplicationController(_),
-        ) => "nothing is wrong: as many pods as wanted are ready".to_owned(),
-        Some(Any::Job(_)) => "nothing is wrong: the job is complete, or its pods run".to_owned(),
-        Some(Any::DaemonSet(_)) => "nothing is wrong: every node that is to have a pod has one".to_owned(),
-        Some(Any::Node(_)) => "nothing is wrong: the node is ready and takes pods".to_owned(),
-        Some(Any::Service(_)) => "nothing is wrong: somebody serves it".to_owned(),
-        Some(Any::Ingress(_)) => "nothing is wrong: visitors reach pods by it".to_owned(),
+        ) => "nothing is wrong: all desired pods are ready".to_owned(),
+        Some(Any::Job(_)) => "nothing is wrong: the job is complete, or its pods are running".to_owned(),
+        Some(Any::DaemonSet(_)) => "nothing is wrong: every eligible node has a pod".to_owned(),
+        Some(Any::Node(_)) => "nothing is wrong: the node is ready and schedulable".to_owned(),
+        Some(Any::Service(_)) => "nothing is wrong: the service has ready endpoints".to_owned(),
+        Some(Any::Ingress(_)) => "nothing is wrong: the ingress routes requests to its pods".to_owned(),
         _ => "nothing is wrong".to_owned(),
     }
 }

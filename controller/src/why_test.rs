@@ -1,4 +1,4 @@
-//! What is said of objects that are not as they should be.
+//! Tests of the diagnoses that `ctl why` prints.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ const NOW_MS: i64 = 1_700_000_000_000;
 struct Cluster(State);
 
 impl Cluster {
-    /// With one ready node of 1 GiB.
+    /// Creates a cluster with one ready node of 1 GiB.
     fn new() -> Self {
         let mut cluster = Self(State::new());
         cluster.tell(Body::Settings(ClusterSettings {
@@ -379,7 +379,7 @@ fn a_deletion_that_waits_says_how_long_it_may() {
         ..Default::default()
     }));
     let reasons = cluster.why(Kind::Pod, "polite");
-    // Asked for a minute ago, with 30 s.
+    // The deletion was requested a minute ago, with a grace period of 30 s.
     assert_eq!(
         (reasons[0].severity.as_str(), reasons[0].reason.as_str()),
         ("error", "Terminating")
@@ -517,7 +517,7 @@ fn a_set_says_whom_its_next_pod_waits_for() {
     let told = reasons.iter().find(|reason| reason.reason == "Ordered");
     let told = told.unwrap_or_else(|| panic!("{reasons:?}"));
     assert!(
-        told.message.starts_with("db-1 is made once db-0 is ready"),
+        told.message.starts_with("db-1 is created once db-0 is ready"),
         "{told:?}"
     );
     assert_eq!(told.hint, "`ctl why pod/db-0`");

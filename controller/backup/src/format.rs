@@ -33,7 +33,7 @@ pub const CHUNK_BYTES_MAX: usize = 8 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     /// The file is not a backup.
-    #[error("it is no backup of a cluster")]
+    #[error("it is not a cluster backup")]
     Other,
     /// The bytes differ from the bytes that were written.
     #[error("it is damaged at byte {offset}: {what}")]
@@ -45,7 +45,7 @@ pub enum FormatError {
     },
     /// Written by a newer version.
     #[error(
-        "it has format version {version}, and this ctl reads {VERSION}: use the ctl that made it, or a newer one"
+        "it has format version {version}, and this ctl reads {VERSION}: use the ctl that created it, or a newer one"
     )]
     Version {
         /// Its version.
@@ -53,7 +53,7 @@ pub enum FormatError {
     },
     /// The file is encrypted with another key.
     #[error(
-        "it is sealed with key {needed}, and the key that was named is {given}: name the one that it was made with"
+        "it is encrypted with key {needed}, but key {given} was given: specify the key that it was created with"
     )]
     Key {
         /// The key of the file.
@@ -92,7 +92,10 @@ impl<W: Write> Writer<W> {
     pub fn begin(out: W, key: &Key, start: &BackupStart) -> io::Result<Self> {
         let start = start.encode_to_vec();
         if start.len() > START_BYTES_MAX {
-            return Err(io::Error::other("the cluster says too much of itself"));
+            let size = start.len();
+            return Err(io::Error::other(format!(
+                "cannot write the backup: its header is {size} bytes, the limit is {START_BYTES_MAX}"
+            )));
         }
         let (header, key) = seal::begin_file(key, MAGIC, 0);
         let sealer = key.begin();
@@ -118,7 +121,7 @@ impl<W: Write> Writer<W> {
         if records.is_empty() || records.len() > CHUNK_BYTES_MAX {
             let bytes = records.len();
             return Err(io::Error::other(format!(
-                "a part of {bytes} bytes is none of a backup"
+                "invalid backup chunk size: {bytes} bytes"
             )));
         }
         let tag = self.seal(false, &mut records)?;
@@ -148,7 +151,7 @@ impl<W: Write> Writer<W> {
     fn seal(&mut self, last: bool, bytes: &mut [u8]) -> io::Result<[u8; TAG_BYTES]> {
         let number = self.next;
         let next = number.checked_add(1);
-        self.next = next.ok_or_else(|| io::Error::other("the backup has too many parts"))?;
+        self.next = next.ok_or_else(|| io::Error::other("the backup has too many chunks"))?;
         Ok(self.sealer.seal(number, &place(&self.head, last), bytes))
     }
 
@@ -192,7 +195,7 @@ impl<R: Read> Reader<R> {
             |head: &[u8], at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes"));
         let len = number(&head, HEADER_BYTES + 4) as usize;
         if len > START_BYTES_MAX {
-            return damaged(0, "its beginning is not what was written");
+            return damaged(0, "the header is corrupt");
         }
         head.resize(HEADER_BYTES + 8 + len + SALT_BYTES + 4, 0);
         fill(
@@ -205,14 +208,14 @@ impl<R: Read> Reader<R> {
         let Some(id) =
             seal::key_of(&header).filter(|_| crc32c::crc32c(&head[..crc_at]) == number(&head, crc_at))
         else {
-            return damaged(0, "its beginning is not what was written");
+            return damaged(0, "the header is corrupt");
         };
         match number(&head, HEADER_BYTES) {
             VERSION => {}
             version => return Err(FormatError::Version { version }),
         }
         let Ok(start) = BackupStart::decode(&head[HEADER_BYTES + 8..salt_at]) else {
-            return damaged(0, "what it is a backup of can't be read");
+            return damaged(0, "the description in the header cannot be decoded");
         };
         let salt: [u8; SALT_BYTES] = head[salt_at..crc_at].try_into().expect("as long as a salt");
         let opener = match key {
@@ -257,12 +260,12 @@ impl<R: Read> Reader<R> {
             return self.end(begin).map(|()| None);
         }
         if number <= TAG_BYTES || number > CHUNK_BYTES_MAX + TAG_BYTES {
-            return damaged(begin, "the length of a part is none");
+            return damaged(begin, "a chunk has an invalid length");
         }
         let mut sealed = self.take(number)?;
         let crc = self.take(4)?;
         if crc32c::crc32c_append(crc32c::crc32c(&len), &sealed).to_le_bytes() != crc[..] {
-            return damaged(begin, "a part is not what was written");
+            return damaged(begin, "a chunk has a wrong checksum");
         }
         let number = self.number(begin)?;
         let Some(opener) = &self.opener else {
@@ -270,7 +273,7 @@ impl<R: Read> Reader<R> {
         };
         match opener.open(number, &place(&self.head, false), &mut sealed) {
             Ok(()) => Ok(Some(Chunk::Records(sealed))),
-            Err(_) => damaged(begin, "a part does not open here: it was altered or moved"),
+            Err(_) => damaged(begin, "a chunk fails authentication: it was altered or moved"),
         }
     }
 
@@ -279,17 +282,17 @@ impl<R: Read> Reader<R> {
         let expected: [u8; 32] = self.hash.clone().finalize().into();
         let number = self.number(begin)?;
         if self.take(32)? != expected {
-            return damaged(begin, "its checksum over all is not that of what is here");
+            return damaged(begin, "the checksum of the whole file does not match");
         }
         let mut opened = |opener: &Opener| opener.open(number, &place(&self.head, true), &mut tag);
         if self.opener.as_ref().is_some_and(|opener| opened(opener).is_err()) {
-            return damaged(begin, "its end does not open here: it was altered or moved");
+            return damaged(begin, "the trailer fails authentication: it was altered or moved");
         }
         let mut more = [0];
         loop {
             match self.input.read(&mut more) {
                 Ok(0) => return Ok(()),
-                Ok(_) => return damaged(self.offset, "something follows its end"),
+                Ok(_) => return damaged(self.offset, "unexpected data follows the trailer"),
                 Err(cause) if cause.kind() == io::ErrorKind::Interrupted => {}
                 Err(cause) => return Err(FormatError::Io(cause)),
             }
@@ -301,7 +304,7 @@ impl<R: Read> Reader<R> {
         let number = self.next;
         match number.checked_add(1) {
             Some(next) => self.next = next,
-            None => return damaged(begin, "it has too many parts"),
+            None => return damaged(begin, "it has too many chunks"),
         }
         Ok(number)
     }
@@ -324,7 +327,7 @@ fn opener(header: &[u8], key: &Key, needed: KeyId, salt: &[u8; SALT_BYTES]) -> R
             given: key.id(),
         }),
         Err(HeaderError::Version(version)) => Err(FormatError::Version { version }),
-        Err(HeaderError::Damaged) => damaged(0, "its beginning is not what was written"),
+        Err(HeaderError::Damaged) => damaged(0, "the header is corrupt"),
     }
 }
 
@@ -332,7 +335,7 @@ fn fill(input: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), Form
     input.read_exact(bytes).map_err(|cause| match cause.kind() {
         io::ErrorKind::UnexpectedEof => FormatError::Damaged {
             offset,
-            what: "it ends here or soon after: the rest is missing",
+            what: "the file is truncated: the rest is missing",
         },
         _ => FormatError::Io(cause),
     })

@@ -1,4 +1,4 @@
-//! What is written is read again; whatever is altered, cut or moved is found, with the key and without.
+//! Tests that backups round-trip, and that modified, truncated or reordered data is detected with and without the key.
 
 use proptest::prelude::*;
 use rpc::v1::KindCount;
@@ -36,7 +36,7 @@ fn read(bytes: &[u8], key: Option<&Key>) -> Result<(BackupStart, Vec<Chunk>), Fo
     Ok((reader.start().clone(), chunks))
 }
 
-/// Two chunks as they stand in the file: from where to where.
+/// Returns the byte ranges of the two chunks in the file.
 fn chunks_of(bytes: &[u8], sizes: [usize; 2]) -> [std::ops::Range<usize>; 2] {
     let ends = bytes.len() - (4 + TAG_BYTES + 32);
     let whole = sizes.map(|size| 4 + size + TAG_BYTES + 4);
@@ -112,7 +112,7 @@ fn whoever_makes_the_checksums_anew_is_found_by_the_key() {
     let [of_other, _] = chunks_of(&other, [40, 40]);
     let moved = with_hash(&[head, &other[of_other], two, end]);
     assert!(read(&moved, Some(&key)).is_err());
-    // What it is a backup of is bound to the chunks.
+    // The header is authenticated by the chunks.
     let mut lie = head[..head.len() - 4].to_vec();
     let at = lie.windows(9).position(|some| some == b"a-cluster").unwrap();
     lie[at] = b'b';

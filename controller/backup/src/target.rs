@@ -24,7 +24,7 @@ impl Target {
     pub fn create(path: &Path) -> io::Result<(Self, File)> {
         let name = path
             .file_name()
-            .ok_or_else(|| io::Error::other("that is no name of a file"))?;
+            .ok_or_else(|| io::Error::other("the path has no file name"))?;
         let name = format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id());
         let temporary = path.with_file_name(name); // rename(2) works within one file system only
         let file = OpenOptions::new()

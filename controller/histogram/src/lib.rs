@@ -1,8 +1,8 @@
-//! How often values of each magnitude were seen: what the consensus library counts its batches with.
+//! A power-of-two histogram, which openraft uses for its batch statistics.
 //!
-//! It stands in for the published crate `base2histogram` (`[patch]` in the workspace's `Cargo.toml`): that one builds tables
-//! for sixteen widths when the first value is recorded, 26 MiB of them, and a controller is to stay below 25 MiB. This has the
-//! part of its interface that the library calls, with one bucket for each power of two and no tables.
+//! It replaces the published crate `base2histogram` (`[patch]` in the workspace's `Cargo.toml`). That crate builds 26 MiB of lookup tables
+//! when the first value is recorded, and a controller's memory budget is 25 MiB. This crate implements only the API that openraft calls,
+//! with one bucket per power of two and no tables.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,7 +10,7 @@ use std::marker::PhantomData;
 /// One for zero, and one for each position of the highest bit.
 const BUCKETS: usize = u64::BITS as usize + 1;
 
-/// Counts by magnitude. `T` is what the published crate attaches to periods of time; nothing here does.
+/// Counts values by magnitude. `T` is the published crate's per-period metadata, which is unused here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: [u64; BUCKETS],
@@ -24,7 +24,7 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// Nothing seen.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self {
             counts: [0; BUCKETS],
@@ -32,25 +32,25 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// `value` was seen once.
+    /// Records `value` once.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// `value` was seen `count` times.
+    /// Records `value` `count` times.
     pub fn record_n(&mut self, value: u64, count: u64) {
         let bucket = (u64::BITS - value.leading_zeros()) as usize;
         self.counts[bucket] = self.counts[bucket].saturating_add(count);
     }
 
-    /// How many were seen.
+    /// Returns the number of recorded values.
     pub fn total(&self) -> u64 {
         self.counts
             .iter()
             .fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The smallest value of the bucket in which this share (0 to 1000 permille) of all that was seen is reached.
+    /// Returns the lower bound of the bucket that contains the quantile `share` (0 to 1000 permille).
     fn permille(&self, share: u64) -> u64 {
         let wanted = u128::from(self.total()) * u128::from(share);
         let mut seen = 0u128;
@@ -63,7 +63,7 @@ impl<T> Histogram<T> {
         0
     }
 
-    /// Where the values lie.
+    /// Returns the percentiles.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
             samples: self.total(),
@@ -87,26 +87,26 @@ fn floor(bucket: usize) -> u64 {
     }
 }
 
-/// Shares of what was seen lie at or below these values, each rounded down to a power of two.
+/// Percentiles, each rounded down to a power of two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many values.
+    /// The number of recorded values.
     pub samples: u64,
-    /// One in a thousand.
+    /// The 0.1th percentile.
     pub p0_1: u64,
-    /// One in a hundred.
+    /// The 1st percentile.
     pub p1: u64,
-    /// One in twenty.
+    /// The 5th percentile.
     pub p5: u64,
-    /// One in ten.
+    /// The 10th percentile.
     pub p10: u64,
-    /// Half.
+    /// The median.
     pub p50: u64,
-    /// Nine in ten.
+    /// The 90th percentile.
     pub p90: u64,
-    /// All but one in a hundred.
+    /// The 99th percentile.
     pub p99: u64,
-    /// All but one in a thousand.
+    /// The 99.9th percentile.
     pub p99_9: u64,
 }
 
@@ -127,18 +127,18 @@ pub struct AsciiChart {
 }
 
 impl AsciiChart {
-    /// No lines.
+    /// Creates an empty chart.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// One line more.
+    /// Adds a line for a histogram.
     pub fn add(mut self, name: &str, histogram: Histogram) -> Self {
         self.lines.push((name.to_owned(), histogram.percentile_stats()));
         self
     }
 
-    /// To be printed.
+    /// Returns the chart in printable form.
     pub fn detailed(&self) -> impl fmt::Display {
         self
     }

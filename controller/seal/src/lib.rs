@@ -153,7 +153,7 @@ pub struct Keys {
 impl Keys {
     /// Creates a key set. `keys` must not be empty, and `file` is the path shown in error messages.
     pub fn new(file: &Path, keys: Vec<Key>) -> Self {
-        assert!(!keys.is_empty(), "the first is written with");
+        assert!(!keys.is_empty(), "a key set needs at least one key");
         Self {
             file: Arc::new(file.to_owned()),
             keys: Arc::new(keys),

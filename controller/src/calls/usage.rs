@@ -66,11 +66,11 @@ impl Calls {
             Ok(Ok(answer)) => Some(answer.into_inner()),
             // An older member does not implement this RPC, and its agents do not measure usage either.
             Ok(Err(status)) => {
-                tracing::debug!(id, %status, "another controller did not say what its nodes use");
+                tracing::debug!(id, %status, "failed to query resource usage from another controller");
                 None
             }
             Err(_) => {
-                tracing::debug!(id, "another controller did not say in time what its nodes use");
+                tracing::debug!(id, "the resource usage query to another controller timed out");
                 None
             }
         }

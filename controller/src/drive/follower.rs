@@ -1,4 +1,4 @@
-//! Keeps the leader's board in step with the changes that this member applies.
+//! Keeps the leader's reconciler up to date with the changes that this member applies.
 
 use state::{Board, State};
 use tokio::sync::broadcast::error::RecvError;
@@ -10,12 +10,12 @@ use crate::raft::{Applied, Changed, Node};
 /// The full reconcile runs only if nothing is due within this many milliseconds, so that it cannot mistake a timer for a missed change.
 const QUIET_MS: i64 = 15_000;
 
-/// A board and its subscriptions.
+/// The reconciler and its subscriptions to state changes.
 pub(super) struct Follower {
     pub(super) board: Board,
-    /// Changes were missed or the state was replaced, so the board must be rebuilt.
+    /// Changes were missed or the state was replaced, so the reconciler must be rebuilt.
     is_outdated: bool,
-    /// The time of the last turn.
+    /// The time of the last iteration.
     pub(super) decided_ms: i64,
     terminated_pod_gc_threshold: usize,
     #[cfg(test)]
@@ -25,7 +25,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// The first call of [`Follower::state`] builds the board.
+    /// The first call of [`Follower::state`] builds the reconciler.
     pub(super) fn new(node: &Node, terminated_pod_gc_threshold: usize) -> Self {
         Self {
             board: Board::default(),
@@ -40,12 +40,12 @@ impl Follower {
         }
     }
 
-    /// Rebuilds the board at the next call of [`Follower::state`].
+    /// Rebuilds the reconciler at the next call of [`Follower::state`].
     pub(super) fn start_over(&mut self) {
         self.is_outdated = true;
     }
 
-    /// Like [`Board::due`], but immediate after the clock was set back, because the board's timers are then wrong.
+    /// Like [`Board::due`], but immediate after the clock was set back, because the reconciler's timers are then wrong.
     pub(super) fn due(&self) -> Option<i64> {
         if self.is_outdated || clock::now_ms() < self.decided_ms {
             Some(i64::MIN)
@@ -54,7 +54,7 @@ impl Follower {
         }
     }
 
-    /// Waits for the next changes and follows them. Returns false if Raft has stopped.
+    /// Waits for the next changes and passes them to the reconciler. Returns false if Raft has stopped.
     pub(super) async fn follow(&mut self) -> bool {
         match self.changes.recv().await {
             Ok(Changed::By(set)) => {
@@ -68,7 +68,7 @@ impl Follower {
         true
     }
 
-    /// Returns the newest state once the board has caught up with it; `None` if Raft has stopped.
+    /// Returns the newest state once the reconciler has caught up with it; `None` if Raft has stopped.
     pub(super) async fn state(&mut self) -> Option<State> {
         loop {
             let state = self.applied.borrow().state.clone();
@@ -77,7 +77,7 @@ impl Follower {
                 match crate::blocking(move || new_board(&whole, threshold)).await {
                     Ok(board) => (self.board, self.is_outdated) = (board, false),
                     Err(cause) => {
-                        tracing::error!(error = %cause, "the leader's loop failed to look at the state");
+                        tracing::error!(error = %cause, "the leader's loop failed to rebuild the reconciler");
                         return None;
                     }
                 }
@@ -100,8 +100,8 @@ impl Follower {
         self.due().is_none_or(|due| due > until)
     }
 
-    /// Runs a full reconcile, which should produce no step. A step means that a trigger is missing, and the board is rebuilt.
-    /// Returns false if Raft has stopped.
+    /// Runs a full reconcile, which should produce no step. A step means that a trigger is missing, and the reconciler is rebuilt. Returns
+    /// false if Raft has stopped.
     pub(super) async fn check(&mut self) -> bool {
         let Some(state) = self.state().await else {
             return false;
@@ -121,19 +121,16 @@ impl Follower {
         let found = match crate::blocking(look).await {
             Ok(found) => found,
             Err(cause) => {
-                tracing::error!(error = %cause, "the leader's loop failed to look at everything");
+                tracing::error!(error = %cause, "the leader's loop failed to run the full reconcile");
                 return true;
             }
         };
         if let Some(first) = found.first() {
             let step = &first.command.kind;
             if cfg!(test) {
-                panic!("the leader's loop has overlooked something: {step:?}");
+                panic!("the leader's loop missed a change: {step:?}");
             }
-            tracing::error!(
-                ?step,
-                "the leader's loop has overlooked something: please report this"
-            );
+            tracing::error!(?step, "the leader's loop missed a change: please report this");
             self.is_outdated = true;
         }
         true

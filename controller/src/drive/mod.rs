@@ -1,7 +1,7 @@
-//! The leader's loop: it proposes the steps of the reconcilers and the scheduler.
+//! The leader's loop: it proposes the steps of the controllers and the scheduler.
 //!
-//! It runs on the leader and stops with the leadership. A [`state::Board`] follows the applied changes and computes the steps. The loop
-//! proposes them, waits until they are applied, and sleeps while nothing is due. Each turn sees the results of the previous turn.
+//! It runs only while this member is the leader. The reconciler tracks the applied changes and computes the steps. The loop proposes them,
+//! waits until they are applied, and sleeps while nothing is due. Each iteration sees the results of the previous one.
 
 mod follower;
 #[cfg(test)]
@@ -27,7 +27,7 @@ use crate::session::node_key;
 
 /// Longest sleep while a step waits for a time, because the clock may be set meanwhile.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest pause after a turn without steps.
+/// Shortest pause after an iteration without steps.
 const PAUSE: Duration = Duration::from_millis(1);
 /// Commands in flight. They share disk syncs and enter the log in order.
 const PROPOSALS_MAX: usize = 32;
@@ -52,14 +52,14 @@ pub(crate) struct Drive {
     pub(crate) terminated_pod_gc_threshold: usize,
 }
 
-/// The state that the loop keeps between turns.
+/// The state that the loop keeps between iterations.
 struct Turn {
     term: u64,
     follower: Follower,
     heard: Option<Heard>,
 }
 
-/// The outcome of a turn.
+/// The outcome of one iteration.
 enum Went {
     /// Steps were proposed; more may follow.
     On,
@@ -117,7 +117,7 @@ impl Drive {
     async fn lead(&self, term: u64) {
         // A new leader must first apply all entries of earlier terms.
         while let Err(cause) = self.node.read().await {
-            tracing::info!(%cause, "the new leader waits for most of the members");
+            tracing::info!(%cause, "the new leader waits for a quorum");
             tokio::time::sleep(FAILED_PAUSE).await;
         }
         let mut turn = Turn {
@@ -179,7 +179,7 @@ impl Drive {
         let Some(state) = turn.follower.state().await else {
             return Went::Ended;
         };
-        // The board may have been rebuilt, and then has no leases yet.
+        // The reconciler may have been rebuilt, and then has no leases yet.
         if !is_heard || turn.follower.board.asks_for_leases() {
             turn.heard = Some(self.hear(&mut turn.follower, &state));
         }
@@ -247,10 +247,10 @@ impl Drive {
         match self.node.propose(raise).await {
             Ok(_) => tracing::info!(
                 level,
-                "every controller knows this schema level: it is in use from now on"
+                "raised the schema level, which every controller now supports"
             ),
             Err(cause) => {
-                tracing::warn!(%cause, level, "the schema level was not raised; this is tried again")
+                tracing::warn!(%cause, level, "failed to raise the schema level; retrying")
             }
         }
     }

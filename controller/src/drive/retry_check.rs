@@ -1,5 +1,5 @@
-//! An invariant that every test of the leader's loop checks, above all the simulation: rejected steps are retried with backoff, and
-//! do not keep failing the steps of other objects. It sees only the batches and their outcomes, not the board's own bookkeeping.
+//! An invariant that every test of the leader's loop checks, above all the simulation: rejected steps are retried with backoff, and do not
+//! keep failing the steps of other objects. It sees only the batches and their outcomes, not the reconciler's own bookkeeping.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

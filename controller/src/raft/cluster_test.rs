@@ -26,7 +26,7 @@ use crate::store::os::OsDir;
 use crate::store::sim::{Fault, SimDir};
 use seal::{Key, Keys};
 
-/// A member that runs, with what ends it.
+/// A running member and the handles that stop it.
 pub(super) struct Running<D: Dir = OsDir> {
     pub(super) node: Node<D>,
     stop: oneshot::Sender<()>,
@@ -35,22 +35,21 @@ pub(super) struct Running<D: Dir = OsDir> {
 
 pub(super) struct Cluster {
     pub(super) ca: Authority,
-    /// Of each member, by its number.
+    /// The storage keys of each member, indexed by member id.
     keys: Vec<Keys>,
     pub(super) tmp: tempfile::TempDir,
     addresses: Vec<(MemberId, String)>,
     snapshot_entries: u64,
-    /// Members that know less than this version.
+    /// Members that simulate an older schema level.
     pub(super) levels: BTreeMap<MemberId, u32>,
 }
 
 /// More than any test has.
 const MEMBERS_MAX: usize = 10;
-/// How long a member that was stopped may go on with a snapshot that it was writing.
+/// How long a stopped member may need to finish writing a snapshot.
 const UNLOCK_MAX: Duration = Duration::from_secs(10);
 
-/// A member that starts again in another process finds its directories unlocked; in this one the worker of the member before
-/// holds them until the snapshot that it was writing is done.
+/// Waits for the directory lock. In a single test process, the stopped member's worker holds it until its snapshot is written.
 async fn open_dir(path: &Path) -> OsDir {
     let end = tokio::time::Instant::now() + UNLOCK_MAX;
     loop {
@@ -159,7 +158,7 @@ impl Cluster {
         (cluster, running)
     }
 
-    /// Three voters, the first of them leads.
+    /// Starts three voters, with the first as the leader.
     pub(super) async fn start_three(&mut self) -> Vec<Running> {
         let first = self.start(1).await;
         first.node.initialize(self.member(1)).await.unwrap();
@@ -174,7 +173,7 @@ impl Cluster {
 }
 
 impl<D: Dir> Running<D> {
-    /// Gone at once, as after a kill: nobody is told.
+    /// Stops abruptly, without notifying the other members.
     pub(super) async fn kill(self) {
         self.server.abort();
         drop(self.stop);
@@ -209,7 +208,7 @@ pub(super) fn write(id: &str) -> Command {
     }
 }
 
-/// A namespace, once, and a ConfigMap in it that holds this many bytes.
+/// A command that puts a namespace and a ConfigMap with this many bytes.
 pub(super) fn large_write(id: &str, bytes: usize) -> Command {
     let put = |object| Operation {
         operation: Some(operation::Operation::Put(Box::new(Put {
@@ -276,7 +275,7 @@ async fn leader(nodes: &[Running]) -> usize {
     nodes.iter().position(|node| Some(node.node.id()) == id).unwrap()
 }
 
-/// Waits until this member has applied it too.
+/// Waits until this member has applied the write `id`.
 pub(super) async fn arrives(node: &Running, id: &str) {
     let mut applied = node.node.applied();
     let arrived = applied.wait_for(|applied| has(&applied.state, id));
@@ -352,8 +351,8 @@ async fn a_restart_of_all_members_keeps_everything() {
     }
 }
 
-/// A leader sends entries on before they are on its own disk. One that is killed in between has lost what the others have
-/// committed; leading on as if nothing had been there, it would put other entries into the same places of the same term.
+/// A leader replicates entries before it syncs them. If it is killed in between, it loses entries that the followers have committed.
+/// Resuming the same term would write different entries at the same indexes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_lost_what_others_have_does_not_lead_on() {
     let mut cluster = Cluster::new(1000);
@@ -371,7 +370,7 @@ async fn a_leader_that_lost_what_others_have_does_not_lead_on() {
     log.stall();
     let leader = first.node.clone();
     let sent = tokio::spawn(async move { leader.propose(write("sent")).await });
-    // On two disks of three: committed, whatever becomes of the leader's own.
+    // The entry is on two of three disks, so it is committed regardless of the leader's disk.
     for other in &others {
         let mut metrics = other.node.raft().metrics();
         let before = first.node.progress().applied_index;
@@ -385,7 +384,7 @@ async fn a_leader_that_lost_what_others_have_does_not_lead_on() {
     }
     let (log, snapshots) = (log.after_crash(Fault::None), snapshots.after_crash(Fault::None));
     first.kill().await;
-    drop(sent.await.unwrap()); // nobody was told, or everybody: both are right
+    drop(sent.await.unwrap()); // the outcome may be success or unknown
     let first = cluster.start_on(1, log, snapshots).await.unwrap();
     applied(first.node.propose(write("after")).await.unwrap());
     let state = first.node.read().await.unwrap();
@@ -423,7 +422,7 @@ async fn a_late_learner_gets_a_snapshot() {
                 .unwrap(),
         );
     }
-    // The log's beginning is gone, so that a snapshot is the only way.
+    // Wait until the log is purged, so that the learner needs a snapshot.
     let mut metrics = first.node.raft().metrics();
     let purged = async {
         while metrics.borrow_watched().purged.is_none() {
@@ -449,7 +448,7 @@ async fn a_late_learner_gets_a_snapshot() {
         .await
         .expect("it learns who is there");
     assert!(!late.node.members()[1].voter);
-    // It votes once promoted, and knows the rest after the first is gone.
+    // After promotion it can lead, and keeps working without the first member.
     first.node.promote(7).await.unwrap();
     late.node.transfer_leadership(7).await.unwrap();
     let mut leadership = late.node.leadership();
@@ -472,7 +471,7 @@ async fn a_member_that_has_stopped_looks_for_no_leader() {
     let node = only.node.clone();
     only.kill().await;
     let mut leadership = node.leadership();
-    while leadership.changed().await.is_ok() {} // nothing comes of it any more
+    while leadership.changed().await.is_ok() {} // wait until Raft has stopped
     let read = node.read().await.err().unwrap();
     assert!(matches!(read, ReadError::Stopped { .. }), "{read}");
     let written = node.propose(write("b")).await.unwrap_err();
@@ -493,7 +492,7 @@ async fn without_most_members_nothing_is_acknowledged() {
         nodes[0].node.add_learner(4, fourth),
         nodes[0].node.read()
     );
-    // Also not when it is asked for again and stands in the leader's own log already.
+    // This includes a retried change that is already in the leader's own log.
     assert!(matches!(added, Err(ChangeError::Unknown(_))), "{added:?}");
     assert!(
         matches!(
@@ -510,7 +509,7 @@ async fn without_most_members_nothing_is_acknowledged() {
 async fn a_write_of_the_largest_size_is_taken_and_one_byte_more_refused() {
     let (_cluster, nodes) = Cluster::three(1000).await;
     let overhead = proto::Message::encoded_len(&large_write("a", 1 << 22)) - (1 << 22);
-    // Replicated and applied, which says that an object may not be so large.
+    // The command is replicated; the state machine then rejects the oversized object.
     let reply = nodes[0]
         .node
         .propose(large_write("a", COMMAND_BYTES_MAX - overhead))

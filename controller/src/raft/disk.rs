@@ -37,7 +37,7 @@ pub(super) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
         if inner.snapshots.has_room_again()
             && let Err(cause) = inner.raft.trigger().snapshot().await
         {
-            tracing::warn!(error = %cause, "failed to ask for the snapshot that was put off");
+            tracing::warn!(error = %cause, "failed to trigger the deferred snapshot");
         }
         let has_room = inner.room.nearly_full(inner.id).is_none();
         let end = inner.raft.metrics().borrow_watched().last_log_index;
@@ -65,7 +65,7 @@ async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId
     let segments = match log::segments(&inner.directory) {
         Ok(segments) => segments,
         Err(cause) => {
-            tracing::warn!(error = %crate::chain(&cause), "failed to see how long the log is");
+            tracing::warn!(error = %crate::chain(&cause), "failed to list the log's segments");
             return false;
         }
     };
@@ -89,7 +89,7 @@ async fn shorten<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<LogId
         return false;
     };
     if let Err(cause) = told {
-        tracing::warn!(error = %cause, "failed to have the log made shorter");
+        tracing::warn!(error = %cause, "failed to compact the log");
     }
     false
 }
@@ -112,16 +112,21 @@ async fn lead<D: Dir>(node: &Node<D>) -> Option<String> {
         for (voter, _) in with_room {
             match node.transfer_leadership(voter.id).await {
                 Ok(()) => {
-                    tracing::info!(to = voter.id, "gave the lead to a member whose disk has room");
+                    tracing::info!(
+                        to = voter.id,
+                        "transferred leadership to a member with free disk space"
+                    );
                     break;
                 }
-                Err(cause) => tracing::warn!(to = voter.id, error = %cause, "failed to give the lead away"),
+                Err(cause) => tracing::warn!(to = voter.id, error = %cause, "failed to transfer leadership"),
             }
         }
     }
     (full.len() * 2 >= voters.len()).then(|| {
         let names = full.join(", ");
-        format!("the disks of most controllers are nearly full ({names}): nothing is written before they have room")
+        format!(
+            "the disks of most controllers are nearly full ({names}): writes resume when they have free space"
+        )
     })
 }
 
@@ -131,14 +136,17 @@ pub(super) fn look(watched: &Watched, log: &impl Dir, member: MemberId) {
     let room = match log.room() {
         Ok(room) => room,
         Err(cause) => {
-            tracing::warn!(directory, error = %cause, "failed to see what is free of the disk");
+            tracing::warn!(directory, error = %cause, "failed to read the disk's free space");
             return;
         }
     };
     if watched.saw(room) {
         match watched.nearly_full(member) {
             Some(full) => tracing::error!(directory, "{full}"),
-            None => tracing::info!(directory, "the disk has room again: this member takes writes"),
+            None => tracing::info!(
+                directory,
+                "the disk has free space again: this member accepts writes"
+            ),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a member does when its disk is damaged or full.
+//! Tests of a member with a corrupt or full disk.
 
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ async fn a_snapshot_without_room_is_made_later_and_costs_no_member() {
     node.initialize(Member::default()).await.unwrap();
     let newest = || node.snapshots().current().and_then(|(meta, _)| meta.last_log_id);
     let mut written = 0;
-    // The second is seen coming, the third is not.
+    // The free-space check predicts the second fault, but not the third.
     for fault in [
         Fault::None,
         Fault::Capacity(1000),
@@ -115,14 +115,14 @@ async fn a_snapshot_without_room_is_made_later_and_costs_no_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn few_large_entries_do_not_fill_the_disk_for_ever() {
-    let cluster = Cluster::new(1000); // far more entries than come
+    let cluster = Cluster::new(1000); // the entry count never triggers a snapshot
     let config = NodeConfig {
         segment_bytes: 7 << 20,
         write_by: WriteBy::Caller,
         ..cluster.config(1)
     };
     let client = rpc::tls::client_config(cluster.ca.certificate(), None).unwrap();
-    // Four segments, and then it is nearly full.
+    // The disk is nearly full after four segments.
     let log = SimDir::new(Fault::Capacity(30 << 20), 1);
     let snapshots = SimDir::new(Fault::None, 2);
     let node = Node::start(config, log, snapshots, client).await.unwrap();
@@ -197,7 +197,7 @@ async fn a_damaged_snapshot_is_made_again_for_a_new_member() {
     for i in 0..100 {
         applied(first.node.propose(write(&format!("t{i}"))).await.unwrap());
     }
-    // The log's beginning is gone, so that a snapshot is the only way.
+    // Wait until the log is purged, so that the new member needs a snapshot.
     let mut metrics = first.node.raft().metrics();
     let purged = async {
         while metrics.borrow_watched().purged.is_none() {

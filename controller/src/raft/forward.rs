@@ -69,7 +69,7 @@ pub enum ProposeError {
     },
     /// Not every member can apply it; nothing was written.
     #[error(
-        "it needs schema level {needed}, and not every controller knows more than {known}: upgrade those that `ctl cluster members` shows with less"
+        "it needs schema level {needed}, but some controllers support only {known}: upgrade the controllers that `ctl cluster members` shows with a lower level"
     )]
     Level {
         /// The level of the command.
@@ -130,7 +130,7 @@ impl<T> Try<T> {
     /// Copies a failure for another call of the same batch.
     pub(super) fn without_answer<O>(&self) -> Try<O> {
         match self {
-            Self::Done(_) => Try::Unknown("the answer was another call's".to_owned()),
+            Self::Done(_) => Try::Unknown("the reply belongs to another call".to_owned()),
             Self::Elsewhere(leader) => Try::Elsewhere(*leader),
             Self::Unknown(cause) => Try::Unknown(cause.clone()),
             Self::Refused(cause) => Try::Refused(cause.clone()),
@@ -297,7 +297,7 @@ impl<D: Dir> Node<D> {
         match tokio::time::timeout(PROGRESS_TIMEOUT, client.progress(ProgressRequest {})).await {
             Ok(Ok(progress)) => Some(progress.into_inner()),
             Ok(Err(status)) => {
-                tracing::debug!(member = id, %status, "a member did not say how far it is");
+                tracing::debug!(member = id, %status, "failed to query a member's progress");
                 None
             }
             Err(_) => None,
@@ -417,7 +417,7 @@ impl<D: Dir> Node<D> {
             return Pause::TimeOver;
         }
         let mut leadership = self.leadership();
-        leadership.mark_unchanged(); // a clone has seen what the one it came from has: nothing
+        leadership.mark_unchanged(); // a cloned receiver starts with the current value unseen
         tokio::select! {
             biased;
             // The sender is dropped when Raft stops. No leader will be known after that.
@@ -435,7 +435,7 @@ impl<D: Dir> Node<D> {
         match tokio::time::timeout_at(deadline, reached).await {
             Ok(Ok(applied)) => Ok(applied.state.clone()),
             Ok(Err(_)) => Err(ReadError::Stopped {
-                cause: "nothing is applied any more".to_owned(),
+                cause: "the state machine has stopped".to_owned(),
             }),
             Err(_) => Err(ReadError::NoLeader),
         }

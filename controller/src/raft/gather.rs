@@ -91,7 +91,7 @@ async fn ask<Q, A>(queue: &mpsc::Sender<Asked<Q, A>>, what: Q, hint: Option<Memb
 }
 
 fn stopped<T>() -> Try<T> {
-    Try::Stopped("its calls are not taken up any more".to_owned())
+    Try::Stopped("its request queue is closed".to_owned())
 }
 
 impl Gathered {
@@ -162,7 +162,7 @@ async fn propose<D: Dir>(node: Node<D>, mut batch: Vec<Proposed<CommandReply>>) 
     for late in batch.extract_if(.., |asked| asked.what.term.is_some_and(|term| Some(term) != led)) {
         tell(
             late.answer,
-            Try::Refused("it was decided in a term that is over".to_owned()),
+            Try::Refused("the command was computed in an earlier term".to_owned()),
         );
     }
     let hint = match batch.first() {
@@ -246,6 +246,6 @@ async fn while_it_leads<D: Dir, T>(
 
 fn tell<A>(answer: oneshot::Sender<Try<A>>, tried: Try<A>) {
     if answer.send(tried).is_err() {
-        tracing::debug!("nobody waits for this call any more");
+        tracing::debug!("the caller no longer waits for the reply");
     }
 }

@@ -1,4 +1,4 @@
-//! Commands that are proposed together, through a follower and at the leader.
+//! Tests of proposal batching, through a follower and at the leader.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use tokio::time::Instant;
 use super::cluster_test::{Cluster, applied, has, large_write, write};
 use super::gather::company;
 
-/// Commands at a time.
+/// The number of concurrent commands.
 const COMMANDS: u64 = 200;
 
 fn refused(reply: &CommandReply) -> bool {
     matches!(reply.reply, Some(command_reply::Reply::Refused(_)))
 }
 
-/// The same object again and again under other request ids: the first is applied, each other one refused by itself.
+/// Each token is created twice with different request ids: one command is applied and the other is rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_wait_together_share_entries_and_each_gets_its_own_answer() {
     let (_cluster, nodes) = Cluster::three(10_000).await;
@@ -49,7 +49,7 @@ async fn a_leaders_own_step_is_for_its_term_alone() {
     let first = &nodes[0].node;
     let term = first.led_term();
     applied(first.propose_in(term, write("in-time")).await.unwrap());
-    // Under another leader, and when it leads again.
+    // Check under another leader, and again after this member is reelected.
     for next in [2, 1] {
         first.transfer_leadership(next).await.unwrap();
         let mut leadership = first.leadership();
@@ -62,11 +62,11 @@ async fn a_leaders_own_step_is_for_its_term_alone() {
     }
 }
 
-/// More than one entry holds. In one thread, so that all of them wait before the first is taken up.
+/// The commands exceed one entry. The runtime has one thread, so all are queued before the first batch starts.
 #[tokio::test]
 async fn large_commands_among_small_ones_all_arrive() {
     let (_cluster, nodes) = Cluster::three(10_000).await;
-    // The namespace that they all put is there from here on.
+    // Create the namespace that all later commands put.
     applied(nodes[0].node.propose(large_write("first", 10)).await.unwrap());
     for (round, node) in nodes.iter().enumerate() {
         let commands = (0..72).map(|number| {
@@ -81,7 +81,7 @@ async fn large_commands_among_small_ones_all_arrive() {
     }
 }
 
-/// Readers are shown it in parts; one of its commands is too long for any.
+/// The entry is published in parts, and one of its commands exceeds the size of a part.
 #[tokio::test]
 async fn each_command_of_an_entry_of_many_steps_gets_its_own_answer() {
     const STEPS: [usize; 6] = [1, 600, 600, 1_100, 1, 600];
@@ -116,7 +116,7 @@ async fn each_command_of_an_entry_of_many_steps_gets_its_own_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn those_that_were_answered_together_are_waited_for_and_no_longer_than_it_gains() {
-    // So many were answered after so long, and one comes again each millisecond, up to so many.
+    // Cases: size of the previous batch, its duration, callers that return at one per millisecond, expected wait.
     for (answered, took_ms, again, waited_ms) in [
         (1, 8, 0, 0..=0),
         (3, 8, 3, 0..=0),
@@ -130,7 +130,7 @@ async fn those_that_were_answered_together_are_waited_for_and_no_longer_than_it_
         tokio::spawn(async move {
             for _ in 0..again {
                 tokio::time::sleep(Duration::from_millis(1)).await;
-                // Nobody may wait any more.
+                // The receiver may already be dropped.
                 callers.send(()).await.ok();
             }
         });

@@ -1,4 +1,4 @@
-//! Members of two versions in one cluster: what the older one does not know is not written before it is upgraded.
+//! Tests of mixed-version clusters: a command of a newer schema level is rejected until every member is upgraded.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use state::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
 use super::cluster_test::{Cluster, applied, open_dirs, write};
 use super::*;
 
-/// A pod that only the newer version knows all of.
+/// A command with a pod field that only the newer version supports.
 fn newer() -> proto::state::v1::Command {
     let pod = Pod {
         metadata: Some(ObjectMeta {
@@ -76,11 +76,11 @@ async fn what_an_older_member_does_not_know_is_written_only_once_it_was_upgraded
     for member in &running {
         assert_eq!(member.node.read().await.unwrap().level(), SCHEMA_LEVEL);
     }
-    // The state decides by itself now; there is no namespace for the pod.
+    // The command now reaches the state machine, which rejects it because the namespace is missing.
     let reply = running[0].node.propose(newer()).await.unwrap();
     assert!(format!("{reply:?}").contains("namespace default"), "{reply:?}");
 
-    // And no way back: the older version does not go on with what it can't read.
+    // A downgraded member stops instead of applying entries that it does not support.
     for member in running {
         member.kill().await;
     }

@@ -137,7 +137,7 @@ impl<D: Dir> StateMachine<D> {
         self.tell_who_is_trusted();
         for changes in done.changes {
             if self.published.changes.send(changes).is_err() {
-                tracing::trace!("nobody watches");
+                tracing::trace!("no subscriber for state changes");
             }
         }
         pending.replies.extend(done.replies);
@@ -319,7 +319,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
                 let steps = steps(&command);
                 if pending.part.steps + steps > IN_PLACE_STEPS_MAX {
                     self.publish(&mut pending).await?;
-                    tokio::task::yield_now().await; // heartbeats have this thread too
+                    tokio::task::yield_now().await; // heartbeats share this thread
                 }
                 pending.part.steps += steps;
                 pending.part.commands.push((command, responder.is_some()));
@@ -339,7 +339,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder<D>> {
         // A failed snapshot would stop this member, also after each restart. Skipping it only keeps the log longer.
         if !force && !self.snapshots.has_room() {
-            tracing::warn!("the disk has no room for a snapshot: the log stays as long as it is");
+            tracing::warn!("not enough disk space for a snapshot: the log is not compacted");
             return None;
         }
         Some(self.builder())
@@ -387,7 +387,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
         });
         self.tell_who_is_trusted();
         if self.published.changes.send(Changed::All).is_err() {
-            tracing::trace!("nobody watches");
+            tracing::trace!("no subscriber for state changes");
         }
         Ok(())
     }
@@ -418,7 +418,7 @@ impl<D: Dir> RaftSnapshotBuilder<Types> for Builder<D> {
                 (Ok(file), _) => file,
                 // The disk filled up during the write. openraft treats the old snapshot as no progress.
                 (Err(cause), Some(old)) if cause.is_full() => {
-                    tracing::warn!(error = %cause, "the disk has become full: the snapshot before stays");
+                    tracing::warn!(error = %cause, "the disk has become full: keeping the previous snapshot");
                     return Ok(old);
                 }
                 (Err(cause), _) => return Err(cause.into()),

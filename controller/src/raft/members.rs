@@ -1,4 +1,4 @@
-//! Who is in the cluster, and changes of that.
+//! Raft membership and membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,39 +14,39 @@ use super::node::{At, Node, Refusal, within, write_failed};
 use super::types::{Member, MemberId, StoredMembership};
 use crate::store::Dir;
 
-/// A member as the cluster knows it.
+/// A member of the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Its number.
+    /// The member id.
     pub id: MemberId,
     /// Name and addresses.
     pub member: Member,
-    /// It has a vote; else it only learns.
+    /// True for a voter, false for a learner.
     pub voter: bool,
 }
 
-/// A change of who is in the cluster.
+/// A membership change.
 #[derive(Clone, Debug)]
 pub(super) enum MemberChange {
-    /// A new one, without a vote.
+    /// Adds a non-voting member.
     AddLearner(MemberId, Member),
-    /// Give it a vote.
+    /// Promotes a learner to a voter.
     Promote(MemberId),
-    /// Take it out.
+    /// Removes a member.
     Remove(MemberId),
-    /// Make it the leader.
+    /// Transfers leadership to a voter.
     TransferTo(MemberId),
-    /// It is reached elsewhere from now on.
+    /// Changes a member's addresses.
     Move(MemberId, Member),
 }
 
 impl<D: Dir> Node<D> {
-    /// Everyone in the cluster, by number.
+    /// Returns all members, ordered by id.
     pub fn members(&self) -> Vec<MemberInfo> {
         infos(&self.membership())
     }
 
-    /// Yields at once, and then, with a pause between, when members or the state may be other ones. Ends with consensus.
+    /// Yields immediately, and then at most once per `pause` when the membership or the state may have changed. Ends when Raft stops.
     pub(crate) fn moves(&self, pause: Duration) -> impl Stream<Item = ()> + use<D> {
         let sources = (self.raft().server_metrics(), self.applied());
         let later = stream::unfold(sources, move |(mut members, mut applied)| async move {
@@ -61,7 +61,7 @@ impl<D: Dir> Node<D> {
         stream::iter([()]).chain(later)
     }
 
-    /// Who is in the cluster by the log of this member: others may not have that entry yet.
+    /// Returns the membership in this member's log, which may not be committed yet.
     fn membership(&self) -> Arc<StoredMembership> {
         self.raft()
             .server_metrics()
@@ -70,8 +70,8 @@ impl<D: Dir> Node<D> {
             .clone()
     }
 
-    /// Who has a vote for certain: by each of the configurations that may be in force, also when an election takes back what is
-    /// not committed. Nobody when consensus has ended.
+    /// Returns the members that are voters in every configuration that may take effect, even if an election discards uncommitted entries.
+    /// Empty if Raft has stopped.
     pub(crate) async fn sure_voters(&self) -> BTreeSet<MemberId> {
         let known = self.raft().with_raft_state(|state| {
             let known = &state.membership_state;
@@ -87,7 +87,7 @@ impl<D: Dir> Node<D> {
         common.unwrap_or_default()
     }
 
-    /// The newest schema level that every member says it can apply; None while one of them does not answer.
+    /// Returns the highest schema level that all members support, or `None` if a member does not respond.
     pub(crate) async fn common_level(&self) -> Option<u32> {
         let members = self.members();
         let asked = members.iter().map(|member| self.progress_of(member.id));
@@ -98,20 +98,20 @@ impl<D: Dir> Node<D> {
         levels?.into_iter().min()
     }
 
-    /// Whether no change of the voters is half done, as far as this member knows: one whose leader is lost between its two
-    /// steps stays so until the change is asked for again.
+    /// Whether the membership is not in joint consensus. If the leader fails between the two steps of a change, it stays joint until the
+    /// change is requested again.
     pub fn settled(&self) -> bool {
         is_settled(&self.membership())
     }
 
-    /// A number for a member that joins: higher than any that was ever given, as each joining is an entry of the log.
+    /// Returns an id for a joining member. It exceeds all earlier ids, because each join adds a log entry.
     pub fn next_member_id(&self) -> MemberId {
         let highest = self.members().iter().map(|member| member.id).max().unwrap_or(0);
         let last = self.raft().metrics().borrow_watched().last_log_index.unwrap_or(0);
         highest.max(last) + 1
     }
 
-    /// Changes the members if this one leads.
+    /// Executes a membership change if this member is the leader.
     pub(super) async fn change_here(&self, change: &MemberChange) -> Result<At<()>, Refusal> {
         let leadership = *self.inner.leadership.borrow();
         if !leadership.is_me {
@@ -134,7 +134,7 @@ impl<D: Dir> Node<D> {
             },
             MemberChange::Promote(id) => match known(*id)? {
                 MemberInfo { voter: true, .. } if is_settled(&now) => return self.confirmed(&now).await,
-                // A voter too, when the second step is missing: it is done now.
+                // This includes a voter in joint consensus, whose promotion is completed here.
                 MemberInfo { .. } => {
                     let change = ChangeMembers::AddVoterIds(BTreeSet::from([*id]));
                     within(raft.change_membership(change, true)).await?
@@ -164,8 +164,8 @@ impl<D: Dir> Node<D> {
                 if known(*id)?.member == *member {
                     return self.confirmed(&now).await;
                 }
-                // Nobody else can answer there in its name: members know each other by their certificates. So two of them may be
-                // at one address for a while, as when they exchange theirs.
+                // Members authenticate each other by certificate, so two of them can safely share an address for a while, for example while
+                // they swap addresses.
                 let change = ChangeMembers::SetNodes(BTreeMap::from([(*id, member.clone())]));
                 let moved = within(raft.change_membership(change, true)).await?;
                 if moved.is_ok() {
@@ -190,14 +190,13 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// For a change that needs no entry any more: whether most members have the one that made it. The log of this one alone
-    /// may lose it again.
+    /// For a change that is already in the local log, confirms that a quorum has it. An uncommitted entry could still be lost.
     async fn confirmed(&self, now: &StoredMembership) -> Result<At<()>, Refusal> {
         let made = now.log_id().map(|id| id.index);
         match self.read_index_here().await? {
             At::Leader(committed) if made <= Some(committed) => Ok(At::Leader(())),
             At::Leader(_) => Err(Refusal::Unknown(
-                "most of the members do not have the change yet".to_owned(),
+                "a quorum does not have the change yet".to_owned(),
             )),
             At::Other(leader) => Ok(At::Other(leader)),
         }

@@ -1,6 +1,6 @@
-//! The replicated log: on disk, between the members, and applied to the state.
+//! Raft: the log on disk, replication between members, and the state machine.
 //!
-//! The consensus library (openraft) is known in here only; [`Node`] is what the rest of the process uses.
+//! Only this module uses openraft. The rest of the process uses [`Node`].
 
 mod codec;
 mod disk;

@@ -1,4 +1,4 @@
-//! One member of the cluster: the handle through which the rest of the process writes, reads and learns who leads.
+//! The local Raft member: the handle through which the rest of the process writes, reads and tracks the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -32,43 +32,43 @@ use super::types::{LogId, Member, MemberId, Proposal, Types, seeded};
 use crate::figures::SECONDS;
 use crate::store::{Dir, Disk, NearlyFull, Watched};
 
-/// The leader gives a proposal this long; then its fate is unknown and the proposer asks again.
+/// The leader's timeout for a proposal. After it the outcome is unknown, and the proposer retries.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// KiB of proposals that the leader works on at a time; more wait, and are refused when that takes too long.
+/// KiB of proposals in flight at the leader. Further proposals wait, and are rejected after a timeout.
 const PROPOSALS_KIB_MAX: u32 = 64 << 10;
 const _: () = assert!(
     PROPOSALS_KIB_MAX as usize > COMMAND_BYTES_MAX / 1024,
     "the largest one fits"
 );
-/// A restarted member waits this long for a leader before it serves what it has.
+/// How long a restarted member waits for a leader before it serves its local state.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of a member.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Its number.
+    /// The member id.
     pub id: MemberId,
-    /// What it writes to the disk is sealed with these.
+    /// The keys that encrypt the log and snapshots.
     pub keys: Keys,
-    /// How often the leader says that it is there.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// Shortest and longest wait between two elections. A silent leader is followed for the longest.
+    /// The minimum and maximum election timeout. Followers wait the maximum for a silent leader.
     pub election: (Duration, Duration),
-    /// Entries after which a snapshot is made.
+    /// The number of entries between snapshots.
     pub snapshot_entries: u64,
-    /// Entries kept behind a snapshot: members that lag less need no snapshot, and the library never purges what it is
-    /// about to apply (its issue 2116).
+    /// The number of entries retained before a snapshot. Members that lag less need no snapshot, and openraft never purges entries that it
+    /// is about to apply (openraft issue 2116).
     pub keep_entries: u64,
     /// Size of log segments.
     pub segment_bytes: u32,
-    /// Who writes to the disk.
+    /// Where disk writes are executed.
     pub write_by: WriteBy,
-    /// The newest schema level that it takes part at: less than it knows only in tests of members of different versions.
+    /// The highest schema level that this member supports. Only mixed-version tests lower it.
     pub schema_level: u32,
 }
 
 impl NodeConfig {
-    /// The defaults.
+    /// Returns the default settings.
     pub fn new(id: MemberId, keys: Keys) -> Self {
         Self {
             id,
@@ -93,16 +93,16 @@ impl NodeConfig {
             heartbeat_interval: millis(self.heartbeat),
             election_timeout_min: millis(self.election.0),
             election_timeout_max: millis(self.election.1),
-            // A leader sends entries on before they are on its own disk, so that the disks of all work at once. One that is
-            // killed between the two starts without what others may have: it must not go on leading in the same term,
-            // where it would put other entries into the same places. It stands for election like everyone.
+            // A leader replicates entries before it syncs them, so that all disks work in parallel. If it is killed in between, it restarts
+            // without entries that followers may have. Resuming the same term would write different entries at the same indexes, so it must
+            // win a new election.
             enable_leader_restore: Some(false),
-            enable_pre_vote: Some(true), // a member that comes back must not depose a leader that works
-            // A leader that is heard and hears nobody would be followed for ever, and commit nothing: it falls silent for as
-            // long as the others need to elect another one.
+            enable_pre_vote: Some(true), // a returning member must not depose a healthy leader
+            // A leader that can send but not receive would keep its followers forever and commit nothing. It pauses its heartbeats long
+            // enough for them to elect another leader.
             quorum_loss_probe_interval: Some(3 * millis(self.election.1)),
-            // A follower whose disk is of an earlier time gets what it lacks; else nothing that is new would reach it.
-            // Tests shall see one that lacks what it had acknowledged.
+            // Resend entries to a follower whose disk was rolled back, which would otherwise never catch up. Tests disable this, to detect
+            // the loss of acknowledged entries.
             allow_log_reversion: Some(!cfg!(test)),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             max_in_snapshot_log_to_keep: self.keep_entries,
@@ -118,53 +118,53 @@ impl NodeConfig {
 /// Why a member can't start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Timings that contradict each other, for example.
+    /// The settings are invalid, for example because of inconsistent timeouts.
     #[error("the Raft settings are not usable: {0}")]
     Config(String),
-    /// The log.
+    /// The log cannot be opened.
     #[error("failed to open the log")]
     Log(#[from] LogError),
-    /// The snapshot.
+    /// The snapshot cannot be opened.
     #[error("failed to open the snapshot")]
     Snapshot(#[from] SnapshotError),
-    /// Replay of what is on disk.
+    /// openraft failed to start or to replay the log.
     #[error("failed to start consensus: {0}")]
     Consensus(String),
 }
 
-/// Who leads, as far as this member knows.
+/// The current leader, as far as this member knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// None while there is nobody.
+    /// `None` while no leader is known.
     pub leader: Option<MemberId>,
     /// The term.
     pub term: u64,
-    /// This member. A new leader calls [`Node::read`] first: then all that was committed before it is applied here.
+    /// Whether this member is the leader. A new leader first calls [`Node::read`], which applies all entries of earlier terms.
     pub is_me: bool,
 }
 
-/// The leader did it, or somebody else leads.
+/// The leader's result, or a redirect to another member.
 pub(super) enum At<T> {
     Leader(T),
     Other(Option<MemberId>),
 }
 
-/// The leader could not do it.
+/// Why the leader did not complete a call.
 #[derive(Debug)]
 pub(super) enum Refusal {
-    /// It may still happen.
+    /// The call may still take effect.
     Unknown(String),
-    /// It can't be done.
+    /// The call is invalid.
     Invalid(String),
-    /// Too much is under way; nothing happened.
+    /// Too many proposals are in flight; the call had no effect.
     Overloaded,
-    /// The disk is nearly full; nothing happened.
+    /// The disk is nearly full; the call had no effect.
     NearlyFull(String),
-    /// This member's consensus has ended.
+    /// Raft has stopped on this member.
     Stopped(String),
 }
 
-/// The handle; clones are the same member.
+/// A handle to the local Raft member. Clones share state.
 pub struct Node<D: Dir = Disk> {
     pub(super) inner: Arc<Inner<D>>,
 }
@@ -177,12 +177,12 @@ impl<D: Dir> Clone for Node<D> {
     }
 }
 
-/// How long consensus takes, in seconds.
+/// Raft latency histograms, in seconds.
 #[derive(Clone, Debug)]
 pub struct Timings {
-    /// Of commands, from this member's asking to the answer.
+    /// The time from a local proposal to its reply.
     pub proposals: Histogram,
-    /// Of writes to the log's disk, with their sync.
+    /// The time of a log write, including its sync.
     pub log_writes: Histogram,
 }
 
@@ -196,21 +196,21 @@ pub(super) struct Inner<D: Dir> {
     pub(super) peers: Peers,
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) heard: Heard,
-    /// How often others were to be asked who leads: each time another one comes first.
+    /// Counts searches for the leader, so that each starts with a different member.
     pub(super) rounds: AtomicUsize,
     proposals: Semaphore,
     pub(super) gather: Gather,
     pub(super) timings: Timings,
-    /// Of the log. Whoever holds it keeps other processes out: only this does.
+    /// The log's directory. This handle holds the lock that keeps other processes out.
     pub(super) directory: D,
     pub(super) room: Watched,
-    /// Why no entry would find a place on most of the voters' disks, on the leader.
+    /// On the leader, the error for writes while the disks of a majority of voters are nearly full.
     pub(super) full_majority: ArcSwapOption<String>,
 }
 
 impl<D: Dir> Node<D> {
-    /// Opens what is on disk and begins to take part. `log` and `snapshots` are directories of this member's own; `peers`
-    /// is how it reaches the others. A new cluster also needs [`Node::initialize`].
+    /// Opens the log and snapshots and starts Raft. `log` and `snapshots` are this member's directories, and `peers` connects to the other
+    /// members. A new cluster also needs [`Node::initialize`].
     pub async fn start(
         config: NodeConfig,
         log: D,
@@ -226,7 +226,7 @@ impl<D: Dir> Node<D> {
         disk::look(&room, &log, config.id);
         let directory = log.clone();
         let open = move || -> Result<_, StartError> {
-            // The log last: it may begin a segment, and with a key missing nothing is to be written.
+            // Open the log last: it may create a segment, and nothing must be written if a key is missing.
             let snapshots = Snapshots::open(snapshots, keys.clone())?;
             Ok((LogStore::open(log, segment_bytes, keys, write_by)?, snapshots))
         };
@@ -255,7 +255,7 @@ impl<D: Dir> Node<D> {
         let raft = seeded(Raft::new(config.id, library, network, store, machine)).await;
         let raft = raft.map_err(|cause| StartError::Consensus(cause.to_string()))?;
         let leadership = follow(&raft, config.id);
-        // A member that is alone has nobody to wait for; the others' timers find out who leads.
+        // A single voter starts an election immediately. Otherwise the election timer decides.
         let alone = BTreeSet::from([config.id]);
         let metrics = raft.server_metrics();
         let voters: BTreeSet<MemberId> = metrics.borrow_watched().membership_config.voter_ids().collect();
@@ -289,7 +289,7 @@ impl<D: Dir> Node<D> {
         Ok(Self { inner })
     }
 
-    /// Makes this the first and only member of a new cluster; nothing when it already is in one.
+    /// Makes this the only member of a new cluster. Does nothing if it already belongs to one.
     pub async fn initialize(&self, me: Member) -> Result<(), StartError> {
         let stopped = |cause: String| StartError::Consensus(cause);
         if self
@@ -307,7 +307,7 @@ impl<D: Dir> Node<D> {
             .map_err(|cause| stopped(cause.to_string()))
     }
 
-    /// Whether nothing was ever written here.
+    /// Whether this member has never been initialized.
     pub async fn is_new(&self) -> Result<bool, StartError> {
         let initialized = self.raft().is_initialized().await;
         initialized
@@ -315,20 +315,20 @@ impl<D: Dir> Node<D> {
             .map_err(|cause| StartError::Consensus(cause.to_string()))
     }
 
-    /// After a restart: returns when what was committed before is applied again, or when nobody leads for so long that
-    /// serving what is here is better than nothing.
+    /// After a restart, waits until the committed entries are applied again. Gives up after a timeout without a leader, because stale reads
+    /// are better than none.
     pub async fn recovered(&self) {
         if let Err(cause) = self.raft().wait_for_recovery(Some(RECOVERY_TIMEOUT)).await {
             tracing::warn!(error = %cause, "serving before a leader was found: reads may be behind");
         }
     }
 
-    /// This member's number.
+    /// Returns this member's id.
     pub fn id(&self) -> MemberId {
         self.inner.id
     }
 
-    /// How long consensus takes.
+    /// Returns the latency histograms.
     pub fn timings(&self) -> &Timings {
         &self.inner.timings
     }
@@ -338,38 +338,38 @@ impl<D: Dir> Node<D> {
         self.inner.schema_level
     }
 
-    /// What this member has applied: possibly behind the leader.
+    /// Returns the locally applied state, which may lag behind the leader.
     pub fn stale(&self) -> State {
         self.inner.published.applied.borrow().state.clone()
     }
 
-    /// Certificates that are refused, as far as this member has applied, as they change.
+    /// Subscribes to the locally applied certificate revocations.
     pub(crate) fn revocations(&self) -> watch::Receiver<Revocations> {
         self.inner.published.revocations.subscribe()
     }
 
-    /// How far the change to a new CA is, as far as this member has applied, as it goes on.
+    /// Subscribes to the locally applied state of the CA rotation.
     pub(crate) fn ca_rotation(&self) -> watch::Receiver<Option<Arc<CaRotation>>> {
         self.inner.published.ca_rotation.subscribe()
     }
 
-    /// What this member has applied, as it moves.
+    /// Subscribes to the locally applied state.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.inner.published.applied.subscribe()
     }
 
-    /// Every change from now on. Take this first, then [`Node::stale`]: what is in both has the same revision. A reader
-    /// that lags too far gets `Lagged` and lists again.
+    /// Subscribes to all later changes. Call this before [`Node::stale`], and skip changes by revision that the state already has. A
+    /// receiver that lags too far gets `Lagged` and must list again.
     pub fn changes(&self) -> broadcast::Receiver<Changed> {
         self.inner.published.changes.subscribe()
     }
 
-    /// Who leads, as it changes.
+    /// Subscribes to leader changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
 
-    /// How far this member is.
+    /// Returns this member's log position, disk condition, clock and schema level.
     pub fn progress(&self) -> ProgressReply {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -383,21 +383,21 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// The connection for calls to another member; None when it is not in the cluster.
+    /// Returns the channel for calls to another member, or `None` if it is not in the cluster.
     pub fn peer_channel(&self, id: MemberId) -> Option<Result<Channel, TlsError>> {
         let member = self.members().into_iter().find(|member| member.id == id)?.member;
         self.inner.peers.know(id, &member);
         self.inner.peers.channel(id, Lane::Calls)
     }
 
-    /// After this member's certificate was exchanged before its time: new calls show the new one.
+    /// Makes new calls reconnect, so that they present a certificate that was replaced early.
     pub(crate) fn renew_channels(&self) {
         self.inner.peers.renew();
     }
 
-    /// Resolves when consensus has ended in this process, with the reason: the process has to end too.
+    /// Resolves with the reason when Raft has stopped. The process must then exit.
     pub async fn ended(&self) -> String {
-        // These change seldom, and are gone with consensus. All of its figures change whenever it does anything.
+        // Server metrics change rarely, and their channel closes when Raft stops. The full metrics change with every operation.
         let mut seldom = self.raft().server_metrics();
         while seldom.changed().await.is_ok() {}
         match &self.raft().metrics().borrow_watched().running_state {
@@ -406,24 +406,24 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// Stops taking part and closes the log.
+    /// Stops Raft and closes the log.
     pub async fn shutdown(self) {
         if let Err(cause) = self.raft().shutdown().await {
             tracing::warn!(error = %cause, "consensus did not stop cleanly");
         }
     }
 
-    /// This member's disk, when it is nearly full: then it does not lead if another one can, and takes no writes.
+    /// Returns the error if this member's disk is nearly full. The member then rejects writes, and transfers leadership if possible.
     pub(crate) fn nearly_full(&self) -> Option<NearlyFull> {
         self.inner.room.nearly_full(self.id())
     }
 
-    /// Likewise, when it does not even take what the leader has taken.
+    /// Returns the error if the disk is so full that the member also rejects entries from the leader.
     pub(super) fn exhausted(&self) -> Option<NearlyFull> {
         self.inner.room.exhausted(self.id())
     }
 
-    /// What is free of this member's disk, in bytes.
+    /// Returns the free space of this member's disk, in bytes.
     pub(crate) fn disk_free(&self) -> u64 {
         self.inner.room.free()
     }
@@ -440,7 +440,7 @@ impl<D: Dir> Node<D> {
         self.inner.write_by
     }
 
-    /// Commits encoded commands here, as one entry, if this member leads. A reply for each.
+    /// On the leader, commits encoded commands as one entry and returns a reply for each.
     pub(super) async fn propose_here(
         &self,
         commands: Vec<Vec<u8>>,
@@ -474,7 +474,7 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// The index that a read begun now has to wait for, if this member leads.
+    /// On the leader, returns the index that a linearizable read must wait for.
     pub(super) async fn read_index_here(&self) -> Result<At<u64>, Refusal> {
         Ok(match self.read_id_here().await? {
             At::Leader(id) => At::Leader(id.index),
@@ -495,8 +495,7 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// If this member leads, as most of them confirm now, the entry up to which there is all that was committed before: one that
-    /// is cut off does not know that another one leads.
+    /// Confirms leadership with a quorum and returns the read index. A partitioned leader cannot otherwise know that it was deposed.
     pub(crate) async fn leads_behind(&self) -> Option<u64> {
         match self.read_index_here().await {
             Ok(At::Leader(index)) => Some(index),
@@ -504,16 +503,16 @@ impl<D: Dir> Node<D> {
         }
     }
 
-    /// Likewise, and in this term: what it has seen committed is of no later one.
+    /// Confirms with a quorum that this member leads in `term`, so that none of its committed entries is from a later term.
     pub(crate) async fn leads_in(&self, term: u64) -> bool {
-        // What a read waits for is of the leader's own term: at least the entry that it began with.
+        // The read log id is always from the leader's own term, at least its initial blank entry.
         matches!(self.read_id_here().await, Ok(At::Leader(id)) if id.leader_id.term == term)
     }
 }
 
 pub(super) async fn within<T>(work: impl Future<Output = T>) -> Result<T, Refusal> {
     let timed = tokio::time::timeout(LEADER_TIMEOUT, work).await;
-    timed.map_err(|_| Refusal::Unknown("the leader could not reach most of the members in time".to_owned()))
+    timed.map_err(|_| Refusal::Unknown("the leader could not reach a quorum in time".to_owned()))
 }
 
 pub(super) fn write_failed<T>(cause: RaftError<Types, ClientWriteError<Types>>) -> Result<At<T>, Refusal> {
@@ -522,7 +521,7 @@ pub(super) fn write_failed<T>(cause: RaftError<Types, ClientWriteError<Types>>) 
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(cause)) => {
             Err(Refusal::Unknown(cause.to_string()))
         }
-        // Another change is under way, or the leader is too new: it passes.
+        // Temporary: another change is in progress, or the leader has not committed an entry yet.
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             cause @ (ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
         )) => Err(Refusal::Unknown(cause.to_string())),
@@ -531,7 +530,7 @@ pub(super) fn write_failed<T>(cause: RaftError<Types, ClientWriteError<Types>>) 
     }
 }
 
-/// Keeps a channel of ours up to date with the library's view of who leads.
+/// Spawns a task that mirrors openraft's view of the leader into a watch channel.
 fn follow<D: Dir>(raft: &Raft<Types, StateMachine<D>>, id: MemberId) -> watch::Receiver<Leadership> {
     let mut metrics = raft.server_metrics();
     let (sender, receiver) = watch::channel(Leadership::default());

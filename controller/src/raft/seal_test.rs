@@ -1,4 +1,4 @@
-//! What somebody finds who has the disk of a member, but not its keys.
+//! Tests that a member's disk reveals no secrets without its keys.
 
 use std::path::Path;
 
@@ -11,7 +11,8 @@ use super::cluster_test::{Cluster, applied, arrives, large_write};
 const SECRET: &str = "correct-horse-battery-staple";
 const SNAPSHOT_ENTRIES: u64 = 20;
 
-/// The text itself, and what of its base64 does not hang on what is around it, for each of three alignments.
+/// Returns the secret itself and, for each of the three alignments, the part of its base64 encoding that does not depend on surrounding
+/// bytes.
 fn needles(secret: &str) -> Vec<Vec<u8>> {
     let encoded = (0..3).map(|skipped| {
         let rest = &secret.as_bytes()[skipped..];
@@ -20,7 +21,7 @@ fn needles(secret: &str) -> Vec<Vec<u8>> {
     encoded.chain([secret.as_bytes().to_vec()]).collect()
 }
 
-/// Names of the files below `path` that contain one of the needles; how many bytes were looked at.
+/// Returns the files below `path` that contain a needle, and the number of bytes searched.
 fn grep(path: &Path, needles: &[Vec<u8>]) -> (Vec<String>, usize) {
     let (mut found, mut bytes) = (Vec::new(), 0);
     for entry in std::fs::read_dir(path).unwrap() {
@@ -36,7 +37,7 @@ fn grep(path: &Path, needles: &[Vec<u8>]) -> (Vec<String>, usize) {
             .iter()
             .rposition(|byte| *byte != 0)
             .map_or(0, |last| last + 1);
-        bytes += used; // segments are filled with zeros ahead
+        bytes += used; // segments are preallocated with zeros
         for needle in needles {
             if content[..used]
                 .windows(needle.len())
@@ -83,7 +84,7 @@ async fn no_secret_is_found_in_a_data_directory() {
         assert!(bytes > 60_000, "there was something to find: {bytes}");
         assert!(grep(&path, &[vec![b'x'; 32]]).0.is_empty(), "the values");
     }
-    // And the search is one that finds.
+    // Control: the search finds a plaintext copy.
     std::fs::write(
         cluster.tmp.path().join("1/control"),
         BASE64.encode(format!("a{SECRET}")),

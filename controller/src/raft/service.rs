@@ -40,7 +40,7 @@ pub(super) struct PeerService<D: Dir> {
 fn member<T>(request: &Request<T>) -> Result<MemberId, Status> {
     match identity_of(request)? {
         Identity::Member(id) => Ok(id),
-        other => Err(Status::permission_denied(format!("{other} is no member"))),
+        other => Err(Status::permission_denied(format!("{other} is not a member"))),
     }
 }
 
@@ -184,8 +184,9 @@ impl<D: Dir> RaftService for PeerService<D> {
             return Err(Status::invalid_argument("a snapshot begins with its header"));
         };
         let header: SnapshotHeader = codec::decode(&header)?;
-        let storage =
-            |cause: &dyn std::fmt::Display| Status::internal(format!("failed to take the snapshot: {cause}"));
+        let storage = |cause: &dyn std::fmt::Display| {
+            Status::internal(format!("failed to receive the snapshot: {cause}"))
+        };
         if let Some(full) = self.node.exhausted() {
             return Err(no_room(&full));
         }

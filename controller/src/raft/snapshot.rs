@@ -42,7 +42,7 @@ const TMP: &str = ".snapshot.tmp";
 pub enum SnapshotError {
     /// The data is damaged.
     #[error(
-        "the snapshot in {dir} is damaged at byte {offset}: {what}. This member must not go on from here: remove it \
+        "the snapshot in {dir} is damaged at byte {offset}: {what}. This member cannot start: remove it \
          from the cluster, empty its data directory and join it again; if it is the only one, restore a backup"
     )]
     Damaged {
@@ -192,7 +192,7 @@ impl<D: Dir> Snapshots<D> {
         let room = match self.dir.room() {
             Ok(room) => room,
             Err(cause) => {
-                tracing::warn!(error = %cause, "failed to see whether there is room for a snapshot");
+                tracing::warn!(error = %cause, "failed to check the free space for a snapshot");
                 return true;
             }
         };
@@ -333,7 +333,7 @@ impl<D: Dir> Snapshots<D> {
         };
         let header = reader.take(HEADER)?;
         if &header[..8] != MAGIC {
-            return Err(reader.damaged("it is no snapshot"));
+            return Err(reader.damaged("it is not a snapshot"));
         }
         let number = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
         if number(8) != VERSION {
@@ -414,7 +414,7 @@ impl<D: Dir> Reader<'_, D> {
         }
         let bytes = self.content.read(self.offset, len).map_err(|cause| match cause {
             BlocksError::Io(source) => SnapshotError::Io { what: "read", source },
-            _ => self.damaged("a block was altered or moved: it does not open here"),
+            _ => self.damaged("a block was altered or moved: authentication failed"),
         })?;
         self.crc = crc32c::crc32c_append(self.crc, &bytes);
         self.offset += len as u64;

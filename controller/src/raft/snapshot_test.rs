@@ -1,4 +1,4 @@
-//! Snapshot files on a disk that crashes and rots, sealed and as the version before left them.
+//! Tests of snapshot files under crashes and bit rot, both encrypted and in the earlier plaintext format.
 
 use std::path::Path;
 use std::sync::LazyLock;

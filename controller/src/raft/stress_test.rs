@@ -1,5 +1,4 @@
-//! Many writes at once through repeated snapshots and purges: the library's issue 2116 is a panic of its core when a
-//! purge overtakes an apply.
+//! Concurrent writes during repeated snapshots and purges. Guards against openraft issue 2116, a panic when a purge overtakes an apply.
 
 use std::time::Duration;
 
@@ -11,10 +10,10 @@ use super::cluster_test::{Cluster, applied, write};
 use super::node::{At, Refusal};
 use crate::store::os::OsDir;
 
-/// Writers at a time, and writes of each.
+/// The number of concurrent writers, and of writes per writer.
 const WRITERS: usize = 64;
 const WRITES: usize = 100;
-/// A snapshot after so many entries: some sixty in this test.
+/// Entries between snapshots, which gives about sixty snapshots.
 const SNAPSHOT_ENTRIES: u64 = 100;
 
 /// Commits a command as an entry of its own, wherever the leader is.
@@ -38,7 +37,7 @@ async fn writes_go_on_through_repeated_snapshots_and_purges() {
         let nodes: Vec<Node<OsDir>> = nodes.iter().map(|member| member.node.clone()).collect();
         tokio::spawn(async move {
             for i in 0..WRITES {
-                // Few different ones: what is tested is the log, not the state.
+                // Use few distinct tokens, because this test stresses the log and not the state.
                 let mut command = write(&format!("t{}", i % 10));
                 command.request_id = format!("{writer}-{i}");
                 entry(&nodes, &command).await;

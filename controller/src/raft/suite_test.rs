@@ -1,4 +1,4 @@
-//! The consensus library's own tests of a log and a state machine, over ours.
+//! Runs openraft's storage test suite against the log and the state machine.
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};

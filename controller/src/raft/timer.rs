@@ -71,7 +71,7 @@ pub(super) async fn keep<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, le
         let Some(inner) = member.upgrade() else { return };
         let now = Instant::now();
         if leads {
-            inner.heard.of_a_candidate(); // once it is deposed, it is not the leader before it that it misses
+            inner.heard.of_a_candidate(); // after losing leadership, it must not time out on the previous leader
         }
         let end = inner.heard.last().map(|heard| heard + patience);
         let (asked, next) = match end {
@@ -87,7 +87,7 @@ pub(super) async fn keep<D: Dir>(member: Weak<Inner<D>>, heartbeat: Duration, le
             None => (Ok(()), Some(now + lease)),
         };
         if let Err(cause) = asked {
-            tracing::debug!(%cause, "no heartbeats and elections any more");
+            tracing::debug!(%cause, "the Raft timers have stopped");
             return;
         }
         let is_following = end.is_some_and(|end| end > now);

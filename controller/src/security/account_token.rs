@@ -82,7 +82,7 @@ pub(crate) enum TokenRefused {
         bytes: usize,
     },
     /// This cluster did not issue the token, or it was altered.
-    #[error("the bearer token was not made by this cluster")]
+    #[error("the bearer token was not issued by this cluster")]
     Foreign,
     /// The token's key was derived from a retired CA.
     #[error("the bearer token was signed before the cluster changed its CA; ask for a new one")]
@@ -100,7 +100,7 @@ pub(crate) enum TokenRefused {
         name: String,
     },
     /// The ServiceAccount was deleted; another one may have its name.
-    #[error("the bearer token is of {name}, a service account that is no longer there")]
+    #[error("the bearer token belongs to {name}, a service account that no longer exists")]
     Account {
         /// The token's subject.
         name: String,
@@ -163,7 +163,7 @@ impl AccountKey {
 
     /// Returns a token with these claims.
     pub(crate) fn sign(&self, claims: &Claims) -> String {
-        let claims = serde_json::to_vec(claims).expect("texts and numbers are JSON");
+        let claims = serde_json::to_vec(claims).expect("strings and numbers serialize to JSON");
         self.seal(HEADER.as_bytes(), &claims)
     }
 

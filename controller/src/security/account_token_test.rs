@@ -1,4 +1,4 @@
-//! What a token of a service account opens, and what takes it away.
+//! Tests of ServiceAccount token claims, and of everything that invalidates a token.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
@@ -27,7 +27,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// With the account `robot`, and its pod `web` on n1.
+    /// Creates a cluster with the ServiceAccount `robot` and its pod `web` on n1.
     fn new() -> Self {
         let mut cluster = Self {
             state: State::new(),
@@ -224,7 +224,7 @@ fn whatever_is_changed_about_a_token_makes_it_foreign() {
         format!("{none}.{claims}."),
         format!("{none}.{claims}.{signature}"),
         other,
-        // Signed with the very key, and not as this cluster signs.
+        // Signed with the correct key, but with a different header.
         sealed(&cluster.key, r#"{"alg":"none","typ":"JWT"}"#, &read(claims)),
         sealed(&cluster.key, r#"{"alg":"ES256","typ":"JWT"}"#, &read(claims)),
         sealed(&cluster.key, r#"{"alg":"HS512","typ":"JWT"}"#, &read(claims)),
@@ -273,7 +273,7 @@ fn claims_are_read_strictly() {
         (&|claims| claims["exp"] = "later".into(), TokenRefused::Foreign),
         (&|claims| claims["exp"] = (-1).into(), TokenRefused::Foreign),
         (&|claims| claims["groups"] = json!(["x"]), TokenRefused::Foreign),
-        // Who is meant is said twice, in the same way.
+        // `sub` must match the ServiceAccount in the Kubernetes claims.
         (
             &|claims| claims["sub"] = "system:serviceaccount:default:other".into(),
             TokenRefused::Foreign,
@@ -319,7 +319,7 @@ fn a_bound_token_ends_with_its_pod() {
         name: whose(),
         pod: "web".to_owned(),
     };
-    // Deleted: it may say good-bye for as long as it may run.
+    // A deleted pod can use its token during its grace period.
     let mut cluster = Cluster::new();
     let (token, free) = (cluster.bound_token(), cluster.token());
     cluster.delete(Kind::Pod, "web");
@@ -403,7 +403,7 @@ fn every_member_has_the_key_by_having_the_cas() {
     let claims = cluster.claims(None);
     let one = Authority::generate("test", NOW).unwrap();
     let token = one.account_key().sign(&claims);
-    // As a member that joined has it, from text.
+    // Load the CA from PEM, as a joining member does.
     let text = format!("\n{}\n", one.key());
     let same = Authority::load(one.certificate(), &text).unwrap();
     assert_eq!(same.account_key().open(token.as_bytes()), Ok(claims));

@@ -149,7 +149,7 @@ impl Authorities {
     pub(crate) fn only(authority: &Authority) -> Self {
         let all = pairs(authority.certificate(), authority.key());
         let held = all.and_then(|all| Self::new(all, None));
-        held.expect("a CA that works does so again")
+        held.expect("a valid CA can be reloaded")
     }
 
     /// Writes the CAs to their files, if there is a configuration directory.

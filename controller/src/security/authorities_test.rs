@@ -1,4 +1,4 @@
-//! Two CAs at a time: who trusts what they sign, what their files are after a crash, and the end of one of them.
+//! Tests of two CAs during a rotation: trust, the files after a crash, and retirement of the old CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::revoked::Revoked;
 use super::trust::Trust;
 use super::unix_now;
 
-/// Longer than anything here takes on a busy machine.
+/// Generous enough for a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn next() -> Authority {
@@ -51,7 +51,7 @@ async fn what_the_new_ca_signs_is_taken_by_whoever_trusts_one_of_the_two() {
         let config = client_config(trusted, Some(identity(&caller))).unwrap();
         assert_eq!(connect(&server, config, NAME).await.unwrap(), "system:node:n1");
     }
-    // Join tokens have the hash of the one or the other.
+    // A join token may pin either CA.
     for (pin, code) in [
         (old.sha256(), tonic::Code::Unimplemented),
         (new.sha256(), tonic::Code::Unimplemented),
@@ -90,7 +90,7 @@ async fn a_retired_ca_opens_nothing_and_what_it_opened_before_is_cut() {
     let address = listener.local_addr().unwrap().to_string();
     let mut connections = listen::accept(listener, tls, 16, Revoked::nothing());
     tokio::spawn(async move {
-        // Each echoes until it is cut.
+        // Each connection echoes until it is closed.
         while let Some(Ok(connection)) = connections.next().await {
             tokio::spawn(async move {
                 let (mut from, mut to) = tokio::io::split(connection);
@@ -120,12 +120,12 @@ async fn a_retired_ca_opens_nothing_and_what_it_opened_before_is_cut() {
     cut.expect("it is cut").unwrap_err();
     by_new.write_all(b"ping").await.unwrap();
     by_new.read_exact(&mut echo).await.unwrap();
-    // TLS 1.3 lets a client finish before it hears that it was refused.
+    // In TLS 1.3 the client completes its handshake before it learns of the rejection.
     let mut stolen = open(&old).await;
     let refused = tokio::time::timeout(PATIENCE, stolen.read_exact(&mut echo)).await;
     let refused = refused.expect("it is refused").unwrap_err().to_string();
     assert!(refused.contains("UnknownCA"), "{refused}");
-    // Nor does the word of the old one help somebody who makes up a new one.
+    // A CA that is cross-signed by the retired CA is rejected too.
     let forged = Authority::generate("test", unix_now()).unwrap();
     let mut forged = open(&forged.vouched_for_by(&old, unix_now()).unwrap()).await;
     let refused = tokio::time::timeout(PATIENCE, forged.read_exact(&mut echo)).await;
@@ -169,7 +169,7 @@ async fn files_hold_what_the_member_signs_with_in_each_phase() {
     let again = || Authorities::open(directory.path()).unwrap();
     let change = authorities.change().await;
     change.add(&old, first).unwrap();
-    // Which was given up for another one.
+    // Replace the first new CA, as when a rotation is abandoned and restarted.
     let next = Authority::load(second.certificate(), second.key());
     change.add(&old, next.unwrap()).unwrap();
     assert_eq!(
@@ -181,7 +181,7 @@ async fn files_hold_what_the_member_signs_with_in_each_phase() {
         assert_eq!(id(&authorities.issuing(Some(&so_far))), id(issuing), "{phase}");
         assert_eq!(id(&authorities.newest()), id(&second), "{phase}");
     }
-    // Of a change that was given up, or that nobody else knows.
+    // The old CA signs if the state has no rotation to the new CA.
     for unknown in [None, Some(&rotation(&old, FINISHED))] {
         assert_eq!(id(&authorities.issuing(unknown)), id(&old));
     }

@@ -65,7 +65,7 @@ pub enum CaError {
         bytes: usize,
     },
     /// The name is invalid in a certificate.
-    #[error("`{name}` can't be a name here: expected lower-case letters, digits, `-` and `.`")]
+    #[error("`{name}` is not a valid name: expected lower-case letters, digits, `-` and `.`")]
     Name {
         /// The name.
         name: String,
@@ -79,7 +79,7 @@ pub enum CaError {
         name: String,
     },
     /// The name is reserved for the cluster.
-    #[error("`{name}` is a name of the cluster's own; choose another")]
+    #[error("`{name}` is reserved by the cluster; choose another")]
     Reserved {
         /// The name.
         name: String,
@@ -209,7 +209,7 @@ impl Authority {
         &self.account_key
     }
 
-    /// Its common name: the issuer of what it signs.
+    /// Returns the CA's common name, which is the issuer of its certificates.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -224,7 +224,7 @@ impl Authority {
         &self.key
     }
 
-    /// What join tokens pin: SHA-256 of the SubjectPublicKeyInfo.
+    /// Returns the SHA-256 of the SubjectPublicKeyInfo, which join tokens pin.
     pub fn sha256(&self) -> [u8; 32] {
         self.sha256
     }

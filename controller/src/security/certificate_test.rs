@@ -1,4 +1,4 @@
-//! Real handshakes over loopback: who gets in, who does not, and what a certificate can be made to say.
+//! Tests of TLS handshakes over loopback, and of the contents of issued certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(super) fn identity(issued: &Issued) -> (&str, &str) {
     (&issued.certificate, &issued.key)
 }
 
-/// A listener of member 1; each connection that gets in is told who it is.
+/// A listener of member 1, which sends each client its authenticated identity.
 pub(super) struct Server {
     pub(super) address: String,
     live: LiveCertificate,
@@ -69,7 +69,7 @@ pub(super) async fn serve_those(trust: &Trust, shown: &Issued, auth: ClientAuth)
     Server { address, live }
 }
 
-/// Connects, and reads what the listener takes us for.
+/// Connects and returns the identity that the listener reports.
 pub(super) async fn connect(
     server: &Server,
     config: ClientConfig,
@@ -164,14 +164,14 @@ async fn callers_trust_members_of_their_cluster_only() {
     let trusting = |ca: &Authority| rpc::tls::client_config(ca.certificate(), None).unwrap();
     connect(&good, trusting(&ca), NAME).await.unwrap();
     connect(&good, trusting(&other), NAME).await.unwrap_err();
-    // The right member, not just any.
+    // The server name must match the specific member.
     connect(&good, trusting(&ca), &member_server_name(1))
         .await
         .unwrap();
     connect(&good, trusting(&ca), &member_server_name(2))
         .await
         .unwrap_err();
-    // A node can't pose as a controller.
+    // A node certificate cannot act as a server.
     let posing = serve(
         &ca,
         &ca.issue(&node("n1"), unix_now()).unwrap(),
@@ -225,12 +225,12 @@ fn a_certificate_is_replaced_in_time_whatever_the_clock_does() {
     assert_ne!(shown(&live), before, "the new one is shown");
     assert!(!keeper.look(start + 24 * HOUR).unwrap());
     assert!(keeper.look(start + 26 * HOUR).unwrap());
-    // Set back: the one that is shown has not begun yet.
+    // After the clock is set back, the current certificate is not valid yet.
     assert!(keeper.look(start).unwrap());
     assert_eq!(keeper.made, start);
 }
 
-/// The bytes of the certificate that a listener would show.
+/// Returns the certificate that a listener would present.
 fn shown(live: &LiveCertificate) -> Vec<u8> {
     live.0.load().cert[0].to_vec()
 }
@@ -258,7 +258,7 @@ async fn the_pin_of_a_token_decides_whom_to_trust() {
             .unwrap_err()
             .code()
     };
-    assert_eq!(call(ca.sha256()).await, tonic::Code::Unimplemented); // reached
+    assert_eq!(call(ca.sha256()).await, tonic::Code::Unimplemented); // the handshake succeeded
     assert_eq!(call(other.sha256()).await, tonic::Code::Unavailable);
 }
 
@@ -352,7 +352,7 @@ async fn a_controller_of_another_ca_hears_nothing_of_a_token() {
         .split_inclusive("-----END CERTIFICATE-----\n")
         .next()
         .unwrap();
-    // The cluster's certificate is no secret: it can be shown behind a leaf that it did not sign.
+    // The CA's certificate is public, so a server can append it to a leaf that it did not sign.
     let dressed_up = Issued {
         certificate: format!("{leaf}{}", ca.certificate()),
         key: own.key.clone(),

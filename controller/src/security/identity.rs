@@ -63,7 +63,7 @@ pub enum IdentityError {
     #[error("the certificate can't be read")]
     Damaged,
     /// The cluster never issues this name or role.
-    #[error("the certificate's subject `{subject}` is none of ours")]
+    #[error("the certificate's subject `{subject}` is not a valid Bulkhead identity")]
     Subject {
         /// The certificate's subject.
         subject: String,

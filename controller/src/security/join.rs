@@ -38,7 +38,7 @@ const ADDRESS_BYTES_MAX: usize = 300;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 128 << 10;
 const _: () = assert!(
     MESSAGE_BYTES_MAX > 2 * (LABELS_MAX * 2 * LABEL_BYTES_MAX + CSR_BYTES_MAX),
-    "whoever has every label that there may be can join"
+    "a request with the maximum number of labels fits"
 );
 
 /// Issues credentials to clients with a valid join token.
@@ -119,7 +119,7 @@ impl<D: Dir> JoinService<D> {
                 },
             }),
             Err(refused @ (TokenRefused::Unknown | TokenRefused::Expired | TokenRefused::Used)) => {
-                tracing::warn!(token = token.id, name, %refused, "refused to let someone join");
+                tracing::warn!(token = token.id, name, %refused, "rejected a join request");
                 Err(Status::unauthenticated(refused.to_string()))
             }
             Err(refused) => Err(Status::permission_denied(refused.to_string())),
@@ -191,7 +191,7 @@ impl<D: Dir> JoinService<D> {
                 Err(Status::already_exists(refused.message))
             }
             Some(command_reply::Reply::Refused(refused)) => Err(Status::permission_denied(refused.message)),
-            None => Err(Status::internal("the state gave no answer")),
+            None => Err(Status::internal("the state machine returned no reply")),
         }
     }
 

@@ -120,9 +120,11 @@ impl LiveCertificate {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
             match keeper.look(clock()) {
-                Ok(true) => tracing::info!("the own certificate is renewed"),
+                Ok(true) => tracing::info!("renewed this controller's certificate"),
                 Ok(false) => {}
-                Err(cause) => tracing::error!(%cause, "failed to renew the own certificate; trying again"),
+                Err(cause) => {
+                    tracing::error!(%cause, "failed to renew this controller's certificate; trying again")
+                }
             }
         }
     }

@@ -32,9 +32,9 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why this member has not caught up with the rotation.
 #[derive(Debug, thiserror::Error)]
 enum FollowError {
-    #[error("this controller cannot tell how far it is")]
+    #[error("failed to read the state of the CA rotation")]
     Read(#[from] ReadError),
-    #[error("the step was not noted")]
+    #[error("failed to record the step")]
     Propose(#[from] ProposeError),
     #[error("the step was refused: {0}")]
     Refused(String),
@@ -42,9 +42,9 @@ enum FollowError {
     Files(#[from] SetupError),
     #[error("the new CA cannot be used")]
     Ca(#[from] CaError),
-    #[error("the own certificate cannot be changed")]
+    #[error("failed to replace this controller's certificate")]
     Tls(#[from] TlsError),
-    #[error("no controller gave the new CA's key: {0}")]
+    #[error("failed to fetch the new CA's key: {0}")]
     NotFetched(String),
     #[error(
         "the CA of the cluster was changed while this controller was not a part of it: remove it from the cluster \
@@ -105,7 +105,7 @@ impl Follower {
                 Err(error) => {
                     let cause = crate::chain(&error);
                     if said != cause {
-                        tracing::warn!(cause, "behind the change to a new CA; trying again");
+                        tracing::warn!(cause, "the CA rotation failed on this controller; retrying");
                         said = cause;
                     }
                     true
@@ -138,7 +138,7 @@ impl Follower {
             }
         };
         if rotation.phase == FINISHED && change.keep_only(&new)? {
-            tracing::info!(ca = rotation.ca, "the CA before is trusted no more");
+            tracing::info!(ca = rotation.ca, "the previous CA is no longer trusted");
         }
         drop(change);
         self.show()?;
@@ -186,7 +186,7 @@ impl Follower {
                     if id(&new) == rotation.ca {
                         return Ok(new);
                     }
-                    failures.push(format!("controller {holder} gave another one"));
+                    failures.push(format!("controller {holder} returned a different CA"));
                 }
                 Err(cause) => failures.push(format!("controller {holder}: {cause}")),
             }
@@ -195,7 +195,7 @@ impl Follower {
     }
 
     async fn fetch_from(&self, holder: MemberId, ca: &str) -> Result<FetchCaResponse, String> {
-        let channel = self.node.peer_channel(holder).ok_or("is no member any more")?;
+        let channel = self.node.peer_channel(holder).ok_or("is no longer a member")?;
         let mut client = RelayClient::new(channel.map_err(|cause| cause.to_string())?);
         let call = client.fetch_ca(FetchCaRequest { ca: ca.to_owned() });
         match tokio::time::timeout(FETCH_TIMEOUT, call).await {

@@ -12,7 +12,7 @@ use crate::security::account_token::{Claims, LIFE_SECONDS, LIFE_SECONDS_MIN, Not
 /// Clamps a requested token lifetime. It never exceeds the default, because the node renews the token.
 pub(super) fn life_seconds(asked: u32) -> u32 {
     match asked {
-        0 => LIFE_SECONDS, // an agent that asks for nothing in particular
+        0 => LIFE_SECONDS, // the agent did not specify a lifetime
         asked => asked.clamp(LIFE_SECONDS_MIN, LIFE_SECONDS),
     }
 }

@@ -1,4 +1,4 @@
-//! Service accounts that show a token in place of a certificate, over real TLS.
+//! Tests of authentication with ServiceAccount tokens, over real TLS.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::security::account_token::{Claims, LIFE_SECONDS_MAX};
 use crate::security::ca::{Authority, Subject as Certified};
 use crate::security::unix_now;
 
-/// Longer than anything here takes on a busy machine.
+/// Generous enough for a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 const ROBOT: &str = "system:serviceaccount:default:robot";
 
@@ -64,7 +64,7 @@ fn get(kind: &str) -> GetRequest {
     }
 }
 
-/// With a ConfigMap, and an account that may get and watch ConfigMaps.
+/// Starts a cluster with a ConfigMap, and a ServiceAccount that may get and watch ConfigMaps.
 async fn with_robot(members: u64) -> (std::sync::Arc<Authority>, Vec<Controller>) {
     let (ca, controllers) = cluster(members).await;
     let role = Role {
@@ -130,7 +130,7 @@ async fn a_token_opens_what_roles_give_its_account_at_any_member_until_the_accou
     assert!((3590..=3600).contains(&left), "{left}");
     let token = made.token.as_str();
 
-    // At a member that did not make it.
+    // Use the token at a member that did not issue it.
     let mut robot = connect(&ca, &controllers[1], false);
     let who = robot.who_am_i(with(token, WhoAmIRequest {})).await.unwrap();
     let who = who.into_inner();
@@ -147,7 +147,7 @@ async fn a_token_opens_what_roles_give_its_account_at_any_member_until_the_accou
     let refused = robot.get(with(token, get("Secret"))).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
     assert!(refused.message().contains(ROBOT), "{refused}");
-    // Another call on the same connection is nobody's again.
+    // A call without the token on the same connection is anonymous.
     let nobody = robot.get(get("ConfigMap")).await.unwrap_err();
     assert_eq!(nobody.code(), Code::Unauthenticated);
 
@@ -161,10 +161,10 @@ async fn a_token_opens_what_roles_give_its_account_at_any_member_until_the_accou
     controllers[0].delete("ServiceAccount", "robot").await;
     let refused = robot.get(with(token, get("ConfigMap"))).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
-    assert!(refused.message().contains("no longer there"), "{refused}");
+    assert!(refused.message().contains("no longer exists"), "{refused}");
     let cut = ended(&mut watching).await;
     assert_eq!(cut.code(), Code::Unauthenticated, "{cut}");
-    assert!(cut.message().contains("no longer there"), "{cut}");
+    assert!(cut.message().contains("no longer exists"), "{cut}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -177,7 +177,7 @@ async fn a_call_that_is_open_ends_with_its_token() {
         namespace: "default".to_owned(),
         ..Default::default()
     };
-    // As short as nobody is given one.
+    // Sign the token directly, with a lifetime below the API's minimum.
     let state = controller.node.stale();
     let short = Claims::new(&state, "default", "robot", None, 2, unix_now()).unwrap();
     let short = ca.account_key().sign(&short);
@@ -233,7 +233,7 @@ async fn a_token_that_is_not_good_alone_opens_nothing() {
     assert_eq!(code(&mut robot, basic).await, Code::Unauthenticated);
     assert_eq!(code(&mut robot, with(&good, VersionRequest {})).await, Code::Ok);
 
-    // Whose rights would it be?
+    // A certificate together with a token is ambiguous.
     let mut root = connect(&ca, controller, true);
     let both = root.version(with(&good, VersionRequest {})).await.unwrap_err();
     assert_eq!(both.code(), Code::Unauthenticated);

@@ -30,12 +30,12 @@ async fn begin(
     mut inbound: Streaming<CarryUp>,
 ) -> Result<Downward, Status> {
     let first = tokio::time::timeout(FIRST_FRAME_TIMEOUT, inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("the first frame did not come"))??;
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
     let Some(carry_up::Frame::CallId(call_id)) = first.and_then(|frame| frame.frame) else {
         return Err(Status::invalid_argument("the first frame has to be callID"));
     };
     let waiting = sessions.take(&node, &call_id);
-    let waiting = waiting.ok_or_else(|| Status::not_found("nobody waits for this call"))?;
+    let waiting = waiting.ok_or_else(|| Status::not_found("no client is waiting for this call"))?;
     let (call, downward) = calls::join(inbound);
     match waiting.send(call) {
         Ok(()) => Ok(downward),

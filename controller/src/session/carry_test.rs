@@ -1,4 +1,4 @@
-//! Calls that agents carry out, whichever member is asked.
+//! Tests that calls reach an agent through any member.
 
 use rpc::v1::agent_message::Message as Up;
 use rpc::v1::controller_message::Message as Down;
@@ -28,7 +28,7 @@ fn chunk(text: &str) -> carry_up::Frame {
     })
 }
 
-/// A call from `asked` to the agent of n1, with what the agent got.
+/// Opens a call to the agent of n1, and returns the client's and the agent's ends.
 async fn begun(
     asked: &Controller,
     agent: &mut Agent,
@@ -63,7 +63,7 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
         }
     }
     for asked in &controllers {
-        // Both directions, then a good end of the client's, then of the node's.
+        // Send in both directions; the client half-closes, then the node finishes.
         let (mut call, up, mut down) =
             begun(asked, &mut agent, open::Call::ImportImage(ImportStart::default())).await;
         let data = carry_down::Frame::ImportImage(ImportInput {
@@ -83,7 +83,7 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
         assert_eq!(call.up.recv().await.unwrap().unwrap().frame, Some(chunk("done")));
         assert!(call.up.recv().await.is_none());
 
-        // The client leaves.
+        // The client cancels.
         let (call, up, mut down) = begun(asked, &mut agent, logs()).await;
         drop(call);
         assert_eq!(down.message().await.unwrap_err().code(), Code::Cancelled);
@@ -103,7 +103,7 @@ async fn calls_reach_a_node_whichever_controller_is_asked() {
         );
         assert!(call.up.recv().await.is_none());
 
-        // What the node says last arrives, and then an end.
+        // The node's last frames arrive before the end of the stream.
         for _ in 0..20 {
             let (mut call, up, mut down) = begun(asked, &mut agent, logs()).await;
             for _ in 0..3 {
@@ -162,7 +162,7 @@ async fn a_call_that_another_controller_passes_on_is_authorised_again() {
         .unwrap()
         .uid;
     let stranger = Who::authenticated("stranger", &[]);
-    // As if the first check had let it through.
+    // Bypass the first member's authorization.
     let refused = passing
         .parts
         .calls

@@ -1,4 +1,4 @@
-//! Members with all their parts, and agents that talk to them over mTLS on loopback, for the stories beside.
+//! Test fixtures: complete members, and fake agents that connect to them with mTLS over loopback.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ use crate::store::Disk;
 use crate::store::os::OsDir;
 use seal::Keys;
 
-/// Longer than anything here takes on a busy machine.
+/// Generous enough for a loaded machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) struct Controller {
@@ -176,7 +176,7 @@ impl Controller {
         self.write(Body::NodeJoin(NodeJoin { node: Some(node) })).await;
     }
 
-    /// Waits until the state here is so.
+    /// Waits until the closure returns a value for this member's state.
     pub(super) async fn until<T>(&self, what: &str, look: impl Fn(&state::State) -> Option<T>) -> T {
         let mut applied = self.node.applied();
         let looking = async {
@@ -233,7 +233,7 @@ pub(super) fn find_pod(state: &state::State, name: &str) -> Option<Pod> {
     object::into(state.get(&key("Pod", "default", name))?)
 }
 
-/// A cluster of so many voters, with the first one's settings and nodes n1 and n2.
+/// Starts a cluster with this many voters, and the nodes n1 and n2.
 pub(super) async fn cluster(members: MemberId) -> (Arc<Authority>, Vec<Controller>) {
     let ca = Arc::new(Authority::generate("test", unix_now()).unwrap());
     let first = Controller::start(&ca, 1).await;
@@ -286,7 +286,7 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// A session of `node`, as far as its Hello.
+    /// Opens a session and sends its Hello.
     pub(super) async fn hello(client: NodeClient<Channel>, held: Vec<HeldPod>, revision: u64) -> Self {
         let allocatable = [("cpu", "4"), ("memory", "8Gi"), ("pods", "110")].map(|(name, text)| {
             let quantity = Quantity {
@@ -355,7 +355,7 @@ impl Agent {
         self.try_next().await.unwrap().expect("the session goes on")
     }
 
-    /// The next difference, of pods.
+    /// Returns the next update of the desired state, skipping the initial list of items.
     pub(super) async fn desired(&mut self) -> Desired {
         loop {
             if let Down::Desired(desired) = self.next().await
@@ -366,7 +366,7 @@ impl Agent {
         }
     }
 
-    /// The next pod that comes.
+    /// Returns the next pod that the agent receives.
     pub(super) async fn pod(&mut self) -> Pod {
         loop {
             if let Some(pod) = self.desired().await.pods.pop() {

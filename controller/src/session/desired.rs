@@ -1,4 +1,4 @@
-//! What an agent has to hear: the difference between what it was told and what the state wants of its node. Pure.
+//! Computes the diff between what an agent has received and the desired state of its node. Pure.
 
 mod pods;
 
@@ -18,15 +18,14 @@ use state::view::Certificates;
 use self::pods::SentPods;
 use super::account;
 
-/// A part takes objects until it has this many bytes: with one more of the largest it stays below the 4 MiB that a message
-/// may have.
+/// The target size of one message. With one more object of the maximum size, it stays below the gRPC limit of 4 MiB.
 pub(super) const PART_BYTES_MAX: usize = 2 << 20;
 const _: () = assert!(PART_BYTES_MAX + state::OBJECT_BYTES_MAX < 4 << 20);
 
 /// The nodes that other nodes have routes to, by name.
 pub(super) type Peers = BTreeMap<String, Peer>;
 
-/// A node as the others have to know it; None while it has no address.
+/// Returns the routing information of a node, or `None` while it has no address.
 pub(super) fn peer(node: &Node) -> Option<Peer> {
     let pod_cidr = node.spec.as_ref()?.pod_cidr.clone();
     let addresses = &node.status.as_ref()?.addresses;
@@ -45,26 +44,26 @@ pub(super) fn peer(node: &Node) -> Option<Peer> {
 /// The type of the address by which nodes reach each other.
 pub(super) const INTERNAL_IP: &str = "InternalIP";
 
-/// What an agent was told, or said itself that it has.
+/// The objects that an agent has, according to its Hello and the messages sent since.
 #[derive(Debug)]
 pub(super) struct Known {
-    /// Everything up to here.
+    /// The revision up to which the agent is current.
     revision: u64,
     pods: SentPods,
-    /// ConfigMaps and Secrets, with their resourceVersions; None: told that there is none.
+    /// The ConfigMaps and Secrets sent, with their resourceVersions. `None` means that the object was reported as missing.
     used: BTreeMap<Used, Option<String>>,
     /// The TLS Secrets that the node needs for Ingresses.
     certificates: Certificates,
-    /// `certificates` as of the last difference.
+    /// `certificates` as of the last diff.
     sent_certificates: Certificates,
-    /// Service accounts by whose Secrets images are pulled.
+    /// ServiceAccounts with image pull Secrets.
     pullers: Vec<Puller>,
-    /// None before the first difference.
+    /// `None` before the first diff.
     peers: Option<Arc<Peers>>,
 }
 
 impl Known {
-    /// As the agent says in its Hello.
+    /// Starts from the revision and the pods in the agent's Hello.
     pub(super) fn new(revision: u64, held: Vec<HeldPod>) -> Self {
         Self {
             revision,
@@ -84,18 +83,18 @@ impl Known {
         is_new
     }
 
-    /// Everything up to here.
+    /// Returns the revision up to which the agent is current.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether the agent may speak of this pod: it was told that it is to be on its node.
+    /// Whether this pod was assigned to the agent, which may then report on it.
     pub(super) fn has(&self, uid: &str) -> bool {
         self.peers.is_some() && self.pods.contains(uid)
     }
 
-    /// What the agent has to hear so that it knows `state`, in parts; none when it knows all of it. The first difference is
-    /// complete. Unless ConfigMaps or Secrets have changed, only those are looked at that the agent does not know yet.
+    /// Returns the messages that bring the agent up to `state`; none if it is current. The first diff is complete. ConfigMaps and Secrets
+    /// that were already sent are compared only if `used_changed` is set.
     pub(super) fn difference(
         &mut self,
         state: &State,
@@ -145,7 +144,7 @@ impl Known {
         parts(head, used, pods, before)
     }
 
-    /// The service accounts of its pods that bring Secrets for their images.
+    /// Returns the pods' ServiceAccounts that have image pull Secrets.
     fn pullers(&self, state: &State) -> Vec<Puller> {
         let named = self.pods.used();
         let accounts: BTreeSet<&Used> = named.filter(|(kind, _)| *kind == Kind::ServiceAccount).collect();
@@ -155,7 +154,7 @@ impl Known {
             .collect()
     }
 
-    /// ConfigMaps and Secrets to send, and those that are gone.
+    /// Returns the ConfigMaps and Secrets to send, and the keys of the missing ones.
     fn used_to_send(&mut self, state: &State, all: bool) -> (Vec<Object>, Vec<Used>) {
         let of_accounts: Vec<Used> = self.pullers.iter().flat_map(account::secrets_of).collect();
         let of_pods = self.pods.used();
@@ -211,8 +210,8 @@ fn is_certificate(object: &Object) -> bool {
     object::of::<Secret>(object).is_some_and(|secret| secret.r#type == TLS_SECRET)
 }
 
-/// ConfigMaps and Secrets before the pods that use them; only the last part carries the new revision. Secrets come first: after
-/// the first part an agent takes one that it does not have for one that does not exist.
+/// Splits a diff into messages, of which only the last has the new revision. ConfigMaps and Secrets precede the pods that use them. Secrets
+/// come first, because after the first message an agent treats a Secret that it lacks as nonexistent.
 fn parts(
     head: Desired,
     mut used: Vec<Object>,
@@ -236,7 +235,7 @@ fn parts(
         match object.object {
             Some(Any::ConfigMap(map)) => part.config_maps.push(*map),
             Some(Any::Secret(secret)) => part.secrets.push(*secret),
-            // `uses::of` names no other kind.
+            // Pods reference no other kind.
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Whatever happens to the state and to an agent, its differences bring it to what the state wants of its node.
+//! Tests that diffs bring an agent to the desired state of its node, after any sequence of changes and restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -136,7 +136,7 @@ fn cluster() -> State {
     state
 }
 
-/// What an agent makes of what it is told; forgets ConfigMaps that nothing of it uses.
+/// A model of an agent. It applies diffs and drops ConfigMaps that none of its pods use.
 #[derive(Default)]
 struct Agent {
     revision: u64,
@@ -230,7 +230,7 @@ enum Step {
     DeleteConfigMap(u8),
     Peers(u8),
     Compare,
-    /// The agent starts again, after so many of the parts that it would be told.
+    /// The agent restarts after receiving this many of the pending messages.
     Restart(usize),
 }
 
@@ -255,7 +255,7 @@ struct World {
     known: Known,
     peers: Arc<Peers>,
     used_changed: bool,
-    /// Of the next object.
+    /// The counter for new uids.
     uid: u32,
 }
 
@@ -272,7 +272,7 @@ impl World {
         }
     }
 
-    /// Of an object that is there, or a new one.
+    /// Returns the uid of an existing object, or a new uid.
     fn uid(&mut self, kind: &str, name: &str) -> String {
         self.uid += 1;
         let there = self.state.get(&named(kind, name));
@@ -548,7 +548,7 @@ fn an_ingress_brings_nodes_its_certificate_and_no_other_secret() {
         assert!(world.state.apply(&put(object::from(secret))).applied());
     }
     world.tell();
-    // As an Ingress names them.
+    // The Secrets that an Ingress references.
     let named = ["default/tls", "default/password", "default/coming"];
     let at = |version| named.map(|key| (key.to_owned(), version)).into_iter().collect();
     assert!(world.known.certify(at(1)));

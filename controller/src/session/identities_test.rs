@@ -1,4 +1,4 @@
-//! Who may make which call: every call of every service, as each identity, over TLS to a member with all its parts.
+//! The authorization matrix: makes every RPC of every service as each identity, over TLS to a complete member.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,24 +27,24 @@ use crate::security::account_token::Claims;
 use crate::security::ca::{ADMIN_LIFE, Authority, Subject};
 use crate::security::unix_now;
 
-/// Longer than any call here takes on a busy machine.
+/// Generous enough for a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Whose connection it is.
+/// The identity of a test client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Who {
     /// No certificate.
     Anonymous,
-    /// An administrator's, of another cluster's CA.
+    /// An administrator's certificate from another cluster's CA.
     WrongCa,
-    /// An administrator's that has ended.
+    /// An expired administrator's certificate.
     Expired,
     Node,
-    /// A user whom no binding names.
+    /// A user without any role binding.
     Stranger,
-    /// A service account with a token of this cluster's, bound as the reader is.
+    /// A ServiceAccount with a valid token and the same role as the reader.
     Account,
-    /// The same one with a token that another cluster signed.
+    /// The same ServiceAccount with a token that another cluster signed.
     ForgedToken,
     /// Bound to `view` in the namespace default.
     Reader,
@@ -66,27 +66,27 @@ const EVERYBODY: [Who; 10] = [
     Who::Admin,
 ];
 
-/// Who is let into a call.
+/// The identities that may make a call.
 #[derive(Clone, Copy, Debug)]
 enum May {
-    /// Everybody who can connect: the call asks for a token.
+    /// Every client that can connect, because the call checks a join token.
     Anybody,
-    /// Whoever has a user's certificate, or the token of a service account.
+    /// Every client with a user certificate or a ServiceAccount token.
     Users,
     Readers,
     NamespaceAdmins,
     Admins,
-    /// Nobody here: service accounts whose roles let them write events.
+    /// ServiceAccounts that may write events; none of the test identities.
     Recorders,
     Nodes,
-    /// Nobody here: only controllers.
+    /// Controllers; none of the test identities.
     Members,
 }
 
 impl May {
     fn include(self, who: Who) -> bool {
         let rank = match who {
-            // Not even a connection.
+            // The TLS handshake fails.
             Who::WrongCa | Who::Expired => return false,
             Who::Anonymous | Who::ForgedToken => return matches!(self, May::Anybody),
             Who::Node => return matches!(self, May::Anybody | May::Nodes),
@@ -171,7 +171,7 @@ fn binding(name: &str, role: &str, user: &str) -> Object {
     })
 }
 
-/// Of a pod that is not there: who is let in is told so.
+/// A reference to a nonexistent pod, for which an authorized caller gets NOT_FOUND.
 fn absent() -> PodRef {
     PodRef {
         namespace: "default".to_owned(),
@@ -180,7 +180,7 @@ fn absent() -> PodRef {
     }
 }
 
-/// Service, method, a request, who is let in. A call may have several rows.
+/// Rows of service, method, request and allowed callers. A method may have several rows.
 fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
     let some_key = |kind: &str| Some(key(kind, "default", "absent"));
     let delete = |kind: &str| {
@@ -271,7 +271,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
             }),
             May::NamespaceAdmins,
         ),
-        // It has the fields of a list.
+        // The request has the same fields as a list request.
         ("Api", "Top", list("Pod", "default"), May::Readers),
         ("Api", "Top", list("Pod", ""), May::Admins),
         (
@@ -486,7 +486,7 @@ fn channel(ca: &Authority, address: &str, who: Who) -> Channel {
     rpc::tls::channel(&[address.to_owned()], ca.certificate(), identity).unwrap()
 }
 
-/// What became of a call, as far as getting in goes.
+/// Whether a call passed authentication and authorization.
 fn let_in(answer: Result<(), &Status>) -> bool {
     match answer {
         Ok(()) => true,
@@ -496,7 +496,7 @@ fn let_in(answer: Result<(), &Status>) -> bool {
     }
 }
 
-/// What a caller shows beside its connection.
+/// Returns the bearer token of an identity, if it has one.
 fn token(ca: &Authority, state: &state::State, who: Who) -> Option<AsciiMetadataValue> {
     let now = unix_now();
     let other = Authority::generate("other", now).unwrap();

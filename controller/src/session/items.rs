@@ -39,7 +39,7 @@ impl KnownItems {
     /// which these messages keep.
     pub(super) fn difference(&mut self, items: &Items, revision: u64) -> Vec<Desired> {
         if items.revision() == 0 {
-            return Vec::new(); // this member has not looked yet: it does not say that there are none
+            return Vec::new(); // the items are not computed yet, which differs from an empty list
         }
         let complete = self.revision == 0 || !items.reach(self.revision);
         let mut last = Desired {

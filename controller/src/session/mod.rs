@@ -1,16 +1,13 @@
 //! The service for agents: sessions, the calls that a session requests, certificate renewal, and tokens for pods.
 //!
-//! | file          | what                                                                |
-//! |---------------|---------------------------------------------------------------------|
-//! | `desired.rs`  | what an agent has to hear, as a difference; pure                    |
-//! | `items.rs`    | likewise of what all nodes know; pure                               |
-//! | `account.rs`  | which pods get a token of their service account; pure               |
-//! | `reported.rs` | what an agent may say; pure                                         |
-//! | `talk.rs`     | one session, from Welcome to its end                                |
-//! | `registry.rs` | the sessions of this member, and the calls that wait for agents     |
-//! | `dispatch.rs` | tells sessions what changed                                         |
-//! | `carry.rs`    | one call, opened by the agent                                       |
-//! | `renew.rs`    | the renewal of a node's certificate                                 |
+//! - `connection` runs one session, from Hello to its end.
+//! - `registry` tracks this member's sessions and their pending calls.
+//! - `dispatch` notifies sessions of state changes.
+//! - `desired` and `items` compute the diffs for an agent. Pure.
+//! - `reports` validates an agent's reports. Pure.
+//! - `service_account` decides which pods get tokens. Pure.
+//! - `call` serves one call that an agent opens.
+//! - `renew` renews a node's certificate.
 
 mod account;
 mod carry;
@@ -99,7 +96,7 @@ pub(crate) struct Desk {
 }
 
 impl Desk {
-    /// Returns the desk, and the future that updates its sessions until it is dropped.
+    /// Returns the context, and the future that updates its sessions until it is dropped.
     pub(crate) fn new(
         node: Node,
         sessions: Sessions,
@@ -147,7 +144,7 @@ struct Service {
 fn node_name<T>(request: &Request<T>) -> Result<String, Status> {
     match identity_of(request)? {
         Identity::Node(name) => Ok(name),
-        other => Err(Status::permission_denied(format!("{other} is no node"))),
+        other => Err(Status::permission_denied(format!("{other} is not a node"))),
     }
 }
 

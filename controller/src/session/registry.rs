@@ -1,4 +1,4 @@
-//! The sessions that agents hold with this member: one for each node, a newer one in place of the older.
+//! The registry of this member's agent sessions. Each node has one; a new session replaces the old one.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,15 +13,15 @@ use crate::calls::Call;
 use crate::clock::Reading;
 use crate::status::Reports;
 
-/// Calls that wait to be told to one agent; it takes them faster than people make them.
+/// Call requests queued for one agent. An agent drains them faster than users create them.
 const OPENS_MAX: usize = 64;
-/// Calls of one node whose agent has not answered yet.
+/// Calls per node that its agent has not accepted yet.
 const CALLS_MAX: usize = 64;
 
-/// What an agent has said of its node's use counts for so long: it says it four times as often.
+/// The maximum age of a usage sample: four reporting intervals.
 const USAGE_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// What has changed since a session began, as counters: a session looks only at what moved.
+/// Counters that tell a session which kinds of objects have changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Marks {
     /// Pods of this node.
@@ -30,26 +30,26 @@ pub(super) struct Marks {
     pub(super) used: u64,
 }
 
-/// The sessions of this member; clones are the same ones.
+/// This member's sessions. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Sessions {
     inner: Arc<Mutex<Inner>>,
     reports: Reports,
-    /// Nodes have come, gone, or reached another revision.
+    /// Notified when a session opens or closes, or a node applies another revision.
     moved: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct Inner {
-    /// Of the last session.
+    /// The number of the newest session.
     number: u64,
-    /// Why no session is taken any more.
+    /// Set when the registry is closed: the error for new sessions.
     closed: Option<Status>,
     /// By node.
     open: BTreeMap<String, Entry>,
-    /// Moves when a node comes or goes.
+    /// Increases when the set of nodes changes.
     version: u64,
-    /// How many of them have reached which revision.
+    /// The number of sessions at each applied revision.
     reached: BTreeMap<u64, usize>,
 }
 
@@ -83,30 +83,30 @@ impl Inner {
 
 struct Entry {
     number: u64,
-    /// What its agent has said last that it has reached.
+    /// The revision that the agent last reported as applied.
     reached: u64,
     marks: watch::Sender<Marks>,
     opens: mpsc::Sender<Open>,
     end: oneshot::Sender<Status>,
     calls: HashMap<String, oneshot::Sender<Call>>,
-    /// What its node used when the agent said so last.
+    /// The node's latest usage sample and its time.
     usage: Option<(Instant, Usage)>,
     /// The node's wall clock at its last heartbeat.
     clock: Option<Reading>,
 }
 
-/// What a session hears from the rest of the member.
+/// The channels through which a session receives notifications.
 pub(super) struct Inbox {
     pub(super) marks: watch::Receiver<Marks>,
     pub(super) opens: mpsc::Receiver<Open>,
-    /// It has to end, and why.
+    /// Yields the reason when the session must end.
     pub(super) end: oneshot::Receiver<Status>,
-    /// Takes the session out of the registry.
+    /// Unregisters the session when it is dropped.
     place: Place,
 }
 
 impl Inbox {
-    /// The agent has reached this revision.
+    /// Records that the agent has applied this revision.
     pub(super) fn reached(&self, revision: u64) {
         self.place.reached(revision);
     }
@@ -116,7 +116,7 @@ impl Inbox {
         self.place.change(|entry| entry.clock = Reading::new(wall_ms));
     }
 
-    /// The node and its pods use this.
+    /// Records a usage sample of the node and its pods.
     pub(super) fn uses(&self, usage: Usage) {
         self.place
             .change(|entry| entry.usage = Some((Instant::now(), usage)));
@@ -130,7 +130,7 @@ struct Place {
 }
 
 impl Sessions {
-    /// None yet; reports of a session that ends are dropped from `reports`.
+    /// Creates an empty registry. When a session ends, its reports are dropped from `reports`.
     pub(crate) fn new(reports: Reports) -> Self {
         Self {
             inner: Arc::default(),
@@ -143,12 +143,12 @@ impl Sessions {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where sessions hand in what agents report.
+    /// Returns the queue for the status reports of agents.
     pub(crate) fn reports(&self) -> &Reports {
         &self.reports
     }
 
-    /// How many there are.
+    /// Returns the number of sessions.
     pub(crate) fn count(&self) -> usize {
         self.inner().open.len()
     }
@@ -160,19 +160,19 @@ impl Sessions {
         readings.map(Reading::now_ms).collect()
     }
 
-    /// The least that a node with a session here has reached; none without sessions.
+    /// Returns the lowest applied revision among the sessions, or `None` without sessions.
     pub(crate) fn reached(&self) -> Option<u64> {
         self.inner().reached.keys().next().copied()
     }
 
-    /// The nodes that have a session here, unless they are those of the version that is known; and their version.
+    /// Returns the version of the set of connected nodes, and their names unless that version equals `known`.
     pub(crate) fn nodes(&self, known: Option<u64>) -> (u64, Option<Vec<String>>) {
         let inner = self.inner();
         let names = || inner.open.keys().cloned().collect();
         (inner.version, (known != Some(inner.version)).then(names))
     }
 
-    /// What these pods use, of those whose node has a session here; and, if they are asked for, what the nodes do.
+    /// Returns the usage of those `pods` whose node is connected here, and optionally the usage of the nodes.
     pub(crate) fn usage(&self, pods: &HashSet<&str>, nodes: bool) -> UsageResponse {
         let mut told = UsageResponse::default();
         for (name, entry) in &self.inner().open {
@@ -194,17 +194,17 @@ impl Sessions {
         told
     }
 
-    /// Resolves once nodes have come, gone or reached something since the last call, or the items are as of another revision.
+    /// Resolves when the sessions, their applied revisions or the revision of the items have changed since the last call.
     pub(crate) async fn moved(&self) {
         self.moved.notified().await;
     }
 
-    /// The items are as of another revision.
+    /// Signals that the items have a new revision.
     pub(super) fn move_on(&self) {
         self.moved.notify_one();
     }
 
-    /// A session begins, of an agent that has reached this revision; the node's older one ends.
+    /// Registers a session whose agent has applied `reached`, and ends the node's previous session.
     pub(super) fn enter(&self, node: &str, reached: u64) -> Result<Inbox, Status> {
         let mut inner = self.inner();
         if let Some(status) = &inner.closed {
@@ -255,7 +255,7 @@ impl Sessions {
         }
     }
 
-    /// Ends all of them; no new one is taken.
+    /// Ends all sessions and rejects new ones.
     pub(crate) fn close_all(&self, status: Status) {
         let mut inner = self.inner();
         inner.reached.clear();
@@ -268,21 +268,21 @@ impl Sessions {
         inner.closed = Some(status);
     }
 
-    /// A pod of this node has changed.
+    /// Signals that a pod of this node has changed.
     pub(super) fn mark_pods(&self, node: &str) {
         if let Some(entry) = self.inner().open.get(node) {
             entry.marks.send_modify(|marks| marks.pods += 1);
         }
     }
 
-    /// A ConfigMap or a Secret has changed: who uses it finds out.
+    /// Signals to all sessions that a ConfigMap or Secret has changed.
     pub(super) fn mark_used(&self) {
         for entry in self.inner().open.values() {
             entry.marks.send_modify(|marks| marks.used += 1);
         }
     }
 
-    /// Anything may have changed.
+    /// Signals to all sessions that any object may have changed.
     pub(super) fn mark_all(&self) {
         for entry in self.inner().open.values() {
             entry.marks.send_modify(|marks| {
@@ -292,7 +292,8 @@ impl Sessions {
         }
     }
 
-    /// Asks a node's agent to open a call; `NOT_FOUND` when it has no session here. The answer comes by [`Sessions::take`].
+    /// Requests a call from a node's agent, which accepts it through [`Sessions::take`]. Fails with `NOT_FOUND` if the node has no session
+    /// here.
     pub(crate) fn ask(&self, node: &str, open: Open) -> Result<oneshot::Receiver<Call>, Status> {
         let mut inner = self.inner();
         let entry = inner.open.get_mut(node);
@@ -311,7 +312,7 @@ impl Sessions {
         Ok(carried)
     }
 
-    /// The one who waits for this call of this node; None when nobody does (any more).
+    /// Removes a pending call of this node and returns the channel to its caller.
     pub(super) fn take(&self, node: &str, call_id: &str) -> Option<oneshot::Sender<Call>> {
         self.inner().open.get_mut(node)?.calls.remove(call_id)
     }
@@ -324,7 +325,7 @@ fn finish(entry: Entry, status: Status) {
 }
 
 impl Place {
-    /// Unless a newer session has its place.
+    /// Modifies the entry, unless a newer session has replaced it.
     fn change(&self, change: impl FnOnce(&mut Entry)) {
         let mut inner = self.sessions.inner();
         let entry = inner.open.get_mut(&self.node);
@@ -337,7 +338,7 @@ impl Place {
         let mut inner = self.sessions.inner();
         let entry = inner.open.get_mut(&self.node);
         let Some(entry) = entry.filter(|entry| entry.number == self.number) else {
-            return; // a newer session has its place
+            return; // replaced by a newer session
         };
         let before = std::mem::replace(&mut entry.reached, revision);
         inner.forget(before);

@@ -29,7 +29,7 @@ pub(super) async fn renew(
     let certificate = &*caller.authenticated;
     let Identity::Node(name) = &certificate.identity else {
         let other = &certificate.identity;
-        return Err(Status::permission_denied(format!("{other} is no node")));
+        return Err(Status::permission_denied(format!("{other} is not a node")));
     };
     let state = read(&desk.node).await?;
     revoked::check(&state, certificate)?;

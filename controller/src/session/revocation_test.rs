@@ -1,4 +1,4 @@
-//! What becomes of those whose certificates are revoked, over real TLS and at a member that only hears of it.
+//! Tests of certificate revocation over real TLS, including at a follower.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::security::identity::Identity;
 use crate::security::revoked::issuing_time;
 use crate::security::unix_now;
 
-/// Longer than anything here takes on a busy machine.
+/// Generous enough for a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn connect(ca: &Authority, controller: &Controller, name: &str, issued: u64) -> ApiClient<Channel> {
@@ -57,7 +57,7 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
     for identity in ["ann", "system:node:n1"] {
         revoke(&mut root, identity).await.unwrap();
     }
-    // Cut, whatever had come before.
+    // Open streams are closed.
     let cut = async { while let Ok(Some(_)) = hers.message().await {} };
     tokio::time::timeout(PATIENCE, cut)
         .await
@@ -73,7 +73,7 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
         .renew(RenewRequest { csr: Vec::new() })
         .await;
     assert!(refused(&renewed.unwrap_err()));
-    // Those of others are as before.
+    // Other identities are unaffected.
     other.list(list()).await.unwrap();
     controllers[0].put(pod("later")).await;
     let seen = async { while others.message().await.unwrap().unwrap().r#type != "ADDED" {} };
@@ -81,7 +81,7 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
         .await
         .expect("a watch of somebody else goes on");
 
-    // What is issued from now on is good.
+    // Certificates issued after the revocation are valid.
     let state = controllers[0].node.stale();
     let later = issuing_time(&state, "ann", unix_now());
     let mut again = connect(&ca, &controllers[1], "ann", later);

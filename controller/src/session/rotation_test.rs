@@ -1,4 +1,4 @@
-//! The change to a new CA over real TLS: what goes on meanwhile, what its end shuts out, and whom it waits for.
+//! Tests of CA rotation over real TLS: service during the rotation, its preconditions, and rejection of the old CA afterwards.
 
 use std::time::Duration;
 
@@ -21,10 +21,10 @@ use super::cluster_test::{Agent, Controller, cluster, key, pod};
 use crate::security::ca::{Authority, Subject};
 use crate::security::unix_now;
 
-/// Longer than anything here takes on a busy machine.
+/// Generous enough for a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A client's side: a certificate, its key, the CA that it trusts.
+/// A client's certificate, key and trusted CA.
 struct Person {
     certificate: String,
     key: String,
@@ -64,7 +64,7 @@ impl Person {
     }
 }
 
-/// A key, and what asks for a certificate of it.
+/// Returns a new key and its certificate signing request.
 fn request() -> (String, Vec<u8>) {
     let key = KeyPair::generate().unwrap();
     let csr = CertificateParams::default().serialize_request(&key).unwrap();
@@ -91,7 +91,7 @@ fn whoami(token: &str) -> Request<WhoAmIRequest> {
     request
 }
 
-/// Begins a change and waits until the new CA signs.
+/// Starts a rotation and waits until the new CA signs.
 async fn issuing(controllers: &[Controller], root: &mut ApiClient<Channel>) {
     for controller in controllers {
         controller
@@ -101,7 +101,7 @@ async fn issuing(controllers: &[Controller], root: &mut ApiClient<Channel>) {
             .await;
     }
     rotate(root, "BEGIN", false).await.unwrap();
-    // Asked for once more, it is the same change.
+    // Repeating the step is idempotent.
     rotate(root, "BEGIN", false).await.unwrap();
     for controller in controllers {
         let signs = |state: &state::State| (state.ca_rotation()?.phase == ISSUING).then_some(());
@@ -109,7 +109,7 @@ async fn issuing(controllers: &[Controller], root: &mut ApiClient<Channel>) {
     }
 }
 
-/// Whether a heartbeat's answer asks for a new certificate.
+/// Whether a heartbeat reply requests certificate renewal.
 async fn asked_to_renew(agent: &mut Agent) -> bool {
     let heartbeat = Heartbeat {
         sequence: 1,
@@ -163,7 +163,7 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
         .await
         .expect("an open watch goes on");
 
-    // Who would shut themselves out is told so, and then whom else.
+    // Finishing is rejected while it would lock out the caller, and then while it would lock out a node.
     let refused = rotate(&mut root, "FINISH", true).await.unwrap_err();
     assert!(refused.message().contains("ctl auth renew"), "{refused}");
     let new = old.renewed(&controllers[0]).await;
@@ -175,7 +175,7 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
     let refused = rotate(&mut renewed, "FINISH", false).await.unwrap_err();
     assert!(refused.message().contains("n1"), "{refused}");
 
-    // The agent renews when it is asked to, at any controller, and comes back with a new session.
+    // The agent renews on request and reconnects to another controller.
     assert!(asked_to_renew(&mut agent).await);
     let (key, csr) = request();
     let answer = agent
@@ -207,7 +207,7 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
         .expect("the old certificate's watch is cut");
     for controller in &controllers {
         let gone = async {
-            // Each controller comes to it by itself.
+            // Each controller retires the CA independently.
             while Person::root(&ca).at(controller).list(pods()).await.is_ok() {}
         };
         tokio::time::timeout(PATIENCE, gone)
@@ -236,7 +236,7 @@ async fn a_controller_that_joins_meanwhile_fetches_the_key_and_is_waited_for() {
     let new = Person::root(&ca).renewed(&controllers[0]).await;
     let mut root = new.at(&controllers[0]);
 
-    // It knows the old one alone.
+    // This member starts with only the old CA.
     let late = Controller::start(&ca, 2).await;
     controllers[0].node.add_learner(2, late.member()).await.unwrap();
     let holds = |state: &state::State| {

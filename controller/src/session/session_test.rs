@@ -1,4 +1,4 @@
-//! A session's stories: from a placed pod to a removed one, from a node that joins to one that is deleted.
+//! Tests of agent sessions through the lifecycle of pods and nodes.
 
 use model::object;
 use proto::v1::{
@@ -126,7 +126,7 @@ async fn a_deployment_becomes_placed_pods_and_a_new_session_hears_only_the_diffe
         }
     };
     assert_eq!(end.code(), Code::Aborted);
-    // One that knows more than this cluster belongs to another one.
+    // An agent with a higher revision than the cluster belongs to another cluster.
     let mut ahead = Agent::hello(client(&ca, controller, "n2"), Vec::new(), u64::MAX).await;
     assert_eq!(ahead.try_next().await.unwrap_err().code(), Code::Unavailable);
     let unknown = Agent::hello(client(&ca, controller, "n9"), Vec::new(), 0)
@@ -185,7 +185,7 @@ async fn a_node_that_is_deleted_loses_its_session_and_its_certificate() {
     assert_eq!(refused.code(), Code::FailedPrecondition);
 }
 
-/// Without that it would keep for good the key that it has left.
+/// Otherwise the node would keep its previous WireGuard key forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_pods_hears_when_all_know_how_to_encrypt() {
     let (ca, controllers) = cluster(1).await;

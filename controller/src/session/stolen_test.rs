@@ -1,4 +1,4 @@
-//! What the certificate of one node opens: nothing of another.
+//! Tests that a node's certificate gives no access to another node's data.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ async fn a_stolen_node_certificate_reads_and_writes_nothing_of_another_node() {
         })
     };
     let (mut owner, ..) = Agent::begin(&ca, controller, "n1").await;
-    // The certificate of n2 is in other hands.
+    // Assume that the certificate of n2 was stolen.
     let (mut thief, _, first) = Agent::begin(&ca, controller, "n2").await;
     assert!(first.secrets.is_empty());
     controller.put(on("victim", "n1", "db")).await;
@@ -52,7 +52,7 @@ async fn a_stolen_node_certificate_reads_and_writes_nothing_of_another_node() {
         }
     };
     assert_eq!(shown.len(), 1, "who runs the pod is told its secret");
-    // Up to the pod of its own the thief is told of no secret, and of no other pod.
+    // Until its own pod arrives, the thief receives no Secret and no other pod.
     loop {
         let desired = thief.desired().await;
         assert!(desired.secrets.is_empty(), "{desired:?}");
@@ -77,7 +77,7 @@ async fn a_stolen_node_certificate_reads_and_writes_nothing_of_another_node() {
         }),
         gone: false,
     };
-    // In one message: once the status of its own pod is there, that of the other would be.
+    // Both reports are in one message, so the victim's status would be applied together with the thief's own.
     let pods = vec![report("victim", "Failed"), report("own", "Running")];
     thief.say(Up::Pods(PodReports { pods })).await;
     let phase = |state: &state::State, name: &str| find_pod(state, name).unwrap().status.unwrap().phase;
@@ -130,7 +130,7 @@ async fn a_node_has_tokens_for_its_own_pods_that_ask_for_one_and_no_others() {
             told.insert(pod.metadata.unwrap().name, automount);
         }
     }
-    // What is decided stands in what the node is told.
+    // The pods that the node receives have the resolved setting.
     let expected = [
         ("asking", Some(true)),
         ("by-account", Some(true)),
@@ -164,7 +164,7 @@ async fn a_node_has_tokens_for_its_own_pods_that_ask_for_one_and_no_others() {
     for (uid, code) in [
         (uid("silent"), Code::PermissionDenied),
         (uid("declining"), Code::PermissionDenied),
-        // One answer for both.
+        // Another node's pod and a missing pod get the same error.
         (uid("elsewhere"), Code::NotFound),
         ("absent".to_owned(), Code::NotFound),
         (String::new(), Code::NotFound),

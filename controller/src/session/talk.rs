@@ -73,7 +73,7 @@ pub(super) async fn serve(
             tracing::info!(node = name, %status, "a session has ended");
             let told = tokio::time::timeout(STALLED_MAX, outbox.send(Err(status))).await;
             if !matches!(told, Ok(Ok(()))) {
-                tracing::debug!(node = name, "the agent did not hear why");
+                tracing::debug!(node = name, "failed to send the reason to the agent");
             }
         }
     }
@@ -130,7 +130,7 @@ async fn begin(
     mut inbound: Streaming<AgentMessage>,
 ) -> Result<Talk, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("no Hello came"))??;
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for Hello"))??;
     let Some(Up::Hello(hello)) = first.and_then(|message| message.message) else {
         return Err(Status::invalid_argument("the first message has to be Hello"));
     };
@@ -261,7 +261,7 @@ impl Talk {
                     self.sent_at = Instant::now();
                 }
                 () = tokio::time::sleep_until(self.sent_at + STALLED_MAX), if ready => {
-                    return Err(Status::resource_exhausted("the agent takes no messages"));
+                    return Err(Status::resource_exhausted("the agent is not reading its messages"));
                 }
                 Some(open) = self.inbox.opens.recv(), if opens_room => self.opens.push_back(open),
                 granted = renewal, if renewing => self.renewed(granted)?,

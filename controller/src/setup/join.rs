@@ -32,7 +32,7 @@ async fn enter(
     let parsed: JoinToken = token.parse()?;
     let channel = rpc::tls::channel_pinned(server, parsed.ca_sha256)?;
     let noting = |source| SetupError::Io {
-        what: "note an attempt to join in",
+        what: "record the join attempt in",
         path: places.config.clone(),
         source,
     };

@@ -1,5 +1,5 @@
-//! Agents: each holds a session with some member, runs its node's pods after a while, renews its lease and reports. What it
-//! was told outlives it, as an agent's ledger does.
+//! Simulated agents. Each holds a session with a member, renews its lease, starts its pods after a delay and reports their status. Its
+//! desired state survives restarts, as in a real agent's ledger.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -23,31 +23,31 @@ use super::volumes::{self, Volumes};
 use crate::security::identity::Identity;
 use crate::simulated::Random;
 
-/// CPUs that each node has: few, so that pods wait for room.
+/// CPUs per node; few, so that some pods stay pending.
 pub(super) const CPUS: &str = "3";
-/// As the controllers want it.
+/// The heartbeat interval that the controllers expect.
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// Without an answer for this time the agent goes to another member.
+/// The agent switches to another member after this time without a reply.
 const SILENT_MAX: Duration = Duration::from_secs(7);
-/// After so many heartbeats it reports all of its pods, as an agent does, though not so often: a report that an earlier session
-/// left under way at a member that was cut off may come last (seed 58 showed it).
+/// The number of heartbeats between full status reports. A real agent sends them too, though less often. They repair the status when a
+/// report from an earlier session, delayed at a partitioned member, is applied last (found by seed 58).
 const REPORT_ALL: u64 = 8;
-/// Longest that a pod goes on that is no longer to be here.
+/// The longest time that a removed pod keeps running.
 const REMOVED_MAX: Duration = Duration::from_secs(2);
-/// When a pod that must not run twice is looked at again.
+/// The polling interval for at-most-once pods.
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 const QUEUE: usize = 64;
 
 #[derive(Clone, Debug)]
 enum Phase {
-    /// Runs from then on.
+    /// The pod starts running at this time.
     Starting(Instant),
     Running,
-    /// Of a Job: has ended from then on.
+    /// A Job's pod, which finishes at this time.
     Working(Instant),
     Ended,
-    /// Gone from then on.
+    /// The pod is gone at this time.
     Stopping(Instant),
     Gone,
 }
@@ -56,18 +56,18 @@ enum Phase {
 struct Held {
     version: String,
     phase: Phase,
-    /// Of a pod that must not run twice: its Deployment.
+    /// The Deployment of an at-most-once pod.
     fenced: Option<String>,
-    /// Of a pod of a Job: how long it works, and whether it succeeds.
+    /// For a Job's pod: its run time, and whether it succeeds.
     work: Option<(Duration, bool)>,
     volumes: Vec<BoundVolume>,
 }
 
-/// What a node's disk keeps.
+/// The state that persists on a node's disk.
 #[derive(Default)]
 struct Ledger {
     revision: u64,
-    /// Up to which it has all items.
+    /// The revision up to which the node has all items.
     items: u64,
     pods: BTreeMap<String, Held>,
     volumes: Volumes,
@@ -85,7 +85,7 @@ impl Ledger {
     }
 }
 
-/// A node. Its agent comes and goes.
+/// A simulated node, whose agent can crash and restart.
 pub(super) struct Node {
     pub(super) name: String,
     pub(super) host: Host,
@@ -100,7 +100,7 @@ impl Node {
             name: format!("n{number}"),
             host: AGENTS + number,
             ledger: Arc::default(),
-            // As wrong as a kernel lets it be (adjtimex(2)).
+            // Up to 10 % of drift, the most that the kernel allows (adjtimex(2)).
             clock: Clock {
                 per_mille: 900 + random.below(201) as u32,
             },
@@ -121,7 +121,7 @@ impl Node {
         self.agent = Some(world.network.spawn(self.host, agent.run()));
     }
 
-    /// Its agent ends; its pods go on.
+    /// Kills the agent. The pods keep running.
     pub(super) fn kill(&mut self, world: &World, silent: bool) {
         if let Some(agent) = self.agent.take() {
             world.network.end(self.host, silent);
@@ -129,7 +129,7 @@ impl Node {
         }
     }
 
-    /// Its machine goes down, and comes up again with what the ledger keeps.
+    /// Reboots the machine. Only the ledger survives.
     pub(super) fn reboot(&mut self, world: &World) {
         self.kill(world, true);
         world.monitors.reboot(&self.name);
@@ -139,7 +139,7 @@ impl Node {
         self.agent.is_some()
     }
 
-    /// Uids of the pods that it has, in order.
+    /// Returns the sorted uids of the node's pods.
     pub(super) fn pods(&self) -> Vec<String> {
         let ledger = self.ledger.lock().expect("no holder panics");
         ledger.pods.keys().cloned().collect()
@@ -208,7 +208,7 @@ impl Agent {
                 return why;
             }
             all = false;
-            // Its kernel is right at once.
+            // The simulated node applies items immediately.
             let revision = self.ledger().items;
             if reached.replace(revision) != Some(revision)
                 && let Err(why) = say(&up, Up::Reached(Reached { revision }))
@@ -268,7 +268,7 @@ impl Agent {
         }
     }
 
-    /// Tells the monitors of the pods that are to be here.
+    /// Passes a granted lease to the monitors of the at-most-once pods.
     fn renew(&self, sent: Instant) {
         for (uid, held) in &self.ledger().pods {
             if let Some(deployment) = &held.fenced {
@@ -278,7 +278,7 @@ impl Agent {
         }
     }
 
-    /// Takes what the controllers want of this node.
+    /// Applies an update of the desired state.
     fn take(&mut self, desired: Desired) {
         let (starts, stops) = (self.random.millis(50, 1500), self.random.millis(20, 800));
         let now = Instant::now();
@@ -299,7 +299,7 @@ impl Agent {
         for uid in &desired.removed {
             ledger.pods.remove(uid);
         }
-        // What is to go without a word is killed soon.
+        // A pod that is removed without a grace period is killed soon.
         for uid in before.iter().filter(|uid| !ledger.pods.contains_key(*uid)) {
             self.world.monitors.stop(&self.name, uid, now + REMOVED_MAX);
         }
@@ -342,7 +342,7 @@ impl Agent {
         }
     }
 
-    /// When a pod comes to its next phase.
+    /// Returns the time of the next phase change of any pod.
     fn next_step(&self) -> Instant {
         let ledger = self.ledger();
         let steps = ledger.pods.values().filter_map(|held| match held.phase {
@@ -353,7 +353,7 @@ impl Agent {
         steps.min().unwrap_or(Instant::now() + SILENT_MAX)
     }
 
-    /// What a pod that must not run twice comes to instead of its next phase.
+    /// Returns the phase that the fence imposes on an at-most-once pod, overriding its normal transition.
     fn fenced(&self, uid: &str, phase: &Phase, now: Instant) -> Option<Phase> {
         let (monitors, node) = (&self.world.monitors, &self.name);
         match phase {
@@ -371,7 +371,7 @@ impl Agent {
         }
     }
 
-    /// What has come to its next phase, or everything.
+    /// Advances the pods' phases, and reports the changed pods or all of them.
     fn report(&self, all: bool) -> PodReports {
         let now = Instant::now();
         let mut ledger = self.ledger();
@@ -383,7 +383,7 @@ impl Agent {
                 .and_then(|_| self.fenced(uid, &held.phase, now));
             let next = match held.phase {
                 _ if fenced.is_some() => fenced,
-                // Nothing is written before the cluster has noted that there is something to be lost.
+                // A pod starts only after the cluster has recorded that its volumes exist.
                 Phase::Starting(at) if at <= now && held.volumes.iter().any(|volume| !volume.made) => {
                     Some(Phase::Starting(now + LOOK_AGAIN))
                 }
@@ -436,7 +436,7 @@ fn say(up: &mpsc::Sender<AgentMessage>, message: Up) -> Result<(), String> {
         .map_err(|_| "it takes no messages".to_owned())
 }
 
-/// Uid, version, and whether it is to end.
+/// Returns the pod's uid, its version, and whether it is terminating.
 fn facts(pod: &Pod) -> (String, String, bool) {
     let meta = pod.metadata.clone().unwrap_or_default();
     (meta.uid, meta.resource_version, meta.deletion_timestamp.is_some())

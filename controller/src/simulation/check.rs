@@ -1,10 +1,9 @@
-//! Whether a history can be: one order of everything, in which each client was told the truth.
+//! Checks a history for linearizability, complete watches and valid pod bindings.
 //!
-//! The order is that of the revisions, which all members have to agree on. A call takes effect at one of them: a write at
-//! its own, a read at any at which the state was what it told. Calls are taken in the order of their answers, and each
-//! gets the first revision that is possible and not before those of the calls that were answered before it began. If
-//! there is one for each, the history is linearizable, over all objects together; if not, it is not, as every later
-//! revision would leave the calls after it less.
+//! Revisions define the total order, on which all members must agree. A write takes effect at its own revision, and a read at any revision
+//! whose state matches its result. Calls are processed in order of completion. Each gets the earliest possible revision that is not before
+//! those of the calls that completed before it started. If every call gets one, the history is linearizable across all objects. Otherwise
+//! it is not, because a later revision would only leave fewer choices for later calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +22,7 @@ struct Checks<'a> {
     violations: Vec<String>,
 }
 
-/// Everything in it that can't be.
-/// `has_room`: whether late commands could not fill a node beyond what it holds.
+/// Returns all violations in a history. `has_room` enables the check that no node is overcommitted.
 pub(super) fn violations(whole: &Whole, has_room: bool) -> Vec<String> {
     let mut maps: BTreeMap<String, Versions> = BTreeMap::new();
     for (revision, change) in &whole.changes {
@@ -66,7 +64,7 @@ impl Checks<'_> {
         self.violations.extend(gaps);
     }
 
-    /// Values are never tried by two writes, so one that is there twice was written twice.
+    /// Every write has a unique value, so a repeated value means that a write was applied twice.
     fn each_write_once(&mut self) {
         let mut seen = BTreeSet::new();
         let mut wrong = Vec::new();
@@ -98,7 +96,7 @@ impl Checks<'_> {
     fn linearizable(&mut self) {
         let mut calls: Vec<&Call> = self.whole.calls.iter().collect();
         calls.sort_by_key(|call| call.ended);
-        // The latest revision of the calls that were answered up to a moment.
+        // For each moment, the latest revision of the calls completed by then.
         let mut known: BTreeMap<u64, u64> = BTreeMap::new();
         let mut latest = 0;
         for call in calls {
@@ -119,7 +117,7 @@ impl Checks<'_> {
         }
     }
 
-    /// The first possible revision not before `from`; None for what may be out of date.
+    /// Returns the call's earliest possible revision that is not before `from`, or `None` if the call does not constrain the order.
     fn takes_effect(&self, call: &Call, from: u64) -> Result<Option<u64>, String> {
         match &call.told {
             Told::Wrote { values, revision } => {
@@ -199,7 +197,7 @@ impl Checks<'_> {
         there.map(|(name, value)| (name.clone(), value.clone())).collect()
     }
 
-    /// One life of a member never goes back.
+    /// Stale reads from one incarnation of a member never go backwards.
     fn stale_lists_go_on(&mut self) {
         let mut last: BTreeMap<(Host, (Host, u64)), u64> = BTreeMap::new();
         let mut wrong = Vec::new();
@@ -221,7 +219,7 @@ impl Checks<'_> {
         self.violations.extend(wrong);
     }
 
-    /// Every change between its two revisions, once and in order.
+    /// A watch delivers every change between its two revisions, exactly once and in order.
     fn watch(&mut self, watched: &Watched) {
         let between = self
             .whole
@@ -249,7 +247,7 @@ impl Checks<'_> {
         ));
     }
 
-    /// A pod has one node all its life, and no node has more than it can hold.
+    /// A pod never changes its node, and no node is overcommitted.
     fn pods(&mut self, has_room: bool) {
         let mut pods: BTreeMap<&str, &Pod> = BTreeMap::new();
         let mut holds: BTreeMap<&str, i64> = BTreeMap::new();
@@ -296,7 +294,7 @@ impl Checks<'_> {
                 }
             }
         }
-        wrong.truncate(3); // one too many goes on for a while
+        wrong.truncate(3); // one overcommit repeats over many revisions
         self.violations.extend(wrong);
     }
 }
@@ -305,7 +303,7 @@ fn node_of(pod: &Pod) -> &str {
     pod.spec.as_ref().map_or("", |spec| spec.node_name.as_str())
 }
 
-/// Its containers have not all ended for good.
+/// Whether the pod has not finished.
 fn counts(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().map_or("", |status| status.phase.as_str());
     !matches!(phase, "Succeeded" | "Failed")
@@ -317,7 +315,7 @@ fn requested(pod: &Pod) -> i64 {
     cpu.map(|cpu| millis(&cpu.text)).sum()
 }
 
-/// Of a CPU, as these simulations write it: whole ones, or thousandths.
+/// Parses the CPU quantities that the simulation uses: whole cores or millicores.
 fn millis(text: &str) -> i64 {
     match text.strip_suffix('m') {
         Some(millis) => millis.parse().expect("a number of ours"),
@@ -325,7 +323,7 @@ fn millis(text: &str) -> i64 {
     }
 }
 
-/// How new an object is, for whoever reads several.
+/// Returns the highest resource version among the objects.
 pub(super) fn newest<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().map(version).max().unwrap_or(0)
 }

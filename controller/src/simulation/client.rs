@@ -1,4 +1,4 @@
-//! Clients: they write, read and watch at any member, ask again elsewhere, and tell the history what they were told.
+//! Simulated clients. They write, read and watch at random members, retry at other members, and record the outcomes in the history.
 
 use std::future::Future;
 
@@ -18,9 +18,9 @@ use crate::security::identity::{ADMINS, Identity};
 use crate::security::new_uuid;
 use crate::simulated::Random;
 
-/// Names of the ConfigMaps that clients write: few, so that they meet.
+/// The number of distinct ConfigMaps; few, so that clients conflict.
 const NAMES: u64 = 5;
-/// A write is asked for this often, each time at another member, before its fate is left open.
+/// Attempts per write, each at a random member, before its outcome is left unknown.
 const TRIES: u64 = 5;
 
 /// One client.
@@ -30,9 +30,9 @@ pub(super) struct Client {
     life: u64,
     pub(super) random: Random,
     written: u64,
-    /// Shortest and longest wait for an answer, in milliseconds.
+    /// The minimum and maximum call timeout, in milliseconds.
     pub(super) patience_ms: (u64, u64),
-    /// Whom it asks, where that is not left to chance.
+    /// The member to call, instead of a random one.
     pub(super) asks: Option<Host>,
 }
 
@@ -84,7 +84,7 @@ impl Client {
         }
     }
 
-    /// Writes and reads until the time is over.
+    /// Writes and reads until the deadline.
     pub(super) async fn run(mut self, until: Instant) {
         while Instant::now() < until {
             self.rest(5, 150).await;
@@ -144,7 +144,7 @@ impl Client {
                     let revision = answer.revision;
                     return self.told(began, Told::Wrote { values, revision });
                 }
-                // With an earlier try under way it may still happen, once what it was refused for has changed.
+                // Only a rejected first attempt is final. An earlier attempt that is still in flight could succeed later.
                 Err(status) if refused(&status) && tried == 0 => {
                     return self.told(began, Told::Refused { values });
                 }
@@ -198,7 +198,7 @@ impl Client {
         self.told(began, Told::Read { name, found });
     }
 
-    /// All ConfigMaps; gives the revision of the list.
+    /// Lists all ConfigMaps and returns the list's revision.
     async fn list(&mut self, stale: bool) -> Option<u64> {
         let member = self.any_member();
         let life = self.world.network.life(member);
@@ -227,8 +227,7 @@ impl Client {
         self.world.history.told(self.host, began, told);
     }
 
-    /// Watches all ConfigMaps, going on at another member when a watch breaks off, until it has seen the revision that
-    /// `goal` names.
+    /// Watches all ConfigMaps until the revision in `goal`, and resumes at another member when a watch breaks.
     pub(super) async fn watch(mut self, goal: watch::Receiver<Option<u64>>) {
         loop {
             let from = loop {
@@ -250,7 +249,7 @@ impl Client {
         }
     }
 
-    /// True when what comes next is no longer kept: list again.
+    /// Returns true if the watch has expired, so that the client must list again.
     async fn follow(&mut self, watched: &mut Watched, goal: &watch::Receiver<Option<u64>>) -> bool {
         loop {
             let request = WatchRequest {
@@ -264,7 +263,7 @@ impl Client {
                 self.rest(50, 200).await;
                 continue;
             };
-            // Now and then it goes elsewhere without a reason.
+            // Switch members at random times, too.
             let leaves = Instant::now() + self.random.millis(500, 12_000);
             loop {
                 if goal.borrow().is_some_and(|goal| watched.upto >= goal) {
@@ -286,7 +285,7 @@ impl Client {
     }
 }
 
-/// It was decided, and against the call.
+/// Whether the call was definitely rejected.
 fn refused(status: &Status) -> bool {
     matches!(
         status.code(),

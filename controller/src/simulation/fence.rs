@@ -1,5 +1,5 @@
-//! Monitors of pods that must not run twice. Each outlives its agent, counts by its machine's own clock, and ends its
-//! containers by itself; they take all the time that they are given. No two of one Deployment ever run at the same time.
+//! Simulated monitors of at-most-once pods. A monitor outlives its agent, uses its machine's clock, and terminates its containers when the
+//! lease expires. Containers always use their whole grace period. The invariant: two pods of one Deployment never run at the same time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,19 +14,19 @@ use super::history::History;
 
 /// Grace period of these pods, in seconds.
 pub(super) const GRACE_S: i32 = 2;
-/// Longest from a kill to the end of what was killed.
+/// The longest delay between a kill and the exit.
 const KILL_MAX: Duration = Duration::from_secs(1);
 
-/// The Deployment of a pod that must not run twice.
+/// Returns the Deployment of an at-most-once pod, or `None` for other pods.
 pub(super) fn deployment_of(pod: &Pod) -> Option<String> {
     let meta = pod.metadata.as_ref()?;
     at_most_once::is_asked(&meta.annotations).then(|| meta.labels.get("app").cloned().unwrap_or_default())
 }
 
-/// What a machine's clock makes of a time.
+/// A machine's clock with its drift.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// A thousandth of the true time, in thousandths of it.
+    /// Real milliseconds per second of this clock.
     pub(super) per_mille: u32,
 }
 
@@ -36,21 +36,21 @@ impl Clock {
     }
 }
 
-/// Times are true ones.
+/// The monitor of one pod. All times are real time.
 #[derive(Clone, Debug)]
 struct Monitor {
     deployment: String,
     clock: Clock,
-    /// Containers may run until then.
+    /// When the lease expires.
     until: Option<Instant>,
     /// A container was started.
     started: bool,
-    /// The one that was ends at the latest then.
+    /// The latest exit time of a container that is being stopped.
     ends: Option<Instant>,
 }
 
 impl Monitor {
-    /// When its container ends if it hears nothing more: killed after its grace.
+    /// Returns when the container exits without another renewal: it is killed after its grace period.
     fn end(&self) -> Option<Instant> {
         let grace = Duration::from_secs(GRACE_S as u64);
         let fenced = self.until.map(|until| until + self.clock.takes(grace) + KILL_MAX);
@@ -61,7 +61,7 @@ impl Monitor {
         self.started && self.end().is_some_and(|end| now < end)
     }
 
-    /// What was told to end is not told otherwise.
+    /// Extends the lease. A container that is already terminating still exits.
     fn renew(&mut self, until: Instant, now: Instant) {
         if self.runs(now) && self.until.is_some_and(|before| before <= now) {
             self.ends = self.end();
@@ -74,7 +74,7 @@ impl Monitor {
     }
 }
 
-/// All of the world's, by node and uid of the pod. Clones are the same ones.
+/// All monitors of the simulation, by node and pod uid. Clones share state.
 #[derive(Clone, Default)]
 pub(super) struct Monitors(Arc<Mutex<BTreeMap<(String, String), Monitor>>>);
 
@@ -83,7 +83,7 @@ impl Monitors {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A controller has granted the lease that the node asked for then.
+    /// Records a granted lease for the heartbeat that was sent at `sent`.
     pub(super) fn renew(&self, node: &str, uid: &str, deployment: &str, clock: Clock, sent: Instant) {
         let mut all = self.lock();
         let new = || Monitor {
@@ -97,7 +97,7 @@ impl Monitors {
         monitor.renew(sent + clock.takes(LEASE), Instant::now());
     }
 
-    /// Starts a pod's container, if it may: no other one of its Deployment runs then.
+    /// Starts a pod's container if its lease is valid. Records a violation if another pod of its Deployment is running.
     pub(super) fn start(&self, node: &str, uid: &str, history: &History) -> bool {
         let now = Instant::now();
         let mut all = self.lock();
@@ -123,7 +123,7 @@ impl Monitors {
         true
     }
 
-    /// Whether a pod's container runs; one that does ends at the latest at the time told.
+    /// Returns the latest exit time of a pod's container, or `None` if it is not running.
     pub(super) fn runs(&self, node: &str, uid: &str) -> Option<Instant> {
         let all = self.lock();
         let monitor = all.get(&(node.to_owned(), uid.to_owned()))?;
@@ -137,14 +137,14 @@ impl Monitors {
             .any(|((of, _), monitor)| of == node && monitor.runs(now))
     }
 
-    /// The pod is to go: it has ended by then.
+    /// Stops a pod's container no later than `by`.
     pub(super) fn stop(&self, node: &str, uid: &str, by: Instant) {
         if let Some(monitor) = self.lock().get_mut(&(node.to_owned(), uid.to_owned())) {
             monitor.ends_by(by);
         }
     }
 
-    /// The machine starts again: nothing runs on it, and nobody knows of a lease.
+    /// Discards a rebooted node's containers and leases.
     pub(super) fn reboot(&self, node: &str) {
         self.lock().retain(|(of, _), _| of != node);
     }

@@ -1,4 +1,4 @@
-//! What clients were told and what members applied, in the order in which it happened.
+//! Records the outcomes of client calls and the changes that members apply, in order.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,20 +14,20 @@ use super::LEASE;
 use super::network::{Host, Network};
 use crate::raft::{Changed, MemberId, Node};
 
-/// Longest from the leader's decision that a node is lost until members apply it: heartbeats that it granted meanwhile came
-/// too late for the decision.
+/// The longest delay between the leader's decision that a node is lost and its application. Heartbeats granted in between came too late to
+/// affect the decision.
 const DECIDED_MAX: Duration = Duration::from_secs(4);
 
-/// One change of one object, as every member has to have applied it.
+/// One change of one object, which must be identical on every member.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Change {
     pub(super) kind: String,
     pub(super) object: Object,
-    /// The last one of its transaction.
+    /// Whether it is the last change of its transaction.
     pub(super) last: bool,
 }
 
-/// What a client was told.
+/// The outcome of a client's call.
 #[derive(Clone, Debug)]
 pub(super) enum Told {
     /// These values were written, the last of them at this revision.
@@ -35,13 +35,13 @@ pub(super) enum Told {
         values: Vec<(String, String)>,
         revision: u64,
     },
-    /// It was deleted, at this revision or before.
+    /// The ConfigMap was deleted at or before this revision.
     Deleted { name: String, revision: u64 },
-    /// Something else was changed: this is what came of it.
+    /// Another kind of object was changed, and had this revision afterwards.
     Changed { revision: u64 },
-    /// The write was refused: it is never carried out.
+    /// The write was rejected and must never be applied.
     Refused { values: Vec<(String, String)> },
-    /// What was read of one ConfigMap: its version and value.
+    /// The version and value that a read of one ConfigMap returned.
     Read {
         name: String,
         found: Option<(u64, String)>,
@@ -50,12 +50,12 @@ pub(super) enum Told {
     Listed {
         revision: u64,
         found: BTreeMap<String, String>,
-        /// None: as new as anything acknowledged; else what this member has, in this life of it.
+        /// `None` for a linearizable list. For a stale list, the member and its incarnation.
         stale: Option<(Host, u64)>,
     },
 }
 
-/// An answered call of a client, with when it was begun and answered in the order of all such moments.
+/// A completed call, with the logical times of its start and end.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) client: Host,
@@ -64,13 +64,13 @@ pub(super) struct Call {
     pub(super) told: Told,
 }
 
-/// What one watch was shown: everything between two revisions.
+/// The events that one watch received between two revisions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watched {
-    /// The list that it began with.
+    /// The revision of the initial list.
     pub(super) from: u64,
     pub(super) shown: Vec<(u64, String, Object)>,
-    /// Everything up to here was shown.
+    /// The watch has received all events up to this revision.
     pub(super) upto: u64,
 }
 
@@ -81,19 +81,19 @@ struct Inner {
     calls: Vec<Call>,
     watches: Vec<Watched>,
     tried: BTreeMap<(String, String), u64>,
-    /// The node that was told to run a pod, by the pod's uid.
+    /// The node that each pod was sent to, by pod uid.
     runs: BTreeMap<String, String>,
-    /// Who led, by term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, MemberId>,
-    /// When agents sent the heartbeats that were granted and when they were told so, by node.
+    /// For each node, the send and reply times of its granted heartbeats.
     granted: BTreeMap<String, Vec<(Instant, Instant)>>,
-    /// Nodes that are called lost, and since when.
+    /// Nodes that are marked lost, and since when.
     lost: BTreeMap<String, Instant>,
     violations: Vec<String>,
 }
 
 impl Inner {
-    /// A node is called lost no earlier than a lease after a heartbeat that was granted, whoever granted it.
+    /// Checks that a node is not marked lost within a lease of a heartbeat that any leader granted.
     fn node_changed(&mut self, node: &NodeObject) {
         let name = node.metadata.clone().unwrap_or_default().name;
         let mut conditions = node.status.iter().flat_map(|status| &status.conditions);
@@ -104,7 +104,7 @@ impl Inner {
             let now = Instant::now();
             self.lost.insert(name.clone(), now);
             let granted = self.granted.get(&name).into_iter().flatten();
-            // One that was long on its way may have been granted after it was decided.
+            // A delayed heartbeat may have been granted after the decision.
             let late = granted.filter(|(sent, told)| *sent + LEASE > now && *told + DECIDED_MAX < now);
             if let Some((sent, _)) = late.max() {
                 let ago = now - *sent;
@@ -116,18 +116,18 @@ impl Inner {
     }
 }
 
-/// Clones are the same history.
+/// The history of one simulation. Clones share state.
 #[derive(Clone, Default)]
 pub(super) struct History {
     inner: Arc<Mutex<Inner>>,
 }
 
-/// Everything, for the checks.
+/// A copy of the history for the final checks.
 pub(super) struct Whole {
     pub(super) changes: BTreeMap<u64, Change>,
     pub(super) calls: Vec<Call>,
     pub(super) watches: Vec<Watched>,
-    /// Every write of a value that was ever tried.
+    /// Every attempted write.
     pub(super) tried: BTreeMap<(String, String), u64>,
 }
 
@@ -136,14 +136,14 @@ impl History {
         self.inner.lock().expect("no holder panics")
     }
 
-    /// A moment before all later ones.
+    /// Returns the next logical time.
     pub(super) fn moment(&self) -> u64 {
         let mut inner = self.lock();
         inner.moments += 1;
         inner.moments
     }
 
-    /// Somebody begins to write this.
+    /// Records the start of a write.
     pub(super) fn tries(&self, values: &[(String, String)]) {
         let mut inner = self.lock();
         let now = inner.moments;
@@ -166,12 +166,12 @@ impl History {
         self.lock().watches.push(watched);
     }
 
-    /// Something that should never be.
+    /// Records an invariant violation.
     pub(super) fn violated(&self, what: String) {
         self.lock().violations.push(what);
     }
 
-    /// An agent is told to run a pod: no other one ever is, whatever became of this one.
+    /// Records that an agent received a pod, and checks that no other agent ever did.
     pub(super) fn runs(&self, uid: &str, node: &str) {
         let mut inner = self.lock();
         let before = inner.runs.insert(uid.to_owned(), node.to_owned());
@@ -181,8 +181,8 @@ impl History {
         }
     }
 
-    /// An agent is told that its lease was renewed by a heartbeat that it sent then. A node that was called lost by then is called ready
-    /// first: else it would start what must not run twice while a decision to replace that may still take effect.
+    /// Records the grant of a heartbeat that was sent at `sent`. A lost node must be marked ready before a grant. Otherwise it could start
+    /// an at-most-once pod while a decision to replace that pod can still take effect.
     pub(super) fn granted(&self, node: &str, sent: Instant) {
         let told = Instant::now();
         let mut inner = self.lock();
@@ -197,7 +197,7 @@ impl History {
             .push((sent, told));
     }
 
-    /// A member leads in a term.
+    /// Records a leader, and checks that its term has no other.
     fn leads(&self, id: MemberId, term: u64) {
         let mut inner = self.lock();
         let first = *inner.leaders.entry(term).or_insert(id);
@@ -207,7 +207,7 @@ impl History {
         }
     }
 
-    /// How many terms had a leader.
+    /// Returns the number of terms that had a leader.
     pub(super) fn terms(&self) -> usize {
         self.lock().leaders.len()
     }
@@ -216,7 +216,7 @@ impl History {
         self.lock().violations.clone()
     }
 
-    /// The last revision at which such an object has changed; 0 for never.
+    /// Returns the last revision at which a matching object changed, or 0.
     pub(super) fn last_of(&self, such: impl Fn(&Object) -> bool) -> u64 {
         let inner = self.lock();
         let mut changes = inner.changes.iter().rev();
@@ -235,7 +235,7 @@ impl History {
         }
     }
 
-    /// Notes what a member applies, in one life of it.
+    /// Records the leadership and the applied changes of one incarnation of a member.
     pub(super) fn follow(&self, network: &Network, id: MemberId, life: u64, node: &Node) {
         let (history, mut leadership) = (self.clone(), node.leadership());
         drop(network.spawn(0, async move {
@@ -303,12 +303,12 @@ impl History {
     }
 }
 
-/// The value that a ConfigMap of ours holds.
+/// Returns the value of a test ConfigMap.
 pub(super) fn value(map: &ConfigMap) -> String {
     map.data.get(VALUE).cloned().unwrap_or_default()
 }
 
-/// Under which key.
+/// The data key of that value.
 pub(super) const VALUE: &str = "value";
 
 /// Name and value of a ConfigMap.
@@ -319,7 +319,7 @@ pub(super) fn named_value(of: &Object) -> Option<(String, String)> {
     }
 }
 
-/// The revision at its last change.
+/// Returns an object's resource version.
 pub(super) fn version(of: &Object) -> u64 {
     object::meta(of).resource_version.parse().unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! What StatefulSets, DaemonSets, Jobs, CronJobs and budgets promise: after each change, and when all has come to rest.
+//! Invariants of StatefulSets, DaemonSets, Jobs, CronJobs and PodDisruptionBudgets, checked after each change and after convergence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use super::history::{Change, Whole};
 use super::rules;
 use super::workloads::SPARED;
 
-/// What there is at a revision, by uid.
+/// The objects that exist at a revision, by uid.
 #[derive(Default)]
 struct There<'a>(BTreeMap<&'a str, &'a Object>);
 
@@ -22,14 +22,14 @@ impl<'a> There<'a> {
             .filter_map(|found| Some((*found, object::of(found)?)))
     }
 
-    /// Pods of an owner that have not ended and are not to.
+    /// Returns an owner's pods that are neither finished nor terminating.
     fn active(&self, owner: &'a Object) -> impl Iterator<Item = (&'a Object, &'a Pod)> {
         self.all()
             .filter(move |(found, pod)| is_of(found, owner) && !is_going(found) && !has_ended(pod))
     }
 }
 
-/// Everything in a history that they should never have done.
+/// Returns the violations of the workload invariants in a history.
 pub(super) fn violations(whole: &Whole) -> Vec<String> {
     let (mut there, mut wrong) = (There::default(), Vec::new());
     for (revision, Change { kind, object, last }) in &whole.changes {
@@ -55,14 +55,14 @@ pub(super) fn violations(whole: &Whole) -> Vec<String> {
         });
         wrong.extend(found.map(|what| format!("at revision {revision} {what}")));
     }
-    wrong.truncate(3); // what is wrong stays so for a while
+    wrong.truncate(3); // one violation repeats over many revisions
     wrong
 }
 
-/// Its name, and whether a changed object shows it.
+/// The name of a goal, and a predicate for a changed object that reaches it.
 type Feat = (&'static str, fn(&Object) -> bool);
 
-/// What has to happen in some stories, or the promises would be kept by nobody doing anything.
+/// Situations that must occur in some scenario, so that the invariants are not satisfied trivially.
 pub(super) const FEATS: [Feat; 11] = [
     ("a shared claim gets its volume", |found| {
         let spec = object::of::<PersistentVolume>(found).and_then(|volume| volume.spec.as_ref());
@@ -99,7 +99,7 @@ pub(super) const FEATS: [Feat; 11] = [
     }),
 ];
 
-/// Those that a history has.
+/// Returns the coverage goals that a history reaches.
 pub(super) fn feats(whole: &Whole) -> Vec<&'static str> {
     let changes = || whole.changes.values().map(|change| &change.object);
     let seen = FEATS.into_iter().filter(|(_, shows)| changes().any(shows));
@@ -182,7 +182,7 @@ fn away_from_data(there: &There<'_>) -> Option<String> {
     })
 }
 
-/// What is not as it was asked for yet. `nodes`: how many there are.
+/// Fails if a workload has not reached its desired state. `nodes` is the number of nodes.
 pub(super) fn unsettled(state: &State, nodes: usize) -> Result<(), String> {
     let all = |kind| state.list(kind, None, None);
     for set in all(Kind::StatefulSet).filter_map(object::into::<StatefulSet>) {
@@ -197,7 +197,7 @@ pub(super) fn unsettled(state: &State, nodes: usize) -> Result<(), String> {
             state.count(Kind::PersistentVolumeClaim),
             state.count(Kind::PersistentVolume),
         );
-        // That of a pod which was missing when it was scaled away stays, as in Kubernetes.
+        // As in Kubernetes, a claim remains if its pod was missing during the scale-down.
         if claims != volumes || claims < wanted.unsigned_abs() as usize {
             return Err(format!(
                 "{wanted} replicas have {claims} claims and {volumes} volumes"
@@ -223,7 +223,8 @@ pub(super) fn unsettled(state: &State, nodes: usize) -> Result<(), String> {
     }
 }
 
-/// A CronJob whose times count from before 02:30 in Berlin, which that night has not, comes when the clocks have been set: once.
+/// 02:30 does not exist in Berlin on the night of the clock change. A CronJob for that time must run exactly once, at the change, if it was
+/// active before.
 pub(super) fn nightly(state: &State, set_at: i64) -> Result<(), String> {
     let Some(cron) = state.get(&object::key_of(Kind::CronJob, "default", "nightly")) else {
         return Ok(());
@@ -260,7 +261,7 @@ fn is_over(job: &Job) -> bool {
     holds(conditions, "Complete") || holds(conditions, "Failed")
 }
 
-/// Of a pod.
+/// Returns a pod's conditions.
 fn conditions(found: &Object) -> &[Condition] {
     let status = object::of::<Pod>(found).and_then(|pod| pod.status.as_ref());
     status.map_or(&[], |status| &status.conditions)

@@ -1,4 +1,4 @@
-//! A controller as a machine of its own: everything that its process runs, over a simulated disk and network.
+//! A simulated controller machine, which runs the real controller on a simulated disk and network.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,10 +25,10 @@ use crate::store::sim::{Fault, SimDir};
 use rpc::tls::TlsError;
 use seal::{Key, Keys};
 
-/// A process that has ended, with its life's number and why.
+/// The member, incarnation and reason of a process exit.
 pub(super) type Ended = (MemberId, u64, String);
 
-/// What all machines of a world share.
+/// The state that all simulated machines share.
 #[derive(Clone)]
 pub(super) struct World {
     pub(super) network: Network,
@@ -36,14 +36,14 @@ pub(super) struct World {
     pub(super) monitors: Monitors,
     pub(super) authority: Arc<Authority>,
     pub(super) ended: mpsc::Sender<Ended>,
-    /// Entries after which a snapshot is made, and entries kept behind it.
+    /// Entries between snapshots, and entries retained before a snapshot.
     pub(super) snapshots: (u64, u64),
     pub(super) endpoints: Endpoints,
-    /// Longest that members take to decide something.
+    /// The maximum duration of blocking work on members.
     pub(super) busy: Duration,
 }
 
-/// The members that agents and clients ask. Clones are the same ones.
+/// The members that agents and clients connect to. Clones share state.
 #[derive(Clone, Default)]
 pub(super) struct Endpoints(Arc<Mutex<Vec<MemberId>>>);
 
@@ -60,14 +60,14 @@ impl Endpoints {
         self.lock().retain(|other| *other != id);
     }
 
-    /// Any of them; there always is one.
+    /// Returns a random member. The list is never empty.
     pub(super) fn any(&self, random: &mut Random) -> MemberId {
         let ids = self.lock();
         ids[random.below(ids.len() as u64) as usize]
     }
 }
 
-/// Who calls, as TLS would say.
+/// Builds the caller that TLS would authenticate.
 pub(super) fn caller(identity: Identity) -> Caller {
     Caller {
         authenticated: Arc::new(Authenticated {
@@ -92,7 +92,7 @@ impl Transport for Links {
     }
 }
 
-/// A member's machine: its disks outlive its processes.
+/// A member's machine. Its disks survive process restarts.
 pub(super) struct Machine {
     pub(super) id: MemberId,
     keys: Keys,
@@ -105,7 +105,7 @@ pub(super) struct Machine {
 
 struct Process {
     life: u64,
-    /// None until it has read its disks.
+    /// `None` until Raft has started.
     node: Arc<Mutex<Option<Node>>>,
     runs: JoinHandle<()>,
     _stop: watch::Sender<bool>,
@@ -123,7 +123,7 @@ impl Machine {
         }
     }
 
-    /// The member of this name.
+    /// Returns the membership entry for this name.
     pub(super) fn member(name: &str) -> Member {
         Member {
             name: name.to_owned(),
@@ -140,19 +140,19 @@ impl Machine {
         self.process.as_ref().is_some_and(|process| process.life == life)
     }
 
-    /// The member, once its process has begun to take part.
+    /// Returns the Raft handle once Raft has started.
     pub(super) fn node(&self) -> Option<Node> {
         let process = self.process.as_ref()?;
         let node = process.node.lock().unwrap_or_else(PoisonError::into_inner);
         node.clone()
     }
 
-    /// Both disks, for faults.
+    /// Returns both disks, for fault injection.
     pub(super) fn disks(&self) -> [&SimDir; 2] {
         [&self.log, &self.snapshots]
     }
 
-    /// A process begins with what the disks have.
+    /// Starts the controller process on the existing disks.
     pub(super) fn start(&mut self, world: &World) {
         assert!(self.process.is_none(), "one process a machine");
         let life = world.network.begin(self.id);
@@ -177,7 +177,7 @@ impl Machine {
         });
     }
 
-    /// The machine loses power: what was not synced may be gone.
+    /// Simulates a power failure, which may lose unsynced data.
     pub(super) fn crash(&mut self, world: &World, silent: bool) {
         let Some(process) = self.process.take() else {
             return;
@@ -188,7 +188,7 @@ impl Machine {
         process.runs.abort();
         let node = process.node.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(node) = node {
-            // Nothing that it still does reaches a disk or another host.
+            // The old process can no longer reach a disk or another host.
             drop(world.network.spawn(self.id, node.shutdown()));
         }
     }
@@ -198,7 +198,7 @@ impl Machine {
     }
 }
 
-/// What `run::run` does, without listeners, certificates and a service manager.
+/// The equivalent of `run::run`, without listeners, certificates and systemd.
 async fn run(
     world: World,
     life: u64,

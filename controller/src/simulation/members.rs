@@ -1,4 +1,4 @@
-//! Who keeps the members: as an operator does it, with tokens, joining and removing, while everything else goes on.
+//! A simulated operator that adds, removes and replaces members through the API, concurrently with faults and client load.
 
 use std::collections::BTreeMap;
 
@@ -12,35 +12,35 @@ use super::client::Client;
 use super::member::Machine;
 use crate::raft::{Member, MemberId};
 
-/// How many members a cluster is to have, one after the other.
+/// The cluster sizes to choose from.
 const SIZES: [usize; 3] = [1, 3, 5];
-/// As many tries to see that a member has its vote: then it is left to get it by itself.
+/// How often to poll for a new member's promotion before moving on.
 const LOOKS_MAX: u32 = 40;
-/// Longer than members try to bring a change about, in milliseconds.
+/// The call timeout in milliseconds, which exceeds the members' own deadline for a change.
 const PATIENCE_MS: (u64, u64) = (11_000, 15_000);
 
-/// What becomes of the machines.
+/// An action on a member's machine.
 #[derive(Debug)]
 pub(super) enum Order {
-    /// A member has joined: its process begins, on empty disks.
+    /// Starts a member that has joined, on empty disks.
     Start { id: MemberId },
-    /// It burns down, with its disks. It is still among the members.
+    /// Destroys the machine and its disks. It stays in the membership.
     Lose { id: MemberId },
-    /// It was removed: its process ends, and nobody asks it any more.
+    /// Stops a removed member, and removes it from the endpoints.
     Retire { id: MemberId },
 }
 
-/// The operator of the members.
+/// The client that changes the membership.
 pub(super) struct Keeper {
     client: Client,
     orders: mpsc::Sender<Order>,
-    /// Those that joined and were not removed.
+    /// The current members, by name.
     members: BTreeMap<String, MemberId>,
     joined: u64,
 }
 
 impl Keeper {
-    /// Of a cluster with this first member.
+    /// Starts with a cluster of this one member.
     pub(super) fn new(client: Client, orders: mpsc::Sender<Order>, first: (&str, MemberId)) -> Self {
         Self {
             client,
@@ -50,7 +50,7 @@ impl Keeper {
         }
     }
 
-    /// Changes the members again and again. What is begun is brought to its end also after the time is over.
+    /// Changes the membership repeatedly. A change in progress is completed after the deadline.
     pub(super) async fn run(&mut self, until: Instant) {
         while Instant::now() < until {
             self.client.rest(300, 4000).await;
@@ -63,7 +63,7 @@ impl Keeper {
         }
     }
 
-    /// Adds or removes one member, by asking this one first, and waits for whatever that answers.
+    /// Adds or removes one member. The first attempt goes to `member` and waits for its response.
     pub(super) async fn change_at(&mut self, member: MemberId) {
         self.client.patience_ms = PATIENCE_MS;
         self.client.asks = Some(member);
@@ -76,7 +76,7 @@ impl Keeper {
         }
     }
 
-    /// Until there are so many, or the time is over.
+    /// Adds or removes members until the cluster has `size`, or the deadline passes.
     pub(super) async fn resize(&mut self, size: usize, until: Instant) {
         while self.members.len() != size && Instant::now() < until {
             match self.members.len() < size {
@@ -94,7 +94,7 @@ impl Keeper {
         self.members.keys().nth(which).cloned().expect("one of them")
     }
 
-    /// With three or more, all of which vote, the others are most of them, so that this is to harm nobody.
+    /// With at least three voters, the survivors form a quorum, so the cluster must stay available.
     async fn replace_a_lost_one(&mut self) {
         let ids: Vec<MemberId> = self.members.values().copied().collect();
         for id in ids {
@@ -118,7 +118,7 @@ impl Keeper {
             .expect("the story goes on until this is done");
     }
 
-    /// With a token, as `bulkhead-controller join` does.
+    /// Joins a member with a token, as `bulkhead-controller join` does.
     async fn add(&mut self) {
         self.joined += 1;
         let name = format!("c{}", self.joined);
@@ -166,7 +166,7 @@ impl Keeper {
         let mut joins = JoinClient::new(self.client.link(member));
         match self.client.within(joins.join_member(asked)).await {
             Ok(answer) => Some(answer.member_id),
-            // An earlier answer was lost, and nobody knows its number.
+            // An earlier response was lost, so the member's id is unknown.
             Err(status) if status.code() == Code::AlreadyExists => {
                 self.remove_for_good(&name).await;
                 None
@@ -188,7 +188,7 @@ impl Keeper {
             .any(|member| member.id == id && voter(&member.role))
     }
 
-    /// And its process ends a little later.
+    /// Removes a member, and stops its process a little later.
     async fn remove(&mut self, name: &str) {
         self.remove_for_good(name).await;
         let id = self.members.remove(name).expect("it joined");
@@ -196,7 +196,7 @@ impl Keeper {
         self.order(Order::Retire { id }).await;
     }
 
-    /// Asks until it is done, or was by an earlier call whose answer was lost.
+    /// Retries until the member is removed, possibly by an earlier call whose response was lost.
     async fn remove_for_good(&mut self, name: &str) {
         let request = RemoveMemberRequest {
             name: name.to_owned(),

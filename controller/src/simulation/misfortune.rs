@@ -1,4 +1,4 @@
-//! What goes wrong. Each seed has its own mixture: what never comes in one comes often in another.
+//! Fault injection. Each seed has its own mix: a fault that one seed omits is frequent in another.
 
 use std::time::Duration;
 
@@ -41,16 +41,16 @@ const MISFORTUNES: [Misfortune; 20] = [
     Story::reboot_a_node,
     Story::cut_off_a_node,
 ];
-/// How often each of them comes in a seed, against the others.
+/// The possible weights of a fault in a seed's mix.
 const SHARES: [u64; 4] = [0, 1, 2, 6];
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
-/// Pods that are placed a second time at once.
+/// The most pods that get a conflicting binding at once.
 const REBOUND_MAX: usize = 3;
-/// How often a crash that waits for its moment looks at the disk: a slow one seldom gets to two frames in this time.
+/// How often a pending crash is postponed. A slow disk rarely writes two frames in this time.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// The mixture of a seed.
+/// The weight of each fault for one seed.
 pub(super) struct Fortune {
     shares: [u64; MISFORTUNES.len()],
 }
@@ -62,7 +62,7 @@ impl Fortune {
         }
     }
 
-    /// One of them; or, every fifth time, all ways are open again.
+    /// Injects a random fault, or heals the network one time in five.
     pub(super) fn strike(&mut self, story: &mut Story) {
         let all: u64 = self.shares.iter().sum();
         if all == 0 || story.random.below(5) == 0 {
@@ -88,7 +88,7 @@ impl Story {
         *self.machines.keys().nth(which).expect("one of them")
     }
 
-    /// Who leads, or thinks so.
+    /// Returns a member that considers itself the leader.
     pub(super) fn leader(&self) -> Option<MemberId> {
         let leads = |id: &&MemberId| {
             self.node(**id)
@@ -97,7 +97,7 @@ impl Story {
         self.machines.keys().find(leads).copied()
     }
 
-    /// The one that leads, more often than not.
+    /// Picks a member, with a bias towards the leader.
     fn victim(&mut self) -> MemberId {
         match self.leader() {
             Some(leader) if self.random.below(2) == 0 => leader,
@@ -110,7 +110,7 @@ impl Story {
         self.crash(id, silent);
     }
 
-    /// Many at once, now and then all.
+    /// Crashes several members at once, sometimes all.
     fn end_many(&mut self) {
         let ids: Vec<MemberId> = self.machines.keys().copied().collect();
         for id in ids {
@@ -124,8 +124,8 @@ impl Story {
         self.fault(|disk, more| Fault::CrashAt(disk + more));
     }
 
-    /// A log falls behind on a slow disk, and the power fails when it next does more than to write a frame and sync it: when it begins
-    /// a segment, or removes some. Few of all operations are of those, so that a crash at any one seldom meets them.
+    /// Slows a log's disk, and crashes it during the next burst of operations, which is a segment roll or removal. Those operations are
+    /// rare, so a crash at a random operation seldom hits them.
     pub(super) fn crash_amid_many_writes(&mut self) {
         let (id, steps) = (self.any_member(), 5 + self.random.below(4));
         let slow = self.random.millis(100, 400);
@@ -140,7 +140,7 @@ impl Story {
         let mut at = log.operations() + steps;
         log.set_fault(Fault::CrashAt(at));
         let putting_off = async move {
-            // Until it has happened, or something else has.
+            // Postpone the crash until it happens or another fault replaces it.
             while log.fault() == Fault::CrashAt(at) && log.operations() <= at {
                 at = log.operations() + steps;
                 log.set_fault(Fault::CrashAt(at));
@@ -178,7 +178,7 @@ impl Story {
         }
     }
 
-    /// What it has to think about takes long.
+    /// Slows a member's blocking work.
     fn keep_busy(&mut self) {
         let (id, max) = (self.victim(), self.random.millis(1, 2000));
         self.note(format_args!("{id} takes {max:?} to decide"));
@@ -196,7 +196,7 @@ impl Story {
             .collect()
     }
 
-    /// Of these others nobody is heard by it, or hears it, or both.
+    /// Cuts the links between `host` and `others`: inbound, outbound or both.
     pub(super) fn cut(&mut self, host: Host, others: Vec<Host>) {
         let (inward, outward) = [(true, true), (true, false), (false, true)][self.random.below(3) as usize];
         self.note(format_args!(
@@ -216,13 +216,13 @@ impl Story {
         self.cut(id, everyone);
     }
 
-    /// From the other members alone: agents and clients reach it as before.
+    /// Isolates a member from the other members. Agents and clients still reach it.
     fn estrange(&mut self) {
         let (id, members) = (self.victim(), self.machines.keys().copied().collect());
         self.cut(id, members);
     }
 
-    /// Two halves that do not hear each other.
+    /// Partitions all hosts into two random groups.
     fn split(&mut self) {
         let everyone = self.everyone();
         let side: Vec<bool> = everyone.iter().map(|_| self.random.below(2) == 0).collect();
@@ -269,7 +269,7 @@ impl Story {
         simulated::jump(id, by);
     }
 
-    /// Until somebody corrects it.
+    /// Steps a member's clock by a day, and corrects it later.
     fn jump_a_day(&mut self) {
         let (id, by) = (self.victim(), [DAY_MS, -DAY_MS][self.random.below(2) as usize]);
         let lasts = self.random.millis(500, 10_000);
@@ -285,7 +285,7 @@ impl Story {
         drop(self.world.network.spawn(0, correcting));
     }
 
-    /// One member has the new version, and leads others that have not.
+    /// Upgrades one member and makes it the leader of members with the old version.
     pub(super) async fn upgrade_the_next_leader(&mut self) {
         let id = self.any_member();
         self.crash(id, false);
@@ -308,7 +308,7 @@ impl Story {
         drop(self.world.network.spawn(leader, work));
     }
 
-    /// The leader hands over and hears for a while of nothing that follows: what it has decided meanwhile comes late.
+    /// The leader transfers leadership and is then partitioned for a while, so that its last decisions arrive late.
     fn hand_over_and_lose_touch(&mut self) {
         let Some(leader) = self.leader() else { return };
         self.hand_over();
@@ -333,7 +333,7 @@ impl Story {
         drop(self.world.network.spawn(0, losing));
     }
 
-    /// What a leader decided about the pods that wait now comes when another one, or the same, has decided already.
+    /// Computes bindings for the pending pods now and proposes them late, after a leader has already scheduled those pods.
     fn place_late(&mut self) {
         let (Some(leader), by) = (self.leader(), self.any_member()) else {
             return;
@@ -347,8 +347,8 @@ impl Story {
             let batches = Board::of(&then).place(&then, clock::now_ms());
             let commands: Vec<Command> = batches.into_iter().map(|batch| batch.command).collect();
             tokio::time::sleep(late).await;
-            // Placing is deterministic: who decides later on much the same comes to the same. A leader of before may have known
-            // other nodes.
+            // Scheduling is deterministic, so late bindings usually agree. Add conflicting ones, as from a former leader that knew other
+            // nodes.
             let elsewhere = elsewhere(&speaker.stale());
             let (waiting, bound) = (commands.len(), elsewhere.len());
             network.note(format_args!(
@@ -369,14 +369,14 @@ impl Story {
         self.crash(host, silent);
     }
 
-    /// Nothing runs on it until its agent has begun again.
+    /// Reboots a node. Nothing runs on it until its agent restarts.
     fn reboot_a_node(&mut self) {
         let which = self.random.below(self.nodes.len() as u64) as usize;
         self.nodes[which].reboot(&self.world);
         self.crash(self.nodes[which].host, true);
     }
 
-    /// Its pods go on; nobody hears of them.
+    /// Partitions a node from all members. Its pods keep running.
     fn cut_off_a_node(&mut self) {
         let which = self.random.below(self.nodes.len() as u64) as usize;
         let (host, members) = (self.nodes[which].host, self.machines.keys().copied().collect());
@@ -384,7 +384,7 @@ impl Story {
     }
 }
 
-/// Places some pods that are bound on other nodes than theirs.
+/// Returns commands that bind some already bound pods to other nodes.
 fn elsewhere(state: &State) -> Vec<Command> {
     let pods = state.list(Kind::Pod, None, None).filter_map(|object| {
         let key = model::object::key(&object);

@@ -1,32 +1,18 @@
-//! The control plane, simulated: members with all that their process runs (API, sessions, the leader's loop, log, state),
-//! agents and clients, in one thread, over a simulated network, simulated disks and a clock that goes only when nobody has
-//! anything to do. A seed decides everything, so that a run can be had again.
+//! A deterministic simulation of the control plane. Complete members (API, sessions, the leader's loop, log and state), agents and clients
+//! run in one thread, on a simulated network, disks and clock. The clock advances only when all tasks are idle. A seed determines
+//! everything, so every run can be reproduced.
 //!
-//! | file            | what                                                       |
-//! |-----------------|------------------------------------------------------------|
-//! | `network.rs`    | calls between hosts, delayed, broken off, repeated and cut |
-//! | `member.rs`     | a controller's machine and its process                     |
-//! | `agent.rs`      | a node's agent: session, lease, pods                       |
-//! | `volumes.rs`    | the volumes on its disk                                    |
-//! | `fence.rs`      | monitors of pods that must not run twice                   |
-//! | `client.rs`     | who writes, reads and watches                              |
-//! | `operator.rs`   | who runs Deployments, and who is in their way              |
-//! | `workloads.rs`  | who runs the other kinds, and evicts pods                  |
-//! | `rules.rs`      | pods with rules of placement, and whether those hold       |
-//! | `members.rs`    | who adds, removes and replaces members                     |
-//! | `story.rs`      | a cluster from its beginning to its end                    |
-//! | `misfortune.rs` | what goes wrong meanwhile                                  |
-//! | `ordeal.rs`     | what goes wrong at last, alone and for long                |
-//! | `rest.rs`       | what has to be when either is over                         |
-//! | `history.rs`    | what clients and agents were told and members applied      |
-//! | `check.rs`      | whether that can be                                        |
-//! | `kinds.rs`      | whether the other kinds have kept their promises           |
+//! - `scenario` runs one cluster from bootstrap to the final checks.
+//! - `faults` and `long_faults` inject faults, and `convergence` checks the recovery.
+//! - `network`, `member`, `agent`, `volumes` and `fence` simulate the machines.
+//! - `client`, `deployments`, `workloads`, `constraints` and `membership` generate load.
+//! - `history` records the run, and `check` and `workload_checks` verify it.
 //!
-//! `drive/retry_check.rs` checks in every story that rejected steps back off and do not delay other objects.
+//! `leader_loop/retry_check.rs` checks in every scenario that rejected steps back off and do not delay other objects.
 //!
-//! What is real: everything of this crate but TLS, TCP and HTTP/2. What stands in: `store/sim.rs` for the disk, `network.rs`
-//! here, `simulated.rs` for wall clock, ids and threads, the library's seeded generator for election times.
-//! tokio's own choices come from the seed too, by its unstable interface (`--cfg tokio_unstable`, in `.cargo/config.toml`).
+//! All of this crate is real except TLS, TCP and HTTP/2. `store/sim.rs` replaces the disk, `simulated_host.rs` the wall clock, ids and
+//! threads, and openraft's seeded generator the election timing. tokio's choices come from the seed too, through its unstable API (`--cfg
+//! tokio_unstable`, in `.cargo/config.toml`).
 
 mod agent;
 mod check;
@@ -60,19 +46,19 @@ use crate::raft::types::Runtime;
 use crate::security::ca::Authority;
 use crate::simulated;
 
-/// How many seeds the tests here run together, unless BULKHEAD_SEEDS says otherwise.
+/// The total number of seeds, unless `BULKHEAD_SEEDS` overrides it.
 const SEEDS: u64 = 200;
-/// Of these clusters.
+/// The node lease of the simulated clusters.
 const LEASE: Duration = Duration::from_millis(state::LEASE_MS as u64);
 
 thread_local! {
-    /// Whose each task is: what a task spawns is its host's too.
+    /// The host of each task. A spawned task inherits its parent's host.
     static TASKS: RefCell<HashMap<Id, u64>> = RefCell::default();
-    /// What panicked in the world of this thread; None outside of one.
+    /// The panics of this thread's simulation; `None` outside a simulation.
     static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
-/// Runs it in a world of its own.
+/// Runs `work` in a new simulation.
 fn in_world<T>(seed: u64, work: impl Future<Output = T>) -> T {
     TASKS.take();
     simulated::set_host(0);
@@ -98,7 +84,7 @@ fn in_world<T>(seed: u64, work: impl Future<Output = T>) -> T {
     })
 }
 
-/// What came of a seed; panics of any task are violations.
+/// Runs the scenario of one seed. A panic in any task is a violation.
 fn run(seed: u64) -> story::Told {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -123,7 +109,7 @@ fn run(seed: u64) -> story::Told {
     told
 }
 
-/// A CA is made of the machine's own randomness, so all seeds have the same one.
+/// Generating a CA uses real randomness, so all seeds share one.
 fn authority() -> Arc<Authority> {
     static AUTHORITY: OnceLock<Arc<Authority>> = OnceLock::new();
     let made = || Arc::new(Authority::generate("simulated", 0).expect("a CA"));
@@ -134,11 +120,11 @@ fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(
         text.parse()
-            .unwrap_or_else(|_| panic!("{name}={text} is no number")),
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
     )
 }
 
-/// Every fourth seed from `part` on, or the one that BULKHEAD_SEED names.
+/// Runs every fourth seed, starting at `part`, or only the seed in `BULKHEAD_SEED`.
 fn part(part: u64) {
     if let Some(level) = std::env::var_os("RUST_LOG") {
         let level = tracing_subscriber::EnvFilter::new(level.to_string_lossy());
@@ -148,7 +134,7 @@ fn part(part: u64) {
             .try_init()
             .is_err()
         {
-            eprintln!("something else takes the logs");
+            eprintln!("a tracing subscriber is already installed");
         }
     }
     let seeds = number("BULKHEAD_SEEDS").unwrap_or(SEEDS);
@@ -170,7 +156,9 @@ fn part(part: u64) {
             eprint!("{}", told.trace);
         }
         if !told.violations.is_empty() {
-            eprintln!("seed {seed}: alone with BULKHEAD_SEED={seed} cargo simulation (and BULKHEAD_TRACE=1)");
+            eprintln!(
+                "seed {seed}: reproduce with BULKHEAD_SEED={seed} cargo simulation (and BULKHEAD_TRACE=1)"
+            );
             for violation in &told.violations {
                 eprintln!("seed {seed}: {violation}");
             }
@@ -180,12 +168,12 @@ fn part(part: u64) {
     eprintln!(
         "{calls} calls were answered, {changes} changes applied, {ended} processes ended, {led} terms had a leader"
     );
-    assert!(failed.is_empty(), "seeds {failed:?} show what should never be");
-    eprintln!("stories in which it came about: {feats:?}");
+    assert!(failed.is_empty(), "seeds {failed:?} violate an invariant");
+    eprintln!("scenarios that reached each coverage goal: {feats:?}");
     let has_all = feats.values().all(|stories| *stories > 0);
     assert!(
         has_all || seeds.end - seeds.start < SEEDS,
-        "the stories have become too tame"
+        "some coverage goal was not reached in any scenario"
     );
 }
 

@@ -1,9 +1,8 @@
-//! A simulated network, in the place of TCP, TLS and HTTP/2: what one host calls of another is delayed, overtaken, held up,
-//! broken off and repeated as a seed decides.
+//! A simulated network that replaces TCP, TLS and HTTP/2. The seed decides which calls are delayed, reordered, blocked, broken or
+//! duplicated.
 //!
-//! As connections have it, the frames of one call stay in order and none of them is lost alone: a way that is cut holds
-//! them back, and whoever waits too long gives the call up. Then nobody knows what arrived. A call that its caller drops is
-//! dropped at its other end too, a little later and wherever it stands.
+//! As on a real connection, the frames of one call stay in order and are never lost individually. A cut link holds them back until the call
+//! times out, and its outcome is then unknown. When a caller drops a call, the handler is cancelled a little later, at an arbitrary point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -31,18 +30,18 @@ use crate::raft::types::Runtime;
 use crate::security::listen::Caller;
 use crate::simulated::{self, Random};
 
-/// A machine: members have their number, agents and clients higher ones.
+/// The id of a machine. Members use their member id; agents and clients use higher numbers.
 pub(super) type Host = u64;
-/// Agents' numbers begin above this; members' are places in the log and stay below.
+/// The offset of agent ids. Member ids follow the log index and stay below it.
 pub(super) const AGENTS: Host = 1_000_000;
-/// Clients' numbers begin above this.
+/// The offset of client ids.
 pub(super) const CLIENTS: Host = 2_000_000;
 
-/// Who waits for a host that says nothing gives up after this time, as the keepalive of HTTP/2 does.
+/// The timeout for a silent host, which models the HTTP/2 keepalive.
 const GIVE_UP: Duration = Duration::from_secs(12);
-/// Frames of a call under way in one direction; then its sender waits.
+/// Frames in flight per call and direction before the sender blocks.
 const WINDOW: usize = 64;
-/// Calls that do no harm when a message comes twice. Others a connection never repeats.
+/// Idempotent calls, which the network may duplicate. A real connection never repeats the others.
 const REPEATABLE: [&str; 4] = ["/Vote", "/PreVote", "/ReadIndex", "/RenewLeases"];
 
 /// Which of a member's two ports.
@@ -52,24 +51,24 @@ pub(super) enum Port {
     Api,
 }
 
-/// How bad it is, for each message.
+/// The delays and fault probabilities for each message.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Weather {
-    /// Least and longest usual delay in milliseconds.
+    /// The minimum and maximum normal delay, in milliseconds.
     pub(super) delay_ms: (u64, u64),
-    /// Of a thousand: much later than usual.
+    /// The probability of a much longer delay, per mille.
     pub(super) late: u64,
-    /// Of a thousand: the call breaks off here.
+    /// The probability that the call breaks, per mille.
     pub(super) broken: u64,
-    /// Of a thousand: comes twice, where that does no harm.
+    /// The probability that an idempotent call is duplicated, per mille.
     pub(super) repeated: u64,
 }
 
-/// Clones are the same network.
+/// The simulated network. Clones share state.
 #[derive(Clone)]
 pub(super) struct Network {
     shared: Arc<Mutex<Shared>>,
-    /// Something about ways or hosts has changed.
+    /// Notified when a link or a host changes.
     changed: watch::Sender<()>,
 }
 
@@ -77,19 +76,19 @@ struct Shared {
     random: Random,
     weather: Weather,
     hosts: BTreeMap<Host, Life>,
-    /// Nothing passes from the one to the other.
+    /// Directed links that deliver nothing.
     cut: BTreeSet<(Host, Host)>,
     began: Instant,
     trace: String,
 }
 
-/// A host from one start to its end.
+/// One run of a host, from its start to its crash.
 struct Life {
     number: u64,
     lives: bool,
-    /// What it answers on its ports, as far as they are open.
+    /// The services on its open ports.
     serves: BTreeMap<Port, Routes>,
-    /// It ended without a word: nothing says so to whoever waits for it.
+    /// It crashed without closing its connections, so peers must time out.
     silent: bool,
 }
 
@@ -124,7 +123,7 @@ impl Network {
         self.lock().weather = weather;
     }
 
-    /// A host begins a life, whose number it gives. It serves nothing yet.
+    /// Starts a new incarnation of a host, without services, and returns its number.
     pub(super) fn begin(&self, host: Host) -> u64 {
         let mut shared = self.lock();
         let number = shared.hosts.get(&host).map_or(1, |life| life.number + 1);
@@ -136,18 +135,18 @@ impl Network {
         };
         let before = shared.hosts.insert(host, life);
         drop(shared);
-        drop(before); // with services, whose ends may call in here
+        drop(before); // outside the lock, because dropping services can call into the network
         number
     }
 
-    /// What it answers on a port from now on.
+    /// Opens a port of a host.
     pub(super) fn serve(&self, host: Host, port: Port, routes: Routes) {
         if let Some(life) = self.lock().hosts.get_mut(&host) {
             life.serves.insert(port, routes);
         }
     }
 
-    /// Its life ends: of what it still tries to say nothing arrives.
+    /// Stops a host. Its later messages are not delivered.
     pub(super) fn end(&self, host: Host, silent: bool) {
         let mut shared = self.lock();
         let served = shared.hosts.get_mut(&host).map(|life| {
@@ -159,37 +158,37 @@ impl Network {
         self.changed.send_replace(());
     }
 
-    /// From now on nothing passes on these ways.
+    /// Cuts these directed links.
     pub(super) fn cut(&self, ways: impl IntoIterator<Item = (Host, Host)>) {
         self.lock().cut.extend(ways);
         self.changed.send_replace(());
     }
 
-    /// These ways are open.
+    /// Restores these links.
     pub(super) fn open(&self, ways: &[(Host, Host)]) {
         self.lock().cut.retain(|way| !ways.contains(way));
         self.changed.send_replace(());
     }
 
-    /// Every way is open.
+    /// Restores all links.
     pub(super) fn heal(&self) {
         self.lock().cut.clear();
         self.changed.send_replace(());
     }
 
-    /// Notes what happened.
+    /// Appends a line to the trace.
     pub(super) fn note(&self, what: std::fmt::Arguments<'_>) {
         let mut shared = self.lock();
         let at = shared.began.elapsed().as_micros();
         writeln!(shared.trace, "{at} {what}").expect("a String takes everything");
     }
 
-    /// Everything that happened.
+    /// Returns the trace of the whole run.
     pub(super) fn trace(&self) -> String {
         self.lock().trace.clone()
     }
 
-    /// The channel of a host in this life to another one.
+    /// Returns a channel from one incarnation of a host to another host.
     pub(super) fn link(&self, from: (Host, u64), to: Host, port: Port, caller: Caller) -> Link {
         Link {
             network: self.clone(),
@@ -200,7 +199,7 @@ impl Network {
         }
     }
 
-    /// The number of its life, also when that has ended.
+    /// Returns the number of a host's latest incarnation, even if it has stopped.
     pub(super) fn life(&self, host: Host) -> u64 {
         self.lock().hosts.get(&host).map_or(0, |life| life.number)
     }
@@ -246,7 +245,7 @@ impl Network {
         REPEATABLE.iter().any(|call| path.ends_with(call)) && shared.random.per_mille(chance)
     }
 
-    /// Runs it as a task of this host.
+    /// Spawns a task that belongs to this host.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         host: Host,
@@ -257,7 +256,7 @@ impl Network {
     }
 }
 
-/// What one host calls another by.
+/// A gRPC channel between two hosts.
 #[derive(Clone)]
 pub(super) struct Link {
     network: Network,
@@ -296,12 +295,12 @@ impl Link {
             path: request.uri().path().to_owned().into(),
             ended: watch::Sender::new(false),
         };
-        // From here on: whoever drops this, or the answer's body, leaves.
+        // Dropping this future, or later the response body, cancels the call.
         let leaving = Leaving(call.clone());
         call.spawn(self.from.0, call.clone().supervise());
         let answer = async {
             call.pass(self.from, to).await?;
-            // Else the connection is refused.
+            // Without a service on the port, the connection is refused.
             let routes = network
                 .lock()
                 .hosts
@@ -335,18 +334,18 @@ impl Link {
 type Frames = ReceiverStream<Result<Frame<Bytes>, Status>>;
 type End = (Host, u64);
 
-/// One call, from its request to the end of its answer.
+/// One call, from its request to the end of its response.
 #[derive(Clone)]
 struct Call {
     network: Network,
     caller: End,
     callee: End,
     path: Arc<str>,
-    /// It broke off, or its caller left.
+    /// Set when the call breaks or its caller cancels it.
     ended: watch::Sender<bool>,
 }
 
-/// The caller's end.
+/// Cancels the call, after a network delay, when it is dropped.
 struct Leaving(Call);
 
 impl Drop for Leaving {
@@ -368,7 +367,7 @@ impl Call {
         self.network.spawn(host, work);
     }
 
-    /// None when the call ends first.
+    /// Runs `work`, or returns `None` if the call ends first.
     async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut ended = self.ended.subscribe();
         tokio::select! {
@@ -378,7 +377,7 @@ impl Call {
         }
     }
 
-    /// Ends the call once an end of it is gone, or a way was cut for too long.
+    /// Ends the call when either host stops, or a link stays cut for too long.
     async fn supervise(self) {
         let mut changed = self.network.changed.subscribe();
         let mut since = None;
@@ -420,7 +419,7 @@ impl Call {
         }
     }
 
-    /// One message passes, or never does.
+    /// Transmits one message. Returns `None` if the call breaks.
     async fn pass(&self, from: End, to: End) -> Option<()> {
         tokio::time::sleep(self.network.delay()).await;
         self.arrive(from, to).await
@@ -438,7 +437,7 @@ impl Call {
         Some(())
     }
 
-    /// The callee's side: what it answers goes back.
+    /// Runs the handler on the callee and transmits its response.
     async fn handle(
         self,
         mut routes: Routes,
@@ -458,7 +457,7 @@ impl Call {
         }
     }
 
-    /// What comes of a body at the other end.
+    /// Transmits a body frame by frame.
     fn stream(&self, mut body: Body, from: End, to: End) -> Frames {
         let (queue, mut queued) = mpsc::channel(WINDOW);
         let (frames, received) = mpsc::channel(WINDOW);
@@ -505,7 +504,7 @@ impl Call {
         ));
     }
 
-    /// The request, which comes once more, later; that answer goes nowhere.
+    /// Delivers the request a second time after a delay, and discards that response.
     async fn repeat(&self, parts: &http::request::Parts, body: Body, mut routes: Routes) -> Option<Body> {
         let bytes = body.collect().await.ok()?.to_bytes();
         let whole = || Body::new(Full::new(bytes.clone()));

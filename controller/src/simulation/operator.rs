@@ -1,4 +1,4 @@
-//! Who runs Deployments, and who is in their way.
+//! Simulated clients that manage Deployments, cordon nodes and delete pods.
 
 use model::{at_most_once, object};
 use proto::state::v1::DeleteOp;
@@ -15,10 +15,10 @@ use super::fence::GRACE_S;
 use super::history::{Told, version};
 use crate::security::new_uuid;
 
-/// Deployments of the operator, and their most replicas; each asks for half a CPU.
+/// The Deployments and their maximum replicas. Each pod requests half a CPU.
 const DEPLOYMENTS: [&str; 3] = ["web", "db", "queue"];
 const REPLICAS_MAX: u64 = 6;
-/// A Deployment of a pod that must not run twice.
+/// The Deployment with an at-most-once pod.
 const ONLY: &str = "only";
 
 impl Client {
@@ -35,7 +35,7 @@ impl Client {
             self.rest(100, 1500).await;
             let name = names[self.random.below(names.len() as u64) as usize];
             let replicas = match name {
-                // Mostly one: only that can be one too many.
+                // Usually one replica, because only a running pod can be duplicated.
                 ONLY => i32::from(self.random.below(4) > 0),
                 _ => self.random.below(REPLICAS_MAX + 1) as i32,
             };
@@ -48,7 +48,7 @@ impl Client {
         }
     }
 
-    /// Is in their way: closes nodes for new pods, opens them again, and deletes pods, which others then replace.
+    /// Cordons and uncordons random nodes, and deletes random pods.
     pub(super) async fn disturb(mut self, nodes: Vec<String>, until: Instant) {
         while Instant::now() < until {
             self.rest(20, 600).await;
@@ -66,7 +66,7 @@ impl Client {
         }
     }
 
-    /// Those with these labels, as any member has them; none where it does not answer.
+    /// Lists the pods with these labels from a random member's local state. Empty if the member does not respond.
     pub(super) async fn pods(&mut self, labels: &str) -> Vec<Object> {
         let request = ListRequest {
             kind: "Pod".to_owned(),
@@ -80,7 +80,7 @@ impl Client {
         listed.map_or_else(|_| Vec::new(), |pods| pods.items)
     }
 
-    /// After a while, once.
+    /// Deletes the at-most-once pod once, after a random delay.
     pub(super) async fn delete_what_must_not_run_twice(mut self) {
         self.rest(0, 6000).await;
         self.delete_any_pod(&format!("app={ONLY}")).await;
@@ -105,7 +105,7 @@ impl Client {
             request_id: new_uuid(),
             ..DeleteRequest::default()
         };
-        // Whether or not it is deleted: the checks follow what members apply.
+        // The outcome does not matter, because the checks use the applied changes.
         if let Err(status) = self.within(api.delete(request)).await {
             tracing::debug!(%status, "a pod was not deleted");
         }

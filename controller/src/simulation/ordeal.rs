@@ -1,7 +1,7 @@
-//! One misfortune that lasts longer than a lease, alone and where it hurts, for a cluster that has come to rest.
+//! A single targeted fault that outlasts a lease, injected after the cluster has converged.
 //!
-//! In the trouble before, the next one comes too soon for these: each new leader waits a whole lease before it calls a node lost, and
-//! ways are open again before a leader gives a change up. Hardly anybody writes meanwhile, so that their time costs little.
+//! The random faults follow each other too quickly for these cases: each new leader waits a full lease before it marks a node lost, and
+//! partitions heal before a leader abandons a membership change. There is almost no load in this phase, so it is cheap to simulate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use super::story::{KEEPER, Story};
 use crate::raft::MemberId;
 use crate::simulated;
 
-/// From a little more than a lease until what must not run twice is replaced, and a little more.
+/// The fault's duration: from just over a lease to beyond the replacement of an at-most-once pod.
 const LASTS_MS: (u64, u64) = (7000, 15_000);
-/// Longest that a change of the members is waited for.
+/// The longest wait for a membership change to appear.
 const CHANGE_MAX: Duration = Duration::from_secs(3);
 
 impl Story {
-    /// Returns when it is over, with the clients that may still be at work.
+    /// Returns after the fault's duration, with the clients that may still be running.
     pub(super) async fn ordeal(&mut self, keeper: Arc<Mutex<Keeper>>) -> Vec<JoinHandle<()>> {
         for id in self.machines.keys() {
             simulated::set_busy(*id, self.world.busy);
         }
         let lasts = self.random.millis(LASTS_MS.0, LASTS_MS.1);
-        // Of fewer than three the others can't choose another one.
+        // With fewer than three members, the others cannot elect a leader.
         let leader = self.leader().filter(|_| self.machines.len() >= 3);
         let client = match (leader, self.random.below(4)) {
             (Some(leader), 0) => {
@@ -43,7 +43,7 @@ impl Story {
         client.into_iter().collect()
     }
 
-    /// The other members go on without it, while agents and clients reach it as before.
+    /// Partitions the leader from the other members. Agents and clients still reach it.
     fn leave_alone(&mut self, leader: MemberId) {
         self.note(format_args!("{leader} is left alone"));
         let others = self.machines.keys().copied().filter(|id| *id != leader);
@@ -51,7 +51,8 @@ impl Story {
         self.world.network.cut(ways);
     }
 
-    /// Just when its log has one member more or less, or the last step of a change of the voters, and before the others hear of that.
+    /// Isolates the leader just after it appends a membership change, or the final step of joint consensus, and before it replicates that
+    /// entry.
     async fn leave_alone_with_a_change(
         &mut self,
         leader: MemberId,
@@ -76,7 +77,7 @@ impl Story {
         changing
     }
 
-    /// The one that runs what must not run twice, if any does. Now and then somebody deletes that meanwhile.
+    /// Partitions or crashes a node, preferably the one with the at-most-once pod. Sometimes a client deletes that pod meanwhile.
     fn lose_a_node(&mut self, lasts: Duration) -> Option<JoinHandle<()>> {
         let monitors = &self.world.monitors;
         let fenced = self.nodes.iter().find(|node| monitors.any_runs(&node.name));

@@ -1,4 +1,4 @@
-//! When trouble is over a cluster has to come to rest, as it was asked for.
+//! Checks that a cluster converges to its desired state after the faults stop.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::raft::MemberId;
 use crate::simulated;
 use crate::store::sim::Fault;
 
-/// How long that may take.
+/// The time limit for convergence.
 const REST_MAX: Duration = Duration::from_secs(120);
 
 impl Story {
-    /// The trouble is over: everyone gets their answers, and all is as it was asked for.
+    /// Heals all faults, then waits until the clients finish and the cluster converges.
     pub(super) async fn rest(
         &mut self,
         clients: Vec<JoinHandle<()>>,
@@ -34,8 +34,8 @@ impl Story {
             machine.set_latency(Duration::from_millis(2));
             simulated::set_busy(*id, Duration::ZERO);
         }
-        // A disk that is still to fail, or failed where nobody had to stop for it, is whole once its machine starts again.
-        // Whoever still has the old version gets the new one.
+        // Restart machines with a pending or unnoticed disk fault, which clears the fault, and machines with the old version, which
+        // upgrades them.
         let fails = |machine: &&Machine| {
             machine.level < self.level || machine.disks().iter().any(|disk| disk.fault() != Fault::None)
         };
@@ -81,7 +81,7 @@ impl Story {
         Ok(state)
     }
 
-    /// The state of all members, when they agree and everything is as it is to be; else what is not.
+    /// Returns the state if all members agree on it and it has converged; otherwise a description of the difference.
     fn unsettled(&self) -> Result<State, String> {
         let mut states = Vec::new();
         for id in self.machines.keys() {

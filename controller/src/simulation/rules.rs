@@ -1,6 +1,7 @@
-//! Pods with rules of placement: who makes and deletes them, and whether their rules hold.
+//! Creates and deletes pods with scheduling constraints, and checks those constraints.
 //!
-//! Each is made by itself, so that they come in any order, under any leader. Applying a bind looks at no such rule.
+//! Each pod is created separately, so they arrive in any order and under any leader. The state machine does not check these constraints
+//! when it applies a binding.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +12,9 @@ use super::client::Client;
 use super::kinds::{has_ended, is_going, node_of};
 use super::story::NODES;
 
-/// The label that says to which group a pod belongs.
+/// The label that names a pod's group.
 const GROUP: &str = "rule";
-/// Nodes that those who keep apart don't want: so they have few, and mostly somebody waits.
+/// Nodes that the anti-affinity pods avoid, so that one of those pods is usually pending.
 const SHUNNED: [&str; 2] = ["n1", "n2"];
 
 const APART: &str = "affinity: {
@@ -21,12 +22,12 @@ const APART: &str = "affinity: {
       [{matchExpressions: [{key: kubernetes.io/hostname, operator: NotIn, values: SHUNNED}]}]}},
     podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
       [{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {rule: apart}}}]}}";
-/// Of no more pods than there are nodes: whichever of them go meanwhile, a second one on a node is one too many.
+/// There are no more of these pods than nodes, so two on one node always violate the constraint.
 const EVEN: &str = "topologySpreadConstraints:
     [{maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {rule: even}}}]";
 
 impl Client {
-    /// Makes one of them, unless it is there, or deletes one.
+    /// Applies or deletes one random pod with constraints.
     pub(super) async fn stir_pods_with_rules(&mut self) {
         let (group, rule) = match self.random.below(5) {
             0 => return self.delete_any_pod(GROUP).await,
@@ -42,7 +43,7 @@ impl Client {
     }
 }
 
-/// Whether it is a pod of this group that has a node.
+/// Whether the object is a scheduled pod of this group.
 pub(super) fn is_placed(found: &Object, group: &str) -> bool {
     object::meta(found)
         .labels
@@ -51,7 +52,7 @@ pub(super) fn is_placed(found: &Object, group: &str) -> bool {
         && object::of::<Pod>(found).is_some_and(|pod| !node_of(pod).is_empty())
 }
 
-/// A rule that does not hold among these pods. Those on their way out count for anti-affinity, and not for a spread.
+/// Returns a violated constraint. Terminating pods count for anti-affinity, but not for topology spread.
 pub(super) fn broken<'a>(pods: impl Iterator<Item = (&'a Object, &'a Pod)>) -> Option<String> {
     let (mut apart, mut even) = (BTreeSet::from(SHUNNED), BTreeSet::new());
     pods.filter(|(_, pod)| !has_ended(pod)).find_map(|(found, pod)| {

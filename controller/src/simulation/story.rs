@@ -1,5 +1,5 @@
-//! One simulated cluster from its beginning to its end: it is made, lives through whatever the seed has in store while
-//! clients write, read and watch, and has to come to rest as it was asked for; and once more after an ordeal.
+//! One simulated scenario. A cluster is bootstrapped, suffers the seed's faults under client load, and must converge. It must converge
+//! again after one long fault.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,62 +30,62 @@ use crate::security::new_uuid;
 use crate::simulated::{self, Random};
 use crate::store::sim::Fault;
 
-/// Before and after trouble.
+/// The network conditions outside the fault phase.
 pub(super) const CALM: Weather = Weather {
     delay_ms: (1, 3),
     late: 0,
     broken: 0,
     repeated: 0,
 };
-/// How long trouble lasts.
+/// The minimum and maximum duration of the fault phase.
 const TROUBLE_S: (u64, u64) = (15, 30);
-/// How long making a cluster may take.
+/// The time limit for bootstrapping the cluster.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
-/// Longest a controller's process is away.
+/// The longest downtime of a controller.
 const AWAY_MS_MAX: u64 = 6000;
-/// Longest an agent is: well beyond its lease, so that its node is lost.
+/// The longest downtime of an agent. It far exceeds the lease, so that nodes are lost.
 const AGENT_AWAY_MS_MAX: u64 = 16_000;
 const WRITERS: u64 = 4;
 const WATCHERS: u64 = 2;
 pub(super) const NODES: u64 = 4;
-/// The first member; later ones get their numbers as they join.
+/// The first member. Later members get their ids when they join.
 const FIRST: (&str, MemberId) = ("c1", 1);
-/// The client that changes the members.
+/// The host of the client that changes the membership.
 pub(super) const KEEPER: Host = CLIENTS + 1;
-/// Longest that a misfortune waits for its moment.
+/// How long a fault waits for pending pods before it is injected anyway.
 const AIM_MAX: Duration = Duration::from_millis(400);
 
-/// What came of a seed.
+/// The result of one seed.
 #[derive(Debug, Default)]
 pub(super) struct Told {
     pub(super) violations: Vec<String>,
     pub(super) trace: String,
-    /// Calls that were answered, changes of objects, processes that ended, terms that had a leader.
+    /// Counts of completed calls, object changes, process exits, and terms with a leader.
     pub(super) calls: usize,
     pub(super) changes: usize,
     pub(super) ended: usize,
     pub(super) led: usize,
-    /// Those of `kinds::FEATS` that came about.
+    /// The coverage goals that the scenario reached.
     pub(super) feats: Vec<&'static str>,
 }
 
 pub(super) struct Story {
     pub(super) world: World,
     pub(super) random: Random,
-    /// Those of the members: also of one that has not got its vote yet, not of one that is lost or was removed.
+    /// The machines of voters and learners, without destroyed and removed members.
     pub(super) machines: BTreeMap<MemberId, Machine>,
     pub(super) nodes: Vec<agent::Node>,
-    /// How many clients there are, with numbers from the first on.
+    /// The number of clients, whose hosts are numbered consecutively.
     pub(super) clients: u64,
     ended: mpsc::Receiver<Ended>,
     order: mpsc::Sender<Order>,
     orders: mpsc::Receiver<Order>,
-    /// When machines and agents start again.
+    /// The scheduled restarts of machines and agents.
     pub(super) starts: BTreeMap<Host, Instant>,
     ends: usize,
-    /// What new machines know: at first less, where a cluster is to be upgraded.
+    /// The schema level of newly started machines. It starts lower in upgrade scenarios.
     pub(super) level: u32,
-    /// Members looked from the beginning whether a pod has room where it is bound.
+    /// Whether the state machine has checked node capacity for every binding, which the oldest schema level does not do.
     has_room: bool,
     /// A clock has jumped.
     pub(super) has_wrong_clocks: bool,
@@ -106,7 +106,7 @@ pub(super) async fn tell(seed: u64, authority: Arc<Authority>) -> Told {
     story.end()
 }
 
-/// The leader is heard by all and hears nobody: how long it takes until another member has a write acknowledged.
+/// Cuts the leader's inbound links, and returns the time until another member gets a write acknowledged.
 pub(super) async fn deafen_the_leader(seed: u64, authority: Arc<Authority>) -> Result<Duration, String> {
     let mut story = Story::new(seed, authority);
     story.begin(3).await?;
@@ -170,7 +170,7 @@ impl Story {
 
     async fn live(&mut self, size: usize, changes_members: bool) -> Result<(), String> {
         let keeper = Arc::new(Mutex::new(self.begin(size).await?));
-        // Whoever joins from now on is of the new version, and machines get it one by one as they start again.
+        // From now on, machines get the new version when they join or restart.
         self.level = SCHEMA_LEVEL;
         let until = Instant::now() + self.random.millis(1000 * TROUBLE_S.0, 1000 * TROUBLE_S.1);
         let (goal, goals) = watch::channel(None);
@@ -190,7 +190,7 @@ impl Story {
         Ok(())
     }
 
-    /// As an operator makes it: one member, then more, then nodes.
+    /// Bootstraps the cluster as an operator would: the first member, the other members, then the agents.
     async fn begin(&mut self, size: usize) -> Result<Keeper, String> {
         let (name, id) = FIRST;
         self.carry_out(Order::Start { id });
@@ -299,7 +299,7 @@ impl Story {
         let (at, other) = client(&mut self.random);
         let names = self.nodes.iter().map(|node| node.name.clone()).collect();
         clients.push(self.world.network.spawn(at, other.disturb(names, until)));
-        // Every other story is of Deployments alone: what happens seldom to those would else happen more seldom still.
+        // Half of the scenarios have only Deployments, so that their rare cases are not diluted further.
         if self.random.below(2) == 0 {
             let (at, worker) = client(&mut self.random);
             clients.push(self.world.network.spawn(at, worker.work(until)));
@@ -313,14 +313,14 @@ impl Story {
         (clients, watchers)
     }
 
-    /// One misfortune after the other, some of them when it hurts.
+    /// Injects random faults until the deadline, some of them timed to hit scheduling.
     async fn trouble(&mut self, until: Instant) {
         let mut fortune = Fortune::new(&mut self.random);
         self.bad_weather();
         if self.machines.values().any(|machine| machine.level < self.level) && self.random.below(2) == 0 {
             self.upgrade_the_next_leader().await;
         }
-        // A log has few segments in a story: later on this would often wait in vain.
+        // A scenario has few segment rolls, so this fault must be armed early.
         if self.random.below(3) == 0 {
             self.crash_amid_many_writes();
         }
@@ -334,7 +334,7 @@ impl Story {
         }
     }
 
-    /// Until the leader has pods that are to get a node: that is on its way then.
+    /// Advances time until the leader has unscheduled pods, whose bindings are then in flight.
     async fn pass_time_until_pods_wait(&mut self, until: Instant) {
         let until = until.min(Instant::now() + AIM_MAX);
         while Instant::now() < until {
@@ -346,7 +346,7 @@ impl Story {
         }
     }
 
-    /// Until then: what has ended is taken away, and starts again when its time comes.
+    /// Advances time, handling process exits, machine commands and restarts.
     pub(super) async fn pass_time(&mut self, until: Instant) {
         loop {
             let start = self.starts.values().min().copied().unwrap_or(until).min(until);
@@ -372,13 +372,13 @@ impl Story {
         }
     }
 
-    /// A process that can't go on ends; its machine starts it again.
+    /// Handles a process that exited by itself, and schedules its restart.
     fn has_ended(&mut self, id: MemberId, life: u64, why: &str) {
         let Some(machine) = self.machines.get(&id).filter(|machine| machine.is_life(life)) else {
             return;
         };
         self.world.network.note(format_args!("{id}.{life} ends: {why}"));
-        // What a crash or a full disk leaves is never damage.
+        // A crash or a full disk must never be reported as corruption.
         let faulty = machine.disks().iter().any(|disk| disk.fault() != Fault::None);
         if why.contains("damaged") || !faulty {
             self.world.history.violated(format!("member {id} ends: {why}"));

@@ -1,4 +1,4 @@
-//! The volumes on a node's disk: made for the first pod that has one, removed by an order.
+//! The volumes on a simulated node. A volume is created for its first pod, and removed when an item orders that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,16 +6,16 @@ use proto::v1::volume::Source;
 use proto::v1::{BoundVolume, NodeVolume, Pod};
 use rpc::v1::{Desired, item};
 
-/// What a node's disk keeps of them.
+/// The volume state on a node's disk.
 #[derive(Default)]
 pub(super) struct Volumes {
     there: BTreeSet<String>,
     removed: BTreeSet<String>,
-    /// Uids of those that are to be removed, by the keys of their items.
+    /// The uids of the volumes to remove, by item key.
     orders: BTreeMap<String, String>,
 }
 
-/// Those of a pod.
+/// Returns the bound volumes of a pod.
 pub(super) fn of(pod: &Pod) -> Vec<BoundVolume> {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes);
     let bound = volumes.filter_map(|volume| match &volume.source {
@@ -26,7 +26,7 @@ pub(super) fn of(pod: &Pod) -> Vec<BoundVolume> {
 }
 
 impl Volumes {
-    /// Has one for a pod; else why a real node would not.
+    /// Provides a volume for a pod. Fails where a real node would find the volume missing.
     pub(super) fn publish(&mut self, volume: &BoundVolume) -> Result<(), String> {
         let uid = &volume.uid;
         if !self.there.contains(uid) && (volume.made || self.removed.contains(uid)) {
@@ -51,7 +51,7 @@ impl Volumes {
         self.orders.retain(|key, _| stands(key));
     }
 
-    /// Carries out the orders for those that no pod has, and tells what there is then.
+    /// Removes the ordered volumes that no pod uses, and returns the status of all volumes.
     pub(super) fn tell(&mut self, is_held: impl Fn(&str) -> bool) -> Vec<NodeVolume> {
         for uid in self.orders.values().filter(|uid| !is_held(uid)) {
             self.there.remove(uid);

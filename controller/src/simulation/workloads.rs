@@ -1,4 +1,4 @@
-//! Who runs a database, a daemon and batch work, beside the Deployments; and who evicts pods.
+//! A simulated client that runs a StatefulSet, a DaemonSet, Jobs and CronJobs, and evicts pods.
 
 use model::{object, read};
 use proto::state::v1::Evict;
@@ -8,14 +8,14 @@ use tokio::time::Instant;
 use super::client::Client;
 use crate::security::new_uuid;
 
-/// At least so many ready pods of the Deployment `web` are left by evictions.
+/// The `minAvailable` of the PodDisruptionBudget for the Deployment `web`.
 pub(super) const SPARED: usize = 1;
 /// Most replicas of the StatefulSet.
 const REPLICAS_MAX: u64 = 3;
-/// Most Jobs of a story: they have to come to their ends when it is calm again.
+/// The most Jobs per scenario, since all must finish during convergence.
 const JOBS_MAX: u64 = 4;
 
-/// What is there all the time. The simulation begins shortly before clocks in Berlin skip from 2 to 3.
+/// Objects that exist throughout. The simulation starts shortly before clocks in Berlin skip from 02:00 to 03:00.
 const STANDING: &str = "
 {apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: SPARED, selector: {matchLabels: {app: web}}}}
 ---
@@ -47,7 +47,7 @@ spec:
   volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]
 ";
 
-/// Most pairs of Deployments with a shared claim in one story.
+/// The most pairs of Deployments with a shared claim per scenario.
 const PAIRS_MAX: u64 = 2;
 
 const SHARED_CLAIM: &str = "
@@ -86,7 +86,7 @@ metadata: {name: pieces-NUMBER}
 spec: {completionMode: Indexed, completions: 5, parallelism: 2, backoffLimit: 2, template: {spec: WORK}}
 ";
 
-/// It needs most of a node: others mostly have to end for it.
+/// A Job that needs most of a node, so it usually preempts other pods.
 const URGENT: &str = "
 apiVersion: batch/v1
 kind: Job
@@ -101,7 +101,7 @@ spec:
 ";
 
 impl Client {
-    /// Until the time is over. A cluster that is not upgraded yet refuses all of it.
+    /// Applies random workloads until the deadline. A cluster at the old schema level rejects all of them.
     pub(super) async fn work(mut self, until: Instant) {
         let (mut stands, mut jobs, mut pairs) = (false, 0, 0);
         while Instant::now() < until {
@@ -129,7 +129,7 @@ impl Client {
         }
     }
 
-    /// Whether it is known to be there.
+    /// Fills in the placeholders and applies the manifest. Returns whether that was confirmed.
     pub(super) async fn bring(&mut self, manifest: &str, number: u64) -> bool {
         let text = manifest
             .replace("WORK", WORK)
@@ -152,7 +152,7 @@ impl Client {
         self.within(api.apply(request)).await.is_ok()
     }
 
-    /// Asks for all pods of `web` to go, at once and at any members, as drains of several nodes do.
+    /// Evicts all pods of `web` concurrently through random members, as simultaneous drains do.
     async fn evict_all(&mut self) {
         let mut calls = Vec::new();
         for pod in &self.pods("app=web").await {
@@ -169,7 +169,7 @@ impl Client {
             calls.push(async move { api.evict(request).await });
         }
         let all = async { Ok(tonic::Response::new(futures_util::future::join_all(calls).await)) };
-        // Whether or not they go: the checks follow what members apply.
+        // The outcome does not matter, because the checks use the applied changes.
         if let Err(status) = self.within(all).await {
             tracing::debug!(%status, "evictions were not answered");
         }

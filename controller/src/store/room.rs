@@ -24,7 +24,7 @@ impl Room {
 /// A disk that is nearly full.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the disk of member {member} has {} MiB left: nothing is written before it has {} MiB",
+    "the disk of member {member} has {} MiB left: writes resume when it has {} MiB",
     free >> 20,
     wanted.div_ceil(1 << 20)
 )]
@@ -110,7 +110,7 @@ mod tests {
         let full = watched.nearly_full(3).unwrap().to_string();
         assert_eq!(
             full,
-            "the disk of member 3 has 9 MiB left: nothing is written before it has 13 MiB"
+            "the disk of member 3 has 9 MiB left: writes resume when it has 13 MiB"
         );
         assert_eq!(saw(2, 100), (false, true));
         assert!(watched.exhausted(3).is_some());

@@ -136,7 +136,7 @@ impl SimDir {
         let linked: BTreeSet<usize> = names.values().copied().collect();
         let found = |(number, inode): (usize, &Inode)| match linked.contains(&number) {
             true => inode.clone(),
-            false => Inode::default(), // removed: only whoever had it open could read it
+            false => Inode::default(), // an unlinked file does not survive a crash
         };
         let mut inodes: Vec<Inode> = world.inodes.iter().enumerate().map(found).collect();
         for inode in &mut inodes {
@@ -400,7 +400,7 @@ impl File for SimFile {
         let crashed = matches!((&step, world.fault), (Err(_), Fault::CrashAt(_)));
         let inode = &mut world.inodes[self.inode];
         if crashed {
-            return step; // what was to be synced may have got there or not
+            return step; // the pending writes may or may not survive
         }
         let writes = std::mem::take(&mut inode.unsynced_writes);
         if step.is_ok() {

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscalers: why they scale nothing, or less than pods' use asks for.
+//! Explains why a HorizontalPodAutoscaler is inactive or limited.
 
 use model::object;
 use proto::v1::HorizontalPodAutoscaler;
@@ -10,7 +10,7 @@ impl Look<'_> {
         let subject = object::display(&object::from(autoscaler.clone()));
         let conditions = autoscaler.status.as_ref().map(|status| &status.conditions);
         let Some(conditions) = conditions.filter(|conditions| !conditions.is_empty()) else {
-            let message = "it is looked at within 15 s";
+            let message = "the autoscaler is evaluated within 15 s";
             return vec![cause(Severity::Waiting, &subject, "NotObserved", message)];
         };
         let mut causes = Vec::new();
@@ -25,10 +25,10 @@ impl Look<'_> {
                 failed.message.clone(),
             );
             causes.push(match failed.reason.as_str() {
-                "ScalingDisabled" => told.hint("`ctl scale` it to 1 or more to have it scaled"),
-                "FailedGetResourceMetric" | "FailedGetContainerResourceMetric" => {
-                    told.hint("`ctl top pods` shows what is measured; percent are of resources.requests")
-                }
+                "ScalingDisabled" => told.hint("`ctl scale` it to 1 or more to enable autoscaling"),
+                "FailedGetResourceMetric" | "FailedGetContainerResourceMetric" => told.hint(
+                    "`ctl top pods` shows the measured usage; percentages are relative to resources.requests",
+                ),
                 _ => told,
             });
         }

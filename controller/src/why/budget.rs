@@ -13,7 +13,7 @@ impl Look<'_> {
         let subject = object::display(&object::from(budget.clone()));
         let standing = self.state.standing(budget);
         if standing.replicas == 0 {
-            let message = "spec.selector means no pod that runs";
+            let message = "spec.selector matches no running pod";
             return vec![cause(Severity::Info, &subject, "NoPods", message)];
         }
         let Some(kept) = self.state.refuses(budget) else {
@@ -32,7 +32,7 @@ impl Look<'_> {
         let is_short = standing.healthy < standing.desired && policy == Some("");
         vec![match is_short {
             true => told.hint(
-                "pods that are not ready stay too, as they may become so: unhealthyPodEvictionPolicy: AlwaysAllow lets them go",
+                "unready pods are protected too; set unhealthyPodEvictionPolicy: AlwaysAllow to allow their eviction",
             ),
             false => told,
         }]
@@ -59,7 +59,7 @@ impl Look<'_> {
         let kept = pods.filter_map(|pod| Some((object::display(&pod), self.state.kept(&object::key(&pod))?)));
         let told = kept.take(PODS_MAX).map(|(pod, kept)| {
             let hint = format!(
-                "`ctl why pdb/{} -n {}` says more",
+                "`ctl why pdb/{} -n {}` shows the details",
                 kept.budget.name, kept.budget.namespace
             );
             cause(Severity::Waiting, &pod, "DisruptionBudget", kept.to_string()).hint(hint)

@@ -1,4 +1,4 @@
-//! CronJobs: when the next Job comes, and what it waits for.
+//! Explains when a CronJob starts its next Job, and what delays it.
 
 use model::kinds::cron_job::FORBID;
 use model::object;
@@ -22,11 +22,11 @@ impl Look<'_> {
                 .as_ref()
                 .map(|meta| millis(meta.creation_timestamp.as_ref()))
         });
-        // What keeps those that run, and why the last one failed.
+        // Diagnose the active Jobs and the last finished one.
         let (ended, active): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(has_ended);
         causes.extend(active.iter().chain(ended.last()).flat_map(|job| self.job(job)));
         if spec.suspend {
-            let message = "it is suspended: no Jobs come, and times that pass meanwhile are left out";
+            let message = "it is suspended: no Jobs start, and scheduled times are skipped";
             let hint = "apply it with spec.suspend false";
             causes.push(cause(Severity::Waiting, &subject, "Suspended", message).hint(hint));
             return causes;
@@ -41,20 +41,20 @@ impl Look<'_> {
         let due = last.and_then(|last| schedule.latest(last, now, &zone));
         if let (Some(due), Some(running)) = (due, active.first().and_then(|job| job.metadata.as_ref())) {
             let message = format!(
-                "the Job for {} comes once job/{} has ended (concurrencyPolicy: {})",
+                "the Job for {} starts when job/{} has finished (concurrencyPolicy: {})",
                 schedule::text(due, &zone),
                 running.name,
                 spec.concurrency_policy
             );
             let told = cause(Severity::Waiting, &subject, "JobAlreadyActive", message);
             causes.push(match spec.concurrency_policy == FORBID {
-                true => told.hint(format!("`ctl delete job/{}` makes room for it", running.name)),
+                true => told.hint(format!("`ctl delete job/{}` lets it start now", running.name)),
                 false => told,
             });
         }
         if let Some(next) = schedule.next(now, &zone) {
             let message = format!(
-                "the next Job comes in {}, at {}",
+                "the next Job starts in {}, at {}",
                 span((next - now) * 1000),
                 schedule::text(next, &zone)
             );

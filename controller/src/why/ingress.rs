@@ -1,4 +1,4 @@
-//! Ingresses: who serves them, whether their Services have pods, and whether visitors can trust their certificates.
+//! Diagnoses an Ingress: its class, the nodes that serve it, its backends and its certificates.
 
 use model::kinds::ingress::{TLS_SECRET, addresses, backends, certificates, is_of, is_served_by_others};
 use model::kinds::service::EXTERNAL_NAME;
@@ -10,7 +10,7 @@ use x509_parser::prelude::X509Certificate;
 
 use super::{Cause, Look, Severity, cause, span};
 
-/// From when on it is said that a certificate ends soon.
+/// How long before its expiry a certificate is reported.
 const SOON_MS: i64 = 14 * 86_400_000;
 
 impl Look<'_> {
@@ -20,16 +20,16 @@ impl Look<'_> {
             return Vec::new();
         };
         if is_served_by_others(ingress) {
-            return Vec::new(); // what it takes for that is theirs to say
+            return Vec::new(); // another ingress controller is responsible
         }
         if let Err(why) = self.state.serves(ingress) {
-            let message = format!("nobody serves it: {why}");
-            let hint = "write ingressClassName: bulkhead, or make a class of that name with controller: bulkhead.io/ingress";
+            let message = format!("no ingress controller serves it: {why}");
+            let hint = "set ingressClassName: bulkhead, or create an IngressClass of that name with controller: bulkhead.io/ingress";
             return vec![cause(Severity::Error, &subject, "NotServed", message).hint(hint)];
         }
         let mut causes = Vec::new();
         if addresses(ingress).is_empty() {
-            let message = "no node serves it: none is ready, has the ports 80 and 443 free and is not left out by a label";
+            let message = "no node serves it: each node is not ready, has port 80 or 443 in use, or is excluded by a label";
             let hint = "`ctl describe node NODE` shows the condition IngressUnavailable, and the label bulkhead.io/ingress";
             causes.push(cause(Severity::Error, &subject, "NoNode", message).hint(hint));
         }
@@ -50,8 +50,7 @@ impl Look<'_> {
         let name = &backend.name;
         let key = object::key_of(Kind::Service, namespace, name);
         let Some(service) = self.state.get(&key).and_then(object::into::<Service>) else {
-            let message =
-                format!("there is no service {name} in namespace {namespace}: its visitors get 503");
+            let message = format!("there is no service {name} in namespace {namespace}: its clients get 503");
             return vec![cause(Severity::Error, subject, "NoService", message)];
         };
         let spec = service.spec.clone().unwrap_or_default();
@@ -79,7 +78,7 @@ impl Look<'_> {
                     name => format!("{} ({name})", port.port),
                 });
                 let message = format!(
-                    "service {name} has no TCP port {asked}, only {}: its visitors get 503",
+                    "service {name} has no TCP port {asked}, only {}: its clients get 503",
                     there.collect::<Vec<_>>().join(", ")
                 );
                 vec![cause(Severity::Error, subject, "NoPort", message)]
@@ -92,16 +91,16 @@ impl Look<'_> {
         let key = object::key_of(Kind::Secret, namespace, name);
         let Some(secret) = self.state.get(&key).and_then(object::into::<Secret>) else {
             let message = format!(
-                "there is no secret {name} in namespace {namespace}: visitors get a certificate that nobody trusts"
+                "there is no secret {name} in namespace {namespace}: clients get the untrusted default certificate"
             );
             let hint = format!(
-                "`ctl create secret tls {name} --cert FILE --key FILE -n {namespace}` makes it; no program here asks for certificates"
+                "`ctl create secret tls {name} --cert FILE --key FILE -n {namespace}` creates it; Bulkhead does not request certificates itself"
             );
             return vec![error("NoCertificate", message).hint(hint)];
         };
         if secret.r#type != TLS_SECRET {
             let message = format!(
-                "secret {name} is of type {}, and must be of {TLS_SECRET}",
+                "secret {name} is of type {}, but must be of type {TLS_SECRET}",
                 secret.r#type
             );
             return vec![error("NoCertificate", message)];
@@ -113,7 +112,7 @@ impl Look<'_> {
         let Ok((_, certificate)) = parse_x509_certificate(&leaf) else {
             return vec![error(
                 "NoCertificate",
-                format!("tls.crt of secret {name} is no certificate"),
+                format!("tls.crt of secret {name} is not a certificate"),
             )];
         };
         let mut causes = Vec::new();
@@ -126,13 +125,13 @@ impl Look<'_> {
             let ago = span(self.now_ms - until);
             causes.push(error(
                 "CertificateExpired",
-                format!("the certificate of secret {name} has expired {ago} ago"),
+                format!("the certificate of secret {name} expired {ago} ago"),
             ));
         } else if from > self.now_ms {
             let left = span(from - self.now_ms);
             causes.push(error(
                 "CertificateNotValid",
-                format!("the certificate of secret {name} is valid in {left} only"),
+                format!("the certificate of secret {name} is not valid for another {left}"),
             ));
         } else if until < self.now_ms.saturating_add(SOON_MS) {
             let message = format!(
@@ -157,7 +156,7 @@ impl Look<'_> {
     }
 }
 
-/// Hosts that a certificate is for (RFC 9525: not its common name).
+/// Returns the DNS names of a certificate. The common name does not count (RFC 9525).
 fn names(certificate: &X509Certificate) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Jobs: how one ended, and what the next of its pods waits for.
+//! Explains why a Job failed, or why its next pod has not started.
 
 use model::kinds::job::COMPLETION_INDEX;
 use model::object;
@@ -22,7 +22,7 @@ impl Look<'_> {
         if let Some(failed) = failed {
             let message = format!("{}; {} of its pods have failed", failed.message, status.failed);
             let hint = format!(
-                "`ctl logs {subject}` says what they said; `ctl delete {subject}` before it is applied again"
+                "`ctl logs {subject}` shows their output; run `ctl delete {subject}` before you apply it again"
             );
             causes.push(cause(Severity::Error, &subject, word(&failed.reason, "Failed"), message).hint(hint));
         } else if spec.suspend {
@@ -37,15 +37,15 @@ impl Look<'_> {
             && let Some(time) = job::next_try(&status, self.now_ms)
         {
             let message = format!(
-                "{} pods in a row have failed; the next one comes in {}",
+                "{} pods in a row have failed; the next one starts in {}",
                 status.failed_in_a_row,
                 span(time - self.now_ms)
             );
-            let hint = format!("`ctl logs {subject}` says what the last one said");
+            let hint = format!("`ctl logs {subject}` shows the output of the last one");
             causes.push(cause(Severity::Waiting, &subject, "BackOff", message).hint(hint));
         }
         if !status.failed_indexes.is_empty() {
-            let message = format!("the indexes {} were given up", status.failed_indexes);
+            let message = format!("the indexes {} have failed permanently", status.failed_indexes);
             let hint = format!("`ctl get pods -l {COMPLETION_INDEX}=N` shows the pods of one");
             causes.push(cause(Severity::Error, &subject, "FailedIndexes", message).hint(hint));
         }

@@ -25,7 +25,7 @@ impl Look<'_> {
             message.push_str("; the other objects are deleted after the last pod");
         }
         let mut causes = vec![cause(Severity::Waiting, &subject, "Terminating", message)];
-        // Whoever may read a namespace may not be allowed to list its objects, so only counts are shown, as in the conditions.
+        // A user who may read a namespace may not be allowed to list its objects, so only counts are shown, as in the conditions.
         for (finalizer, count) in remaining.finalizers.iter().take(CAUSES_MAX) {
             let message = format!("{count} of the remaining objects have the finalizer {finalizer}");
             let hint = format!(

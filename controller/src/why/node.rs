@@ -1,4 +1,4 @@
-//! Nodes.
+//! Diagnoses a node from its conditions.
 
 use proto::v1::Node;
 
@@ -16,7 +16,7 @@ impl Look<'_> {
                     Severity::Waiting,
                     &subject,
                     "NeverHeard",
-                    "its agent was never heard since it joined",
+                    "its agent has sent no heartbeat since the node joined",
                 )
                 .hint("is bulkhead-agent running there?"),
             ),
@@ -40,7 +40,7 @@ impl Look<'_> {
                         .hint("bring nodes back, or delete those that will not come back with `ctl delete node/NAME`"),
                 ),
                 ("Ready" | "ReplacementPaused", _) => {}
-                // As Kubernetes' own: these hold when something is short.
+                // As in Kubernetes, these conditions are true when there is a problem.
                 (name, "True") if name.ends_with("Pressure") || name.ends_with("Unavailable") => {
                     causes.push(cause(Severity::Error, &subject, name, condition.message.clone()));
                 }
@@ -49,8 +49,13 @@ impl Look<'_> {
         }
         if node.spec.as_ref().is_some_and(|spec| spec.unschedulable) {
             causes.push(
-                cause(Severity::Waiting, &subject, "Cordoned", "it takes no new pods")
-                    .hint(format!("`ctl uncordon {}` lets it take pods again", meta.name)),
+                cause(
+                    Severity::Waiting,
+                    &subject,
+                    "Cordoned",
+                    "it is cordoned and accepts no new pods",
+                )
+                .hint(format!("`ctl uncordon {}` makes it schedulable again", meta.name)),
             );
         }
         causes

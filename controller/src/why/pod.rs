@@ -1,4 +1,4 @@
-//! Pods: where they wait for a node, on it for their containers, and on the way out.
+//! Diagnoses a pod during scheduling, container startup and termination.
 
 use model::{Kind, object, resize, sidecar};
 use proto::v1::{Condition, ContainerStateWaiting, ContainerStatus, Event, Node, Pod, PodStatus};
@@ -7,9 +7,9 @@ use state::place;
 use super::{Cause, Look, Severity, cause, condition, end_text, holds, names, span, word};
 use crate::events::millis;
 
-/// Warnings of this age still say something about now.
+/// The maximum age of a warning event that is still relevant.
 const RECENT_MS: i64 = 10 * 60 * 1000;
-/// Warnings that are told beside the reasons.
+/// The most warning events that are added to the reasons.
 const WARNINGS_MAX: usize = 3;
 
 impl Look<'_> {
@@ -37,7 +37,7 @@ impl Look<'_> {
                     Severity::Error,
                     &subject,
                     word(&isolated.reason, "NotIsolated"),
-                    word(&isolated.message, "its isolation is weaker than asked for"),
+                    word(&isolated.message, "its isolation is weaker than requested"),
                 )
                 .hint(format!("`ctl inspect {subject}` shows each layer")),
             );
@@ -47,7 +47,7 @@ impl Look<'_> {
             causes.extend(under_way.map(|it| cause(Severity::Waiting, &subject, name, it.message.clone())));
         }
         let before = causes.len();
-        // Sidecars go on and are to be ready, as the others.
+        // Sidecars keep running and must be ready, like regular containers.
         let spec = pod.spec.as_ref();
         let lasts = |name: &str| spec.is_some_and(|spec| sidecar::lasting(spec).any(|one| one.name == name));
         let containers = status
@@ -77,17 +77,17 @@ impl Look<'_> {
                 Severity::Info,
                 &subject,
                 "Succeeded",
-                "all its containers ended well",
+                "all its containers exited successfully",
             ));
         }
         let silent = status.container_statuses.is_empty() && status.init_container_statuses.is_empty();
-        // A node that does not run a pod says so of the whole of it.
+        // A node that rejects a pod sets a reason for the whole pod, without container statuses.
         let silent = silent && status.reason.is_empty();
         if bound && silent && !ended && meta.deletion_timestamp.is_none() && causes.len() == before {
-            let message = format!("node {node} has it and has not reported of it yet");
+            let message = format!("it is scheduled to node {node}, which has not reported its status yet");
             causes.push(cause(Severity::Waiting, &subject, "NotReported", message));
         }
-        // Why it isn't ready beyond what its containers say.
+        // Fall back to the Ready condition if no container explains the problem.
         let ready = condition(&status.conditions, "Ready").filter(|ready| ready.status != "True");
         if let Some(ready) = ready.filter(|_| causes.len() == before && !ended) {
             let message = word(&ready.message, "the pod is not ready");
@@ -104,7 +104,7 @@ impl Look<'_> {
         causes
     }
 
-    /// Why it is still there after its deletion.
+    /// Explains why a deleted pod still exists.
     pub(super) fn going(&self, pod: &Pod) -> Vec<Cause> {
         let meta = pod.metadata.clone().unwrap_or_default();
         let Some(asked) = &meta.deletion_timestamp else {
@@ -114,7 +114,7 @@ impl Look<'_> {
         let grace = i64::from(meta.deletion_grace_period_seconds.unwrap_or(0));
         let since_ms = self.now_ms.saturating_sub(millis(Some(asked)));
         let mut message = format!(
-            "deletion was asked for {} ago; its containers have {grace} s to end",
+            "deletion was requested {} ago; its containers have {grace} s to exit",
             span(since_ms)
         );
         let conditions = pod.status.as_ref().map_or(&[][..], |status| &status.conditions);
@@ -122,7 +122,7 @@ impl Look<'_> {
             message.push_str("; it was preempted: ");
             message.push_str(&preempted.message);
         }
-        // What its node says that it does meanwhile.
+        // Append the node's progress message, for example about a preStop hook.
         if let Some(doing) = pod
             .status
             .as_ref()
@@ -133,7 +133,7 @@ impl Look<'_> {
             message.push_str(doing);
         }
         let late = since_ms > (grace + 10) * 1000;
-        let hint = format!("`ctl delete {subject} --force` forgets it at once");
+        let hint = format!("`ctl delete {subject} --force` removes it without waiting");
         let severity = if late { Severity::Error } else { Severity::Waiting };
         let told = cause(severity, &subject, "Terminating", message);
         vec![if late { told.hint(hint) } else { told }]
@@ -144,11 +144,11 @@ impl Look<'_> {
         let key = object::key_of(Kind::Pod, &meta.namespace, &meta.name);
         let reasons = place::explain(self.state, &key);
         if reasons.is_empty() {
-            let message = "a node has room for it; it is about to be placed";
+            let message = "it fits on a node and is about to be scheduled";
             return vec![cause(Severity::Waiting, subject, "NotPlacedYet", message)];
         }
         let said = condition(&status.conditions, "PodScheduled").filter(|it| it.status == "False");
-        let summary = said.map_or("no node takes it", |said| word(&said.message, "no node takes it"));
+        let summary = said.map_or("no node fits", |said| word(&said.message, "no node fits"));
         if !status.nominated_node_name.is_empty() {
             return vec![self.preempting(subject, pod, &status.nominated_node_name)];
         }
@@ -167,7 +167,7 @@ impl Look<'_> {
         causes
     }
 
-    /// Who ends for a pod that no node had room for.
+    /// Names the pods that are being preempted for this pod.
     fn preempting(&self, subject: &str, pod: &Pod, node: &str) -> Cause {
         let meta = pod.metadata.clone().unwrap_or_default();
         let own = format!("{}/{} ", meta.namespace, meta.name);
@@ -180,10 +180,10 @@ impl Look<'_> {
         let ending: Vec<String> = ending.filter_map(|pod| Some(pod.metadata?.name)).collect();
         let message = match ending.as_slice() {
             [] => format!(
-                "no node had room; less important pods on {node} have ended, and it is about to go there"
+                "no node had capacity; lower-priority pods on {node} were preempted, and it is about to be scheduled there"
             ),
             ending => format!(
-                "no node has room; on {node} less important pods end to make some: {}",
+                "no node has capacity; lower-priority pods on {node} are being preempted: {}",
                 names(ending)
             ),
         };
@@ -191,7 +191,7 @@ impl Look<'_> {
         cause(Severity::Waiting, subject, "Preempting", message).hint(hint)
     }
 
-    /// What is wrong with the node that has it.
+    /// Returns the problems of the pod's node.
     fn its_node(&self, name: &str) -> Vec<Cause> {
         if name.is_empty() {
             return Vec::new();
@@ -205,7 +205,7 @@ impl Look<'_> {
             )],
             Some(node) => {
                 let mut causes = object::of::<Node>(&node).map_or_else(Vec::new, |node| self.node(node));
-                causes.retain(|cause| cause.reason != "Cordoned"); // says nothing of pods that are there
+                causes.retain(|cause| cause.reason != "Cordoned"); // a cordon does not affect running pods
                 causes
             }
         }
@@ -249,7 +249,7 @@ impl Look<'_> {
             }
             let message = format!("{what} {name} ended: {}", end_text(terminated));
             let hint = match terminated.reason.as_str() {
-                "OOMKilled" => "raise its memory limit, or let it use less".to_owned(),
+                "OOMKilled" => "raise its memory limit, or reduce its memory use".to_owned(),
                 _ => format!("`ctl logs {} -c {name}` shows its output", pod_name(subject)),
             };
             return Some(
@@ -290,7 +290,7 @@ impl Look<'_> {
         })
     }
 
-    /// What was warned of lately and is not told already: probes that fail, volumes that are not there.
+    /// Returns recent warning events that no reason mentions yet, such as failed probes and missing volumes.
     fn warnings(&self, subject: &str, uid: &str, told: &[Cause]) -> Vec<Cause> {
         let recent = |event: &Event| {
             let last = millis(event.last_timestamp.as_ref());
@@ -314,20 +314,20 @@ impl Look<'_> {
     }
 }
 
-/// As `ctl logs` takes it.
+/// Returns the name in the form that `ctl logs` accepts.
 fn pod_name(subject: &str) -> &str {
     subject.strip_prefix("pod/").unwrap_or(subject)
 }
 
 fn placing_hint(message: &str, node: &str) -> String {
     if message.starts_with("lack memory") || message.starts_with("lack cpu") {
-        "ask for less in resources.requests, end something else, or add a node".to_owned()
+        "lower resources.requests, remove other pods, or add a node".to_owned()
     } else if message.starts_with("cordoned") {
-        format!("`ctl uncordon {node}` lets it take pods again")
+        format!("`ctl uncordon {node}` makes it schedulable again")
     } else if message.starts_with("not ready") {
-        format!("`ctl why node/{node}` tells more")
+        format!("`ctl why node/{node}` shows the details")
     } else if let Some(label) = message.strip_prefix("without the label ") {
-        // Of the machine itself; nobody else sets those.
+        // These labels describe the machine, and users cannot set them.
         match ["kubernetes.io/", "beta.kubernetes.io/"]
             .iter()
             .any(|own| label.starts_with(own))
@@ -341,14 +341,14 @@ fn placing_hint(message: &str, node: &str) -> String {
         "`ctl label node/NAME KEY=VALUE` gives a node a label; or change spec.affinity.nodeAffinity"
             .to_owned()
     } else if message.contains("podAntiAffinity") {
-        "add a node, or write what is not a must below preferredDuringSchedulingIgnoredDuringExecution"
-            .to_owned()
+        "add a node, or move optional terms to preferredDuringSchedulingIgnoredDuringExecution".to_owned()
     } else if message.contains("than maxSkew") {
-        "make room where there are fewest, or write `whenUnsatisfiable: ScheduleAnyway`".to_owned()
+        "free capacity in the domain with the fewest pods, or set `whenUnsatisfiable: ScheduleAnyway`"
+            .to_owned()
     } else if message.starts_with("with host port") {
-        "another pod has the port: leave hostPort out, take another, or add a node".to_owned()
+        "another pod uses the port: remove or change hostPort, or add a node".to_owned()
     } else if message.starts_with("no node has joined") {
-        "`ctl token create` makes a token for `bulkhead-agent join`".to_owned()
+        "`ctl token create` creates a token for `bulkhead-agent join`".to_owned()
     } else if message.starts_with("pvc/") && message.contains("it does not exist") {
         "apply the claim, or correct its name in the pod".to_owned()
     } else if message.starts_with("full of pods") {
@@ -370,13 +370,11 @@ fn waiting_hint(waiting: &ContainerStateWaiting, subject: &str, container: &str)
         }
         "CrashLoopBackOff" => {
             format!(
-                "`ctl logs {pod} -c {container} --previous` and `ctl describe {subject}` show its last words"
+                "`ctl logs {pod} -c {container} --previous` and `ctl describe {subject}` show its last output and termination message"
             )
         }
         "PostStartHookError" => {
-            format!(
-                "correct its lifecycle.postStart; `ctl logs {pod} -c {container}` shows what the program said"
-            )
+            format!("correct its lifecycle.postStart; `ctl logs {pod} -c {container}` shows its output")
         }
         "CreateContainerConfigError" => config_hint(&waiting.message).to_owned(),
         _ => String::new(),
@@ -407,7 +405,7 @@ fn config_hint(message: &str) -> &'static str {
     }
 }
 
-/// What is said of a pod that ends for a more important one.
+/// Returns the condition that marks a preempted pod.
 fn preempted(conditions: &[Condition]) -> Option<&Condition> {
     condition(conditions, "DisruptionTarget").filter(|it| it.reason == "PreemptionByScheduler")
 }

@@ -43,15 +43,15 @@ impl Look<'_> {
         let is_node = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
         let message = match is_node {
             true => format!(
-                "{shown} would say who may reach it, but with hostNetwork it is its node: no policy holds for it"
+                "it is selected by {shown}, but NetworkPolicies do not apply to a pod with hostNetwork"
             ),
-            false => format!("who may reach it, and whom it may reach, is for {shown} to say"),
+            false => format!("its traffic is restricted by {shown}"),
         };
         let subject = format!("pod/{}", meta.name);
         let first = holding.first().map_or("NAME", String::as_str);
         let told = cause(Severity::Info, &subject, "NetworkPolicy", message);
         Some(told.hint(format!(
-            "`ctl describe networkpolicy/{first}` shows what it lets through"
+            "`ctl describe networkpolicy/{first}` shows the allowed traffic"
         )))
     }
 

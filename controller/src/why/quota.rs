@@ -1,4 +1,4 @@
-//! ResourceQuotas: what there is no room for.
+//! Reports the exhausted resources of a ResourceQuota.
 
 use model::kinds::resource_quota::{Line, lines};
 use model::{object, quantity};
@@ -15,8 +15,8 @@ impl Look<'_> {
         };
         let full = lines(quota).filter(|line| amount(line.used) >= amount(line.hard));
         let told = full.map(|Line { name, used, hard }| {
-            let message = format!("{name}: {used} of {hard} are taken");
-            let hint = "end something there, or raise spec.hard";
+            let message = format!("{name}: {used} of {hard} are used");
+            let hint = "delete objects in the namespace, or raise spec.hard";
             cause(Severity::Info, &subject, "Full", message).hint(hint)
         });
         told.collect()

@@ -33,9 +33,9 @@ impl Look<'_> {
                 return Vec::new();
             }
             let message =
-                "no endpoint: it has no selector, and no EndpointSlice says who serves a port of this name";
+                "no endpoint: it has no selector, and no EndpointSlice has an endpoint for its port names";
             let hint = format!(
-                "write spec.selector, or an EndpointSlice with the label {SERVICE}: {}, whose ports are called as the Service's",
+                "set spec.selector, or create an EndpointSlice with the label {SERVICE}: {} and the Service's port names",
                 meta.name
             );
             return vec![cause(Severity::Error, &subject, "NoEndpoint", message).hint(hint)];
@@ -48,16 +48,13 @@ impl Look<'_> {
                 selector_text(spec)
             );
             let hint = format!(
-                "`ctl get pods -n {} --show-labels` shows those that there are",
+                "`ctl get pods -n {} --show-labels` lists the pods and their labels",
                 meta.namespace
             );
             return vec![cause(Severity::Error, &subject, "NoEndpoint", message).hint(hint)];
         }
         if pods.iter().all(is_ending) {
-            let message = format!(
-                "no endpoint before long: its {} pods are on their way out",
-                pods.len()
-            );
+            let message = format!("no endpoint soon: all of its {} pods are terminating", pods.len());
             return vec![cause(Severity::Error, &subject, "NoEndpoint", message)];
         }
         let mut causes = Vec::new();
@@ -113,11 +110,11 @@ fn nameless(subject: &str, spec: &ServiceSpec, pods: &[Pod]) -> Vec<Cause> {
             _ => "",
         };
         let message = format!(
-            "port {} leads nowhere: no container of its pods has a {} port with the name {name}",
+            "port {} has no target: no container of its pods has a {} port with the name {name}",
             port.port, port.protocol
         );
         cause(Severity::Error, subject, "NoPort", message)
-            .hint("name it in the pods' ports, or write its number")
+            .hint("declare the name in the containers' ports, or set targetPort to a number")
     });
     told.collect()
 }

@@ -1,4 +1,4 @@
-//! StatefulSets: whom the next pod waits for, and what ends the wait.
+//! Explains what blocks a StatefulSet's next pod, rollout or scale-down.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,10 @@ impl Look<'_> {
         if old > 0 && is_on_delete(&spec) {
             let message = format!("{old} pods have an old template and keep it until they are deleted");
             let told = cause(Severity::Info, &subject, "OnDelete", message);
-            causes.push(told.hint(format!("`ctl delete pod/{}-N` has it made anew", meta.name)));
+            causes.push(told.hint(format!(
+                "`ctl delete pod/{}-N` recreates a pod with the new template",
+                meta.name
+            )));
         } else if old > 0 && partition(&spec) > 0 {
             let message = format!(
                 "{old} pods have an old template; the lowest {} keep it (partition)",
@@ -49,7 +52,7 @@ impl Look<'_> {
         causes
     }
 
-    /// Why the first pod that is not there is not made.
+    /// Explains why the first missing pod is not created.
     fn missing(
         &self,
         subject: &str,
@@ -68,7 +71,7 @@ impl Look<'_> {
             self.state.get(&key).is_some()
         };
         if !["", "default"].contains(&account) && !is_there(Kind::ServiceAccount, account) {
-            let message = format!("{first} is not made: the service account {account} does not exist");
+            let message = format!("{first} is not created: the service account {account} does not exist");
             let told = cause(Severity::Error, subject, "FailedCreate", message);
             return Some(told.hint(format!("`ctl create serviceaccount {account}`")));
         }
@@ -78,24 +81,25 @@ impl Look<'_> {
             ..StatefulSet::default()
         };
         if let Some(why) = self.state.keeps_from(&object::from(set)) {
-            let message = format!("{first} is not made: {why}");
+            let message = format!("{first} is not created: {why}");
             return Some(cause(Severity::Error, subject, "FailedCreate", message));
         }
         if is_there(Kind::Pod, &first) {
-            let message = format!("{first} is not made: a pod that is not the set's own has this name");
+            let message =
+                format!("{first} is not created: a pod that the StatefulSet does not own has this name");
             let told = cause(Severity::Error, subject, "NameTaken", message);
-            return Some(told.hint(format!("`ctl delete pod/{first}` makes room for it")));
+            return Some(told.hint(format!("`ctl delete pod/{first}` frees the name")));
         }
         let mut before = (start..end).map(named).map_while(|name| pods.get(&name));
         let waits_for = before.find(|pod| !is_ready(pod)).map(name);
         let waits_for = waits_for.filter(|_| spec.pod_management_policy != PARALLEL)?;
         let message =
-            format!("{first} is made once {waits_for} is ready (podManagementPolicy: OrderedReady)");
+            format!("{first} is created once {waits_for} is ready (podManagementPolicy: OrderedReady)");
         let told = cause(Severity::Waiting, subject, "Ordered", message);
         Some(told.hint(format!("`ctl why pod/{waits_for}`")))
     }
 
-    /// Of a pod with a lasting name on a node that is lost: another one could be a second one.
+    /// Reports a StatefulSet's pod on a lost node. It is not replaced, because the original may still be running.
     pub(super) fn may_still_run(&self, pod: &Pod) -> Option<Cause> {
         let meta = pod.metadata.as_ref()?;
         let mut managers = meta
@@ -104,7 +108,7 @@ impl Look<'_> {
             .filter(|owner| owner.controller == Some(true));
         managers.find(|owner| owner.kind == Kind::StatefulSet.as_str())?;
         if at_most_once::is_asked(&meta.annotations) {
-            return None; // it moves once it has ended for certain
+            return None; // the fence allows an automatic replacement
         }
         let node = pod.spec.as_ref().map(|spec| spec.node_name.as_str())?;
         let lost = self.state.get(&object::key_of(Kind::Node, "", node))?;
@@ -112,10 +116,7 @@ impl Look<'_> {
         if holds(&status.conditions, "Ready") {
             return None;
         }
-        let message = format!(
-            "{} may still run on {node}, and there must not be two of it",
-            name(pod)
-        );
+        let message = format!("{} may still run on {node}, so it is not replaced", name(pod));
         let told = cause(
             Severity::Waiting,
             &format!("pod/{}", name(pod)),
@@ -123,7 +124,7 @@ impl Look<'_> {
             message,
         );
         Some(told.hint(format!(
-            "if {node} is off for good: `ctl delete node/{node}`. To have it move by itself, annotate the template with {}",
+            "if {node} is permanently down: `ctl delete node/{node}`. For automatic failover, annotate the template with {}",
             at_most_once::ANNOTATION
         )))
     }

@@ -1,4 +1,4 @@
-//! Claims and volumes: where the data are, who has them, and what keeps what is to go.
+//! Diagnoses PersistentVolumeClaims and PersistentVolumes: the location of the data, its users, and blocked deletions.
 
 use std::cmp::Reverse;
 
@@ -20,20 +20,25 @@ impl Look<'_> {
         let pods: Vec<String> = pods.into_iter().map(|pod| format!("pod/{}", pod.name)).collect();
         if meta.deletion_timestamp.is_some() {
             if pods.is_empty() {
-                return Vec::new(); // it goes at once, or `kept` says who has it
+                return Vec::new(); // it is removed immediately, or a finalizer is reported separately
             }
             let message = format!(
-                "it is to go, with its data, and stays as long as pods have it: {}",
+                "it is deleted with its data once these pods no longer use it: {}",
                 names(&pods)
             );
             let told = cause(Severity::Waiting, &subject, "InUse", message);
-            return vec![told.hint("delete what makes these pods, or scale it to 0")];
+            return vec![told.hint("delete the workload that owns these pods, or scale it to 0")];
         }
         if claim.status.as_ref().is_some_and(|status| status.phase == BOUND) {
             let volume = claim.spec.as_ref().map_or("", |spec| &spec.volume_name);
             return match self.volume_named(volume) {
                 Some(volume) => vec![self.place(&subject, &volume, &pods)],
-                None => vec![cause(Severity::Error, &subject, "Lost", "its volume is gone")],
+                None => vec![cause(
+                    Severity::Error,
+                    &subject,
+                    "Lost",
+                    "its PersistentVolume no longer exists",
+                )],
             };
         }
         vec![match self.state.claim_waits_for(claim) {
@@ -42,12 +47,12 @@ impl Look<'_> {
                 Severity::Waiting,
                 &subject,
                 "WaitForFirstConsumer",
-                "it gets its volume with the first pod that names it, on that pod's node",
+                "its volume is provisioned with the first pod that uses it, on that pod's node",
             ),
         }]
     }
 
-    /// Of a pod on a node that is lost, which has the data of its claims: nothing moves it, and deleting the node alone does not help.
+    /// Reports a pod whose volumes are on its lost node. It cannot be rescheduled, even if the node is deleted.
     pub(super) fn cannot_move(&self, pod: &Pod) -> Option<Cause> {
         let (meta, spec) = (pod.metadata.as_ref()?, pod.spec.as_ref()?);
         let node = spec.node_name.as_str();
@@ -75,7 +80,7 @@ impl Look<'_> {
             names(&claims)
         );
         let hint = format!(
-            "it goes on when {node} is back. If that is lost for good: `ctl delete node/{node} {} -n {}` (up to {} of data are lost)",
+            "it resumes when {node} is back. If the node is permanently lost: `ctl delete node/{node} {} -n {}` (up to {} of data are lost)",
             claims.join(" "),
             meta.namespace,
             sizes.join(" and ")
@@ -105,12 +110,12 @@ impl Look<'_> {
         let claim = format!("pvc/{} in {}", owner.name, owner.namespace);
         match (meta.deletion_timestamp.is_some(), phase) {
             (true, BOUND) => {
-                let message = format!("it is to go, and stays as long as its claim is there: {claim}");
+                let message = format!("it is deleted once its claim is deleted: {claim}");
                 vec![cause(Severity::Waiting, &subject, "InUse", message)]
             }
             (true, _) => {
                 let message = format!(
-                    "its claim was deleted; it goes once {} has removed its data",
+                    "its claim was deleted; the volume is deleted once {} has removed its data",
                     home(volume).unwrap_or("its node")
                 );
                 let removing = cause(Severity::Waiting, &subject, "Removing", message);
@@ -142,7 +147,7 @@ impl Look<'_> {
                 Severity::Info,
                 &subject,
                 "Available",
-                "no claim has it yet",
+                "no claim is bound to it yet",
             )],
         }
     }
@@ -196,43 +201,44 @@ impl Look<'_> {
             })
             .collect();
         let name = node.metadata.as_ref().map_or("", |meta| &meta.name);
-        let message = format!("it has data that no PersistentVolume is for: {}", names(&left));
+        let message = format!("it has data without a PersistentVolume: {}", names(&left));
         let told = cause(Severity::Info, &format!("node/{name}"), "VolumesLeft", message);
-        let hint = "they are below the agent's data directory: remove them when nobody needs them";
+        let hint = "they are below the agent's data directory: remove them if they are no longer needed";
         (!left.is_empty()).then(|| told.hint(hint))
     }
 
-    /// Where the data are, and whether they can be had there now.
+    /// Reports the node that has a volume's data, and whether that node is available.
     fn place(&self, subject: &str, volume: &PersistentVolume, pods: &[String]) -> Cause {
         let Some(name) = home(volume) else {
-            let message = "its data are on whichever node the pod is on: somebody else keeps them";
+            let message = "its data are on whichever node the pod is on: Bulkhead does not manage them";
             return cause(Severity::Info, subject, "Fine", message);
         };
         let node = self.state.get(&object::key_of(Kind::Node, "", name));
         let Some(node) = node.as_ref().and_then(object::of::<Node>) else {
-            let message = format!("its data are on {name}, which is no node of the cluster any more");
+            let message = format!("its data are on {name}, which is no longer a node of the cluster");
             let hint =
                 "let the machine join again under this name; or delete the claim, and the data are lost";
             return cause(Severity::Error, subject, "NodeGone", message).hint(hint);
         };
         let status = node.status.as_ref();
         if !status.is_some_and(|status| holds(&status.conditions, "Ready")) {
-            let message = format!("its data are on {name}, which is not ready: its pods cannot go elsewhere");
+            let message =
+                format!("its data are on {name}, which is not ready: its pods cannot move to another node");
             let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
             let hint = format!(
-                "`ctl why node/{name}` tells more. If the machine is lost for good, the data are too: `ctl delete node/{name} pvc/{}`",
+                "`ctl why node/{name}` shows the details. If the machine is permanently lost, the data are too: `ctl delete node/{name} pvc/{}`",
                 claim.map_or("", |claim| &claim.name)
             );
             return cause(Severity::Error, subject, "NodeNotReady", message).hint(hint);
         }
         let size = volume.spec.as_ref().and_then(|spec| spec.capacity.get(STORAGE));
         let users = match pods {
-            [] => "no pod has it".to_owned(),
-            pods => format!("{} has it", names(pods)),
+            [] => "no pod uses it".to_owned(),
+            pods => format!("used by {}", names(pods)),
         };
         let source = match is_own(volume) {
             true => "",
-            false => ", in a directory that somebody else has made",
+            false => ", in a directory that Bulkhead did not create",
         };
         let uid = volume.metadata.as_ref().map_or("", |meta| &meta.uid);
         let told = status.and_then(|status| status.volumes.iter().find(|one| one.uid == uid));
@@ -242,10 +248,10 @@ impl Look<'_> {
             .and_then(|size| quantity::of(size).ok())
             .map(|size| size.bytes());
         let held = used.map_or_else(
-            || format!("{asked} were asked for"),
+            || format!("{asked} were requested"),
             |used| format!("about {} are used of {asked}", show_bytes(used)),
         );
-        // Of what somebody else has made nothing is known.
+        // Nodes do not report on volumes that Bulkhead did not provision.
         let kept = match told {
             Some(told) if told.held && volume.status.as_ref().is_some_and(|status| status.image) => {
                 "; its size is enforced (image)"
@@ -257,7 +263,7 @@ impl Look<'_> {
         let message = format!("its data are on {name}{source}; {held}{kept}; {users}");
         match used > wanted {
             true => cause(Severity::Info, subject, "LargerThanAsked", message)
-                .hint("nothing holds it to its size: see that the disk of the node has room"),
+                .hint("its size is not enforced: make sure that the node's disk has free space"),
             false => cause(Severity::Info, subject, "Fine", message),
         }
     }

@@ -27,7 +27,7 @@ impl Look<'_> {
                     Severity::Waiting,
                     &subject,
                     "Paused",
-                    "it is paused: changes of its template wait",
+                    "it is paused: template changes are not rolled out",
                 )
                 .hint("apply it with spec.paused false"),
             );
@@ -38,9 +38,9 @@ impl Look<'_> {
                     Severity::Waiting,
                     &subject,
                     "NotObserved",
-                    "its last change was not looked at yet",
+                    "its latest change has not been reconciled yet",
                 )
-                .hint("`ctl cluster members` tells whether a controller leads"),
+                .hint("`ctl cluster members` shows whether there is a leader"),
             );
         }
         if let Some(progressing) = condition(&status.conditions, "Progressing")
@@ -54,7 +54,7 @@ impl Look<'_> {
                     progressing.message.clone(),
                 )
                 .hint(format!(
-                    "`ctl rollout undo {subject}` goes back to the revision before"
+                    "`ctl rollout undo {subject}` rolls back to the previous revision"
                 )),
             );
         }
@@ -124,14 +124,13 @@ impl Look<'_> {
         let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
         let on_delete = strategy.is_some_and(|strategy| strategy.r#type == "OnDelete");
         if status.observed_generation < meta.generation && meta.deletion_timestamp.is_none() {
-            let message = "its last change was not looked at yet";
+            let message = "its latest change has not been reconciled yet";
             causes.push(
                 cause(Severity::Waiting, &subject, "NotObserved", message)
-                    .hint("`ctl cluster members` tells whether a controller leads"),
+                    .hint("`ctl cluster members` shows whether there is a leader"),
             );
         } else if wanted == 0 {
-            let message =
-                "no node has the labels that its pods want of one, and no taint that keeps them away";
+            let message = "no node matches the node selector, affinity and tolerations of its pods";
             causes.push(cause(Severity::Info, &subject, "NoNode", message).hint(
                 "`ctl get nodes --show-labels` shows the nodes' labels, `ctl describe nodes` their taints",
             ));
@@ -150,7 +149,7 @@ impl Look<'_> {
             );
             let outdated = match on_delete {
                 true => cause(Severity::Info, &subject, "OnDelete", message)
-                    .hint("its updateStrategy is OnDelete: each old pod stays until somebody deletes it"),
+                    .hint("its updateStrategy is OnDelete: each old pod stays until it is deleted"),
                 false => cause(Severity::Waiting, &subject, "RollingOut", message),
             };
             causes.push(outdated);
@@ -227,11 +226,11 @@ pub(super) fn going(subject: &str, object: &Object, look: &Look) -> Vec<Cause> {
     };
     let kept = &meta.finalizers;
     if !kept.is_empty() && kept.iter().all(|finalizer| finalizer != FOREGROUND) {
-        return Vec::new(); // what it owns goes after it
+        return Vec::new(); // its dependents are deleted after it
     }
     let left = look.state.owned_by(&meta.uid).count();
     let message = format!(
-        "deletion was asked for {} ago; it waits for {left} objects that it owns",
+        "deletion was requested {} ago; it waits for {left} objects that it owns",
         look.ago(Some(asked))
     );
     vec![cause(Severity::Waiting, subject, "Terminating", message)]

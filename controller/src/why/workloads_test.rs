@@ -1,4 +1,4 @@
-//! What is said of pods with data or lasting names, of claims, and of work that waits.
+//! Tests of the diagnoses for StatefulSets, PersistentVolumeClaims, Jobs and CronJobs.
 
 use super::*;
 
@@ -6,7 +6,7 @@ const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {na
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}MORE}}";
 const WORK: &str = "template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}";
 
-/// Of today's level, with the classes that every cluster has.
+/// Returns a cluster at the current schema level, with the default classes.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.tell(Body::RaiseLevel(RaiseLevel {
@@ -38,7 +38,7 @@ fn write(cluster: &mut Cluster, manifest: &str) {
     cluster.settle();
 }
 
-/// One pod `db-0` with these volumes.
+/// Returns a StatefulSet whose only pod, `db-0`, has these volumes.
 fn set(volumes: &str) -> String {
     format!(
         "{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: db}}, spec: {{selector: {{matchLabels: {{a: b}}}}, \
@@ -56,7 +56,7 @@ fn with_data() -> Cluster {
     cluster
 }
 
-/// The message and hint of a reason have these words.
+/// Asserts that the reason occurs once, and that its message and hint contain these strings.
 #[track_caller]
 fn says(reasons: &[Reason], reason: &str, parts: &[&str]) {
     let told: Vec<&Reason> = reasons.iter().filter(|told| told.reason == reason).collect();
@@ -136,7 +136,7 @@ fn a_claim_says_what_it_waits_for_where_its_data_are_and_who_keeps_it() {
         says(&why(&cluster), reason, &[part]);
     }
     let mut cluster = with_data();
-    says(&why(&cluster), "Fine", &["on n1", "10Gi", "pod/db-0 has it"]);
+    says(&why(&cluster), "Fine", &["on n1", "10Gi", "used by pod/db-0"]);
     cluster.transaction(Op::Delete(DeleteOp {
         key: Some(object::key_of(Kind::PersistentVolumeClaim, "default", "files")),
         ..Default::default()

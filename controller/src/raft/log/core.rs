@@ -1,4 +1,4 @@
-//! The writer's side: frames, segments, their removal. One owner, no locks.
+//! The write path of the log: appends frames, and creates and removes segments. It has a single owner and no locks.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,13 +14,13 @@ use super::{ENTRY_BYTES_MAX, LogError};
 use crate::store::{Dir, File};
 use seal::{Keys, TAG_BYTES};
 
-/// Default size of a segment: two of the largest entries, small enough to be filled with zeros in passing.
+/// The default segment size: it holds two of the largest entries, and is quick to fill with zeros.
 pub const SEGMENT_BYTES: u32 = 16 << 20;
-/// What the frame at the head of each segment takes, at most: vote, committed, purged.
+/// The maximum size of the checkpoint frame at the start of each segment: vote, commit index and purge index.
 const CHECKPOINT_BYTES_MAX: usize = 320;
-/// Largest frame aimed at: what a disk writes in a few milliseconds; one larger record is a frame of its own.
+/// The target frame size, which a disk writes in a few milliseconds. A larger record gets its own frame.
 pub(super) const FRAME_BYTES: usize = 4 << 20;
-/// Zeros written at a time. The kernel caches a file in pieces as large as it was written in, and larger ones are dearer to find.
+/// The write size for zero-filling. The page cache uses folios as large as the writes, and lookups in larger folios cost more.
 const FILL_BYTES: usize = 64 << 10;
 
 const _: () = assert!(
@@ -37,39 +37,40 @@ const _: () = assert!(
 
 pub(super) struct Core<D: Dir> {
     pub(super) dir: D,
-    /// New segments are sealed with the first.
+    /// New segments are encrypted with the first key.
     pub(super) keys: Keys,
-    /// Size of segments to come.
+    /// The size of new segments.
     pub(super) segment_bytes: u32,
-    /// Size of the one that is written to; differs when the setting changed.
+    /// The size of the active segment, which differs if the setting has changed.
     pub(super) active_bytes: u32,
     pub(super) segments: VecDeque<Segment<D::File>>,
-    /// Where the next frame goes, in the last segment.
+    /// The offset of the next frame in the active segment.
     pub(super) offset: u32,
     pub(super) next_frame: u64,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// `committed` is newer than what was written: it goes with the next frame.
+    /// `committed` has not been written yet; the next frame will include it.
     pub(super) committed_pending: bool,
-    /// What was written of it, behind the entries that it is about. `committed` may be ahead of them: others had them first.
+    /// The commit index on disk, which is written after the entries that it covers. `committed` can be ahead of the local log, because a
+    /// quorum may have synced the entries first.
     pub(super) committed_written: Option<LogId>,
     pub(super) purged: Option<LogId>,
-    /// The next segment's file, filled with zeros ahead of its need; None where no real thread may work.
+    /// The next segment's file, zero-filled in advance. `None` in modes without real threads.
     pub(super) spare: Option<Spare<D::File>>,
-    /// A write failed: the pages may be gone, and a second sync could succeed without them.
+    /// A write failed. The kernel may have dropped the dirty pages, so a second sync could falsely succeed.
     pub(super) failed: bool,
 }
 
 pub(super) struct Segment<F> {
     pub(super) number: u64,
     pub(super) source: Source<F>,
-    /// Largest index that was ever written into it.
+    /// The highest log index ever written to this segment.
     pub(super) last_index: Option<u64>,
 }
 
-/// A file that a thread fills.
+/// The next segment's file, which a background thread fills with zeros.
 pub(super) enum Spare<F> {
-    /// Once half of the active segment is used, one is begun.
+    /// Preallocation starts when the active segment is half full.
     Wanted,
     Filling {
         number: u64,
@@ -77,7 +78,7 @@ pub(super) enum Spare<F> {
     },
 }
 
-/// What a commit did, for the index.
+/// A result of a write that the index must record.
 pub(super) enum Effect<F> {
     Placed(u64, Place),
     Opened(u64, Source<F>),
@@ -85,7 +86,7 @@ pub(super) enum Effect<F> {
 }
 
 impl<D: Dir> Core<D> {
-    /// Writes the records in order and syncs; returns when they are durable, or fails for ever.
+    /// Writes the records in order and syncs them. After a failure, all later calls fail too.
     pub(super) fn commit(&mut self, records: Vec<Record>) -> Result<Vec<Effect<D::File>>, LogError> {
         if self.failed {
             return Err(LogError::Failed);
@@ -146,7 +147,7 @@ impl<D: Dir> Core<D> {
         self.segment_bytes as usize - SEGMENT_HEADER - CHECKPOINT_BYTES_MAX - 64
     }
 
-    /// `placed`: index of each entry in the frame, with its place among the frame's records. Emptied.
+    /// Drains `placed`, which has each entry's log index and its position among the frame's records.
     fn write_frame(
         &mut self,
         frame: FrameBuilder,
@@ -159,7 +160,7 @@ impl<D: Dir> Core<D> {
         let offset = self.offset;
         let segment = self.segments.back_mut().expect("there is always one");
         let Cover::Sealed(key) = &*segment.source.cover else {
-            panic!("a start goes on in a new segment after one that is not sealed");
+            panic!("recovery starts a new segment after a plaintext one");
         };
         let (bytes, places) = frame.seal(key, segment.number, offset, self.next_frame);
         let file = &segment.source.file;
@@ -178,7 +179,7 @@ impl<D: Dir> Core<D> {
         Ok(())
     }
 
-    /// Zeros take time: a thread writes them before they are needed.
+    /// Starts zero-filling the next segment in the background, because that is slow.
     fn begin_spare(&mut self) {
         let next = self.segments.back().map_or(1, |last| last.number + 1);
         if self.offset < self.active_bytes / 2 || !matches!(self.spare, Some(Spare::Wanted)) {
@@ -191,12 +192,12 @@ impl<D: Dir> Core<D> {
         match thread {
             Ok(thread) => self.spare = Some(Spare::Filling { number: next, thread }),
             Err(cause) => {
-                tracing::warn!(error = %cause, "no thread for the next segment: it is made when needed")
+                tracing::warn!(error = %cause, "failed to start the preallocation thread; the next segment is created on demand")
             }
         }
     }
 
-    /// The zero-filled file of a segment, ready or made now.
+    /// Returns the preallocated file of a segment, or creates it now.
     fn filled(&mut self, number: u64) -> io::Result<D::File> {
         match self.spare.take() {
             Some(Spare::Filling {
@@ -208,8 +209,8 @@ impl<D: Dir> Core<D> {
                     .join()
                     .map_err(|_| io::Error::other("the thread that fills segments panicked"))?;
                 filled.or_else(|cause| {
-                    tracing::warn!(error = %cause, "the next segment was not made ahead: it is made now");
-                    fill(&self.dir, number, self.segment_bytes) // there may be room again
+                    tracing::warn!(error = %cause, "failed to preallocate the next segment; creating it now");
+                    fill(&self.dir, number, self.segment_bytes) // space may have been freed since
                 })
             }
             other => {
@@ -219,13 +220,13 @@ impl<D: Dir> Core<D> {
         }
     }
 
-    /// Goes on in a new segment. Its first frame repeats what must outlive the removal of older ones.
+    /// Starts a new segment. Its first frame is a checkpoint of the records that must survive the removal of older segments.
     pub(super) fn roll(&mut self, effects: &mut Vec<Effect<D::File>>) -> Result<(), LogError> {
         let number = self.segments.back().map_or(1, |last| last.number + 1);
         let mut checkpoint = FrameBuilder::new();
         let records = [
             self.vote.map(Record::Vote),
-            // Before the entries of the next frame: a start after a crash between the two would take others for committed.
+            // Use the commit index on disk. A newer one could mark the wrong entries as committed after a crash before the next frame.
             Some(Record::Committed(self.committed_written)),
             self.purged.map(Record::Purged),
         ];
@@ -264,7 +265,7 @@ impl<D: Dir> Core<D> {
         Ok(())
     }
 
-    /// A segment appears under its name only whole: zeros, header and checkpoint are synced before the rename.
+    /// Creates a segment atomically: zeros, header and checkpoint are synced before the rename.
     fn create_segment(&mut self, name: &str, number: u64, start: &[u8]) -> io::Result<D::File> {
         let file = self.filled(number)?;
         file.write_at(start, 0)?;
@@ -274,7 +275,7 @@ impl<D: Dir> Core<D> {
         Ok(file)
     }
 
-    /// Oldest first, so that a crash leaves no gap; never the last, which is written to.
+    /// Removes purged segments, oldest first so that a crash leaves no gap. The active segment is never removed.
     fn remove_segments(&mut self, effects: &mut Vec<Effect<D::File>>) -> Result<(), LogError> {
         let purged = self.purged.map(|id| id.index);
         let mut removed = false;
@@ -298,8 +299,8 @@ impl<D: Dir> Core<D> {
     }
 }
 
-/// A file of zeros under the segment's temporary name, synced. One that fails leaves nothing: it would hold the last bytes of a
-/// full disk.
+/// Creates and syncs a zero-filled file under the segment's temporary name. On failure the file is removed, so that it does not occupy the
+/// last free space.
 fn fill<D: Dir>(dir: &D, number: u64, bytes: u32) -> io::Result<D::File> {
     let name = format!("{}.tmp", format::segment_name(number));
     let file = dir.create(&name)?;

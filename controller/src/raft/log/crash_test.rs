@@ -1,4 +1,4 @@
-//! The log against a disk that crashes, fails, fills up and rots.
+//! Tests of the log under crashes, I/O errors, a full disk and bit rot.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::store::os::OsDir;
 use crate::store::sim::{Fault, SimDir};
 use seal::{Key, SALT_BYTES};
 
-/// Small, so that a short workload goes through several.
+/// Small, so that a short workload spans several segments.
 pub(super) const SEGMENT: u32 = 4096;
 
 pub(super) fn entry(term: u64, index: u64, len: usize) -> Entry {
@@ -28,7 +28,7 @@ pub(super) fn entry(term: u64, index: u64, len: usize) -> Entry {
     }
 }
 
-/// What a log should hold.
+/// The expected contents of the log.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     vote: Option<Vote>,
@@ -157,8 +157,7 @@ pub(super) fn open<D: Dir>(dir: &D) -> Result<LogStore<D>, LogError> {
     LogStore::open(dir.clone(), SEGMENT, keys(), WriteBy::Caller)
 }
 
-/// Runs until something fails; gives the states that a start may find: the last acknowledged one, and the one that was
-/// being written.
+/// Runs the steps until one fails. Returns the valid states after recovery: the last acknowledged one, and the one being written.
 async fn run_until_failure(steps: &[Step], dir: &SimDir) -> Vec<Model> {
     let mut model = Model::default();
     let Ok(mut store) = open(dir) else {
@@ -167,7 +166,7 @@ async fn run_until_failure(steps: &[Step], dir: &SimDir) -> Vec<Model> {
     for step in steps {
         let before = model.clone();
         if run(*step, &mut model, &mut store).await.is_err() {
-            // Latched: whatever comes later is refused too, also when the disk works again.
+            // The failure is latched: later writes fail even if the disk recovers.
             assert!(store.save_vote(&Vote::new(9999, 7)).await.is_err());
             return vec![before, model];
         }
@@ -192,7 +191,7 @@ async fn check_recovery(steps: &[Step], fault: Fault, seed: u64) {
         allowed.contains(&found),
         "{fault:?}, seed {seed}: found {found:?}, allowed {allowed:?}"
     );
-    // And it goes on from there, over what the crash left.
+    // The recovered log accepts new writes.
     for step in [
         Step::Append { count: 3, len: 700 },
         Step::Vote,
@@ -205,7 +204,7 @@ async fn check_recovery(steps: &[Step], fault: Fault, seed: u64) {
     assert_eq!(Model::of(&mut store).await, found, "{fault:?}, seed {seed}");
 }
 
-/// Notes every whole frame by the salt that its key is from: a second one of the same salt would take its nonces again.
+/// Records every complete frame by its salt. Two different frames with one salt would reuse nonces.
 fn note_frames(dir: &SimDir, seen: &mut BTreeMap<[u8; SALT_BYTES], Vec<u8>>) {
     for name in dir.list().unwrap() {
         let Some(number) = format::segment_number(name.trim_end_matches(".tmp")) else {
@@ -266,7 +265,7 @@ proptest! {
                         }
                     }
                 }
-                note_frames(&dir, &mut seen); // also what the crash is about to tear
+                note_frames(&dir, &mut seen); // includes frames that the crash will tear
                 dir = dir.after_crash(Fault::CrashAt(*crash));
                 note_frames(&dir, &mut seen);
             }
@@ -279,7 +278,7 @@ proptest! {
     }
 }
 
-/// The thread is told it only with the next write, and here there is none.
+/// The writer thread receives the commit index only with the next write, and this test makes none.
 #[test]
 fn what_is_committed_is_known_after_a_clean_end() {
     block_on(async {
@@ -294,8 +293,8 @@ fn what_is_committed_is_known_after_a_clean_end() {
     });
 }
 
-/// Others may have entries first, so that they are known to be committed before they are on this disk. A start applies what is
-/// committed: it has to be there, also when the crash came as a new segment began.
+/// Entries can be committed by a quorum before they reach the local disk. Startup applies up to the commit index, so the log must contain
+/// those entries, even after a crash during a segment roll.
 #[test]
 fn what_is_committed_is_in_the_log_after_a_crash_at_any_disk_operation() {
     async fn workload(dir: &SimDir) -> io::Result<()> {
@@ -325,7 +324,7 @@ fn what_is_committed_is_in_the_log_after_a_crash_at_any_disk_operation() {
     });
 }
 
-/// Where the disk is slow, one batch has entries and a snapshot that is ahead of them; segments begin in the middle of it.
+/// On a slow disk, one batch can contain entries and a purge beyond them, and can span a segment roll.
 #[test]
 fn entries_that_are_purged_as_they_are_written_are_no_damage_after_a_crash_at_any_disk_operation() {
     let purged = LogId::new_term_index(1, 20);

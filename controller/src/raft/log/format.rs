@@ -87,7 +87,7 @@ impl Bad {
     /// Describes the damage to a frame's records.
     pub(super) fn what(&self) -> &'static str {
         match self {
-            Self::Altered => "a record was altered or moved: it does not open here",
+            Self::Altered => "a record was altered or moved: authentication failed",
             _ => "a record is bad",
         }
     }
@@ -384,7 +384,7 @@ pub(super) fn frame_after(bytes: &[u8], segment: u64, offset: usize) -> bool {
 pub(super) fn torn(bytes: &[u8], offset: usize) -> bool {
     let rest = &bytes[offset..];
     if rest.len() < FRAME_HEADER {
-        return false; // none fits there
+        return false; // no frame fits there
     }
     // Magic and length are in one sector, as frames begin at a multiple of 8.
     match u32_at(rest, 0) {
@@ -393,7 +393,7 @@ pub(super) fn torn(bytes: &[u8], offset: usize) -> bool {
         _ => return false,
     }
     let Some(frame) = rest.get(..FRAME_HEADER + u32_at(rest, 4) as usize) else {
-        return false; // nobody writes one beyond the end of the segment
+        return false; // no frame extends beyond its segment
     };
     let behind = frame.get(SECTOR - offset % SECTOR..).unwrap_or_default();
     let mut sectors = behind.chunks(SECTOR);

@@ -46,7 +46,7 @@ const READ_ENTRIES_MAX: u64 = 512;
 pub enum LogError {
     /// The data on disk is damaged.
     #[error(
-        "the log is damaged: {file}, byte {offset}: {what}. This member must not go on from here: remove it from the \
+        "the log is damaged: {file}, byte {offset}: {what}. This member cannot start: remove it from the \
          cluster, empty its data directory and join it again; if it is the only one, restore a backup"
     )]
     Damaged {
@@ -288,7 +288,7 @@ impl<D: Dir> RaftLogStorage<Types> for LogStore<D> {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.reader.lock().committed = committed;
-        self.writer.send(Op::Committed(committed)).await // rides with the next frame: a start needs only a lower bound
+        self.writer.send(Op::Committed(committed)).await // written with the next frame: startup needs only a lower bound
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {

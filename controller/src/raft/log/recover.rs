@@ -197,7 +197,7 @@ impl<D: Dir> Recovery<D> {
             })?;
         }
         if offset == first_frame {
-            return Err(damaged(name, offset, "its first frame is missing")); // it was there before the name was
+            return Err(damaged(name, offset, "its first frame is missing")); // the first frame is synced before the rename
         }
         self.core.active_bytes = len as u32;
         self.core.offset = offset as u32;

@@ -1,4 +1,4 @@
-//! The log on a disk that somebody reads or writes behind its back, with keys that change, and as the version before left it.
+//! Tests of log encryption: tampering, key rotation, and plaintext logs of format version 1.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::store::File;
 use crate::store::sim::{Fault, SimDir, SimFile};
 use seal::{Key, key_of};
 
-/// A log that version 1 wrote: `init` of a new cluster, without the zeros behind it. Its last frame says what is committed.
+/// A version 1 log from `init` of a new cluster, without its trailing zeros. The last frame has the commit index.
 const CLEAR: &str = "\
 QkhSQUZUTEcBAAAAAAAAAAEAAAAAAAAAKrun+QAAAABCRlJNDQAAAAEAAAAAAAAA7QxsRgAAAAACAAAAAQAAAG2pUDUAAAAAQkZS\
 TUUAAAACAAAAAAAAAAvkj+wAAAAABQAAACkAAABIbmY1AAACAQEBAQECYzEOMTI3LjAuMC4xOjc0NDMOMTI3LjAuMC4xOjc0NDQB\
@@ -20,7 +20,7 @@ Z1XOAAAAAAUAAAADAAAAfYk+wAEBAABCRlJNlwAAAAUAAAAAAAAAv55nTQAAAAAFAAAAiwAAAN0of/AB
 ZDIxMS00Mzk4LWI0YWYtYzNmNDFhNWMxN2JjEgYIsKuu2AYYATpUCiRhNjMzNDQ1Zi05ZjhkLTQyYWQtYmQ3YS03YzRkM2Q3NzM0\
 MjQSDTEwLjI0NC4wLjAvMTYaDDEwLjk2LjAuMC8xNiINY2x1c3Rlci5sb2NhbCgYAEJGUk0PAAAABgAAAAAAAAB76VXnAAAAAAIA\
 AAADAAAAA0ngPAEBAgA=";
-/// Stands in it.
+/// A string that occurs in that log.
 const CLEAR_TEXT: &[u8] = b"10.244.0.0/16";
 
 fn bytes_of(dir: &SimDir, name: &str) -> (SimFile, Vec<u8>) {
@@ -47,11 +47,11 @@ fn frames(bytes: &[u8], number: u64) -> Vec<(usize, usize)> {
     found
 }
 
-/// Puts the body of a frame, which the checksum says is whole, in the place of another one of the same length.
+/// Copies a frame over another frame of the same length, with a valid number and checksum.
 fn put_in_place_of(frame: &[u8], bytes: &[u8], at: usize) -> Vec<u8> {
     let len = format::FRAME_HEADER + u32::from_le_bytes(frame[4..8].try_into().unwrap()) as usize;
     let mut moved = frame[..len].to_vec();
-    moved[8..16].copy_from_slice(&bytes[at + 8..at + 16]); // the number that is due here
+    moved[8..16].copy_from_slice(&bytes[at + 8..at + 16]); // the frame number expected at this offset
     let crc = format::frame_crc(&moved, 1, at as u32);
     moved[16..20].copy_from_slice(&crc.to_le_bytes());
     moved
@@ -98,7 +98,7 @@ fn a_frame_of_another_place_or_log_is_refused() {
                 other => panic!("{other}"),
             }
         }
-        // The same way of writing, of what belongs there, is taken.
+        // Control: the original frame, rewritten in the same way, is accepted.
         let own = put_in_place_of(&bytes[at..at + len], &bytes, at);
         let copy = dir.after_crash(Fault::None);
         copy.open(&name).unwrap().write_at(&own, at as u64).unwrap();
@@ -122,7 +122,7 @@ fn a_last_frame_that_was_whole_is_not_cut() {
             file.write_at(piece, offset as u64).unwrap();
             open(&copy)
         };
-        // A zero there could be the end of a write that was cut off.
+        // Avoid a zero byte, which would look like a torn write.
         let other = if bytes[end - 1] == 1 { 2 } else { 1 };
         match with(end - 1, &[other]).err().expect("refused") {
             LogError::Damaged { offset, .. } => assert_eq!(offset, at),

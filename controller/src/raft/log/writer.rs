@@ -33,7 +33,7 @@ impl Done {
             Self::Flushed(callback) => callback.io_completed(result),
             Self::Told(sender) => {
                 if sender.send(result).is_err() {
-                    tracing::debug!("nobody waits for this write any more");
+                    tracing::debug!("the caller no longer waits for this write");
                 }
             }
         }
@@ -144,9 +144,9 @@ impl<D: Dir> Drop for Writer<D> {
                 if let (Some(ops), Some(committed)) = (ops.as_ref(), committed.take())
                     && ops.try_send(committed).is_err()
                 {
-                    tracing::debug!("what is committed was not noted; the next start asks the leader");
+                    tracing::debug!("the commit index was not saved; the next start gets it from the leader");
                 }
-                drop(ops.take()); // whoever writes ends after what is queued
+                drop(ops.take()); // the writer exits after draining the queue
                 if let Some(thread) = thread.take()
                     && thread.join().is_err()
                 {
@@ -201,7 +201,7 @@ impl<D: Dir> Hand<D> {
             }
         }
         if done.is_empty() {
-            return; // only `committed`, which waits for company
+            return; // only the commit index, which waits for the next write
         }
         match self.commit(records) {
             Ok(()) => done.into_iter().for_each(|done| done.tell(Ok(()))),
@@ -220,7 +220,7 @@ impl<D: Dir> Hand<D> {
         self.writes.observe(began.elapsed().as_secs_f64());
         let mut index = self.index.lock().expect("no holder panics");
         if let Some(purged) = self.core.purged {
-            index.purge(purged); // before its files go, or a reader could look for one
+            index.purge(purged); // before its segments are closed, so that no reader needs them
         }
         for effect in effects {
             match effect {
@@ -239,13 +239,13 @@ impl<D: Dir> Hand<D> {
         if let Some(Spare::Filling { thread, .. }) = self.core.spare.take()
             && let Ok(Err(cause)) = thread.join()
         {
-            tracing::debug!(error = %cause, "the next segment was not made");
+            tracing::debug!(error = %cause, "failed to preallocate the next segment");
         }
         if self.core.committed_pending
             && !self.core.failed
             && let Err(cause) = self.commit(Vec::new())
         {
-            tracing::warn!(error = %crate::chain(&cause), "failed to note what is committed; the next start asks the leader");
+            tracing::warn!(error = %crate::chain(&cause), "failed to save the commit index; the next start gets it from the leader");
         }
     }
 }
