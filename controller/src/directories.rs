@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(
             seen(&directory),
             (12_345, 12_346, 0o700),
-            "what is there was changed"
+            "an existing directory was changed"
         );
     }
 }

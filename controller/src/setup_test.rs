@@ -215,7 +215,7 @@ async fn eventually<T>(ask: impl AsyncFn() -> Option<T>) -> T {
     };
     tokio::time::timeout(Duration::from_secs(20), asking)
         .await
-        .expect("it happens")
+        .expect("the condition is met in time")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -351,7 +351,7 @@ async fn a_second_controller_joins_gets_a_vote_and_leads() {
     assert_ne!(
         identity.id,
         lost.into_inner().member_id,
-        "nobody has two logs under one number"
+        "a repeated join gets a new member id"
     );
     let third = Controller::new();
     let again = join(

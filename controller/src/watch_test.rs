@@ -49,7 +49,10 @@ fn an_object_that_begins_to_match_is_added_and_one_that_stops_is_deleted() {
     assert_eq!(deleted("red"), Some(Happened::Deleted));
     assert_eq!(deleted("blue"), None);
     let left = put(9, map("a", "blue"), Some(map("a", "red")));
-    assert!(red(shown(&left, Happened::Deleted)), "it is shown as it was");
+    assert!(
+        red(shown(&left, Happened::Deleted)),
+        "the event has the last matching state"
+    );
 }
 
 #[test]
@@ -62,7 +65,7 @@ fn a_reader_behind_the_oldest_change_lists_again() {
     assert!(ring.after(11, None, 100).unwrap().changes.is_empty());
     assert!(
         ring.after(500, None, 100).unwrap().changes.is_empty(),
-        "what is to come is waited for"
+        "a future revision is not an error"
     );
     ring.reset(20);
     assert_eq!(

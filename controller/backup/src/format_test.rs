@@ -32,7 +32,7 @@ fn read(bytes: &[u8], key: Option<&Key>) -> Result<(BackupStart, Vec<Chunk>), Fo
     while let Some(chunk) = reader.next_chunk()? {
         chunks.push(chunk);
     }
-    assert_eq!(reader.offset(), bytes.len() as u64, "all of it was looked at");
+    assert_eq!(reader.offset(), bytes.len() as u64, "the whole file was read");
     Ok((reader.start().clone(), chunks))
 }
 
@@ -92,7 +92,7 @@ fn whoever_makes_the_checksums_anew_is_found_by_the_key() {
     let (one, two) = (&bytes[first.clone()], &bytes[second.clone()]);
     assert!(
         read(&with_hash(&[head, one, two, end]), Some(&key)).is_ok(),
-        "it is put together rightly"
+        "the unmodified reassembly is valid"
     );
     for (what, forged) in [
         ("exchanged", with_hash(&[head, two, one, end])),
@@ -103,7 +103,7 @@ fn whoever_makes_the_checksums_anew_is_found_by_the_key() {
     ] {
         assert!(
             read(&forged, None).is_ok(),
-            "{what}: nobody can see it without the key"
+            "{what}: undetectable without the key"
         );
         assert!(read(&forged, Some(&key)).is_err(), "{what}");
     }

@@ -1,6 +1,6 @@
 //! Creates a file atomically: a temporary file in the same directory is written, synced and renamed.
 //!
-//! | crash before | what is there                         |
+//! | crash before | files on disk                         |
 //! |--------------|---------------------------------------|
 //! | the move     | the old file or none, and a temporary |
 //! | its sync     | the old file or none, or the new one  |
@@ -97,7 +97,7 @@ mod tests {
         let path = directory.path().join("a");
         let names = || fs::read_dir(directory.path()).unwrap().count();
         drop(made(&path, "given up"));
-        assert_eq!(names(), 0, "what is given up leaves nothing");
+        assert_eq!(names(), 0, "a dropped file is removed");
         made(&path, "first").place().unwrap();
         assert!(made(&path, "second").place().is_err());
         assert_eq!(

@@ -321,7 +321,7 @@ impl Drive {
     }
 }
 
-/// Computes the next batches on a blocking thread, because the first turn in a large cluster is slow. Returns `None` on failure.
+/// Computes the next batches on a blocking thread, because the first iteration in a large cluster is slow. Returns `None` on failure.
 async fn decide(follower: &mut Follower, state: State) -> Option<Vec<Batch>> {
     let mut board = std::mem::take(&mut follower.board);
     let work = move || {

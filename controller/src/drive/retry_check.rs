@@ -13,7 +13,7 @@ const REJECTIONS_MAX: usize = 14;
 /// An object shares a rejected batch once and is then isolated. It may leave isolation without an applied step, hence the margin.
 const SHARED_REJECTIONS_MAX: usize = 4;
 
-/// The rejections of each object since its last successful turn.
+/// The rejections of each object since its last successful iteration.
 #[derive(Default)]
 pub(super) struct RetryCheck {
     streaks: BTreeMap<String, Streak>,

@@ -281,7 +281,7 @@ pub(super) async fn arrives(node: &Running, id: &str) {
     let arrived = applied.wait_for(|applied| has(&applied.state, id));
     tokio::time::timeout(Duration::from_secs(20), arrived)
         .await
-        .expect("it arrives")
+        .expect("the write is applied")
         .unwrap();
 }
 
@@ -446,7 +446,7 @@ async fn a_late_learner_gets_a_snapshot() {
     };
     tokio::time::timeout(Duration::from_secs(20), listed)
         .await
-        .expect("it learns who is there");
+        .expect("the learner receives the membership");
     assert!(!late.node.members()[1].voter);
     // After promotion it can lead, and keeps working without the first member.
     first.node.promote(7).await.unwrap();

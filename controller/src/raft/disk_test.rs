@@ -63,7 +63,7 @@ async fn a_full_disk_ends_consensus_and_the_next_start_has_what_was_acknowledged
     assert!(acknowledged.len() >= 10, "{}", acknowledged.len());
     let cause = tokio::time::timeout(Duration::from_secs(20), node.ended())
         .await
-        .expect("it ends");
+        .expect("Raft stops");
     assert!(cause.contains("failed to write"), "{cause}");
     node.shutdown().await;
 
@@ -143,7 +143,7 @@ async fn few_large_entries_do_not_fill_the_disk_for_ever() {
         }
     };
     let written = tokio::time::timeout(Duration::from_secs(60), writes).await;
-    written.expect("the log makes room for what is new");
+    written.expect("compaction frees space for new entries");
     node.shutdown().await;
 }
 
@@ -179,11 +179,11 @@ async fn a_leader_refuses_writes_while_the_disks_of_most_are_nearly_full() {
     };
     tokio::time::timeout(Duration::from_secs(60), until(true))
         .await
-        .expect("it learns of it");
+        .expect("the leader rejects writes");
     disk.remove("of-others").unwrap();
     tokio::time::timeout(Duration::from_secs(60), until(false))
         .await
-        .expect("and of its end");
+        .expect("the leader accepts writes again");
     second.kill().await;
     first.kill().await;
 }

@@ -91,7 +91,7 @@ async fn what_an_older_member_does_not_know_is_written_only_once_it_was_upgraded
         Err(cause) => cause.to_string(),
         Ok(older) => {
             let ended = tokio::time::timeout(Duration::from_secs(20), older.node.ended()).await;
-            ended.expect("it ends")
+            ended.expect("the older member stops")
         }
     };
     assert!(cause.contains("install the newer one"), "{cause}");
@@ -112,5 +112,5 @@ async fn what_all_know_is_what_the_oldest_knows_and_nobody_can_tell_while_one_is
         }
     };
     let gone = tokio::time::timeout(Duration::from_secs(20), gone).await;
-    gone.expect("nobody answers for it");
+    gone.expect("the level is unknown while a member is down");
 }

@@ -169,7 +169,7 @@ fn what_is_received_is_sealed_before_it_is_on_disk() {
     assert_eq!(sent.len() as u64, file.len());
     let part = &body(300_000)[1000..1064];
     let in_the_clear = |bytes: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-    assert!(in_the_clear(&sent), "it travels as it is");
+    assert!(in_the_clear(&sent), "the transfer format is plaintext");
     for piece in sent.chunks(70_000) {
         incoming.write(piece).unwrap();
         assert!(!in_the_clear(&raw(&to)));
@@ -195,7 +195,7 @@ fn a_snapshot_of_the_version_before_is_read_and_the_next_one_sealed() {
     assert_eq!(
         clear[..12],
         *b"BHSNAPSH\x01\0\0\0",
-        "what travels is what was on disk before"
+        "the transfer format equals the old disk format"
     );
     crate::store::replace(&dir, NAME, &clear).unwrap();
     assert_eq!(raw(&dir), clear);

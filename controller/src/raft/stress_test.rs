@@ -47,7 +47,7 @@ async fn writes_go_on_through_repeated_snapshots_and_purges() {
     for writer in writers.collect::<Vec<_>>() {
         tokio::time::timeout(Duration::from_secs(60), writer)
             .await
-            .expect("writes go on")
+            .expect("the writers finish")
             .unwrap();
     }
     applied(nodes[0].node.propose(write("last")).await.unwrap());

@@ -117,7 +117,7 @@ async fn a_retired_ca_opens_nothing_and_what_it_opened_before_is_cut() {
 
     authorities.change().await.keep_only(&new).unwrap();
     let cut = tokio::time::timeout(PATIENCE, by_old.read_exact(&mut echo)).await;
-    cut.expect("it is cut").unwrap_err();
+    cut.expect("the connection is closed").unwrap_err();
     by_new.write_all(b"ping").await.unwrap();
     by_new.read_exact(&mut echo).await.unwrap();
     // In TLS 1.3 the client completes its handshake before it learns of the rejection.

@@ -36,7 +36,7 @@ pub(super) fn claims(
     audiences.extend(is_asked(state, &pod).then_some(""));
     if audiences.is_empty() {
         return Err(Status::permission_denied(format!(
-            "pod {} gets no token: neither it nor its service account says automountServiceAccountToken: true",
+            "pod {} gets no token: neither it nor its service account sets automountServiceAccountToken: true",
             meta.name
         )));
     }

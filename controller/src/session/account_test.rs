@@ -112,12 +112,14 @@ async fn ended(stream: &mut tonic::Streaming<rpc::v1::WatchEvent>) -> Status {
         loop {
             match stream.message().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("it ended well"),
+                Ok(None) => panic!("the stream ended without an error"),
                 Err(status) => return status,
             }
         }
     };
-    tokio::time::timeout(PATIENCE, cut).await.expect("it is cut")
+    tokio::time::timeout(PATIENCE, cut)
+        .await
+        .expect("the stream is closed")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -256,7 +256,7 @@ pub(super) async fn cluster(members: MemberId) -> (Arc<Authority>, Vec<Controlle
         let next = Controller::start(&ca, id).await;
         controllers[0].node.add_learner(id, next.member()).await.unwrap();
         controllers[0].node.promote(id).await.unwrap();
-        next.until("it learns", |state| state.settings().map(|_| ()))
+        next.until("the new member catches up", |state| state.settings().map(|_| ()))
             .await;
         controllers.push(next);
     }
@@ -352,7 +352,7 @@ impl Agent {
     }
 
     pub(super) async fn next(&mut self) -> Down {
-        self.try_next().await.unwrap().expect("the session goes on")
+        self.try_next().await.unwrap().expect("the session is open")
     }
 
     /// Returns the next update of the desired state, skipping the initial list of items.

@@ -391,7 +391,7 @@ proptest! {
             world.step(step);
         }
         world.tell();
-        prop_assert!(world.compare().is_empty(), "who knows everything is told nothing");
+        prop_assert!(world.compare().is_empty(), "an up-to-date agent receives nothing");
     }
 }
 
@@ -403,7 +403,7 @@ fn what_the_agent_holds_is_not_sent_again() {
     world.tell();
     assert_eq!(world.agent.pods.len(), 2);
     world.status("p0", false);
-    assert!(world.compare().is_empty(), "a status alone is no news");
+    assert!(world.compare().is_empty(), "a status change causes no diff");
     world.state.apply(&delete("Pod", "p1"));
     world.known = world.agent.known();
     let parts = world.compare();

@@ -440,7 +440,7 @@ mod tests {
         let newer = sessions.enter("n2", 7).unwrap();
         second.reached(1);
         drop(second);
-        assert_eq!(sessions.reached(), Some(7), "the older session has no say");
+        assert_eq!(sessions.reached(), Some(7), "the replaced session is ignored");
         drop(newer);
         assert_eq!(sessions.reached(), Some(9));
         let (version, nodes) = sessions.nodes(None);
@@ -477,7 +477,7 @@ mod tests {
         inbox.uses(usage());
         let newer = sessions.enter("n1", 0).unwrap();
         inbox.uses(usage());
-        assert_eq!(known(), (0, 0), "the older session has no say");
+        assert_eq!(known(), (0, 0), "the replaced session is ignored");
         newer.uses(usage());
         drop(newer);
         assert_eq!(known(), (0, 0));

@@ -61,7 +61,7 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
     let cut = async { while let Ok(Some(_)) = hers.message().await {} };
     tokio::time::timeout(PATIENCE, cut)
         .await
-        .expect("her watch is cut");
+        .expect("the revoked user's watch is closed");
     while let Ok(Some(_)) = agent.try_next().await {}
     let list = || ListRequest {
         kind: "Pod".to_owned(),
@@ -79,7 +79,7 @@ async fn what_was_issued_before_is_refused_everywhere_and_what_is_open_is_cut() 
     let seen = async { while others.message().await.unwrap().unwrap().r#type != "ADDED" {} };
     tokio::time::timeout(PATIENCE, seen)
         .await
-        .expect("a watch of somebody else goes on");
+        .expect("another user's watch continues");
 
     // Certificates issued after the revocation are valid.
     let state = controllers[0].node.stale();

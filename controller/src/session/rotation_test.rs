@@ -161,7 +161,7 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
     let seen = async { while watching.message().await.unwrap().unwrap().r#type != "ADDED" {} };
     tokio::time::timeout(PATIENCE, seen)
         .await
-        .expect("an open watch goes on");
+        .expect("an open watch continues");
 
     // Finishing is rejected while it would lock out the caller, and then while it would lock out a node.
     let refused = rotate(&mut root, "FINISH", true).await.unwrap_err();
@@ -204,7 +204,7 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
     let cut = async { while let Ok(Some(_)) = watching.message().await {} };
     tokio::time::timeout(PATIENCE, cut)
         .await
-        .expect("the old certificate's watch is cut");
+        .expect("the old certificate's watch is closed");
     for controller in &controllers {
         let gone = async {
             // Each controller retires the CA independently.
@@ -212,7 +212,7 @@ async fn all_goes_on_until_the_old_ca_is_retired_and_then_it_opens_nothing() {
         };
         tokio::time::timeout(PATIENCE, gone)
             .await
-            .expect("what the old CA signs is refused");
+            .expect("certificates of the old CA are rejected");
         assert!(old.at(controller).list(pods()).await.is_err());
         new.at(controller).list(pods()).await.unwrap();
         let as_account = async |token: &str| {

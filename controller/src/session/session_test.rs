@@ -66,7 +66,7 @@ async fn a_pod_is_placed_told_reported_deleted_and_gone() {
     assert!(told.metadata.unwrap().deletion_timestamp.is_some());
     agent.report(&meta.uid, None, true).await;
     controller
-        .until("the pod goes", |state| {
+        .until("the pod is removed", |state| {
             find_pod(state, "web").is_none().then_some(())
         })
         .await;
@@ -223,7 +223,7 @@ async fn a_node_without_pods_hears_when_all_know_how_to_encrypt() {
         }
     };
     let heard = tokio::time::timeout(PATIENCE, heard).await;
-    heard.expect("it hears that all nodes know it");
+    heard.expect("the agent receives the settled revision");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

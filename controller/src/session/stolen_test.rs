@@ -51,7 +51,7 @@ async fn a_stolen_node_certificate_reads_and_writes_nothing_of_another_node() {
             break desired.secrets;
         }
     };
-    assert_eq!(shown.len(), 1, "who runs the pod is told its secret");
+    assert_eq!(shown.len(), 1, "the pod's node receives its Secret");
     // Until its own pod arrives, the thief receives no Secret and no other pod.
     loop {
         let desired = thief.desired().await;

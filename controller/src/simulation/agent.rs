@@ -286,7 +286,7 @@ impl Agent {
         let before: Vec<String> = ledger.pods.keys().cloned().collect();
         if desired.revision < ledger.revision {
             self.world.history.violated(format!(
-                "{} knows revision {} and is told {}",
+                "{} knows revision {} but receives revision {}",
                 self.name, ledger.revision, desired.revision
             ));
         }
@@ -309,7 +309,7 @@ impl Agent {
             if bound != self.name {
                 self.world
                     .history
-                    .violated(format!("{} is told of pod {uid} of node {bound}", self.name));
+                    .violated(format!("{} receives pod {uid} of node {bound}", self.name));
             }
             if !ledger.pods.contains_key(&uid) {
                 self.world.history.runs(&uid, &self.name);
@@ -319,7 +319,7 @@ impl Agent {
                 if let Err(what) = ledger.volumes.publish(volume) {
                     self.world
                         .history
-                        .violated(format!("pod {uid} on {} is to have {what}", self.name));
+                        .violated(format!("pod {uid} on {} needs {what}", self.name));
                 }
             }
             let is_work = pod

@@ -56,7 +56,7 @@ impl Checks<'_> {
         let gaps: Vec<String> = gaps
             .map(|pair| {
                 format!(
-                    "no member was seen to apply what is between revisions {} and {}",
+                    "no member applied the changes between revisions {} and {}",
                     pair[0], pair[1]
                 )
             })
@@ -74,7 +74,7 @@ impl Checks<'_> {
                 let write = (name.clone(), value.clone());
                 if !self.whole.tried.contains_key(&write) {
                     wrong.push(format!(
-                        "nobody wrote {write:?}, which is there at revision {revision}"
+                        "no client wrote {write:?}, which is there at revision {revision}"
                     ));
                 }
                 if !seen.insert(write.clone()) {
@@ -110,9 +110,7 @@ impl Checks<'_> {
                     latest = latest.max(revision);
                     known.insert(call.ended, latest);
                 }
-                Err(why) => self.say(format!(
-                    "{why} (what was acknowledged before is at {from}): {call:?}"
-                )),
+                Err(why) => self.say(format!("{why} (earlier calls reached revision {from}): {call:?}")),
             }
         }
     }
@@ -148,7 +146,7 @@ impl Checks<'_> {
                 stale,
             } => {
                 if self.all_at(*revision) != *found {
-                    return Err(format!("the list is not what there was at revision {revision}"));
+                    return Err(format!("the list differs from the state at revision {revision}"));
                 }
                 match stale {
                     Some(_) => Ok(None),

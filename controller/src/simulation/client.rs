@@ -223,7 +223,7 @@ impl Client {
     pub(super) fn told(&self, began: u64, told: Told) {
         self.world
             .network
-            .note(format_args!("{} was told {told:?}", self.host));
+            .note(format_args!("{} got {told:?}", self.host));
         self.world.history.told(self.host, began, told);
     }
 

@@ -109,7 +109,7 @@ impl Inner {
             if let Some((sent, _)) = late.max() {
                 let ago = now - *sent;
                 self.violations.push(format!(
-                    "node {name} is called lost, and a heartbeat that it sent {ago:?} ago was granted"
+                    "node {name} is marked lost, and a heartbeat that it sent {ago:?} ago was granted"
                 ));
             }
         }
@@ -176,7 +176,7 @@ impl History {
         let mut inner = self.lock();
         let before = inner.runs.insert(uid.to_owned(), node.to_owned());
         if let Some(before) = before.filter(|before| before != node) {
-            let what = format!("{node} is told to run pod {uid}, as {before} was");
+            let what = format!("{node} receives pod {uid}, which {before} also received");
             inner.violations.push(what);
         }
     }
@@ -187,7 +187,7 @@ impl History {
         let told = Instant::now();
         let mut inner = self.lock();
         if inner.lost.get(node).is_some_and(|since| *since < sent) {
-            let what = format!("node {node} is granted a lease while it is called lost");
+            let what = format!("node {node} is granted a lease while it is marked lost");
             inner.violations.push(what);
         }
         inner
@@ -276,7 +276,7 @@ impl History {
                     }
                     Ok(Changed::All) => head = 0,
                     Err(RecvError::Lagged(_)) => {
-                        history.violated(format!("what member {id} applied was not followed"));
+                        history.violated(format!("the history missed changes of member {id}"));
                     }
                     Err(RecvError::Closed) => return,
                 }

@@ -69,7 +69,7 @@ pub(super) const FEATS: [Feat; 11] = [
         let claim = spec.and_then(|spec| spec.claim_ref.as_ref());
         claim.is_some_and(|claim| claim.name.starts_with("shared-"))
     }),
-    ("a pod keeps apart from others", |found| {
+    ("a pod with anti-affinity is scheduled", |found| {
         rules::is_placed(found, "apart")
     }),
     ("pods are spread", |found| rules::is_placed(found, "even")),
@@ -81,7 +81,7 @@ pub(super) const FEATS: [Feat; 11] = [
         let status = object::of::<DaemonSet>(found).and_then(|set| set.status.as_ref());
         status.is_some_and(|status| status.number_ready > 0)
     }),
-    ("a volume is to go", |found| {
+    ("a volume is terminating", |found| {
         object::kind(found) == Kind::PersistentVolume && is_going(found)
     }),
     ("an indexed Job is complete", |found| {
@@ -94,7 +94,7 @@ pub(super) const FEATS: [Feat; 11] = [
     ("a pod is evicted", |found| {
         is_disrupted(found, "EvictionByEvictionAPI")
     }),
-    ("a pod makes room for another", |found| {
+    ("a pod is preempted", |found| {
         is_disrupted(found, "PreemptionByScheduler")
     }),
 ];

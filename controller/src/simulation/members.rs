@@ -115,7 +115,7 @@ impl Keeper {
         self.orders
             .send(order)
             .await
-            .expect("the story goes on until this is done");
+            .expect("the scenario outlives this client");
     }
 
     /// Joins a member with a token, as `bulkhead-controller join` does.

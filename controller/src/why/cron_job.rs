@@ -26,7 +26,7 @@ impl Look<'_> {
         let (ended, active): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(has_ended);
         causes.extend(active.iter().chain(ended.last()).flat_map(|job| self.job(job)));
         if spec.suspend {
-            let message = "it is suspended: no Jobs start, and scheduled times are skipped";
+            let message = "it is suspended: no Job starts, and scheduled times are skipped";
             let hint = "apply it with spec.suspend false";
             causes.push(cause(Severity::Waiting, &subject, "Suspended", message).hint(hint));
             return causes;

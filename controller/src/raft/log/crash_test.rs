@@ -402,11 +402,7 @@ fn a_segment_that_had_no_room_ahead_is_made_when_it_is_needed() {
     assert_eq!(dir.list().unwrap(), two);
     dir.set_fault(Fault::Quota(u64::from(SEGMENT) * 5 / 2));
     assert!(core.roll(&mut Vec::new()).is_err());
-    assert_eq!(
-        dir.list().unwrap(),
-        two,
-        "what does not fit leaves its room to others"
-    );
+    assert_eq!(dir.list().unwrap(), two, "a failed preallocation leaves no file");
 }
 
 #[test]

@@ -131,7 +131,11 @@ impl<D: Dir> Recovery<D> {
         if matches!(*cover, Cover::Clear)
             && before.is_some_and(|before| matches!(*before.source.cover, Cover::Sealed(_)))
         {
-            return Err(damaged(name, 0, "it is not sealed, as the one before it is"));
+            return Err(damaged(
+                name,
+                0,
+                "it is not sealed, although the previous segment is",
+            ));
         }
         let first_frame = cover.first_frame();
         let mut segment = Segment {

@@ -152,7 +152,7 @@ fn a_new_key_seals_what_is_new_and_old_ones_open_what_is_old() {
         assert_eq!(
             dir.list().unwrap().len(),
             2,
-            "a start with the same key goes on where it was"
+            "a restart with the same key continues the segment"
         );
 
         let only_fresh = || Keys::new(Path::new("storage.keys"), vec![fresh.clone()]);
@@ -198,13 +198,16 @@ fn a_log_of_the_version_before_is_read_and_sealed_from_there_on() {
         assert_eq!(store.read_committed().await.unwrap().unwrap().index, 2);
         append(&mut store, vec![entry(1, 3, 200)]).await.unwrap();
         drop(store);
-        assert!(!contains(&dir, &[3; 32]), "what is new is sealed");
+        assert!(!contains(&dir, &[3; 32]), "new entries are encrypted");
         let dir = dir.after_crash(Fault::None);
         let mut store = open(&dir).unwrap();
         assert_eq!(indexes(&store).await, [0, 1, 2, 3]);
         assert_eq!(dir.list().unwrap().len(), 2);
         store.purge(LogId::new_term_index(1, 2)).await.unwrap();
-        assert!(!contains(&dir, CLEAR_TEXT), "it goes with what was purged");
+        assert!(
+            !contains(&dir, CLEAR_TEXT),
+            "the purge removes the plaintext segment"
+        );
     });
 }
 
