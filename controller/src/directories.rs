@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn a_directory_that_was_removed_is_the_services_again() {
         if !rustix::process::geteuid().is_root() {
-            return; // nobody else can give a directory away
+            return; // only root can chown
         }
         let top = tempfile::tempdir().unwrap();
         let directory = top.path().join("bulkhead/controller");
@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(
             seen(&directory),
             (12_345, 12_346, 0o700),
-            "what is there was changed"
+            "an existing directory was changed"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What watchers are shown, whatever the order in which states and changes arrive.
+//! Tests of the change ring and of the events that watches receive.
 
 use model::object;
 use proto::state::v1::command::Kind as Body;
@@ -49,7 +49,10 @@ fn an_object_that_begins_to_match_is_added_and_one_that_stops_is_deleted() {
     assert_eq!(deleted("red"), Some(Happened::Deleted));
     assert_eq!(deleted("blue"), None);
     let left = put(9, map("a", "blue"), Some(map("a", "red")));
-    assert!(red(shown(&left, Happened::Deleted)), "it is shown as it was");
+    assert!(
+        red(shown(&left, Happened::Deleted)),
+        "the event has the last matching state"
+    );
 }
 
 #[test]
@@ -62,7 +65,7 @@ fn a_reader_behind_the_oldest_change_lists_again() {
     assert!(ring.after(11, None, 100).unwrap().changes.is_empty());
     assert!(
         ring.after(500, None, 100).unwrap().changes.is_empty(),
-        "what is to come is waited for"
+        "a future revision is not an error"
     );
     ring.reset(20);
     assert_eq!(
@@ -124,7 +127,7 @@ fn who_follows_a_kind_is_neither_woken_nor_left_behind_by_others() {
     assert!(news.has_changed().unwrap() && ring.after(last, Some(Kind::Node), 1).is_err());
 }
 
-/// A state with what it was told to do, and the sets of changes that came of it.
+/// A state, with the changes and the resulting state of each command.
 struct Told {
     state: State,
     sets: Vec<(Arc<[Change]>, State)>,
@@ -229,7 +232,7 @@ async fn a_ring_follows_what_is_applied() {
     changes.send(Changed::By([set.to_vec()].into())).unwrap();
     head.wait_for(|head| *head == start + 1).await.unwrap();
     assert_eq!(ring.after(start, None, 10).unwrap().changes.len(), 1);
-    // A snapshot took the place of everything.
+    // A snapshot replaces the whole state.
     changes.send(Changed::All).unwrap();
     drop(changes);
     feeding.await.unwrap();

@@ -1,6 +1,6 @@
 //! Creates a file atomically: a temporary file in the same directory is written, synced and renamed.
 //!
-//! | crash before | what is there                         |
+//! | crash before | files on disk                         |
 //! |--------------|---------------------------------------|
 //! | the move     | the old file or none, and a temporary |
 //! | its sync     | the old file or none, or the new one  |
@@ -24,7 +24,7 @@ impl Target {
     pub fn create(path: &Path) -> io::Result<(Self, File)> {
         let name = path
             .file_name()
-            .ok_or_else(|| io::Error::other("that is no name of a file"))?;
+            .ok_or_else(|| io::Error::other("the path has no file name"))?;
         let name = format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id());
         let temporary = path.with_file_name(name); // rename(2) works within one file system only
         let file = OpenOptions::new()
@@ -97,7 +97,7 @@ mod tests {
         let path = directory.path().join("a");
         let names = || fs::read_dir(directory.path()).unwrap().count();
         drop(made(&path, "given up"));
-        assert_eq!(names(), 0, "what is given up leaves nothing");
+        assert_eq!(names(), 0, "a dropped file is removed");
         made(&path, "first").place().unwrap();
         assert!(made(&path, "second").place().is_err());
         assert_eq!(

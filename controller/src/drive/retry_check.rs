@@ -1,5 +1,5 @@
-//! An invariant that every test of the leader's loop checks, above all the simulation: rejected steps are retried with backoff, and
-//! do not keep failing the steps of other objects. It sees only the batches and their outcomes, not the board's own bookkeeping.
+//! An invariant that every test of the leader's loop checks, above all the simulation: rejected steps are retried with backoff, and do not
+//! keep failing the steps of other objects. It sees only the batches and their outcomes, not the reconciler's own bookkeeping.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ const REJECTIONS_MAX: usize = 14;
 /// An object shares a rejected batch once and is then isolated. It may leave isolation without an applied step, hence the margin.
 const SHARED_REJECTIONS_MAX: usize = 4;
 
-/// The rejections of each object since its last successful turn.
+/// The rejections of each object since its last successful iteration.
 #[derive(Default)]
 pub(super) struct RetryCheck {
     streaks: BTreeMap<String, Streak>,
