@@ -2,7 +2,7 @@
 
 use proto::Timestamp;
 
-use crate::time;
+use cel::time;
 
 /// Formats the time since `then` in Kubernetes' short form. Returns `-` for `None`.
 pub fn since(then: Option<&Timestamp>, now: i64) -> String {

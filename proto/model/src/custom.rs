@@ -6,11 +6,9 @@
 
 mod check;
 mod fill;
-pub(crate) mod format;
-mod join;
+pub(crate) mod join;
 mod level;
-pub(crate) mod pattern;
-mod rule;
+pub(crate) mod rule;
 mod schema;
 mod table;
 
@@ -29,7 +27,7 @@ use crate::rules::holds;
 use crate::validate::FieldError;
 use crate::{Kind, default, object, write};
 
-pub use crate::cel::Meter;
+pub use cel::Meter;
 pub use join::{disputes, joined};
 pub use level::{has_extended_validation, has_rules};
 pub use rule::Broken;

@@ -1,87 +1,19 @@
 //! Validates the names of objects, labels, ports and environment variables, and generates names from caller-supplied random
 //! bytes.
 
+pub use cel::name::{
+    LABEL_MAX, NameResult, SUBDOMAIN_MAX, dns1123_label, dns1123_subdomain, label_key, label_value,
+};
+use cel::name::{edge, within};
+
 use crate::text::shown;
 
-/// Maximum length of a DNS label (RFC 1123).
-pub const LABEL_MAX: usize = 63;
-/// Maximum length of a DNS subdomain (RFC 1123).
-pub const SUBDOMAIN_MAX: usize = 253;
 /// Maximum prefix length of a generated name. The prefix and suffix together must fit in a DNS label.
 pub const GENERATED_PREFIX_MAX: usize = LABEL_MAX - SUFFIX_LEN;
 /// Length of a generated suffix.
 pub const SUFFIX_LEN: usize = 5;
 /// Kubernetes' suffix alphabet. It has no vowels or digits that resemble vowels, so a suffix cannot spell a word.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-
-/// The result of validating a name. The error describes the allowed format.
-pub type NameResult = Result<(), String>;
-
-fn edge(byte: u8) -> bool {
-    byte.is_ascii_lowercase() || byte.is_ascii_digit()
-}
-
-/// Validates that `text` is not empty and has at most `max` bytes.
-fn within(text: &str, max: usize) -> NameResult {
-    match text.len() {
-        0 => Err("must not be empty".to_owned()),
-        length if length > max => Err(format!("must be at most {max} characters, is {length}")),
-        _ => Ok(()),
-    }
-}
-
-/// Validates a DNS label, the format of namespace, container and volume names.
-pub fn dns1123_label(text: &str) -> NameResult {
-    within(text, LABEL_MAX)?;
-    let bytes = text.as_bytes();
-    let inner = bytes.iter().all(|byte| edge(*byte) || *byte == b'-');
-    if inner && edge(bytes[0]) && edge(bytes[bytes.len() - 1]) {
-        return Ok(());
-    }
-    Err(format!(
-        "`{}` is not a DNS-1123 label: lower case letters, digits and `-`, a letter or digit at both ends{}",
-        shown(text),
-        fixed(text, dns1123_label)
-    ))
-}
-
-/// Validates a DNS subdomain, the format of most object names.
-pub fn dns1123_subdomain(text: &str) -> NameResult {
-    within(text, SUBDOMAIN_MAX)?;
-    let label = |part: &str| {
-        let bytes = part.as_bytes();
-        !bytes.is_empty()
-            && bytes.iter().all(|byte| edge(*byte) || *byte == b'-')
-            && edge(bytes[0])
-            && edge(bytes[bytes.len() - 1])
-    };
-    if text.split('.').all(label) {
-        return Ok(());
-    }
-    Err(format!(
-        "`{}` is not a DNS-1123 name: lower case letters, digits, `-` and `.`, a letter or digit at both ends of each part{}",
-        shown(text),
-        fixed(text, dns1123_subdomain)
-    ))
-}
-
-/// Suggests a valid name if a small change is enough.
-fn fixed(text: &str, check: fn(&str) -> NameResult) -> String {
-    if !text.is_ascii() || text.len() > SUBDOMAIN_MAX {
-        return String::new();
-    }
-    let lower = text.to_ascii_lowercase().replace(['_', ' '], "-");
-    let trimmed = lower.trim_matches(['-', '.']);
-    // Without this test, `check` and this function would recurse forever on a name that cannot be fixed.
-    let legal = trimmed
-        .bytes()
-        .all(|byte| edge(byte) || byte == b'-' || byte == b'.');
-    if trimmed != text && legal && !trimmed.is_empty() && !trimmed.contains("..") && check(trimmed).is_ok() {
-        format!("; for example `{trimmed}`")
-    } else {
-        String::new()
-    }
-}
 
 /// Validates a URL path segment such as `system:node`, the format of role and binding names.
 pub fn path_segment(text: &str) -> NameResult {
@@ -93,46 +25,6 @@ pub fn path_segment(text: &str) -> NameResult {
         ));
     }
     Ok(())
-}
-
-/// Validates a label or annotation key: `app`, `example.com/role`.
-pub fn label_key(text: &str) -> NameResult {
-    let (prefix, name) = match text.split_once('/') {
-        Some((prefix, name)) => (Some(prefix), name),
-        None => (None, text),
-    };
-    if let Some(prefix) = prefix {
-        dns1123_subdomain(prefix).map_err(|reason| format!("the part before `/`: {reason}"))?;
-    }
-    if name.is_empty() {
-        return Err("the name of a key must not be empty".to_owned());
-    }
-    qualified(name)
-}
-
-/// Validates a label value, which is empty or has the format of a key's name part.
-pub fn label_value(text: &str) -> NameResult {
-    if text.is_empty() { Ok(()) } else { qualified(text) }
-}
-
-fn qualified(text: &str) -> NameResult {
-    if text.len() > LABEL_MAX {
-        return Err(format!(
-            "must be at most {LABEL_MAX} characters, is {}",
-            text.len()
-        ));
-    }
-    let bytes = text.as_bytes();
-    let inner = bytes
-        .iter()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte));
-    if inner && bytes[0].is_ascii_alphanumeric() && bytes[bytes.len() - 1].is_ascii_alphanumeric() {
-        return Ok(());
-    }
-    Err(format!(
-        "`{}` may have letters, digits, `-`, `_` and `.` only, with a letter or digit at both ends",
-        shown(text)
-    ))
 }
 
 /// Validates an environment variable name. Kubernetes 1.34 allows any printable ASCII character except `=`.

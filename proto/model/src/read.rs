@@ -30,6 +30,8 @@ use crate::{object, text};
 pub const TEXT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum nesting depth. A Deployment needs 12.
 pub const DEPTH_MAX: usize = 64;
+// A CEL rule must be able to wrap the deepest object in lists and maps of its own.
+const _: () = assert!(cel::DEPTH_MAX == 2 * DEPTH_MAX);
 /// Maximum number of values in one file, with every alias expanded. It is enough for any realistic file within the size limit,
 /// and stops alias expansion bombs.
 pub const NODES_MAX: usize = 1_000_000;

@@ -5,14 +5,14 @@
 //! set, and one that the clocks show twice comes once; what comes every hour goes by the time that passes.
 //! Deviation: Kubernetes leaves a skipped time out, and repeats the other (kubernetes#121594).
 
-use std::sync::LazyLock;
+pub use cel::time::zone;
 
 use jiff::Timestamp;
 use jiff::civil::Date;
-use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
+use jiff::tz::{Offset, TimeZone};
 
+use crate::schema;
 use crate::text::shown;
-use crate::{cel, schema};
 
 const MINUTE: i64 = 60;
 const DAY_MINUTES: i64 = 24 * 60;
@@ -38,21 +38,6 @@ const WORDS: [(&str, &str); 7] = [
     ("@midnight", "0 0 * * *"),
     ("@hourly", "0 * * * *"),
 ];
-
-/// The program's own, so that all members say the same whatever stands on their machines.
-static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
-
-/// The time zone of a name; none: UTC.
-pub fn zone(name: &str) -> Result<TimeZone, String> {
-    if name.is_empty() {
-        return Ok(TimeZone::UTC);
-    }
-    let found = ZONES
-        .get(name)
-        .ok()
-        .filter(|_| !name.eq_ignore_ascii_case("local"));
-    found.ok_or_else(|| format!("`{}` is no time zone; write one as Europe/Berlin", shown(name)))
-}
 
 /// A time with the offset that its zone has then, as 2026-03-29T03:00:00+02:00.
 pub fn text(seconds: i64, zone: &TimeZone) -> String {

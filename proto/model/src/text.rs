@@ -1,38 +1,11 @@
 //! Formats user input for messages, escaping invisible characters and terminal control sequences. Also detects lookalike
 //! characters, which come from web pages, word processors and non-Latin keyboards.
 
-/// Maximum number of input characters that a message quotes.
-const SHOWN_MAX: usize = 80;
+pub use cel::text::{printable, shown};
+
 /// The number of lines above a syntax error to search for its cause. After a lookalike colon, the parser fails only on the next
 /// line.
 const LINES_ABOVE: usize = 2;
-
-/// Escapes and truncates a string for a message.
-pub fn shown(text: &str) -> String {
-    let mut shown = escaped(text.chars().take(SHOWN_MAX));
-    if text.chars().nth(SHOWN_MAX).is_some() {
-        shown.push_str("...");
-    }
-    shown
-}
-
-/// Escapes the unprintable characters of a string, without truncating it.
-pub fn printable(text: &str) -> String {
-    escaped(text.chars())
-}
-
-fn escaped(text: impl Iterator<Item = char>) -> String {
-    let mut shown = String::new();
-    for c in text {
-        if matches!(c, ' '..='~') {
-            shown.push(c);
-        } else {
-            // Escape the character after a letter, because a combining mark (such as a Hindi vowel sign) is printable only there.
-            shown.extend(['a', c].iter().collect::<String>().escape_debug().skip(1));
-        }
-    }
-    shown
-}
 
 /// The class of a lookalike or invisible character.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

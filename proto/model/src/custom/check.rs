@@ -4,11 +4,12 @@ use std::fmt::Write;
 
 use serde_json::{Map, Value};
 
+use super::OF_ALL;
 use super::schema::{Limits, Schema, Type};
-use super::{OF_ALL, format};
 use crate::read::REFUSALS_MAX;
 use crate::text::shown;
 use crate::validate::FieldError;
+use cel::format;
 
 /// What is wrong with a whole object.
 pub(super) fn object(schema: &Schema, object: &Value) -> Vec<FieldError> {

@@ -6,8 +6,8 @@ mod verdict;
 use serde_json::Value;
 
 use super::schema::Schema;
-use crate::cel::{self, Expression, Type};
 use crate::text::shown;
+use cel::{Expression, Type};
 
 pub use verdict::Broken;
 pub(super) use verdict::broken;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::pattern::Pattern;
 use super::rule::{self, Rule, Site};
 use crate::read::REFUSALS_MAX;
 use crate::validate::FieldError;
+use cel::pattern::Pattern;
 
 /// The estimated memory of all distinct patterns of one schema, once compiled.
 const PATTERNS_BYTES_MAX: usize = 128 << 20;

@@ -13,7 +13,8 @@ use super::tree::{Entry, Node, Value};
 use super::unsupported::{self, Place};
 use super::{NODES_MAX, Position, REFUSALS_MAX};
 use crate::schema::{Count, Field, INT_OR_STRING, JSON, MICRO_TIME, Outline, QUANTITY, TIMESTAMP, Type};
-use crate::{custom, quantity, schema, text, time, wire};
+use crate::{custom, quantity, schema, text, wire};
+use cel::time;
 
 /// Base64 as Kubernetes decodes it: excess bits in the last character are ignored.
 static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));

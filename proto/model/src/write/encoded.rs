@@ -10,8 +10,8 @@ use serde::ser::{Error, Serialize, SerializeMap, Serializer};
 use crate::schema::{
     Count, Field, INT_OR_STRING, JSON, MICRO_TIME, OBJECT, Outline, QUANTITY, TIMESTAMP, Type,
 };
-use crate::time;
 use crate::wire::{self, Fields, Value};
+use cel::time;
 
 /// Fields that Kubernetes clients need even when they are empty. Without them the Python client rejects a whole list, programs
 /// dereference nil pointers, and JSON patch paths do not resolve. Fields that users should also always see are marked `always` in

@@ -5,10 +5,10 @@
 use std::rc::Rc;
 
 use super::Site;
-use crate::cel::{Expression, Loop, Operator, Over, Type, Value};
-use crate::custom::pattern::Pattern;
 use crate::custom::schema::{self, Schema};
 use crate::text::shown;
+use cel::pattern::Pattern;
+use cel::{Expression, Loop, Operator, Over, Type, Value};
 
 /// What is known of a value before there is one.
 #[derive(Clone)]

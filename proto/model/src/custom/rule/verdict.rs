@@ -5,13 +5,13 @@ use serde_json::Value as Json;
 
 use super::shape::type_of;
 use super::{Old, REASONS, Rule};
-use crate::cel::{self, Error, Key, List, Meter, Type, Value};
-use crate::custom::format;
 use crate::custom::schema::{self, Schema};
 use crate::read::REFUSALS_MAX;
 use crate::text::printable;
-use crate::time;
 use crate::validate::FieldError;
+use cel::format;
+use cel::time;
+use cel::{Error, Key, List, Meter, Type, Value};
 
 /// Of what a `messageExpression` gives: Kubernetes' own limit. In place of a longer one `message` is said.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;

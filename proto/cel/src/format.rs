@@ -6,14 +6,13 @@ use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
-use crate::{cel, name, time};
+use crate::{library, name, time};
 
 /// Go ignores the unused bits of the last character.
-pub(super) static BASE64: GeneralPurpose =
-    GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
+pub static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Ends of the integers of this format.
-pub(super) fn range(format: &str) -> Option<(f64, f64)> {
+pub fn range(format: &str) -> Option<(f64, f64)> {
     match format {
         "int32" => Some((f64::from(i32::MIN), f64::from(i32::MAX))),
         "int64" => Some((-9_223_372_036_854_775_808.0, 9_223_372_036_854_775_807.0)),
@@ -22,7 +21,7 @@ pub(super) fn range(format: &str) -> Option<(f64, f64)> {
 }
 
 /// Describes the expected value if `text` does not have the format.
-pub(crate) fn wrong(format: &str, text: &str) -> Option<&'static str> {
+pub fn wrong(format: &str, text: &str) -> Option<&'static str> {
     let (is_right, wanted) = match format {
         "date-time" | "datetime" => (
             time::parse(text).is_some() && !text.contains(' '),
@@ -46,7 +45,7 @@ pub(crate) fn wrong(format: &str, text: &str) -> Option<&'static str> {
         "uuid5" => (is_uuid_of_version(text, b'5'), "a version 5 UUID"),
         "hostname" => (is_hostname(text), "the name of a host"),
         "email" => (is_email(text), "an address such as ann@example.com"),
-        "uri" => (cel::is_url(text), "an address such as https://example.com/"),
+        "uri" => (library::is_url(text), "an address such as https://example.com/"),
         "mac" => (is_mac(text), "an address such as 02:00:5e:10:00:01"),
         "bsonobjectid" => (is_hex(text, 24), "24 hexadecimal digits"),
         "hexcolor" => {
@@ -65,7 +64,7 @@ pub(crate) fn wrong(format: &str, text: &str) -> Option<&'static str> {
 }
 
 /// Returns the nanoseconds of a Go duration, or else the sum of all terms such as `3 days` or `2w` in the text (strfmt, `ParseDuration`).
-pub(super) fn duration(text: &str) -> Option<i64> {
+pub fn duration(text: &str) -> Option<i64> {
     const SECOND: i64 = 1_000_000_000;
     // Abbreviations must match exactly, names as a prefix.
     const UNITS: [(&[&str], &str, i64); 8] = [
@@ -78,7 +77,7 @@ pub(super) fn duration(text: &str) -> Option<i64> {
         (&["d"], "day", 86_400 * SECOND),
         (&["w", "wk"], "week", 7 * 86_400 * SECOND),
     ];
-    if let Some(nanos) = cel::duration(text) {
+    if let Some(nanos) = library::duration(text) {
         return Some(nanos);
     }
     let (mut rest, mut sum) = (text, None);

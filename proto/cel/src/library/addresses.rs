@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::{Listed, is_no};
-use crate::cel::Value::{Bool, Cidr, Int, Ip, Text};
-use crate::cel::{Key, Meter, Outcome, Type, Value, unfit};
+use crate::Value::{Bool, Cidr, Int, Ip, Text};
+use crate::{Key, Meter, Outcome, Type, Value, unfit};
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Ip), "ip/1 .ip/0"),

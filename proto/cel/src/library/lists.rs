@@ -4,9 +4,9 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use super::{Listed, arithmetic, found, place};
-use crate::cel::Value::{Bool, Int};
-use crate::cel::value::{all, among};
-use crate::cel::{List, Meter, Operator, Outcome, Type, Value, unfit, wrong};
+use crate::Value::{Bool, Int};
+use crate::value::{all, among};
+use crate::{List, Meter, Operator, Outcome, Type, Value, unfit, wrong};
 
 pub(super) const LISTED: Listed = &[
     (
@@ -121,7 +121,7 @@ fn flattened(items: &[Value], depth: i64, meter: &mut Meter) -> Outcome {
 }
 
 /// Takes pairs of an item and its sort key. Returns the items in the order of their keys; the sort is stable.
-pub(in crate::cel) fn sorted_by(mut pairs: Vec<(Value, Value)>, meter: &mut Meter) -> Outcome {
+pub(crate) fn sorted_by(mut pairs: Vec<(Value, Value)>, meter: &mut Meter) -> Outcome {
     let rounds = pairs.len().max(1).ilog2() as usize;
     for (_, key) in &pairs {
         // The order is total only among keys of one type.

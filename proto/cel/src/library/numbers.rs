@@ -1,15 +1,15 @@
 //! `+`, `-`, `*`, `/` and `%`. Whole numbers do not wrap around, and none becomes another type by itself.
 
 use super::{lists, times};
-use crate::cel::Value::{Bytes, Double, Duration, Int, List, Text, Timestamp, Uint};
-use crate::cel::{Error, Meter, Operator, Outcome, Value, unfit, wrong};
+use crate::Value::{Bytes, Double, Duration, Int, List, Text, Timestamp, Uint};
+use crate::{Error, Meter, Operator, Outcome, Value, unfit, wrong};
 
 /// A whole number, where it fits.
 pub(super) fn fitted<T: TryFrom<i128>>(whole: i128) -> Outcome<T> {
     T::try_from(whole).map_err(|_| Error::Wrong("integer overflow".to_owned()))
 }
 
-pub(in crate::cel) fn negative(value: Value) -> Outcome {
+pub(crate) fn negative(value: Value) -> Outcome {
     match value {
         Int(whole) => fitted(-i128::from(whole)).map(Int),
         Double(number) => Ok(Double(-number)),
@@ -17,12 +17,7 @@ pub(in crate::cel) fn negative(value: Value) -> Outcome {
     }
 }
 
-pub(in crate::cel) fn arithmetic(
-    operator: Operator,
-    left: &Value,
-    right: &Value,
-    meter: &mut Meter,
-) -> Outcome {
+pub(crate) fn arithmetic(operator: Operator, left: &Value, right: &Value, meter: &mut Meter) -> Outcome {
     use Operator::{Add, Divide, In, Multiply, Subtract};
     meter.bytes(left.bytes() + right.bytes())?;
     match (operator, left, right) {

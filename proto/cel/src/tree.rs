@@ -7,71 +7,102 @@ use super::library::Function;
 
 type Below = Box<Expression>;
 
+/// A node of the syntax tree.
 #[derive(Clone, Debug)]
-pub(crate) enum Expression {
+pub enum Expression {
+    /// A constant.
     Literal(Value),
-    /// By its place among those that are known there: the caller's, then those of loops, the outermost first.
+    /// A variable, by its index in the scope: the caller's variables first, then loop variables, outermost first.
     Variable(usize),
-    /// Items, and whether each is there only if it has a value: `[?a]`.
+    /// A list literal. The flag marks an optional item, `[?a]`, which is included only if it has a value.
     List(Vec<(Expression, bool)>),
-    /// Keys and values, likewise.
+    /// A map literal. The flag marks an optional entry, `{?a: b}`.
     Map(Vec<(Expression, Expression, bool)>),
-    /// `a.b`; optional: `a.?b`.
+    /// A field selection: `a.b` or `a.?b`.
     Field {
+        /// The operand `a`.
         of: Below,
+        /// The field name `b`.
         name: Arc<str>,
+        /// Whether the selection is `a.?b`.
         is_optional: bool,
     },
     /// `has(a.b)`.
     Has {
+        /// The operand `a`.
         of: Below,
+        /// The field name `b`.
         name: Arc<str>,
     },
-    /// `a[b]`; optional: `a[?b]`.
+    /// An index operation: `a[b]` or `a[?b]`.
     Index {
+        /// The operand `a`.
         of: Below,
+        /// The index or key `b`.
         index: Below,
+        /// Whether the operation is `a[?b]`.
         is_optional: bool,
     },
+    /// `!a`.
     Not(Below),
+    /// `-a`.
     Negative(Below),
+    /// A comparison or an arithmetic operation.
     Binary(Operator, Below, Below),
-    /// `||` where one that is true decides, `&&` where one that is false does.
+    /// A chain of logical ORs or of logical ANDs.
     Logic {
+        /// The operand value that determines the result: true for OR, false for AND.
         decides: bool,
+        /// The operands.
         parts: Vec<Expression>,
     },
     /// `a ? b : c`.
     Choice(Box<[Expression; 3]>),
-    /// What a method is called on is the first argument.
+    /// A function or method call. The receiver of a method is the first argument.
     Call(Function, Vec<Expression>),
+    /// A comprehension macro.
     Loop(Box<Loop>),
     /// `cel.bind(name, value, body)`.
     Bind {
+        /// The value of the new variable.
         value: Below,
+        /// The expression in which the variable is in scope.
         body: Below,
     },
 }
 
+/// A binary operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operator {
+pub enum Operator {
+    /// `==`
     Equal,
+    /// `!=`
     Unequal,
+    /// `<`
     Less,
+    /// `<=`
     AtMost,
+    /// `>`
     Greater,
+    /// `>=`
     AtLeast,
+    /// `in`
     In,
+    /// `+`
     Add,
+    /// `-`
     Subtract,
+    /// `*`
     Multiply,
+    /// `/`
     Divide,
+    /// `%`
     Remainder,
 }
 
 impl Operator {
-    /// Those that bind least first.
-    pub(super) const RANKS: [&[Self]; 3] = [
+    /// The operators by precedence, lowest first.
+    pub(crate) const RANKS: [&[Self]; 3] = [
         &[
             Self::Equal,
             Self::Unequal,
@@ -85,7 +116,8 @@ impl Operator {
         &[Self::Multiply, Self::Divide, Self::Remainder],
     ];
 
-    pub(crate) fn sign(self) -> &'static str {
+    /// Returns the operator's symbol in CEL source.
+    pub fn sign(self) -> &'static str {
         match self {
             Self::Equal => "==",
             Self::Unequal => "!=",
@@ -102,30 +134,37 @@ impl Operator {
         }
     }
 
-    /// Whether it gives true or false.
-    pub(crate) fn compares(self) -> bool {
+    /// Whether the result is a boolean.
+    pub fn compares(self) -> bool {
         Self::RANKS[0].contains(&self)
     }
 }
 
-/// A macro with variables of its own: `a.all(x, x > 0)`.
+/// A comprehension: a macro that declares variables, such as `a.all(x, x > 0)`.
 #[derive(Clone, Debug)]
-pub(crate) struct Loop {
-    pub(crate) over: Over,
-    pub(crate) of: Expression,
-    /// Its variables are index or key, and value. Else there is one: an item of a list, a key of a map.
-    pub(crate) has_two: bool,
-    /// Which items count.
-    pub(crate) condition: Option<Expression>,
-    pub(crate) body: Expression,
+pub struct Loop {
+    /// The macro.
+    pub over: Over,
+    /// The list, map or optional to iterate over.
+    pub of: Expression,
+    /// Whether the macro binds the index or key and also the value. Otherwise it binds only a list item or a map key.
+    pub has_two: bool,
+    /// The filter that selects the items for `body`.
+    pub condition: Option<Expression>,
+    /// The expression that is evaluated for each item.
+    pub body: Expression,
 }
 
-/// What a loop makes of what its body gives.
+/// The macro of a comprehension, which determines how the results of its body are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Over {
+pub enum Over {
+    /// `all`.
     All,
+    /// `exists`.
     Exists,
+    /// `exists_one` and `existsOne`.
     ExistsOne,
+    /// `filter`.
     Filter,
     /// `map` and `transformList`.
     ToList,
@@ -142,8 +181,8 @@ pub(crate) enum Over {
 }
 
 impl Expression {
-    /// What it is made of.
-    pub(crate) fn parts(&self) -> Vec<&Self> {
+    /// Returns the direct subexpressions.
+    pub fn parts(&self) -> Vec<&Self> {
         match self {
             Self::Literal(_) | Self::Variable(_) => Vec::new(),
             Self::List(items) => items.iter().map(|(item, _)| item).collect(),
@@ -165,8 +204,8 @@ impl Expression {
         }
     }
 
-    /// Whether the variable of this place stands in it.
-    pub(crate) fn uses(&self, variable: usize) -> bool {
+    /// Whether the expression refers to the variable with this index.
+    pub fn uses(&self, variable: usize) -> bool {
         matches!(self, Self::Variable(place) if *place == variable)
             || self.parts().into_iter().any(|part| part.uses(variable))
     }

@@ -4,8 +4,8 @@
 //! `%e` with a superscript exponent. This module follows the specification.
 
 use super::conversions::written;
-use crate::cel::Value::{Bool, Bytes, Double, List, Map, Text};
-use crate::cel::{Meter, Outcome, Value, unfit, wrong};
+use crate::Value::{Bool, Bytes, Double, List, Map, Text};
+use crate::{Meter, Outcome, Value, unfit, wrong};
 
 /// The digits after the decimal point that a clause may request: cel-go's limit.
 const PRECISION_MAX: usize = 100;

@@ -15,10 +15,10 @@ mod texts;
 mod times;
 
 pub(crate) use addresses::is_url;
-pub(crate) use amounts::Version;
-pub(super) use lists::sorted_by;
-pub(super) use numbers::{arithmetic, negative};
-pub(crate) use times::duration;
+pub use amounts::Version;
+pub(crate) use lists::sorted_by;
+pub(crate) use numbers::{arithmetic, negative};
+pub use times::duration;
 
 use super::{Meter, Outcome, Type, Value};
 use crate::text::shown;
@@ -38,10 +38,13 @@ const LIBRARIES: [(Listed, Call); 8] = [
     (times::LISTED, times::call),
 ];
 
+/// A library function or method.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Function {
-    pub(crate) name: &'static str,
-    pub(crate) gives: Option<Type>,
+pub struct Function {
+    /// The name in CEL source.
+    pub name: &'static str,
+    /// The result type, unless it depends on the arguments.
+    pub gives: Option<Type>,
     is_method: bool,
     /// A digit for each number of arguments that it takes.
     counts: &'static str,
@@ -49,7 +52,7 @@ pub(crate) struct Function {
 }
 
 impl Function {
-    pub(super) fn all() -> impl Iterator<Item = Self> {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
         LIBRARIES.into_iter().flat_map(|(listed, run)| {
             listed.iter().flat_map(move |&(gives, all)| {
                 let all = all.split(' ').filter_map(|one| one.split_once('/'));
@@ -65,14 +68,14 @@ impl Function {
     }
 
     /// The function of this name, or the method.
-    pub(super) fn named(name: &str, is_method: bool) -> Result<Self, String> {
+    pub(crate) fn named(name: &str, is_method: bool) -> Result<Self, String> {
         let found = Self::all().find(|known| known.name == name && known.is_method == is_method);
         let what = if is_method { "method" } else { "function" };
         found.ok_or_else(|| format!("the {what} `{}` is not supported", shown(name)))
     }
 
     /// Whether it takes so many arguments.
-    pub(super) fn takes(&self, count: usize) -> Result<(), String> {
+    pub(crate) fn takes(&self, count: usize) -> Result<(), String> {
         match self
             .counts
             .bytes()
@@ -83,7 +86,7 @@ impl Function {
         }
     }
 
-    pub(super) fn call(&self, arguments: &[Value], meter: &mut Meter) -> Outcome {
+    pub(crate) fn call(&self, arguments: &[Value], meter: &mut Meter) -> Outcome {
         meter.bytes(arguments.iter().map(Value::bytes).sum())?;
         (self.run)(self.name, arguments, meter)
     }

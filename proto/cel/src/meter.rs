@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Error, Outcome};
-use crate::custom::pattern::{PATTERN_BYTES_MAX, Pattern};
+use crate::pattern::{PATTERN_BYTES_MAX, Pattern};
 
-pub(super) const RULE_STEPS_MAX: usize = 1_000_000;
+pub(crate) const RULE_STEPS_MAX: usize = 1_000_000;
 /// Kubernetes has it for each object, and one object in a request.
-pub(super) const REQUEST_STEPS_MAX: usize = 10_000_000;
+pub(crate) const REQUEST_STEPS_MAX: usize = 10_000_000;
 const BYTES_A_STEP: usize = 10;
 /// Compiling this many bytes of automaton costs one step.
 const PATTERN_BYTES_A_STEP: usize = 32;
@@ -28,11 +28,11 @@ pub struct Meter {
 
 impl Meter {
     /// Another expression begins.
-    pub(super) fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         self.rule = 0;
     }
 
-    pub(super) fn steps(&mut self, steps: usize) -> Outcome<()> {
+    pub(crate) fn steps(&mut self, steps: usize) -> Outcome<()> {
         // What is refused is not done, and costs the others nothing.
         if steps > RULE_STEPS_MAX - self.rule {
             return Err(Error::Dear);
@@ -45,12 +45,12 @@ impl Meter {
         Ok(())
     }
 
-    pub(super) fn bytes(&mut self, bytes: usize) -> Outcome<()> {
+    pub(crate) fn bytes(&mut self, bytes: usize) -> Outcome<()> {
         self.steps(bytes / BYTES_A_STEP)
     }
 
     /// Returns a pattern, and charges for its compilation unless it is cached.
-    pub(super) fn pattern(&mut self, text: &Arc<str>) -> Outcome<Arc<Pattern>> {
+    pub(crate) fn pattern(&mut self, text: &Arc<str>) -> Outcome<Arc<Pattern>> {
         self.bytes(text.len())?;
         if let Some(known) = self.patterns.get(text) {
             return Ok(known.clone());

@@ -1,5 +1,26 @@
 //! Parses and formats RFC 3339 timestamps as Kubernetes does, without a clock or time zone database.
 
+use std::sync::LazyLock;
+
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+
+use crate::text::shown;
+
+/// The program's own, so that all members say the same whatever stands on their machines.
+static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
+
+/// The time zone of a name; none: UTC.
+pub fn zone(name: &str) -> Result<TimeZone, String> {
+    if name.is_empty() {
+        return Ok(TimeZone::UTC);
+    }
+    let found = ZONES
+        .get(name)
+        .ok()
+        .filter(|_| !name.eq_ignore_ascii_case("local"));
+    found.ok_or_else(|| format!("`{}` is no time zone; write one as Europe/Berlin", shown(name)))
+}
+
 /// Days from 1970-01-01 to a date of the proleptic Gregorian calendar. Years start in March, so that the leap day is last.
 fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
@@ -10,7 +31,7 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
 }
 
 /// Converts days since 1970-01-01 to a date; the inverse of [`days`].
-pub(crate) fn date(days: i64) -> (i64, i64, i64) {
+pub fn date(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
     let of_era = days.rem_euclid(146_097);
@@ -23,7 +44,7 @@ pub(crate) fn date(days: i64) -> (i64, i64, i64) {
 }
 
 /// Parses `2026-01-31T10:00:00.5Z`, or a time with an offset such as `+02:00`, into Unix seconds and nanoseconds.
-pub(crate) fn parse(text: &str) -> Option<(i64, i32)> {
+pub fn parse(text: &str) -> Option<(i64, i32)> {
     let number = |from: usize, to: usize| -> Option<i64> {
         let part = text.get(from..to)?;
         if part.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -91,7 +112,7 @@ pub(crate) fn parse(text: &str) -> Option<(i64, i32)> {
 
 /// Formats a time as Kubernetes does: `2026-01-31T10:00:00Z`, with a fraction only if it is non-zero. The time is clamped to the
 /// years 1 to 9999, which the format can represent.
-pub(crate) fn format(seconds: i64, nanos: i32) -> String {
+pub fn format(seconds: i64, nanos: i32) -> String {
     let seconds = seconds.clamp(days(1, 1, 1) * 86_400, days(10_000, 1, 1) * 86_400 - 1);
     let (year, month, day) = date(seconds.div_euclid(86_400));
     let of_day = seconds.rem_euclid(86_400);
@@ -104,7 +125,7 @@ pub(crate) fn format(seconds: i64, nanos: i32) -> String {
 }
 
 /// Formats a time with exactly six fractional digits, as Go clients require for `MicroTime`.
-pub(crate) fn micros(seconds: i64, nanos: i32) -> String {
+pub fn micros(seconds: i64, nanos: i32) -> String {
     let whole = format(seconds, 0);
     format!(
         "{}.{:06}Z",

@@ -2,8 +2,8 @@
 
 use super::interpolation::{format, quote};
 use super::{Listed, found, lists, place};
-use crate::cel::Value::{Bool, Int, List, Text};
-use crate::cel::{Meter, Outcome, Type, Value, unfit, wrong};
+use crate::Value::{Bool, Int, List, Text};
+use crate::{Meter, Outcome, Type, Value, unfit, wrong};
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Bool), ".contains/1 .startsWith/1 .endsWith/1"),

@@ -9,7 +9,7 @@ use super::{Error, Key, Meter, Outcome, Value, unfit, wrong};
 use crate::text::shown;
 
 /// Of values within each other: twice what an object may have. Comparing and dropping them takes frames of the stack for each.
-const DEPTH_MAX: usize = 2 * crate::read::DEPTH_MAX;
+pub const DEPTH_MAX: usize = 128;
 
 struct Evaluation<'a> {
     /// A variable of `cel.bind` may hold an error, which takes effect only where the variable is used.
@@ -18,7 +18,7 @@ struct Evaluation<'a> {
 }
 
 /// The value of an expression, with those of the variables that it was read with.
-pub(crate) fn evaluate(expression: &Expression, variables: &[Value], meter: &mut Meter) -> Outcome {
+pub fn evaluate(expression: &Expression, variables: &[Value], meter: &mut Meter) -> Outcome {
     meter.begin();
     let variables = variables.iter().cloned().map(Ok).collect();
     Evaluation { variables, meter }.value(expression)

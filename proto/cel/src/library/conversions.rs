@@ -3,8 +3,8 @@
 use super::interpolation::with_signed_exponent;
 use super::numbers::fitted;
 use super::{Listed, is_no, times};
-use crate::cel::Value::{Bool, Bytes, Double, Int, List, Map, Optional, Text, Timestamp, Uint};
-use crate::cel::{Meter, Outcome, Type, Value, unfit, wrong};
+use crate::Value::{Bool, Bytes, Double, Int, List, Map, Optional, Text, Timestamp, Uint};
+use crate::{Meter, Outcome, Type, Value, unfit, wrong};
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Int), "int/1 size/1 .size/0"),

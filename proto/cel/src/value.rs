@@ -9,60 +9,95 @@ use super::library::Version;
 use super::{Meter, Outcome, unfit, wrong};
 use crate::quantity::Amount;
 
-/// A clone shares what is large.
+/// A CEL value. Cloning is cheap, because large contents are shared.
 #[derive(Clone, Debug)]
-pub(crate) enum Value {
+pub enum Value {
+    /// `null`.
     Null,
+    /// A boolean.
     Bool(bool),
+    /// A signed integer.
     Int(i64),
+    /// An unsigned integer.
     Uint(u64),
+    /// A floating-point number.
     Double(f64),
+    /// A string.
     Text(Arc<str>),
+    /// A byte string.
     Bytes(Arc<[u8]>),
+    /// A list.
     List(Arc<List>),
-    /// Objects too.
+    /// A map or an object.
     Map(Arc<Map>),
+    /// An optional value.
     Optional(Option<Arc<Value>>),
+    /// The result of `type(x)`.
     Type(Type),
-    /// Nanoseconds.
+    /// A duration in nanoseconds.
     Duration(i64),
-    /// Nanoseconds since 1970.
+    /// Nanoseconds since the Unix epoch.
     Timestamp(i128),
+    /// A Kubernetes resource quantity.
     Quantity(Amount),
-    /// A text that is one.
+    /// A valid URL.
     Url(Arc<str>),
+    /// An IP address.
     Ip(IpAddr),
+    /// An address and a prefix length.
     Cidr(IpAddr, u8),
+    /// A semantic version.
     Version(Arc<Version>),
-    /// Of texts, by its name.
+    /// A named string format, such as `dns1123Label`.
     Format(&'static str),
 }
 
+/// The type of a [`Value`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Type {
+pub enum Type {
+    /// `null_type`
     Null,
+    /// `bool`
     Bool,
+    /// `int`
     Int,
+    /// `uint`
     Uint,
+    /// `double`
     Double,
+    /// `string`
     Text,
+    /// `bytes`
     Bytes,
+    /// `list`
     List,
+    /// `map`
     Map,
+    /// `optional_type`
     Optional,
+    /// `type`
     OfTypes,
+    /// `google.protobuf.Duration`
     Duration,
+    /// `google.protobuf.Timestamp`
     Timestamp,
+    /// `quantity`
     Quantity,
+    /// `url`
     Url,
+    /// `net.IP`
     Ip,
+    /// `net.CIDR`
     Cidr,
+    /// `semver`
     Version,
+    /// `format`
     Format,
 }
 
 impl Type {
-    pub(crate) fn name(self) -> &'static str {
+    /// Returns the type's name in CEL.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Null => "null_type",
             Self::Bool => "bool",
@@ -86,8 +121,8 @@ impl Type {
         }
     }
 
-    /// One that an expression can name.
-    pub(super) fn named(name: &str) -> Option<Self> {
+    /// Looks up a type that an expression may refer to by name.
+    pub(crate) fn named(name: &str) -> Option<Self> {
         use Type::{Bool, Bytes, Double, Int, List, Map, Null, OfTypes, Optional, Text, Uint};
         let all = [
             Null,
@@ -109,23 +144,27 @@ impl Type {
         all.into_iter().find(|of| of.name() == name)
     }
 
-    pub(crate) fn is_number(self) -> bool {
+    /// Whether the type is `int`, `uint` or `double`.
+    pub fn is_number(self) -> bool {
         matches!(self, Self::Int | Self::Uint | Self::Double)
     }
 }
 
+/// The contents of a list value.
 #[derive(Debug)]
-pub(crate) struct List {
-    pub(crate) items: Vec<Value>,
-    /// Its schema says `set` or `map`: its order means nothing.
-    pub(super) is_unordered: bool,
-    /// The places of the items of such a list of an object, by what tells them apart.
-    pub(crate) places: BTreeMap<String, usize>,
+pub struct List {
+    /// The items, in order.
+    pub items: Vec<Value>,
+    /// Whether the schema's list type is `set` or `map`, so that comparisons ignore the order.
+    pub(crate) is_unordered: bool,
+    /// For an unordered list from an object: the index of each item, by the item's key.
+    pub places: BTreeMap<String, usize>,
     depth: usize,
 }
 
 impl List {
-    pub(crate) fn unordered(items: Vec<Value>, places: BTreeMap<String, usize>) -> Value {
+    /// Creates a list of type `set` or `map` from its items and their indexes by key.
+    pub fn unordered(items: Vec<Value>, places: BTreeMap<String, usize>) -> Value {
         Value::List(Arc::new(Self {
             depth: deepest(items.iter()),
             items,
@@ -134,16 +173,16 @@ impl List {
         }))
     }
 
-    pub(super) fn is_keyed(&self) -> bool {
+    pub(crate) fn is_keyed(&self) -> bool {
         self.is_unordered && self.places.len() == self.items.len()
     }
 
-    pub(super) fn has(&self, wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
+    pub(crate) fn has(&self, wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
         among(&self.items, wanted, meter)
     }
 
-    /// Whether it has all that the other has.
-    pub(super) fn covers(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
+    /// Whether this list contains every item of `other`.
+    pub(crate) fn covers(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
         all(other.items.iter().map(|item| self.has(item, meter)))
     }
 
@@ -163,25 +202,27 @@ impl List {
     }
 }
 
-pub(super) fn among(items: &[Value], wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
+pub(crate) fn among(items: &[Value], wanted: &Value, meter: &mut Meter) -> Outcome<bool> {
     let others = items.iter().map(|item| Ok(!item.equals(wanted, meter)?));
     Ok(!all(others)?)
 }
 
-/// Up to the first that is not true.
-pub(super) fn all(mut answers: impl Iterator<Item = Outcome<bool>>) -> Outcome<bool> {
+/// Returns the first result that is false or an error, or else true.
+pub(crate) fn all(mut answers: impl Iterator<Item = Outcome<bool>>) -> Outcome<bool> {
     answers.find(|answer| *answer != Ok(true)).unwrap_or(Ok(true))
 }
 
+/// The contents of a map value.
 #[derive(Debug)]
-pub(crate) struct Map {
-    pub(crate) entries: BTreeMap<Key, Value>,
+pub struct Map {
+    /// The entries, sorted by key.
+    pub entries: BTreeMap<Key, Value>,
     depth: usize,
 }
 
 impl Map {
     /// A double cannot be a key, but it finds the integer key that equals it.
-    pub(super) fn get(&self, key: &Value, meter: &mut Meter) -> Outcome<Option<&Value>> {
+    pub(crate) fn get(&self, key: &Value, meter: &mut Meter) -> Outcome<Option<&Value>> {
         let key = match key {
             Value::Double(_) => key.integral().map(Key::Whole),
             _ => Some(Key::of(key, meter)?),
@@ -190,16 +231,19 @@ impl Map {
     }
 }
 
+/// A map key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Key {
+pub enum Key {
+    /// A boolean key.
     Bool(bool),
-    /// With or without a sign: the same number is the same key.
+    /// An `int` or `uint` key. Equal numbers of the two types are the same key.
     Whole(i128),
+    /// A string key.
     Text(Arc<str>),
 }
 
 impl Key {
-    pub(super) fn of(value: &Value, meter: &mut Meter) -> Outcome<Self> {
+    pub(crate) fn of(value: &Value, meter: &mut Meter) -> Outcome<Self> {
         match (value, value.whole()) {
             (Value::Bool(flag), _) => Ok(Self::Bool(*flag)),
             (Value::Text(text), _) => meter.bytes(text.len()).map(|()| Self::Text(text.clone())),
@@ -208,7 +252,7 @@ impl Key {
         }
     }
 
-    pub(super) fn value(&self) -> Value {
+    pub(crate) fn value(&self) -> Value {
         match self {
             Self::Bool(flag) => Value::Bool(*flag),
             Self::Whole(whole) => i64::try_from(*whole).map_or(Value::Uint(*whole as u64), Value::Int),
@@ -222,11 +266,13 @@ fn deepest<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
 }
 
 impl Value {
-    pub(crate) fn text(text: &str) -> Self {
+    /// Creates a string.
+    pub fn text(text: &str) -> Self {
         Self::Text(text.into())
     }
 
-    pub(crate) fn list(items: Vec<Self>) -> Self {
+    /// Creates an ordered list.
+    pub fn list(items: Vec<Self>) -> Self {
         Self::List(Arc::new(List {
             depth: deepest(items.iter()),
             items,
@@ -235,21 +281,24 @@ impl Value {
         }))
     }
 
-    pub(crate) fn map(entries: BTreeMap<Key, Self>) -> Self {
+    /// Creates a map.
+    pub fn map(entries: BTreeMap<Key, Self>) -> Self {
         let depth = deepest(entries.values());
         Self::Map(Arc::new(Map { entries, depth }))
     }
 
-    pub(crate) fn optional(value: Option<Self>) -> Self {
+    /// Creates an optional.
+    pub fn optional(value: Option<Self>) -> Self {
         Self::Optional(value.map(Arc::new))
     }
 
-    /// A size or a place.
-    pub(super) fn count(count: usize) -> Self {
+    /// Creates an `int` from a size or an index.
+    pub(crate) fn count(count: usize) -> Self {
         Self::Int(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    pub(crate) fn of(&self) -> Type {
+    /// Returns the value's type.
+    pub fn of(&self) -> Type {
         match self {
             Self::Null => Type::Null,
             Self::Bool(_) => Type::Bool,
@@ -273,8 +322,8 @@ impl Value {
         }
     }
 
-    /// Values within each other.
-    pub(super) fn depth(&self) -> usize {
+    /// Returns the nesting depth.
+    pub(crate) fn depth(&self) -> usize {
         match self {
             Self::List(list) => list.depth,
             Self::Map(map) => map.depth,
@@ -283,8 +332,8 @@ impl Value {
         }
     }
 
-    /// Bytes that whoever looks at it goes through, without those of its items.
-    pub(super) fn bytes(&self) -> usize {
+    /// Returns the number of bytes that reading the value scans, excluding its items.
+    pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Text(text) | Self::Url(text) => text.len(),
             Self::Bytes(bytes) => bytes.len(),
@@ -293,7 +342,7 @@ impl Value {
         }
     }
 
-    pub(super) fn whole(&self) -> Option<i128> {
+    pub(crate) fn whole(&self) -> Option<i128> {
         match self {
             Self::Int(whole) => Some(i128::from(*whole)),
             Self::Uint(whole) => Some(i128::from(*whole)),
@@ -302,22 +351,22 @@ impl Value {
     }
 
     /// The integer that equals this number. Indexing and map lookups treat `1.0` as `1` (langdef.md, "Equality").
-    pub(super) fn integral(&self) -> Option<i128> {
+    pub(crate) fn integral(&self) -> Option<i128> {
         match self {
             Self::Double(number) => (number.fract() == 0.0).then_some(*number as i128),
             _ => self.whole(),
         }
     }
 
-    pub(super) fn number(&self) -> Option<f64> {
+    pub(crate) fn number(&self) -> Option<f64> {
         match self {
             Self::Double(number) => Some(*number),
             _ => self.whole().map(|whole| whole as f64),
         }
     }
 
-    /// Values of different types are different, but for numbers.
-    pub(crate) fn equals(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
+    /// Evaluates `==`. Values of different types are unequal, except for numbers.
+    pub fn equals(&self, other: &Self, meter: &mut Meter) -> Outcome<bool> {
         meter.steps(1)?;
         meter.bytes(self.bytes().min(other.bytes()))?;
         Ok(match (self, other) {
@@ -343,15 +392,15 @@ impl Value {
         })
     }
 
-    /// For `<` and its like.
-    pub(super) fn compare(&self, other: &Self, meter: &mut Meter) -> Outcome<Ordering> {
+    /// Compares two values for `<`, `<=`, `>` and `>=`.
+    pub(crate) fn compare(&self, other: &Self, meter: &mut Meter) -> Outcome<Ordering> {
         meter.steps(1)?;
         meter.bytes(self.bytes().min(other.bytes()))?;
         let order = self.order(other);
         order.map_or_else(|| unfit("<", &[self.clone(), other.clone()]), Ok)
     }
 
-    pub(super) fn order(&self, other: &Self) -> Option<Ordering> {
+    pub(crate) fn order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Bool(own), Self::Bool(theirs)) => Some(own.cmp(theirs)),
             (Self::Text(own), Self::Text(theirs)) => Some(own.cmp(theirs)),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::numbers::fitted;
 use super::{Listed, is_no};
-use crate::cel::Value::{Bool, Double, Int, Quantity, Text};
-use crate::cel::{Meter, Outcome, Type, Value, unfit, wrong};
+use crate::Value::{Bool, Double, Int, Quantity, Text};
 use crate::quantity::{self, Amount};
+use crate::{Meter, Outcome, Type, Value, unfit, wrong};
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Quantity), "quantity/1 .add/1 .sub/1"),
@@ -63,7 +63,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
 
 /// Semantic Versioning 2.0.0, without what it says of the build.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Version {
+pub struct Version {
     numbers: [u64; 3],
     /// What stands behind the minus; empty: it is a release.
     before: String,
@@ -98,7 +98,7 @@ impl Version {
         })
     }
 
-    pub(in crate::cel) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.before.len()
     }
 

@@ -193,7 +193,7 @@ impl Amount {
     }
 
     /// Returns the amount in units as a floating-point approximation.
-    pub(crate) fn approximately(self) -> f64 {
+    pub fn approximately(self) -> f64 {
         self.nano as f64 / NANO as f64
     }
 

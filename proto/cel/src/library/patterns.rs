@@ -1,9 +1,9 @@
 //! Regular expressions.
 
 use super::Listed;
-use crate::cel::Value::{Bool, Int, Text};
-use crate::cel::{Error, Meter, Outcome, Type, Value, unfit};
-use crate::custom::pattern::Pattern;
+use crate::Value::{Bool, Int, Text};
+use crate::pattern::Pattern;
+use crate::{Error, Meter, Outcome, Type, Value, unfit};
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Bool), "matches/2 .matches/1"),

@@ -26,7 +26,7 @@ struct Parser<'a> {
 }
 
 /// Reads an expression in which these variables are known.
-pub(crate) fn parse(text: &str, variables: &[&str]) -> Result<Expression, String> {
+pub fn parse(text: &str, variables: &[&str]) -> Result<Expression, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!("it has more than {TEXT_BYTES_MAX} bytes"));
     }

@@ -1,9 +1,9 @@
 //! Durations and timestamps. The parts of a timestamp are in UTC unless the call names a time zone.
 
 use super::{Listed, is_no};
-use crate::cel::Value::{Duration, Int, Text, Timestamp};
-use crate::cel::{Meter, Outcome, Type, Value, unfit, wrong};
-use crate::{schedule, time};
+use crate::Value::{Duration, Int, Text, Timestamp};
+use crate::time;
+use crate::{Meter, Outcome, Type, Value, unfit, wrong};
 
 pub(super) const LISTED: Listed = &[
     (Some(Type::Duration), "duration/1"),
@@ -64,7 +64,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
 /// Returns the seconds by which a zone, `Europe/Berlin` or `-02:30`, is ahead of UTC at a time (langdef.md, "Timezones").
 fn offset(zone: &str, nanos: i128) -> Outcome<i128> {
     let Some((hours, minutes)) = zone.split_once(':') else {
-        let Ok(zone) = schedule::zone(zone) else {
+        let Ok(zone) = time::zone(zone) else {
             return is_no("time zone", zone);
         };
         // jiff's range ends about a day before the year 10000.
@@ -116,7 +116,7 @@ pub(super) fn written(nanos: i128) -> String {
 }
 
 /// Parses a duration such as `1h30m` into nanoseconds, as Go's `time.ParseDuration` does.
-pub(crate) fn duration(text: &str) -> Option<i64> {
+pub fn duration(text: &str) -> Option<i64> {
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {
         return Some(0);

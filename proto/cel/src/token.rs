@@ -10,7 +10,7 @@ const SIGNS: [&str; 24] = [
 ];
 
 #[derive(Clone, Debug)]
-pub(super) enum Token<'a> {
+pub(crate) enum Token<'a> {
     Word(&'a str),
     Sign(&'static str),
     /// Without its sign, which decides whether it is in range.
@@ -19,7 +19,7 @@ pub(super) enum Token<'a> {
 }
 
 /// Each with the text from where it begins.
-pub(super) fn tokens(text: &str) -> Result<Vec<(Token<'_>, &str)>, String> {
+pub(crate) fn tokens(text: &str) -> Result<Vec<(Token<'_>, &str)>, String> {
     let (mut rest, mut all) = (text.trim_start(), Vec::new());
     while !rest.is_empty() {
         if rest.starts_with("//") {

@@ -9,7 +9,7 @@ use regex::{Error, Regex, RegexBuilder};
 use crate::text::shown;
 
 /// The estimated memory of one compiled pattern. `\p{L}{1,256}` fits.
-pub(crate) const PATTERN_BYTES_MAX: usize = 30 << 20;
+pub const PATTERN_BYTES_MAX: usize = 30 << 20;
 /// The memory that every compiled pattern may use in addition to its estimate.
 const OVERHEAD_BYTES: usize = 16 << 10;
 /// The cache of the lazy DFA, per pattern and thread. A pattern that needs more is matched by a slower engine.
@@ -17,19 +17,19 @@ const DFA_CACHE_BYTES_MAX: usize = 128 << 10;
 
 /// A valid pattern. It is compiled on first use, because objects use few of the patterns in a large CRD.
 #[derive(Debug)]
-pub(crate) struct Pattern {
+pub struct Pattern {
     source: String,
     translated: String,
     /// The number of characters that a match can be at simultaneously: `a{1000}` has a thousand.
-    pub(crate) positions: usize,
+    pub positions: usize,
     /// The estimated memory of the compiled pattern.
-    pub(crate) bytes: usize,
+    pub bytes: usize,
     regex: OnceLock<Result<Regex, String>>,
 }
 
 impl Pattern {
     /// Validates the syntax and the size of a pattern.
-    pub(crate) fn parse(source: &str) -> Result<Self, String> {
+    pub fn parse(source: &str) -> Result<Self, String> {
         let (translated, size) = translate::from_go(source);
         if size.bytes > PATTERN_BYTES_MAX {
             return Err(too_large(source));
@@ -57,12 +57,12 @@ impl Pattern {
     }
 
     /// The pattern as its author wrote it.
-    pub(crate) fn as_str(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.source
     }
 
     /// Compiles the pattern. Fails only if the automaton is far larger than its estimate.
-    pub(crate) fn regex(&self) -> Result<&Regex, String> {
+    pub fn regex(&self) -> Result<&Regex, String> {
         let regex = self.regex.get_or_init(|| {
             RegexBuilder::new(&self.translated)
                 .size_limit(2 * self.bytes + OVERHEAD_BYTES)

@@ -1,10 +1,10 @@
 //! Kubernetes' named formats of texts: `format.dns1123Label().validate(self)` has a value where something is wrong.
 
 use super::Listed;
-use crate::cel::Value::{Format, Text};
-use crate::cel::{Meter, Outcome, Type, Value, unfit};
-use crate::custom::format;
+use crate::Value::{Format, Text};
+use crate::format;
 use crate::name::{self, NameResult};
+use crate::{Meter, Outcome, Type, Value, unfit};
 
 const NAMED: &str = "format.dns1123Label/0 format.dns1123Subdomain/0 format.dns1035Label/0 format.qualifiedName/0 \
     format.dns1123LabelPrefix/0 format.dns1123SubdomainPrefix/0 format.dns1035LabelPrefix/0 format.labelValue/0 \

@@ -1,0 +1,31 @@
+//! Formats user input for messages, escaping invisible characters and terminal control sequences.
+
+/// Maximum number of input characters that a message quotes.
+const SHOWN_MAX: usize = 80;
+
+/// Escapes and truncates a string for a message.
+pub fn shown(text: &str) -> String {
+    let mut shown = escaped(text.chars().take(SHOWN_MAX));
+    if text.chars().nth(SHOWN_MAX).is_some() {
+        shown.push_str("...");
+    }
+    shown
+}
+
+/// Escapes the unprintable characters of a string, without truncating it.
+pub fn printable(text: &str) -> String {
+    escaped(text.chars())
+}
+
+fn escaped(text: impl Iterator<Item = char>) -> String {
+    let mut shown = String::new();
+    for c in text {
+        if matches!(c, ' '..='~') {
+            shown.push(c);
+        } else {
+            // Escape the character after a letter, because a combining mark (such as a Hindi vowel sign) is printable only there.
+            shown.extend(['a', c].iter().collect::<String>().escape_debug().skip(1));
+        }
+    }
+    shown
+}
