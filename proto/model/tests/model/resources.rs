@@ -1,11 +1,9 @@
 //! Container resources other than CPU and memory, and in-place resize.
 
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::huge_pages::{SIZES, Size};
 use model::{default, extended, object, read, resize};
 use proto::v1::{Pod, PodSpec};
-use refusals::{check, pod};
 
 const RESOURCES: &str = "spec.containers[0].resources";
 

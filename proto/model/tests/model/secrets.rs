@@ -1,10 +1,8 @@
 //! Validation of Secrets and of the pods that reference them.
 
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::read::manifests;
 use model::write;
-use refusals::{check, pod};
 
 #[test]
 fn secrets_have_what_their_types_ask_for() {

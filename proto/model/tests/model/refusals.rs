@@ -1,7 +1,5 @@
 //! Helpers that assert the errors of a manifest.
 
-#![allow(dead_code, unreachable_pub, reason = "a module of several programs of tests")]
-
 use model::read::manifests;
 
 /// Returns each error as `PATH: MESSAGE`.
@@ -19,7 +17,7 @@ fn refused(text: &str) -> Vec<String> {
 
 /// Asserts that the manifest has exactly this error.
 #[track_caller]
-pub fn check(text: &str, path: &str, message: &str) {
+pub(crate) fn check(text: &str, path: &str, message: &str) {
     let refused = refused(text);
     assert_eq!(refused.len(), 1, "{refused:#?}\n{text}");
     assert!(
@@ -30,7 +28,7 @@ pub fn check(text: &str, path: &str, message: &str) {
 }
 
 /// Builds a pod with extra container and spec fields.
-pub fn pod(container: &str, spec: &str) -> String {
+pub(crate) fn pod(container: &str, spec: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{containers: [{{name: c, image: i{container}}}]{spec}}}}}\n"
     )

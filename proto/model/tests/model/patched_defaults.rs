@@ -1,7 +1,5 @@
 //! Tests of how a patch affects template defaults that derive from the patched fields.
 
-#![allow(clippy::unwrap_used)]
-
 use model::patch::{Patch, patched_json, renew_defaults};
 use model::{default, object, read, write};
 use proto::v1::Object;

@@ -1,9 +1,7 @@
 //! Validation of the downward API in volumes and environment variables, and of tolerations and taints.
 
-mod refusals;
-
+use crate::refusals::pod;
 use model::read;
-use refusals::pod;
 
 /// Returns the paths of a pod's validation errors.
 fn paths(text: &str) -> Vec<String> {

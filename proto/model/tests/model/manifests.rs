@@ -1,12 +1,10 @@
 //! Manifests as people write them: those of the fields that we have are read, defaulted, valid, and written back equal;
 //! of others each field that we lack is named.
 
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::custom::Definitions;
 use model::read::{Manifest, manifests};
 use model::{default, object, validate, write};
-use refusals::{check, pod};
 
 fn read(name: &str, text: &str) -> Vec<Manifest> {
     manifests(name, text.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"))

@@ -1,13 +1,11 @@
 //! A pod that no node could run is rejected at the first excess item, with the limit in the message. A pod at the limit is
 //! accepted.
 
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::read::manifests;
 use model::validate::{self, limits};
 use model::{Kind, default, object};
 use proto::v1::{ConfigMap, Container, Pod};
-use refusals::{check, pod};
 
 fn fits(text: &str) {
     if let Err(refusals) = manifests("f.yaml", text.as_bytes()) {

@@ -1,7 +1,6 @@
 //! Tests of apply: example tests with one claim each, then property tests with arbitrary manifests and other writers.
 
 // The lint's exception for tests does not cover their helper functions.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,5 @@
 //! Validation and table output of PodDisruptionBudgets.
 
-#![allow(clippy::unwrap_used)]
-
 use model::{object, read};
 use proto::v1::{LabelSelector, PodDisruptionBudget, PodDisruptionBudgetStatus};
 

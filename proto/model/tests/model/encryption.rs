@@ -1,9 +1,7 @@
 //! The annotations by which a cluster is told to encrypt what pods send: where they may stand, and what they may say.
 
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::read::manifests;
-use refusals::{check, pod};
 
 const KEY: &str = "bulkhead.io/encryption";
 

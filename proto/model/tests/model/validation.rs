@@ -1,13 +1,10 @@
 //! What is refused although it fits the schema: one row a rule, each of which must be the only refusal.
 
-#[path = "validation/containers.rs"]
 mod containers;
-mod refusals;
-#[path = "validation/valid_in_kubernetes.rs"]
 mod valid_in_kubernetes;
 
+use crate::refusals::{check, pod};
 use containers::CONTAINER;
-use refusals::{check, pod};
 
 fn deployment(spec: &str, pod: &str, image: &str) -> String {
     format!(

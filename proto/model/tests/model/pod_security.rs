@@ -26,7 +26,7 @@ fn evaluate(manifest: &str, standard: &str) -> Option<String> {
 #[test]
 fn verdicts_and_messages_equal_those_of_kube_apiserver() {
     let mut compared = 0;
-    for line in include_str!("verdicts.jsonl").lines() {
+    for line in include_str!("pod_security/verdicts.jsonl").lines() {
         let case: Value = serde_json::from_str(line).expect("JSON");
         for (standard, expected) in case["verdicts"].as_object().expect("verdicts") {
             let actual = evaluate(&case["pod"].to_string(), standard);

@@ -1,9 +1,7 @@
 //! Validation of affinity and topology spread constraints.
 
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::read::manifests;
-use refusals::{check, pod};
 
 /// Each case has the spec's fields and the only expected error: its path relative to the spec, and its message.
 const REFUSED: &[(&str, &str, &str)] = &[

@@ -1,11 +1,9 @@
 //! Validation and rollout progress of StatefulSets.
 
-mod refusals;
-
+use crate::refusals::check;
 use model::rules::Progress;
 use model::{object, read, validate};
 use proto::v1::{Object, StatefulSet, StatefulSetStatus};
-use refusals::check;
 
 fn text(name: &str, more: &str) -> String {
     format!(

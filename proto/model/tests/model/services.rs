@@ -1,15 +1,11 @@
 //! Defaulting and validation of Services, and the values that an update preserves.
 
-#![allow(clippy::unwrap_used)]
-
-mod refusals;
-
+use crate::refusals::check;
 use model::kinds::service::follow;
 use model::read::manifests;
 use model::{default, object, validate};
 use proto::v1::int_or_string::Value;
 use proto::v1::{Object, Service, ServiceSpec};
-use refusals::check;
 
 const PORT: &str = "ports: [{port: 80}]";
 

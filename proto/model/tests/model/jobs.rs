@@ -1,7 +1,5 @@
 //! Validation, table output and `--wait` progress of Jobs.
 
-#![allow(clippy::unwrap_used)]
-
 use model::rules::Progress;
 use model::{default, object, read, validate};
 use proto::Timestamp;

@@ -1,11 +1,9 @@
 //! Tests of Bulkhead's pod annotations, including where the at-most-once annotation is allowed and which settings conflict with
 //! it.
 
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::read::manifests;
 use model::validate;
-use refusals::{check, pod};
 
 const KEY: &str = "bulkhead.io/at-most-once";
 

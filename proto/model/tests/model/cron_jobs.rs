@@ -1,8 +1,6 @@
 //! Validation of CronJobs.
 
-mod refusals;
-
-use refusals::check;
+use crate::refusals::check;
 
 fn cron(name: &str, spec: &str) -> String {
     format!(

@@ -1,14 +1,10 @@
 //! NetworkPolicies: what is filled in, what is refused, what their tables say.
 
-#![allow(clippy::unwrap_used)]
-
-mod refusals;
-
+use crate::refusals::check;
 use model::kinds::network_policy::selects;
 use model::read::manifests;
 use model::{default, object, write};
 use proto::v1::{NetworkPolicy, NetworkPolicySpec, Object};
-use refusals::check;
 
 fn manifest(spec: &str) -> String {
     format!(

@@ -1,7 +1,5 @@
 //! Validation and table output of HorizontalPodAutoscalers in both API versions.
 
-#![allow(clippy::unwrap_used)]
-
 use model::{object, read};
 use proto::v1::{HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec};
 

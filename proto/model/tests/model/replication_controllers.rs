@@ -1,7 +1,5 @@
 //! Defaults of ReplicationControllers.
 
-#![allow(clippy::unwrap_used)]
-
 use model::{default, object, read};
 use proto::v1::ReplicationController;
 

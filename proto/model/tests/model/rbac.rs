@@ -1,11 +1,9 @@
 //! Validation of ServiceAccounts, roles and bindings, and of updates to them.
 
-mod refusals;
-
+use crate::refusals::check;
 use model::read::manifests;
 use model::{default, object, validate};
 use proto::v1::{Object, Pod, RoleBinding};
-use refusals::check;
 
 /// Parses and defaults an object, as the API server does.
 fn read(text: &str) -> Object {
@@ -193,7 +191,7 @@ fn a_pod_without_a_service_account_has_the_default_one() {
         "robot"
     );
     check(
-        &refusals::pod("", ", serviceAccountName: Robot"),
+        &crate::refusals::pod("", ", serviceAccountName: Robot"),
         "spec.serviceAccountName",
         "`Robot` is not a DNS-1123 name",
     );

@@ -1,6 +1,5 @@
 //! What is refused, where and with which words: one test a claim.
 
-#[path = "strict/bounds.rs"]
 mod bounds;
 
 use model::read::manifests;

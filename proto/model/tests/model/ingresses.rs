@@ -1,12 +1,8 @@
 //! Validation and table output of Ingresses.
 
-#![allow(clippy::unwrap_used)]
-
-mod refusals;
-
+use crate::refusals::check;
 use model::read::manifests;
 use model::{object, rules::Cell};
-use refusals::check;
 
 const SERVICE: &str = "service: {name: web, port: {number: 80}}";
 

@@ -1,7 +1,5 @@
 //! Validation of Indexed Jobs and pod failure policies.
 
-#![allow(clippy::unwrap_used)]
-
 use model::{default, object, read, validate};
 use proto::Timestamp;
 use proto::v1::{Job, JobStatus, Object};

@@ -1,13 +1,10 @@
 //! Labels and annotations that mean something in Kubernetes: each row of the table holds what it says.
 
-mod pod_security;
-mod refusals;
-
+use crate::refusals::{check, pod};
 use model::Kind;
 use model::kinds::ingress::support::{Support, classify};
 use model::read::manifests;
 use model::wellknown::{self, Here, INGRESSES, Of, Place, TABLE};
-use refusals::{check, pod};
 
 const POD: Of = Of::Kind(Kind::Pod);
 

@@ -1,10 +1,8 @@
 //! Validation of PersistentVolumeClaims, PersistentVolumes and StorageClasses, and of updates to them.
 
-mod refusals;
-
+use crate::refusals::check;
 use model::{default, object, read, validate};
 use proto::v1::{Object, StatefulSet};
-use refusals::check;
 
 fn read(text: &str) -> Object {
     let mut all =
