@@ -1,10 +1,20 @@
-//! Parses and formats RFC 3339 timestamps as Kubernetes does, without a clock or time zone database.
+//! Parses and formats RFC 3339 timestamps as Kubernetes does, and looks up time zones.
 
 use std::sync::LazyLock;
 
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, datetime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use crate::text::shown;
+
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
+/// `0001-01-01T00:00:00Z` in Unix seconds.
+const SECONDS_MIN: i64 = -62_135_596_800;
+/// `9999-12-31T23:59:59Z` in Unix seconds.
+const SECONDS_MAX: i64 = 253_402_300_799;
+/// The length of 400 Gregorian years.
+const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 
 /// The program's own, so that all members say the same whatever stands on their machines.
 static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
@@ -21,31 +31,21 @@ pub fn zone(name: &str) -> Result<TimeZone, String> {
     found.ok_or_else(|| format!("`{}` is no time zone; write one as Europe/Berlin", shown(name)))
 }
 
-/// Days from 1970-01-01 to a date of the proleptic Gregorian calendar. Years start in March, so that the leap day is last.
-fn days(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
-
-/// Converts days since 1970-01-01 to a date; the inverse of [`days`].
-pub fn date(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let of_era = days.rem_euclid(146_097);
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let shifted = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    (year + era * 400 + i64::from(month <= 2), month, day)
+/// Splits Unix seconds into the year and a UTC date and time that is correct in every field except the year.
+///
+/// jiff ends with the year 9999, but an offset can move a time into the year 10000. The Gregorian calendar, including its weekdays,
+/// repeats every 400 years, so the conversion uses the equivalent time between 1970 and 2369.
+pub(crate) fn to_civil(seconds: i64) -> (i64, DateTime) {
+    let time = EPOCH.saturating_add(SignedDuration::from_secs(seconds.rem_euclid(CYCLE_SECONDS)));
+    (
+        i64::from(time.year()) + 400 * seconds.div_euclid(CYCLE_SECONDS),
+        time,
+    )
 }
 
 /// Parses `2026-01-31T10:00:00.5Z`, or a time with an offset such as `+02:00`, into Unix seconds and nanoseconds.
 pub fn parse(text: &str) -> Option<(i64, i32)> {
-    let number = |from: usize, to: usize| -> Option<i64> {
+    let number = |from: usize, to: usize| -> Option<i16> {
         let part = text.get(from..to)?;
         if part.bytes().all(|byte| byte.is_ascii_digit()) {
             part.parse().ok()
@@ -62,16 +62,14 @@ pub fn parse(text: &str) -> Option<(i64, i32)> {
         && matches!(bytes[10], b'T' | b't' | b' ')
         && bytes[13] == b':'
         && bytes[16] == b':';
-    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
-    let (hour, minute, second) = (number(11, 13)?, number(14, 16)?, number(17, 19)?);
-    let valid = signs
-        && date(days(year, month, day)) == (year, month, day)
-        && hour < 24
-        && minute < 60
-        && second < 60;
-    if !valid || year == 0 {
+    let two_digits = |from: usize| i8::try_from(number(from, from + 2)?).ok();
+    let (year, month, day) = (number(0, 4)?, two_digits(5)?, two_digits(8)?);
+    let (hour, minute, second) = (two_digits(11)?, two_digits(14)?, two_digits(17)?);
+    if !signs || year == 0 {
         return None;
     }
+    // Rejects a leap second, as Go does. jiff's own parser would accept it, along with other ISO 8601 forms.
+    let time = DateTime::new(year, month, day, hour, minute, second, 0).ok()?;
     let mut rest = text.get(19..)?;
     let mut nanos = 0;
     if let Some(fraction) = rest.strip_prefix('.') {
@@ -104,19 +102,15 @@ pub fn parse(text: &str) -> Option<(i64, i32)> {
             sign * (hours * 3600 + minutes * 60)
         }
     };
-    Some((
-        days(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second - offset,
-        nanos,
-    ))
+    Some((time.duration_since(EPOCH).as_secs() - offset, nanos))
 }
 
 /// Formats a time as Kubernetes does: `2026-01-31T10:00:00Z`, with a fraction only if it is non-zero. The time is clamped to the
 /// years 1 to 9999, which the format can represent.
 pub fn format(seconds: i64, nanos: i32) -> String {
-    let seconds = seconds.clamp(days(1, 1, 1) * 86_400, days(10_000, 1, 1) * 86_400 - 1);
-    let (year, month, day) = date(seconds.div_euclid(86_400));
-    let of_day = seconds.rem_euclid(86_400);
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
+    let (year, time) = to_civil(seconds.clamp(SECONDS_MIN, SECONDS_MAX));
+    let (month, day) = (time.month(), time.day());
+    let (hour, minute, second) = (time.hour(), time.minute(), time.second());
     let fraction = match nanos {
         1..=999_999_999 => format!(".{nanos:09}").trim_end_matches('0').to_owned(),
         _ => String::new(),
@@ -158,6 +152,18 @@ mod tests {
         ] {
             assert_eq!(parse(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn years_1_to_9999_are_supported_and_leap_seconds_rejected() {
+        assert_eq!(parse("0001-01-01T00:00:00Z"), Some((SECONDS_MIN, 0)));
+        assert_eq!(parse("9999-12-31T23:59:59Z"), Some((SECONDS_MAX, 0)));
+        assert_eq!(parse("9999-12-31T23:59:59-01:00"), Some((SECONDS_MAX + 3600, 0)));
+        assert_eq!(parse("0000-12-31T23:59:59Z"), None);
+        assert_eq!(parse("2016-12-31T23:59:60Z"), None);
+        assert_eq!(format(i64::MIN, 0), "0001-01-01T00:00:00Z");
+        assert_eq!(format(i64::MAX, 0), "9999-12-31T23:59:59Z");
+        assert_eq!(to_civil(SECONDS_MAX + 1).0, 10_000);
     }
 
     #[test]

@@ -82,23 +82,17 @@ fn offset(zone: &str, nanos: i128) -> Outcome<i128> {
 }
 
 fn part(name: &str, nanos: i128) -> Option<i64> {
-    let seconds = nanos.div_euclid(SECOND) as i64;
-    let (days, of_day) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    let (year, month, day) = time::date(days);
+    let (year, civil) = time::to_civil(nanos.div_euclid(SECOND) as i64);
     Some(match name {
         "getFullYear" => year,
-        "getMonth" => month - 1,
-        "getDate" => day,
-        "getDayOfMonth" => day - 1,
-        "getDayOfWeek" => (days + 4).rem_euclid(7), // 1970 began on a Thursday
-        "getDayOfYear" => {
-            // The calendar repeats every 400 years, and a zone can shift a date to the year 10000.
-            let date = jiff::civil::Date::new((year % 400) as i16, month as i8, day as i8).ok()?;
-            i64::from(date.day_of_year()) - 1
-        }
-        "getHours" => of_day / 3_600,
-        "getMinutes" => of_day / 60 % 60,
-        "getSeconds" => of_day % 60,
+        "getMonth" => i64::from(civil.month()) - 1,
+        "getDate" => civil.day().into(),
+        "getDayOfMonth" => i64::from(civil.day()) - 1,
+        "getDayOfWeek" => civil.weekday().to_sunday_zero_offset().into(),
+        "getDayOfYear" => i64::from(civil.day_of_year()) - 1,
+        "getHours" => civil.hour().into(),
+        "getMinutes" => civil.minute().into(),
+        "getSeconds" => civil.second().into(),
         "getMilliseconds" => nanos.rem_euclid(SECOND) as i64 / 1_000_000,
         _ => return None,
     })
