@@ -1,4 +1,4 @@
-//! Compiles `schema/*.proto` without protoc: prost types, and the descriptors that strict reading walks.
+//! Compiles `schema/*.proto` without protoc into prost types and the descriptors that the strict manifest parser uses.
 
 #[path = "build/schema.rs"]
 mod schema;
@@ -20,9 +20,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ("bulkhead.node.v1", "crate::node::v1"),
         ("bulkhead.state.v1", "crate::state::v1"),
     ];
-    // Most items, and most operations, are small ones, and there are thousands.
+    // Box the large variants: there are thousands of items and operations, and most are small.
     let large = [
-        // Of kilobytes else, whatever its kind, and copied whenever it is passed on.
+        // Unboxed, an object of any kind would take kilobytes, which every move would copy.
         ".bulkhead.v1.Object.object",
         ".bulkhead.node.v1.Item.item.object",
         ".bulkhead.state.v1.Operation.operation.put",
@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         });
     let builder = builder
         .extern_path(".bulkhead.v1.PodTemplateSpec", "crate::v1::PodTemplateSpec")
-        // With it an `Arc` is equal to itself without a look at thousands of endpoints.
+        // With `Eq`, comparing an `Arc` to itself compares pointers instead of thousands of endpoints.
         .message_attribute(".bulkhead.node.v1.ServiceView", "#[derive(Eq)]");
     schema::compile("schema", &FILES, &modules, "messages", builder)
 }

@@ -1,5 +1,5 @@
-//! What the build scripts of `proto` and `rpc` do with the schema: compile it with all that `options.proto` says, and keep what is
-//! secret out of debug prints.
+//! Shared by the build scripts of `proto` and `rpc`: compiles the schema with the custom options of `options.proto`, and redacts secret
+//! fields in `Debug` output.
 
 use std::error::Error;
 use std::fmt::Write;
@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Value};
 use tonic_prost_build::Builder;
 
-/// Compiles files of the schema into types, descriptors and debug prints. `modules`: where the types of which package are; `list`: the
-/// macro that is given all of them.
+/// Compiles schema files into types, descriptors and `Debug` implementations.
+///
+/// `modules` maps each protobuf package to its Rust module. `list` names the macro that the generated code calls with all message types.
 pub(crate) fn compile(
     schema: &str,
     files: &[&str],
@@ -26,8 +27,8 @@ pub(crate) fn compile(
         .open_files(files)?;
     let commented = compiler.file_descriptor_set();
     std::fs::write(out.join("comments.txt"), comments(&compiler.descriptor_pool())?)?;
-    // Encoded by protox: the types of prost know no options of others and would drop them. Without where each word stands in its file,
-    // which is most of what descriptors take in memory.
+    // Encode with protox, because prost's types drop custom options. Omit the source locations, which account for most of the descriptors'
+    // memory.
     let descriptors = compiler.include_source_info(false).encode_file_descriptor_set();
     std::fs::write(out.join("descriptors.bin"), descriptors)?;
 
@@ -43,7 +44,7 @@ pub(crate) fn compile(
         let module = modules
             .iter()
             .find(|(package, _)| *package == message.package_name());
-        // Those within others go with them.
+        // Skip nested messages, which are handled as part of their parent.
         let Some((_, module)) = module.filter(|_| message.parent_message().is_none()) else {
             continue;
         };
@@ -79,7 +80,7 @@ pub(crate) fn compile(
     Ok(())
 }
 
-/// A line for each of our messages and fields that has a comment above it: its full name, a space, the comment.
+/// Returns one line for each documented Bulkhead message and field: its full name, a space and its comment.
 fn comments(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     let mut lines = String::new();
     for message in pool
@@ -104,7 +105,7 @@ fn comments(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     Ok(lines)
 }
 
-/// What prost calls a message.
+/// Returns prost's Rust name for a message.
 fn type_name(name: &str) -> String {
     let snake = member(name);
     let parts = snake.split('_').map(|part| match part.split_at_checked(1) {
@@ -114,7 +115,7 @@ fn type_name(name: &str) -> String {
     parts.collect()
 }
 
-/// What prost calls a field.
+/// Returns prost's Rust name for a field.
 fn member(name: &str) -> String {
     if name == "type" {
         return "r#type".to_owned();

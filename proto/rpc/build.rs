@@ -1,4 +1,4 @@
-//! Compiles the services of `schema/*.proto`; objects and commands are those of `proto`.
+//! Compiles the services of `schema/*.proto`. Objects and commands come from the `proto` crate.
 
 #[path = "../build/schema.rs"]
 mod schema;

@@ -1,7 +1,8 @@
-//! The schema: every object, and the commands of the replicated log, generated from `schema/*.proto`.
+//! The schema: all API objects and the commands of the Raft log, generated from `schema/*.proto`.
 //!
-//! One definition serves gRPC, JSON and YAML; `model` reads and writes the last two by the descriptors, so no code is generated for
-//! them. Field names are Kubernetes' (camelCase in the schema). What objects mean is `model`'s business; the services are `rpc`'s.
+//! One definition serves gRPC, JSON and YAML. The `model` crate reads and writes JSON and YAML from the descriptors, so no code is
+//! generated for them. Field names are those of Kubernetes (camelCase in the schema). Defaulting and validation are in `model`, and the
+//! gRPC services are in `rpc`.
 
 mod secret;
 mod template;
@@ -14,14 +15,14 @@ pub use wire::{DecodeError, Message};
 /// The level rises with every change that an older version would not understand. A field's level is its `since` option
 /// (`schema/options.proto`); `state::level` names the levels at which the behaviour of a command changes.
 pub const SCHEMA_LEVEL: u32 = 16;
-/// What members and agents know that do not say more, and what a cluster is at before its members agree on more. Versions
-/// below it do not work together with this one.
+/// The level of members and agents that declare none, and of a cluster before its members agree on a higher one. Versions below this level
+/// are incompatible with this version.
 pub const SCHEMA_LEVEL_MIN: u32 = 3;
 
-/// A point in time, as objects and commands carry it.
+/// The timestamp type of objects and commands.
 pub use prost_types::Timestamp;
 
-/// Objects: Namespace, Node, Pod, Deployment, ReplicaSet, StatefulSet, ConfigMap, Secret, ServiceAccount, Event, and the kinds of RBAC.
+/// The API objects, such as Pod, Deployment and Service.
 #[allow(missing_docs, unused_qualifications, clippy::all, clippy::unwrap_used)]
 pub mod v1 {
     pub use crate::template::{PodTemplate, PodTemplateSpec};
@@ -29,25 +30,25 @@ pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/bulkhead.v1.rs"));
 }
 
-/// What nodes are told of the cluster that no object says: the state makes it, sessions carry it.
+/// The cluster data that nodes need besides objects. The state machine derives it, and agent sessions deliver it.
 #[allow(missing_docs, unused_qualifications, clippy::all, clippy::unwrap_used)]
 pub mod node {
-    /// First schema of it.
+    /// Version 1 of these messages.
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/bulkhead.node.v1.rs"));
     }
 }
 
-/// Commands of the replicated log and their replies.
+/// The commands of the Raft log and their replies.
 #[allow(missing_docs, unused_qualifications, clippy::all, clippy::unwrap_used)]
 pub mod state {
-    /// First schema of the log.
+    /// Version 1 of the log's messages.
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/bulkhead.state.v1.rs"));
     }
 }
 
-/// The compiled schema, an encoded `google.protobuf.FileDescriptorSet`, for readers that walk it.
+/// The compiled schema as an encoded `google.protobuf.FileDescriptorSet`, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-/// What is said above messages and fields, a line for each: its full name, a space, the comment.
+/// The schema's comments, one line per message or field: its full name, a space and the comment.
 pub const COMMENTS: &str = include_str!(concat!(env!("OUT_DIR"), "/comments.txt"));

@@ -1,7 +1,7 @@
-//! The template of a workload's pods, which the copies of an object share.
+//! A pod template that the clones of a workload share.
 //!
-//! It is most of a Deployment or ReplicaSet, and hardly ever changes: but each status that is written makes a copy of the object, beside which
-//! watches and the history keep the one before.
+//! The template is most of a Deployment or ReplicaSet and rarely changes. Every status update clones the object, while watches and the
+//! history keep the previous version.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -12,17 +12,17 @@ use prost::encoding::{DecodeContext, WireType};
 
 use crate::v1::{ObjectMeta, PodSpec};
 
-/// The message of this name in `schema/pod.proto`. It is read and changed as a [`PodTemplate`]; who changes a copy gets one of its own.
+/// The `PodTemplateSpec` message of `schema/pod.proto`. It dereferences to a [`PodTemplate`], which is copied on write.
 #[derive(Clone, Debug, Default)]
 pub struct PodTemplateSpec(Arc<PodTemplate>);
 
-/// What each replica of a workload is made from.
+/// The metadata and spec of a workload's pods.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PodTemplate {
     /// Labels and annotations of the pods.
     #[prost(message, optional, tag = "1")]
     pub metadata: Option<ObjectMeta>,
-    /// What they are to be.
+    /// The spec of the pods.
     #[prost(message, optional, tag = "2")]
     pub spec: Option<PodSpec>,
 }
@@ -98,7 +98,7 @@ mod tests {
         assert_ne!(one, other);
     }
 
-    /// No code is generated for this message: a field that only the schema had would be dropped.
+    /// This type is hand-written, so a field that is added only to the schema would be dropped.
     #[test]
     fn it_has_the_fields_of_the_schema() {
         let files: prost_types::FileDescriptorSet = prost::Message::decode(crate::DESCRIPTORS).unwrap();

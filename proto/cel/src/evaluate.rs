@@ -1,4 +1,4 @@
-//! From a tree to its value (langdef.md, "Evaluation").
+//! Evaluates a syntax tree (langdef.md, "Evaluation").
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use super::tree::{Expression, Loop, Operator, Over};
 use super::{Error, Key, Meter, Outcome, Value, unfit, wrong};
 use crate::text::shown;
 
-/// Of values within each other: twice what an object may have. Comparing and dropping them takes frames of the stack for each.
+/// Maximum nesting of values, twice the limit for objects. Comparing and dropping a value recurse once per level.
 pub const DEPTH_MAX: usize = 128;
 
 struct Evaluation<'a> {
@@ -17,14 +17,15 @@ struct Evaluation<'a> {
     meter: &'a mut Meter,
 }
 
-/// The value of an expression, with those of the variables that it was read with.
+/// Evaluates an expression. `variables` holds the values of the variables that were declared when it was parsed.
 pub fn evaluate(expression: &Expression, variables: &[Value], meter: &mut Meter) -> Outcome {
     meter.begin();
     let variables = variables.iter().cloned().map(Ok).collect();
     Evaluation { variables, meter }.value(expression)
 }
 
-/// One answer that decides is enough, whatever is wrong with the others (langdef.md, "Logical Operators").
+/// Evaluates a logical AND or OR. One operand equal to `decides` determines the result, even if other operands fail (langdef.md, "Logical
+/// Operators").
 fn decided(decides: bool, answers: impl Iterator<Item = Outcome<bool>>) -> Outcome {
     let mut outcome = Ok(Value::Bool(!decides));
     for answer in answers {
@@ -38,7 +39,7 @@ fn decided(decides: bool, answers: impl Iterator<Item = Outcome<bool>>) -> Outco
     outcome
 }
 
-/// What is there, if it is. What is below an optional value is optional too.
+/// Looks up a key or an index. A lookup in an optional value returns an optional value.
 fn looked_up(of: &Value, index: &Value, is_optional: bool, meter: &mut Meter) -> Outcome {
     let found = match (of, index.integral()) {
         (Value::Optional(None), _) => return Ok(Value::Optional(None)),
@@ -106,7 +107,7 @@ impl Evaluation<'_> {
         truth(self.value(expression)?)
     }
 
-    /// None: it is optional, and has no value.
+    /// Evaluates an entry of a list or map literal. Returns `None` for an optional entry without a value.
     fn entry(&mut self, expression: &Expression, is_optional: bool) -> Outcome<Option<Value>> {
         match self.value(expression)? {
             value if !is_optional => Ok(Some(value)),
@@ -154,7 +155,7 @@ impl Evaluation<'_> {
     fn call(&mut self, function: &Function, arguments: &[Expression]) -> Outcome {
         let mut values = Vec::with_capacity(arguments.len());
         for argument in arguments {
-            // Their arguments are looked at only where they are needed.
+            // `or` and `orValue` evaluate their argument only if the receiver has no value.
             match (function.name, values.first()) {
                 ("orValue", Some(Value::Optional(Some(value)))) => return Ok(Value::clone(value)),
                 ("or", Some(first @ Value::Optional(Some(_)))) => return Ok(first.clone()),
@@ -175,7 +176,7 @@ impl Evaluation<'_> {
         result
     }
 
-    /// What the body of a loop gives for one item; none where its condition does not hold.
+    /// Evaluates the body of a comprehension for one item. Returns `None` if the filter excludes the item.
     fn turn(&mut self, looped: &Loop, key: Value, value: &Value) -> Outcome<Option<Value>> {
         let outside = self.variables.len();
         self.variables.push(Ok(key));
@@ -192,7 +193,7 @@ impl Evaluation<'_> {
     fn looped(&mut self, looped: &Loop) -> Outcome {
         let of = self.value(&looped.of)?;
         let is_optional = matches!(looped.over, Over::Optional | Over::FlatOptional);
-        // The first variable, and the second.
+        // The values of the first and second loop variable.
         let items: Box<dyn Iterator<Item = (Value, &Value)>> = match &of {
             Value::Optional(value) if is_optional => {
                 Box::new(value.iter().map(|it| (Value::clone(it), &**it)))
@@ -203,7 +204,7 @@ impl Evaluation<'_> {
             Value::Map(map) if looped.over != Over::SortBy => {
                 Box::new(map.entries.iter().map(|(key, value)| (key.value(), value)))
             }
-            _ => return wrong(format!("a {} has no items", of.of().name())),
+            _ => return wrong(format!("cannot iterate over a value of type {}", of.of().name())),
         };
         let turns = items.filter_map(|(key, value)| {
             let given = self.turn(looped, key.clone(), value).transpose()?;
@@ -227,11 +228,11 @@ fn insert_new(map: &mut BTreeMap<Key, Value>, key: Key, value: Value) -> Outcome
 fn truth(value: Value) -> Outcome<bool> {
     match value {
         Value::Bool(truth) => Ok(truth),
-        other => wrong(format!("a {} is neither true nor false", other.of().name())),
+        other => wrong(format!("expected a bool, found {}", other.of().name())),
     }
 }
 
-/// What a loop gives that has looked at all items: each with its first variable, and what the body gave.
+/// Builds the result of a comprehension that does not short-circuit, from pairs of the first variable and the body's value.
 fn gathered(over: Over, mut turns: Vec<(Value, Value)>, meter: &mut Meter) -> Outcome {
     match over {
         Over::ToList => Ok(Value::list(turns.into_iter().map(|(_, given)| given).collect())),

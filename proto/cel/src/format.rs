@@ -8,10 +8,10 @@ use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
 use crate::{library, name, time};
 
-/// Go ignores the unused bits of the last character.
+/// The decoder of the `byte` format. Go ignores the unused bits of the last character.
 pub static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// Ends of the integers of this format.
+/// Returns the inclusive bounds of an integer format.
 pub fn range(format: &str) -> Option<(f64, f64)> {
     match format {
         "int32" => Some((f64::from(i32::MIN), f64::from(i32::MAX))),
@@ -37,13 +37,13 @@ pub fn wrong(format: &str, text: &str) -> Option<&'static str> {
             "an address such as 192.0.2.1",
         ),
         "ipv6" => (text.parse::<Ipv6Addr>().is_ok(), "an address such as 2001:db8::1"),
-        "cidr" => (is_cidr(text), "a range of addresses such as 192.0.2.0/24"),
+        "cidr" => (is_cidr(text), "a CIDR such as 192.0.2.0/24"),
         "byte" => (BASE64.decode(text).is_ok(), "base64"),
         "uuid" => (uuid_digits(text).is_some(), "a UUID"),
         "uuid3" => (is_uuid_of_version(text, b'3'), "a version 3 UUID"),
         "uuid4" => (is_uuid_of_version(text, b'4'), "a version 4 UUID"),
         "uuid5" => (is_uuid_of_version(text, b'5'), "a version 5 UUID"),
-        "hostname" => (is_hostname(text), "the name of a host"),
+        "hostname" => (is_hostname(text), "a hostname"),
         "email" => (is_email(text), "an address such as ann@example.com"),
         "uri" => (library::is_url(text), "an address such as https://example.com/"),
         "mac" => (is_mac(text), "an address such as 02:00:5e:10:00:01"),

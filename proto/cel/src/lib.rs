@@ -1,11 +1,15 @@
-//! The Common Expression Language, as far as rules of CustomResourceDefinitions use it (cel-spec, doc/langdef.md; Kubernetes, "Common
-//! Expression Language in Kubernetes").
+//! The Common Expression Language (CEL), as used by the validation rules of CustomResourceDefinitions (cel-spec, doc/langdef.md;
+//! Kubernetes, "Common Expression Language in Kubernetes").
 //!
-//! A text is cut into tokens ([`token`]), read as a tree ([`parse`]), and walked for its value ([`evaluate`]); [`library`] has the functions.
-//! Whatever names something that is not here is refused when it is read, never when it runs. Every step is paid for before it is taken
-//! ([`Meter`]), so no rule and no object can take more than a bounded time and memory.
+//! [`parse()`] turns source text into an [`Expression`], and [`evaluate()`] computes its [`Value`]. Unknown variables and functions are
+//! rejected during parsing, never during evaluation. Every step is charged to a [`Meter`] before it runs, which bounds the time and memory
+//! of any rule on any object.
 //!
-//! Deviation: Kubernetes also estimates the cost from the schema, and refuses rules that could be dear. Here what they do cost counts.
+//! The crate is pure: it uses no I/O, clock or randomness. Its public modules contain the Kubernetes value formats that both the CEL
+//! libraries and the object model need.
+//!
+//! Deviation: Kubernetes also estimates the cost from the schema, and rejects rules that could be expensive. This crate limits only the
+//! actual cost.
 
 mod evaluate;
 pub mod format;
@@ -35,9 +39,8 @@ pub use value::{Key, List, Map, Type, Value};
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The rule exceeded its cost limit. Unlike other errors, this one is not absorbed by a logical operator or a macro.
-    #[error("it takes more than {} steps", meter::RULE_STEPS_MAX)]
+    #[error("it exceeds the cost limit of {} steps", meter::RULE_STEPS_MAX)]
     Dear,
-    /// Likewise, and no other rule is looked at.
     #[error(
         "the rules of this request take more than {} steps together",
         meter::REQUEST_STEPS_MAX

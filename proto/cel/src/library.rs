@@ -1,7 +1,7 @@
-//! Functions: CEL's own, and those of the libraries that Kubernetes adds.
+//! The standard CEL functions and the libraries that Kubernetes adds.
 //!
-//! Each file lists what it has, and has one `call` for all of it. The texts among the arguments are paid for here; what takes longer than
-//! going through them once, or makes something larger, pays for that itself.
+//! Each submodule declares its signatures and implements them in one `call` function. This module charges for one pass over the string
+//! arguments. A function that does more work, or builds a larger value, charges for that itself.
 
 mod addresses;
 mod amounts;
@@ -23,7 +23,7 @@ pub use times::duration;
 use super::{Meter, Outcome, Type, Value};
 use crate::text::shown;
 
-/// What functions give, where that is always of one type, and the functions: `.split/12` is a method with one argument or two.
+/// Function signatures, grouped by result type (`None` if it varies). `.split/12` is a method with one or two arguments.
 type Listed = &'static [(Option<Type>, &'static str)];
 type Call = fn(&'static str, &[Value], &mut Meter) -> Outcome;
 
@@ -46,7 +46,7 @@ pub struct Function {
     /// The result type, unless it depends on the arguments.
     pub gives: Option<Type>,
     is_method: bool,
-    /// A digit for each number of arguments that it takes.
+    /// One digit for each accepted number of arguments.
     counts: &'static str,
     run: Call,
 }
@@ -67,14 +67,14 @@ impl Function {
         })
     }
 
-    /// The function of this name, or the method.
+    /// Looks up a function or method by name.
     pub(crate) fn named(name: &str, is_method: bool) -> Result<Self, String> {
         let found = Self::all().find(|known| known.name == name && known.is_method == is_method);
         let what = if is_method { "method" } else { "function" };
         found.ok_or_else(|| format!("the {what} `{}` is not supported", shown(name)))
     }
 
-    /// Whether it takes so many arguments.
+    /// Checks that the function accepts `count` arguments.
     pub(crate) fn takes(&self, count: usize) -> Result<(), String> {
         match self
             .counts
@@ -92,18 +92,18 @@ impl Function {
     }
 }
 
-/// A text that is not what a function takes it for.
+/// Returns the error for a string that is not a valid `what`.
 fn is_no<T>(what: &str, text: &str) -> Outcome<T> {
-    super::wrong(format!("`{}` is no {what}", shown(text)))
+    super::wrong(format!("`{}` is not a valid {what}", shown(text)))
 }
 
-/// A place among so many items or characters, the one behind the last included.
+/// Checks that an index is within `0..=count`.
 fn place(index: i64, count: usize) -> Outcome<usize> {
     let place = usize::try_from(index).ok().filter(|place| *place <= count);
     place.map_or_else(|| super::wrong(format!("index out of range: {index}")), Ok)
 }
 
-/// A place that was looked for.
+/// Converts a search result to its index, or -1.
 fn found(place: Option<usize>) -> Value {
     place.map_or(Value::Int(-1), Value::count)
 }

@@ -1,5 +1,5 @@
-//! What evaluating costs. A step is a node of the tree, an item of a list, or ten bytes of a text, about as in Kubernetes, whose limits
-//! these are.
+//! Cost accounting. One step is a syntax tree node, a list item or ten bytes of a string, approximately as in Kubernetes. The limits are
+//! those of Kubernetes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use super::{Error, Outcome};
 use crate::pattern::{PATTERN_BYTES_MAX, Pattern};
 
 pub(crate) const RULE_STEPS_MAX: usize = 1_000_000;
-/// Kubernetes has it for each object, and one object in a request.
+/// Kubernetes applies this limit to each object, and has only one object per request.
 pub(crate) const REQUEST_STEPS_MAX: usize = 10_000_000;
 const BYTES_A_STEP: usize = 10;
 /// Compiling this many bytes of automaton costs one step.
@@ -18,7 +18,7 @@ const INVALID_BYTES_A_BYTE: usize = 1 << 10;
 /// The cache of compiled patterns is emptied when it would exceed this many entries, or the memory of the largest pattern.
 const PATTERNS_MAX: usize = 32;
 
-/// What the rules of one request have cost so far.
+/// The accumulated evaluation cost of one request.
 #[derive(Debug, Default)]
 pub struct Meter {
     all: usize,
@@ -27,13 +27,13 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Another expression begins.
+    /// Starts the accounting for the next expression.
     pub(crate) fn begin(&mut self) {
         self.rule = 0;
     }
 
     pub(crate) fn steps(&mut self, steps: usize) -> Outcome<()> {
-        // What is refused is not done, and costs the others nothing.
+        // A rejected operation does not run, so it is not charged against later rules.
         if steps > RULE_STEPS_MAX - self.rule {
             return Err(Error::Dear);
         }

@@ -1,4 +1,4 @@
-//! From tokens to a tree (langdef.md, "Syntax" and "Macros"). Variables and functions are looked up here.
+//! Parses tokens into a syntax tree (langdef.md, "Syntax" and "Macros"), and resolves variables and functions.
 
 use super::library::Function;
 use super::token::{Token, tokens};
@@ -6,26 +6,26 @@ use super::tree::{Expression, Loop, Operator, Over};
 use super::{Type, Value};
 use crate::text::shown;
 
-/// Of one expression: about Kubernetes' own limit.
+/// Maximum length of one expression, approximately Kubernetes' limit.
 const TEXT_BYTES_MAX: usize = 100_000;
-/// Brackets within each other: reading takes a dozen frames of the stack for each.
+/// Maximum nesting of brackets. The parser uses about a dozen stack frames per level.
 const NESTING_MAX: usize = 32;
-/// Of the tree, in which `a + b + c` and `a.b.c` have three levels: whoever walks it takes a few frames for each.
+/// Maximum height of the syntax tree; `a + b + c` and `a.b.c` have three levels. Traversal uses a few stack frames per level.
 const HEIGHT_MAX: usize = 100;
 
-/// An expression, and the levels of its tree.
+/// An expression and the height of its tree.
 struct Read(Expression, usize);
 
 type Reading<T = Read> = Result<T, String>;
 
 struct Parser<'a> {
-    /// The next is the last.
+    /// The remaining tokens, in reverse order.
     tokens: Vec<(Token<'a>, &'a str)>,
     variables: Vec<&'a str>,
     nesting: usize,
 }
 
-/// Reads an expression in which these variables are known.
+/// Parses an expression with the given variables in scope.
 pub fn parse(text: &str, variables: &[&str]) -> Result<Expression, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!("it has more than {TEXT_BYTES_MAX} bytes"));
@@ -42,13 +42,11 @@ pub fn parse(text: &str, variables: &[&str]) -> Result<Expression, String> {
     }
 }
 
-/// An expression above parts of which the highest has so many levels.
+/// Creates a node whose tallest child has the given height, and enforces the height limit.
 fn above(height: usize, expression: Expression) -> Reading {
     match height < HEIGHT_MAX {
         true => Ok(Read(expression, height + 1)),
-        false => Err(format!(
-            "it has more than {HEIGHT_MAX} operations within each other"
-        )),
+        false => Err(format!("it has more than {HEIGHT_MAX} nested operations")),
     }
 }
 
@@ -97,7 +95,7 @@ impl<'a> Parser<'a> {
         if self.nesting > NESTING_MAX {
             return Err(format!("it is nested deeper than {NESTING_MAX} levels"));
         }
-        // `a ? b : c ? d : e` is a row of cases, and no nesting.
+        // `a ? b : c ? d : e` is parsed as a chain, which does not count as nesting.
         let mut cases = Vec::new();
         let mut last = self.logic(true)?;
         while self.takes("?") {
@@ -209,7 +207,7 @@ impl<'a> Parser<'a> {
         self.looped(name, over, Read(of, height))
     }
 
-    /// Behind the bracket of a macro.
+    /// Parses a comprehension macro after its opening parenthesis.
     fn looped(&mut self, name: &str, over: Over, of: Read) -> Reading {
         let outside = self.variables.len();
         let may_have_two = matches!(over, Over::All | Over::Exists | Over::ExistsOne);
@@ -240,9 +238,9 @@ impl<'a> Parser<'a> {
         above(height, Expression::Loop(Box::new(looped)))
     }
 
-    /// Behind the bracket of a function, or of a method of something.
+    /// Parses a function or method call after its opening parenthesis.
     fn call(&mut self, name: &str, of: Option<Read>) -> Reading {
-        // Before its arguments: those of a macro that is not here would be told as unknown variables.
+        // Resolve the function first. Otherwise the arguments of an unsupported macro would be reported as unknown variables.
         let function = Function::named(name, of.is_some())?;
         let arguments = self.several(")", Self::expression)?;
         function.takes(arguments.len())?;
@@ -250,7 +248,7 @@ impl<'a> Parser<'a> {
         above(height, Expression::Call(function, arguments))
     }
 
-    /// With commas between them, up to a bracket.
+    /// Parses a comma-separated list up to the closing bracket `end`.
     fn several<T>(&mut self, end: &str, one: impl Fn(&mut Self) -> Reading<T>) -> Reading<Vec<T>> {
         let mut all = Vec::new();
         while !self.takes(end) {
@@ -284,7 +282,7 @@ impl<'a> Parser<'a> {
             Some(Token::Literal(value)) => value.clone(),
             Some(Token::Whole(whole)) => match i64::try_from(sign * i128::from(*whole)) {
                 Ok(whole) => Value::Int(whole),
-                Err(_) => return self.expected("a number of 64 bits"),
+                Err(_) => return self.expected("an integer that fits in 64 bits"),
             },
             Some(Token::Sign(_)) | None => return self.expected("a value"),
         };
@@ -305,7 +303,7 @@ impl<'a> Parser<'a> {
         above(height.unwrap_or_default(), Expression::Map(entries.collect()))
     }
 
-    /// A variable, a type, or a function with or without the name of its library.
+    /// Parses a variable, a type, or a function call with an optional library prefix.
     fn named(&mut self) -> Reading {
         let name = self.word()?;
         if self.takes("(") {
@@ -329,7 +327,7 @@ impl<'a> Parser<'a> {
             };
         }
         Err(format!(
-            "`{}` is no variable; there are {}",
+            "`{}` is not a declared variable; available: {}",
             shown(name),
             self.variables.join(", ")
         ))
@@ -375,7 +373,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// The field that a name stands for: Kubernetes writes those so that are words of CEL or have signs in them.
+/// Decodes a field name. Kubernetes escapes names that are CEL keywords or contain special characters.
 fn unescaped(name: &str) -> String {
     const RESERVED: &str = "true false null in as break const continue else for function if import let loop package namespace return var void while";
     const SIGNS: [(&str, &str); 4] = [

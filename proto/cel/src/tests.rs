@@ -1,9 +1,11 @@
+//! Tests of parsing, evaluation and cost limits.
+
 use proptest::prelude::*;
 
 use super::library::Function;
 use super::*;
 
-/// Each is true.
+/// One expression per line, each of which evaluates to true.
 const TRUE: &str = r#"
 1 + 2 * 3 == 7 && (1 + 2) * 3 == 9 && 7 - 2 - 1 == 4 && -7 / 2 == -3 && -7 % 2 == -1 && 2 -1 == 1 && - -1 == 1
 0x1F == 31 && 3u + 4u == 7u && 1.5e1 == 15.0 && .5 + 0.25 == 0.75 && -9223372036854775808 < 0
@@ -103,18 +105,18 @@ fn what_has_no_value_is_an_error() {
         ("[0, 1].exists_one(n, 1 / n == 1)", "division by zero"),
         ("'abc'.substring(2, 1)", "from 2 to 1"),
         ("'a'.matches('(' + '')", "not a valid regular expression"),
-        ("duration('1d')", "no duration"),
-        ("duration('9999999999h')", "no duration"),
+        ("duration('1d')", "not a valid duration"),
+        ("duration('9999999999h')", "not a valid duration"),
         ("[1, 'a'].sort()", "no such overload"),
         ("[1, 'a'].sortBy(x, x)", "no such overload"),
         ("[1][0.5]", "no such overload"),
-        ("{1.0: 1}", "is no key"),
+        ("{1.0: 1}", "not a valid map key"),
         ("{1: 1, 1u: 2}", "repeated key"),
         ("[1, 1].transformMapEntry(i, n, {n: i})", "repeated key"),
         ("int(-9223372036854775808.0)", "overflow"),
         ("uint(-0.5)", "overflow"),
         ("cel.bind(a, 1 / 0, a)", "division by zero"),
-        ("timestamp(0).getHours('Nowhere')", "no time zone"),
+        ("timestamp(0).getHours('Nowhere')", "not a valid time zone"),
         ("optional.none().value()", "no value"),
     ] {
         let told = outcome(text, &mut Meter::default()).expect_err(text).to_string();
@@ -125,7 +127,7 @@ fn what_has_no_value_is_an_error() {
 #[test]
 fn what_is_not_known_or_too_large_is_refused_when_it_is_read() {
     for (text, words) in [
-        ("a".to_owned(), "`a` is no variable"),
+        ("a".to_owned(), "`a` is not a declared variable"),
         (
             "math.abs(1)".to_owned(),
             "the function `math.abs` is not supported",
@@ -135,15 +137,15 @@ fn what_is_not_known_or_too_large_is_refused_when_it_is_read() {
             "the method `groupBy` is not supported",
         ),
         ("'a'.size(1)".to_owned(), "`size` is not supported with 1"),
-        ("cel.bind(a, a, 1)".to_owned(), "`a` is no variable"),
+        ("cel.bind(a, a, 1)".to_owned(), "`a` is not a declared variable"),
         ("1 +".to_owned(), "a value is expected at its end"),
         ("1 2".to_owned(), "an operator is expected at `2`"),
-        ("'a".to_owned(), "a text without end"),
+        ("'a".to_owned(), "an unterminated string"),
         ("has(1)".to_owned(), "takes a field"),
         ("9223372036854775808".to_owned(), "64 bits"),
         ("(".repeat(10_000), "nested deeper"),
-        ("!".repeat(10_000) + "true", "within each other"),
-        ("1+".repeat(10_000) + "1", "within each other"),
+        ("!".repeat(10_000) + "true", "nested operations"),
+        ("1+".repeat(10_000) + "1", "nested operations"),
         (" ".repeat(100_001), "more than 100000 bytes"),
     ] {
         let told = parse(&text, &[]).expect_err(words);
@@ -151,7 +153,7 @@ fn what_is_not_known_or_too_large_is_refused_when_it_is_read() {
     }
 }
 
-/// On the stack of a test, unoptimised.
+/// The limits must be safe on a test thread's stack in an unoptimized build.
 #[test]
 fn the_largest_expressions_have_their_values() {
     let nested = "[1].all(n, ".repeat(31) + &"1+".repeat(65) + "1 > 0" + &")".repeat(31);

@@ -1,7 +1,7 @@
 //! Formats user input for messages, escaping invisible characters and terminal control sequences.
 
 /// Maximum number of input characters that a message quotes.
-const SHOWN_MAX: usize = 80;
+pub const SHOWN_MAX: usize = 80;
 
 /// Escapes and truncates a string for a message.
 pub fn shown(text: &str) -> String {

@@ -19,7 +19,7 @@ const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 /// The program's own, so that all members say the same whatever stands on their machines.
 static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
 
-/// The time zone of a name; none: UTC.
+/// Looks up an IANA time zone in the bundled database. An empty name means UTC.
 pub fn zone(name: &str) -> Result<TimeZone, String> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);
@@ -28,7 +28,12 @@ pub fn zone(name: &str) -> Result<TimeZone, String> {
         .get(name)
         .ok()
         .filter(|_| !name.eq_ignore_ascii_case("local"));
-    found.ok_or_else(|| format!("`{}` is no time zone; write one as Europe/Berlin", shown(name)))
+    found.ok_or_else(|| {
+        format!(
+            "`{}` is not a known time zone; use an IANA name such as Europe/Berlin",
+            shown(name)
+        )
+    })
 }
 
 /// Splits Unix seconds into the year and a UTC date and time that is correct in every field except the year.

@@ -1,9 +1,9 @@
-//! Words, signs and literals (langdef.md, "Lexis").
+//! The lexer: identifiers, symbols and literals (langdef.md, "Lexis").
 
 use super::Value;
 use crate::text::shown;
 
-/// The longer before those that they begin with.
+/// Each symbol precedes the symbols that are a prefix of it.
 const SIGNS: [&str; 24] = [
     "&&", "||", "==", "!=", "<=", ">=", "<", ">", "!", "+", "-", "*", "/", "%", "?", ":", ".", ",", "(", ")",
     "[", "]", "{", "}",
@@ -13,12 +13,12 @@ const SIGNS: [&str; 24] = [
 pub(crate) enum Token<'a> {
     Word(&'a str),
     Sign(&'static str),
-    /// Without its sign, which decides whether it is in range.
+    /// An integer without its sign. The range check depends on the sign, so the parser performs it.
     Whole(u64),
     Literal(Value),
 }
 
-/// Each with the text from where it begins.
+/// Returns each token with the remaining source from its start, for error messages.
 pub(crate) fn tokens(text: &str) -> Result<Vec<(Token<'_>, &str)>, String> {
     let (mut rest, mut all) = (text.trim_start(), Vec::new());
     while !rest.is_empty() {
@@ -54,7 +54,7 @@ fn token(text: &str) -> Cut<'_> {
     let token = match word {
         "" => {
             let sign = SIGNS.into_iter().find(|sign| text.starts_with(sign));
-            let sign = sign.ok_or("an unknown sign")?;
+            let sign = sign.ok_or("an unexpected character")?;
             return Ok((Token::Sign(sign), &text[sign.len()..]));
         }
         "true" | "false" => Token::Literal(Value::Bool(word == "true")),
@@ -82,7 +82,7 @@ fn number(text: &str) -> Cut<'_> {
         }
         let written = &text[..text.len() - rest.len()];
         if written != whole {
-            let number = written.parse().map_err(|_| "no number")?;
+            let number = written.parse().map_err(|_| "an invalid number")?;
             return Ok((Token::Literal(Value::Double(number)), rest));
         }
     }
@@ -102,18 +102,18 @@ fn quoted(text: &str, is_raw: bool, is_bytes: bool) -> Cut<'_> {
             .chars()
             .next()
             .filter(|c| is_long || !matches!(c, '\n' | '\r'));
-        let next = next.ok_or("a text without end")?;
+        let next = next.ok_or("an unterminated string")?;
         rest = &rest[next.len_utf8()..];
         let mut code = u32::from(next);
         if next == '\\' && !is_raw {
             let is_byte = is_bytes && !rest.starts_with(['u', 'U']);
             (code, rest) = escape(rest)?;
             if is_byte {
-                bytes.push(u8::try_from(code).map_err(|_| "no byte")?);
+                bytes.push(u8::try_from(code).map_err(|_| "an invalid byte")?);
                 continue;
             }
         }
-        let character = char::from_u32(code).ok_or("no character")?;
+        let character = char::from_u32(code).ok_or("an invalid code point")?;
         bytes.extend(character.encode_utf8(&mut [0; 4]).bytes());
     }
     let value = match is_bytes {
@@ -123,7 +123,7 @@ fn quoted(text: &str, is_raw: bool, is_bytes: bool) -> Cut<'_> {
     Ok((Token::Literal(value), &rest[quote.len()..]))
 }
 
-/// What stands behind a backslash.
+/// Decodes the escape sequence after a backslash.
 fn escape(text: &str) -> Cut<'_, u32> {
     const UNKNOWN: &str = "an unknown escape";
     let first = text.bytes().next().ok_or(UNKNOWN)?;

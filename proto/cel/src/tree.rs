@@ -1,4 +1,4 @@
-//! An expression, read.
+//! The syntax tree of a parsed expression.
 
 use std::sync::Arc;
 

@@ -248,7 +248,7 @@ impl Key {
             (Value::Bool(flag), _) => Ok(Self::Bool(*flag)),
             (Value::Text(text), _) => meter.bytes(text.len()).map(|()| Self::Text(text.clone())),
             (_, Some(whole)) => Ok(Self::Whole(whole)),
-            _ => wrong(format!("a {} is no key", value.of().name())),
+            _ => wrong(format!("a {} is not a valid map key", value.of().name())),
         }
     }
 

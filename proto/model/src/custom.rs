@@ -1,8 +1,8 @@
-//! Kinds that programs bring along: what their definitions say, and what that makes of their objects.
+//! Custom resources and their CustomResourceDefinitions (CRDs).
 //!
-//! All objects of such kinds are of two kinds here, [`Kind::CustomObject`] in namespaces and [`Kind::ClusterCustomObject`] in none. What they
-//! say is kept as JSON. Their names begin with that of their definition: `widgets.example.com:one`, so that those of one kind stand together
-//! and no two can meet.
+//! Every custom resource is stored as a [`Kind::CustomObject`] if it is namespaced, or else as a [`Kind::ClusterCustomObject`], with its
+//! content as JSON. The stored name starts with the CRD's name, as in `widgets.example.com:one`. The resources of one CRD therefore sort
+//! together and cannot collide with those of another.
 
 mod check;
 mod fill;
@@ -33,35 +33,35 @@ pub use level::{has_extended_validation, has_rules};
 pub use rule::Broken;
 pub use schema::Schema;
 
-/// Between the name of a definition and that of an object: neither has one.
+/// Separates the CRD name from the object name in a stored name. Neither can contain it.
 pub const SEPARATOR: char = ':';
-/// Of a definition whose names nobody else has.
+/// The condition of a CRD whose names do not conflict with another CRD.
 pub const NAMES_ACCEPTED: &str = "NamesAccepted";
-/// Of a definition that is there for clients.
+/// The condition of a CRD that the API serves.
 pub const ESTABLISHED: &str = "Established";
-/// Fields that every object has, whatever its schema says.
+/// The fields that every object has, regardless of its schema.
 pub(crate) const OF_ALL: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// The name of an object as it is kept here; without its own name it means all of the definition.
+/// Builds the stored name of a custom resource. With an empty `own`, returns the prefix of all resources of the CRD.
 pub fn name(definition: &str, own: &str) -> String {
     format!("{definition}{SEPARATOR}{own}")
 }
 
-/// The names of the definition and of the object itself.
+/// Splits a stored name into the CRD name and the object name.
 pub fn split(name: &str) -> (&str, &str) {
     name.split_once(SEPARATOR).unwrap_or(("", name))
 }
 
-/// `widgets` and `example.com` of `widgets.example.com`.
+/// Splits a CRD name such as `widgets.example.com` into the plural `widgets` and the group `example.com`.
 pub fn resource(definition: &str) -> (&str, &str) {
     definition.split_once('.').unwrap_or((definition, ""))
 }
 
-/// A kind that a program has brought along.
+/// A CustomResourceDefinition with its parsed schemas.
 #[derive(Debug)]
 pub struct Definition {
     object: Arc<Object>,
-    /// By their places in the definition. Read when they are first asked for: schemas are large, and most are never asked for here.
+    /// One schema per version, in order. They are parsed on first use, because schemas are large and most are never needed.
     schemas: OnceLock<Vec<Schema>>,
 }
 
@@ -72,7 +72,7 @@ impl PartialEq for Definition {
 }
 
 impl Definition {
-    /// None: the object is no definition.
+    /// Returns `None` if the object is not a CRD.
     pub fn new(object: Arc<Object>) -> Option<Self> {
         object::of::<CustomResourceDefinition>(&object)?;
         Some(Self {
@@ -97,12 +97,12 @@ impl Definition {
         spec.unwrap_or(&NONE)
     }
 
-    /// `widgets.example.com`.
+    /// Returns the CRD's name, such as `widgets.example.com`.
     pub fn name(&self) -> &str {
         &object::meta(&self.object).name
     }
 
-    /// What it is called.
+    /// Returns `spec.names`.
     pub fn names(&self) -> &CustomResourceDefinitionNames {
         static NONE: CustomResourceDefinitionNames = CustomResourceDefinitionNames {
             plural: String::new(),
@@ -115,12 +115,12 @@ impl Definition {
         self.spec().names.as_ref().unwrap_or(&NONE)
     }
 
-    /// The group of its API.
+    /// Returns the API group.
     pub fn group(&self) -> &str {
         &self.spec().group
     }
 
-    /// The kind that its objects have here.
+    /// Returns the kind under which the CRD's resources are stored.
     pub fn kind(&self) -> Kind {
         match self.spec().scope.as_str() {
             "Cluster" => Kind::ClusterCustomObject,
@@ -128,22 +128,22 @@ impl Definition {
         }
     }
 
-    /// Whether it is there for clients.
+    /// Whether the API serves the CRD.
     pub fn is_established(&self) -> bool {
         holds(object::conditions(&self.object), ESTABLISHED, "True")
     }
 
-    /// Whether it is to go, and its objects with it.
+    /// Whether the CRD and its resources are being deleted.
     pub fn is_going(&self) -> bool {
         object::meta(&self.object).deletion_timestamp.is_some()
     }
 
-    /// The revision of its last change.
+    /// Returns the CRD's `resourceVersion`.
     pub fn revision(&self) -> &str {
         &object::meta(&self.object).resource_version
     }
 
-    /// Versions that clients can use, the one to prefer first.
+    /// Returns the served versions, preferred version first.
     pub fn versions(&self) -> Vec<Version<'_>> {
         let served = (0..self.spec().versions.len()).filter_map(|place| self.at(place));
         let mut served: Vec<Version<'_>> = served.filter(|version| version.said.served).collect();
@@ -151,7 +151,7 @@ impl Definition {
         served
     }
 
-    /// The version of this name, where clients can use it.
+    /// Returns the version with this name, if it is served.
     pub fn version(&self, name: &str) -> Option<Version<'_>> {
         let place = self
             .spec()
@@ -161,7 +161,7 @@ impl Definition {
         self.at(place).filter(|version| version.said.served)
     }
 
-    /// The version in which objects are kept.
+    /// Returns the storage version.
     pub fn kept(&self) -> Option<Version<'_>> {
         let place = self.spec().versions.iter().position(|version| version.storage)?;
         self.at(place)
@@ -176,19 +176,19 @@ impl Definition {
         })
     }
 
-    /// The apiVersion of a version.
+    /// Returns the `apiVersion` for a version name.
     pub fn api_version(&self, version: &str) -> String {
         format!("{}/{version}", self.group())
     }
 }
 
-/// Puts names of versions in the order in which clients prefer them.
+/// Sorts version names by Kubernetes' version priority, highest first.
 pub fn newest_first(names: &mut [&str]) {
     names.sort_by_key(|name| std::cmp::Reverse(rank(name)));
 }
 
-/// Kubernetes' order of versions: v10, v2, v1, v11beta2, v10beta3, v3beta1, v12alpha1, then others by their letters
-/// (apimachinery, pkg/version).
+/// Returns a sort key for Kubernetes' version priority: v10, v2, v1, v11beta2, v10beta3, v3beta1, v12alpha1, then other names
+/// alphabetically (apimachinery, pkg/version).
 fn rank(name: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
     let none = || (0, 0, 0, std::cmp::Reverse(name.to_owned()));
     let Some(rest) = name.strip_prefix('v') else {
@@ -205,7 +205,7 @@ fn rank(name: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
     }
 }
 
-/// A version of a kind that a program has brought along.
+/// One version of a CRD.
 #[derive(Clone, Copy, Debug)]
 pub struct Version<'a> {
     definition: &'a Definition,
@@ -214,12 +214,12 @@ pub struct Version<'a> {
 }
 
 impl<'a> Version<'a> {
-    /// As v1.
+    /// Returns the version's name, such as `v1`.
     pub fn name(&self) -> &'a str {
         &self.said.name
     }
 
-    /// What whoever uses it is told; none: it is not deprecated.
+    /// Returns the warning for clients if the version is deprecated.
     pub fn deprecation(&self) -> Option<String> {
         self.said
             .deprecated
@@ -233,13 +233,13 @@ impl<'a> Version<'a> {
             })
     }
 
-    /// What its objects may say, as the definition has it.
+    /// Returns the OpenAPI schema as JSON text.
     pub fn schema_text(&self) -> Option<&'a str> {
         let schema = self.said.schema.as_ref()?.open_apiv3_schema.as_ref();
         schema.map(|schema| schema.text.as_str())
     }
 
-    /// What its objects may say.
+    /// Returns the parsed schema.
     pub fn schema(&self) -> &'a Schema {
         let schemas = self.definition.schemas.get_or_init(|| {
             let versions = self.definition.spec().versions.iter();
@@ -247,7 +247,7 @@ impl<'a> Version<'a> {
                 let schema = version.schema.as_ref();
                 let text = schema.and_then(|schema| schema.open_apiv3_schema.as_ref());
                 let value = text.and_then(|json| serde_json::from_str(&json.text).ok());
-                // What is wrong with it was told when it was written.
+                // Schema errors were already reported when the CRD was written.
                 value.map_or_else(Schema::anything, |value: Value| Schema::read(&value, "").0)
             });
             schemas.collect()
@@ -255,18 +255,18 @@ impl<'a> Version<'a> {
         &schemas[self.place]
     }
 
-    /// Whether `status` is written by itself.
+    /// Whether the `status` subresource is enabled.
     pub fn has_status(&self) -> bool {
         let parts = self.said.subresources.as_ref();
         parts.is_some_and(|parts| parts.status.is_some())
     }
 
-    /// Where the replicas stand.
+    /// Returns the configuration of the `scale` subresource.
     pub fn scale(&self) -> Option<&'a CustomResourceSubresourceScale> {
         self.said.subresources.as_ref()?.scale.as_ref()
     }
 
-    /// Whether a list can be asked for this field, as `spec.color`.
+    /// Whether field selectors may use this path, such as `spec.color`.
     pub fn is_selectable(&self, path: &str) -> bool {
         let fields = self.said.selectable_fields.iter();
         fields
@@ -317,7 +317,8 @@ impl<'a> Version<'a> {
         body
     }
 
-    /// The rules in CEL that an object breaks, of which [`Self::check`] says nothing. `before`: what it was.
+    /// Evaluates the CEL rules, which [`Self::check`] does not cover, and returns the violations. `before` is the previous object in an
+    /// update.
     pub fn broken(&self, object: &Object, before: Option<&Object>, meter: &mut Meter) -> Vec<Broken> {
         if !self.schema().has_rules() {
             return Vec::new();
@@ -326,8 +327,7 @@ impl<'a> Version<'a> {
         rule::broken(self.schema(), &seen(object), before.map(seen).as_ref(), meter)
     }
 
-    /// An object as it is sent to be kept. `said`: all that it says but for its metadata. Of a status that is written by itself nothing is
-    /// taken.
+    /// Converts a client's resource to its stored form. `status` is dropped if it is a subresource.
     pub fn written(&self, mut metadata: ObjectMeta, said: Value) -> Object {
         let definition = self.definition;
         for own in [&mut metadata.name, &mut metadata.generate_name] {
@@ -353,11 +353,11 @@ impl<'a> Version<'a> {
         object
     }
 
-    /// An object as clients of this version see it.
+    /// Converts a stored resource to the JSON that clients of this version receive.
     pub fn shown(&self, object: &Object) -> Value {
         let mut shown = said(object);
         self.complete(&mut shown);
-        // What only another version has.
+        // Remove fields that exist only in other versions.
         self.prune(&mut shown);
         let mut metadata = write::client_json(object)["metadata"].take();
         for field in ["name", "generateName"] {
@@ -380,12 +380,12 @@ impl<'a> Version<'a> {
     }
 }
 
-/// All definitions of a cluster, by their names. A clone is the same until one of them changes.
+/// All CRDs of a cluster, by name. Clones share the map until one of them is modified.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Definitions(Arc<BTreeMap<String, Arc<Definition>>>);
 
 impl Definitions {
-    /// Takes a definition in, or out.
+    /// Inserts a CRD, or removes it if `definition` is `None`.
     pub fn put(&mut self, name: &str, definition: Option<Definition>) {
         let all = Arc::make_mut(&mut self.0);
         match definition {
@@ -394,7 +394,7 @@ impl Definitions {
         }
     }
 
-    /// Takes in a definition that is about to be written, as if it were there; of other objects nothing.
+    /// Adds a CRD that is about to be written, and treats it as established. Ignores objects of other kinds.
     pub fn expect(&mut self, mut object: Object) {
         default::object(&mut object);
         let Some(Any::CustomResourceDefinition(definition)) = &mut object.object else {
@@ -409,23 +409,24 @@ impl Definitions {
         self.put(&name, Definition::new(Arc::new(object)));
     }
 
-    /// The definition of this name.
+    /// Returns the CRD with this name.
     pub fn get(&self, name: &str) -> Option<&Arc<Definition>> {
         self.0.get(name)
     }
 
-    /// Those that are there for clients.
+    /// Returns the CRDs that the API serves.
     pub fn established(&self) -> impl Iterator<Item = &Arc<Definition>> {
         self.0.values().filter(|definition| definition.is_established())
     }
 
-    /// The definition of a manifest's kind.
+    /// Returns the established CRD for a group and kind.
     pub fn of_kind(&self, group: &str, kind: &str) -> Option<&Arc<Definition>> {
         self.established()
             .find(|definition| definition.group() == group && definition.names().kind == kind)
     }
 
-    /// What a person typed: `widget`, `widgets`, `wd`, `widgets.example.com`, `widgets.v1.example.com`, in any case.
+    /// Resolves a resource name from the command line, ignoring case: `widget`, `widgets`, `wd`, `widgets.example.com` or
+    /// `widgets.v1.example.com`.
     pub fn typed(&self, text: &str) -> Option<&Arc<Definition>> {
         let lower = text.to_ascii_lowercase();
         let (word, group) = resource(&lower);
@@ -446,12 +447,12 @@ impl Definitions {
         })
     }
 
-    /// Whether there are none.
+    /// Whether there are no CRDs.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Why a definition can't have its names: another one has them.
+    /// Describes the conflict if another established CRD of the group already uses one of these names.
     pub fn conflict(&self, name: &str, group: &str, names: &CustomResourceDefinitionNames) -> Option<String> {
         let others = self
             .established()
@@ -475,7 +476,7 @@ impl Definitions {
     }
 }
 
-/// With what silence says.
+/// Returns the singular name, which defaults to the kind in lower case.
 pub fn singular(names: &CustomResourceDefinitionNames) -> String {
     match names.singular.as_str() {
         "" => names.kind.to_ascii_lowercase(),
@@ -483,7 +484,7 @@ pub fn singular(names: &CustomResourceDefinitionNames) -> String {
     }
 }
 
-/// With what silence says.
+/// Returns the list kind, which defaults to the kind followed by `List`.
 pub fn list_kind(names: &CustomResourceDefinitionNames) -> String {
     match names.list_kind.as_str() {
         "" => format!("{}List", names.kind),
@@ -491,7 +492,7 @@ pub fn list_kind(names: &CustomResourceDefinitionNames) -> String {
     }
 }
 
-/// What an object says of itself and what its program says of it, without its metadata.
+/// Returns the body and status of a custom resource as one JSON object, without metadata.
 pub fn said(object: &Object) -> Value {
     let (spec, status) = parts(object);
     let mut said = spec.map_or_else(|| Value::Object(Map::new()), value);
@@ -503,7 +504,7 @@ pub fn said(object: &Object) -> Value {
     said
 }
 
-/// Body and status of an object of such a kind.
+/// Returns the stored body and status of a custom resource.
 fn parts(object: &Object) -> (Option<&Json>, Option<&CustomObjectStatus>) {
     match &object.object {
         Some(Any::CustomObject(it)) => (it.spec.as_ref(), it.status.as_ref()),
@@ -512,12 +513,12 @@ fn parts(object: &Object) -> (Option<&Json>, Option<&CustomObjectStatus>) {
     }
 }
 
-/// What an object says, as it is kept; none for other kinds.
+/// Returns the stored body of a custom resource, or `None` for other kinds.
 pub fn body(object: &Object) -> Option<Value> {
     parts(object).0.map(value)
 }
 
-/// Sets what an object says.
+/// Sets the body of a custom resource.
 pub fn set_body(object: &mut Object, body: Value) {
     let body = Some(json(body));
     match &mut object.object {
@@ -527,7 +528,7 @@ pub fn set_body(object: &mut Object, body: Value) {
     }
 }
 
-/// Sets what its program says of an object.
+/// Sets the status of a custom resource.
 pub fn set_status(object: &mut Object, status: Option<Value>) {
     let status = status.map(|status| CustomObjectStatus {
         value: Some(json(status)),
@@ -539,7 +540,7 @@ pub fn set_status(object: &mut Object, status: Option<Value>) {
     }
 }
 
-/// The version in whose words an object is written; empty: that in which it is kept.
+/// Returns the CRD version in which the resource is expressed. An empty string means the storage version.
 pub fn version_of(object: &Object) -> &str {
     match &object.object {
         Some(Any::CustomObject(it)) => &it.version,
@@ -548,7 +549,7 @@ pub fn version_of(object: &Object) -> &str {
     }
 }
 
-/// Says in which version an object is written.
+/// Sets the CRD version in which the resource is expressed.
 pub fn set_version(object: &mut Object, version: &str) {
     match &mut object.object {
         Some(Any::CustomObject(it)) => version.clone_into(&mut it.version),
@@ -557,7 +558,7 @@ pub fn set_version(object: &mut Object, version: &str) {
     }
 }
 
-/// A value as it is kept: two that say the same have the same text.
+/// Serializes a value with sorted keys, so that equal values have equal text.
 pub fn json(mut value: Value) -> Json {
     value.sort_all_objects();
     Json {
@@ -565,7 +566,7 @@ pub fn json(mut value: Value) -> Json {
     }
 }
 
-/// What is kept, as a value; null where it is damaged.
+/// Parses stored JSON. Returns null if it is corrupt.
 pub fn value(json: &Json) -> Value {
     serde_json::from_str(&json.text).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! What a field means when it was not written: Kubernetes' defaults, and our safer ones for isolation.
+//! Defaulting of unset fields: Kubernetes' defaults, plus Bulkhead's stricter defaults for isolation.
 
 use proto::v1::object::Object as Any;
 use proto::v1::{
@@ -11,38 +11,38 @@ use crate::kinds::{each, persistent_volume_claim, secret};
 use crate::rules::Rules;
 use crate::{extended, image, object, resize};
 
-/// The namespace of what names none.
+/// The default namespace.
 pub const NAMESPACE: &str = "default";
-/// Where a container may leave its last words.
+/// The default path of a container's termination message.
 pub const TERMINATION_MESSAGE_PATH: &str = "/dev/termination-log";
 /// Seconds between SIGTERM and SIGKILL.
 pub const GRACE_SECONDS: i32 = 30;
-/// The type of a secret that asks for no keys.
+/// The default Secret type, which requires no particular keys.
 pub const SECRET_TYPE: &str = "Opaque";
-/// The service account of what names none.
+/// The default ServiceAccount.
 pub const SERVICE_ACCOUNT: &str = "default";
-/// The group of roles, bindings, users and groups.
+/// The API group of roles, bindings, users and groups.
 pub const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
-/// Subjects that are objects of a namespace.
+/// The kind of RBAC subject that is a namespaced object.
 pub const ACCOUNT_KIND: &str = "ServiceAccount";
-/// Subjects that are no objects of the cluster.
+/// The kinds of RBAC subject that are not objects in the cluster.
 pub const USER_KINDS: [&str; 2] = ["User", "Group"];
-/// Permissions of the files of a config map or a secret.
+/// The default mode of files in ConfigMap and Secret volumes.
 pub const FILE_MODE: i32 = 0o644;
 /// The number of user and group ids in a pod's user namespace.
 pub(crate) const USER_NAMESPACE_IDS: u32 = 65_536;
-/// Seconds that a token in a volume is good.
+/// The default lifetime of a projected token, in seconds.
 pub const TOKEN_SECONDS: i32 = 3600;
-/// Resources that can be requested and limited; a request that was not written is the limit.
+/// The standard resources that have requests and limits. An unset request defaults to the limit.
 pub const REQUESTED: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-/// Whether a resource is one of those, or one that nodes have besides.
+/// Whether a resource has a request: it is a standard resource, an extended resource or huge pages.
 pub(crate) fn is_requested(resource: &str) -> bool {
     REQUESTED.contains(&resource) || extended::is_unshared(resource)
 }
 
-/// Fills in what was not written. A second time changes nothing. What must be written (a spec, a template) is left out, so
-/// that validation can say so.
+/// Applies defaults to an object. The operation is idempotent. Required fields, such as a spec or template, stay unset so that validation
+/// reports them.
 pub fn object(object: &mut Object) {
     let Some(kind) = object::try_kind(object) else {
         return;
@@ -57,14 +57,14 @@ pub fn object(object: &mut Object) {
     }
 }
 
-/// Puts what a Secret says as text to its data.
+/// Merges a Secret's `stringData` into its `data`.
 pub fn string_data(object: &mut Object) {
     if let Some(Any::Secret(secret)) = &mut object.object {
         secret::string_data(secret);
     }
 }
 
-/// Fills in a text that was not written.
+/// Sets an empty string to its default.
 pub(crate) fn text(field: &mut String, default: &str) {
     if field.is_empty() {
         default.clone_into(field);
@@ -77,7 +77,7 @@ fn number(field: &mut i32, default: i32) {
     }
 }
 
-/// Fills in a pod's spec.
+/// Applies defaults to a pod spec.
 pub fn pod_spec(spec: &mut PodSpec) {
     text(&mut spec.restart_policy, "Always");
     let grace = spec.termination_grace_period_seconds.get_or_insert(GRACE_SECONDS);
@@ -228,7 +228,7 @@ fn container(container: &mut Container, host_network: bool) {
     let privileged = is_privileged(container);
     let security = container.security_context.get_or_insert_default();
     if let Some(sets) = &mut security.capabilities {
-        // Container runtimes take them in any case, and manifests say `drop: [all]`.
+        // Container runtimes ignore the case of capability names, and manifests often contain `drop: [all]`.
         let names = sets.add.iter_mut().chain(&mut sets.drop);
         names.for_each(|name| name.make_ascii_uppercase());
     }

@@ -31,7 +31,7 @@ fn message(
     for field in new.descriptor().fields() {
         let values = (held(live, &field), held(new, &field), held(other, &field));
         let (Some(live), Some(new), Some(other)) = values else {
-            continue; // one of them says nothing of it
+            continue; // unset in one of the three
         };
         let path = match path {
             "" => field.name().to_owned(),
@@ -52,7 +52,7 @@ fn value(
     paths: &mut Vec<String>,
 ) {
     match (live, new, other) {
-        _ if facts(field).set => {} // words of several managers stand beside each other
+        _ if facts(field).set => {} // a set keeps the values of all managers
         (Value::Map(live), Value::Map(new), Value::Map(other)) => {
             let mut keys: Vec<_> = new
                 .iter()

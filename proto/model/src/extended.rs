@@ -37,13 +37,13 @@ fn is_taken(domain: &str) -> bool {
 pub fn check(resource: &str) -> Result<(), String> {
     if !is_one(resource) {
         return Err(format!(
-            "needs a domain of its own, other than {}, as example.com/gpu has",
+            "needs a domain other than {}, as in example.com/gpu",
             TAKEN.join(" and ")
         ));
     }
     if resource.starts_with(IN_QUOTAS) {
         return Err(format!(
-            "must not begin with `{IN_QUOTAS}`, as its name in a quota does"
+            "must not begin with `{IN_QUOTAS}`, which is reserved for quotas"
         ));
     }
     name::label_key(resource)

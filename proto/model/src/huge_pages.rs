@@ -50,7 +50,7 @@ impl Size {
         match (asked.next(), asked.next()) {
             (Some(size), None) => Ok(Some(size)),
             (Some(size), Some(_)) => Err(format!(
-                "the pod has pages of two sizes: name one, as {MEDIUM}-{}",
+                "the pod has huge pages of two sizes: specify one, such as {MEDIUM}-{}",
                 size.text()
             )),
             (None, _) => {

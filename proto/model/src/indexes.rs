@@ -19,11 +19,11 @@ impl Indexes {
             let number = |text: &str| {
                 let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
                 let number = text.parse::<i32>().ok().filter(|_| is_plain);
-                number.ok_or_else(|| format!("`{text}` is no index: write them as 1,3-5,7"))
+                number.ok_or_else(|| format!("`{text}` is not an index: use the format 1,3-5,7"))
             };
             let (first, until) = (number(first)?, number(until)?);
             if first <= last || until < first {
-                return Err(format!("`{part}` is not above what stands before it"));
+                return Err(format!("`{part}` is not in increasing order"));
             }
             if until >= end {
                 return Err(format!("`{part}`: the last index is {}", end - 1));

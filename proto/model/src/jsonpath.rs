@@ -60,7 +60,7 @@ impl FromStr for Template {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if !text.contains('{') {
-            return Err("paths stand in braces, as {.metadata.name}".to_owned());
+            return Err("a path must be in braces, as in {.metadata.name}".to_owned());
         }
         let mut reader = Reader { text, at: 0 };
         Ok(Self(reader.parts(None)?))
@@ -241,7 +241,7 @@ impl<'t> Reader<'t> {
                     name => steps.push(Step::Field(name.to_owned())),
                 }
             } else if self.at == begin {
-                return Err(self.wrong(begin, "expected a path, as .metadata.name"));
+                return Err(self.wrong(begin, "expected a path such as .metadata.name"));
             } else {
                 return Ok(steps);
             }
@@ -300,7 +300,7 @@ impl<'t> Reader<'t> {
             let begin = self.at;
             let word = self.rest().split(')').next().unwrap_or_default();
             self.at += word.len();
-            let expected = "expected a number, true, false or a text in quotes";
+            let expected = "expected a number, true, false or a quoted string";
             serde_json::from_str(word.trim()).map_err(|_| self.wrong(begin, expected))?
         };
         self.expect(")")?;
@@ -329,7 +329,7 @@ impl<'t> Reader<'t> {
                 letter => letter,
             });
         }
-        Err(self.wrong(begin, "this text has no end"))
+        Err(self.wrong(begin, "unterminated string"))
     }
 }
 
@@ -382,18 +382,21 @@ mod tests {
     #[test]
     fn what_is_wrong_with_a_template_has_a_place() {
         for (template, error) in [
-            (".metadata.name", "paths stand in braces, as {.metadata.name}"),
+            (
+                ".metadata.name",
+                "a path must be in braces, as in {.metadata.name}",
+            ),
             ("{.kind", "at the end: expected `}`"),
             (
                 "{kind}",
-                "at character 2, `kind}`: expected a path, as .metadata.name",
+                "at character 2, `kind}`: expected a path such as .metadata.name",
             ),
             (
                 "{range .items[*]}x",
                 "at character 1, `{range .items[*]}x`: this range has no {end}",
             ),
             ("x{end}", "at character 2, `{end}`: no range is open"),
-            ("{\"a}", "at character 2, `\"a}`: this text has no end"),
+            ("{\"a}", "at character 2, `\"a}`: unterminated string"),
             (
                 "{..name}",
                 "at character 3, `.name}`: `..` is not supported: write the whole path",

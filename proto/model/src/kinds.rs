@@ -333,10 +333,7 @@ mod tests {
     fn what_is_here_is_not_called_unsupported() {
         for kind in Kind::LISTED {
             let unsupported = UNSUPPORTED.iter().any(|(name, ..)| *name == kind.as_str());
-            assert!(
-                !unsupported,
-                "{kind}: take it off the list of those that are not here"
-            );
+            assert!(!unsupported, "{kind}: remove it from UNSUPPORTED");
         }
     }
 }

@@ -1,22 +1,19 @@
-//! What an apply makes of an object that is there: a three-way merge of what the manager said last, what it says now, and
-//! what the object is.
+//! Apply: a three-way merge of the manager's previous manifest, its new manifest and the live object.
 //!
-//! Kubernetes keeps either the last manifest (in an annotation, which `kubectl apply` compares) or the paths that each
-//! manager owns (`managedFields`). We keep what each manager's last apply said, without defaults and with digests in place of
-//! data, beside the object: with it we know the value too, so that a field which somebody else has set since is theirs
-//! without that every other writer keeps books. Pods that a workload makes were never applied and have none.
+//! Kubernetes records either the last manifest (in an annotation, for `kubectl apply`) or the paths that each manager owns
+//! (`managedFields`). Bulkhead stores each manager's last manifest next to the object, without defaults and with digests in place of data.
+//! Because that record includes the values, a field that another writer has changed since then is recognized as theirs, and other writers
+//! need no bookkeeping. Pods that a workload creates were never applied and have no record.
 //!
-//! | field | becomes |
-//! |---|---|
-//! | mentioned | what the manifest says |
-//! | not mentioned; as the manager's last apply left it, also by a default of that | its default, or nothing |
-//! | not mentioned; as another manager's last apply said | stays |
-//! | not mentioned; anything else | stays: somebody else set it |
+//! - A field in the manifest gets the manifest's value.
+//! - An omitted field is reset to its default, or cleared, if it still has the value from this manager's last apply, including that apply's
+//!   defaults.
+//! - An omitted field is kept if another manager's last apply has the same value, or if another writer set it.
 //!
-//! Maps merge by key, messages field by field, and lists as the schema says (`key`, `set`, `atomic` of `schema/options.proto`, which
-//! are Kubernetes' `patchMergeKey`, `listType` and `structType`): without a word of it a list is taken whole. Where a manifest
-//! changes a message in which one field `decides` what the others may be, or which has a `oneof`, nothing of the old one stays
-//! (Kubernetes' `retainKeys`), and where it no longer mentions one, nothing is left over.
+//! Maps merge by key and messages field by field. Lists follow the options `key`, `set` and `atomic` in `schema/options.proto`, which
+//! correspond to Kubernetes' `patchMergeKey`, `listType` and `structType`; a list without an option is replaced. A union is a message with
+//! a `oneof` or with a field marked `decides`. A manifest that changes a union replaces it entirely (Kubernetes' `retainKeys`), and a
+//! manifest that stops mentioning it removes it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -29,24 +26,26 @@ use sha2::{Digest, Sha256};
 use crate::schema::{self, facts, is_atomic};
 use crate::{default, object, same};
 
-/// Of the metadata what people write; the rest is the cluster's and is taken as given, to be checked.
+/// The metadata fields that users write. The cluster owns the others, which are passed through for later validation.
 const META: [&str; 4] = ["labels", "annotations", "ownerReferences", "finalizers"];
 
-/// What is known of the fields that a manifest does not mention.
+/// The last-applied records, which determine the fate of fields that a manifest omits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known<'a> {
-    /// What this manager's last apply said, as [`said`] has it.
+    /// This manager's last apply, in the form that [`said`] returns.
     pub said: Option<&'a Object>,
-    /// What the last applies of the other managers said.
+    /// The last applies of the other managers.
     pub others: &'a [Object],
 }
 
-/// The object that an apply of `new` makes of `live`, without new defaults. `empty`: paths of fields that the manifest
-/// mentions and that are zeros, which a message cannot tell from silence (see [`not_empty`]). Both are of one kind; `new`
-/// has its `stringData` in its data ([`default::string_data`]). What the cluster sets, metadata and status, comes from `new`.
+/// Merges the manifest `new` into `live`, without applying new defaults.
+///
+/// `empty` lists the paths that the manifest explicitly sets to a zero value, which protobuf cannot distinguish from unset (see
+/// [`not_empty`]). Both objects must have the same kind, and the `stringData` of `new` must already be merged ([`default::string_data`]).
+/// The status and the cluster-owned metadata come from `new`.
 pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, known: Known<'_>) -> Object {
     let implied = known.said.and_then(|said| implied(said, live));
-    // Mostly one manager has an object to itself: all of it is that one's to change then, and no field has to be looked at.
+    // Fast path: usually a single manager owns the whole object, so the manifest replaces it without a field-by-field merge.
     if known.others.is_empty()
         && implied
             .as_ref()
@@ -59,11 +58,11 @@ pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, known: Known
     by_fields(live, new, empty, known, implied.as_ref())
 }
 
-/// What was said of an object, with the defaults that follow from it.
+/// Returns a last-applied record with its defaults applied.
 fn implied(said: &Object, live: &Object) -> Option<Object> {
     object::try_kind(said)?;
     let mut implied = said.clone();
-    // Some defaults follow from it.
+    // Some defaults depend on the namespace.
     object::meta_mut(&mut implied)
         .namespace
         .clone_from(&object::meta(live).namespace);
@@ -72,14 +71,14 @@ fn implied(said: &Object, live: &Object) -> Option<Object> {
     Some(implied)
 }
 
-/// Whether nobody has set anything since an apply, but for data that `new` sets anyway: that needs no digest. Finalizers keep their order
-/// whatever a manifest says.
+/// Whether the object is unchanged since the last apply. Data keys that `new` overwrites are ignored, which saves computing their digests.
+/// An object with finalizers never qualifies, because they keep their order regardless of the manifest.
 fn is_as_left(live: &Object, implied: &Object, new: &Object) -> bool {
     object::meta(live).finalizers.is_empty()
         && remembered(without_data_of(new, live)) == without_data_of(new, implied)
 }
 
-/// An object without those keys of its data that `new` has.
+/// Returns a copy of `object` without the data keys that `new` contains.
 fn without_data_of(new: &Object, object: &Object) -> Object {
     let mut object = object.clone();
     match (&mut object.object, &new.object) {
@@ -134,8 +133,8 @@ fn by_fields(
     schema::typed(merged, kind)
 }
 
-/// What is remembered of an apply: what people write, without what the cluster sets, and of data only digests, so that
-/// it is small and no secret is kept twice.
+/// Builds the last-applied record of a manifest. It omits cluster-owned fields and replaces data with digests, so that it is small and
+/// stores no second copy of a secret.
 pub fn said(new: &Object) -> Object {
     remembered(new.clone())
 }
@@ -169,7 +168,7 @@ fn remembered(mut said: Object) -> Object {
     said
 }
 
-/// Those of `paths` that do not lead to a field which is not set in the object: only such can be mentioned as empty.
+/// Returns the entries of `paths` that do not name an unset field of the object. Only unset fields may be declared explicitly empty.
 pub fn not_empty<'a>(object: &Object, paths: &'a [String]) -> Vec<&'a str> {
     if paths.is_empty() {
         return Vec::new();
@@ -211,7 +210,7 @@ fn is_empty(root: &DynamicMessage, path: &str) -> bool {
     false
 }
 
-/// 128 bits: enough that no two values of one key meet, also where somebody looks for two that do.
+/// Truncates SHA-256 to 128 bits, which is enough to prevent collisions between values of one key, even deliberate ones.
 fn digest(bytes: &[u8]) -> Vec<u8> {
     Sha256::digest(bytes).iter().take(16).copied().collect()
 }
@@ -224,16 +223,16 @@ fn digest_text(text: &str) -> String {
     )
 }
 
-/// What was said before, at one place of the object.
+/// The last-applied values at one path of the object.
 struct Before<'a> {
     said: Option<&'a DynamicMessage>,
-    /// `said` with the defaults that follow from it.
+    /// `said` with its defaults applied.
     implied: Option<&'a DynamicMessage>,
     others: Vec<&'a DynamicMessage>,
 }
 
 impl<'a> Before<'a> {
-    /// The same, one step down, for what each of them has there.
+    /// Descends into the same child of each record.
     fn below(&self, step: impl Fn(&'a DynamicMessage) -> Option<&'a DynamicMessage>) -> Before<'a> {
         Before {
             said: self.said.and_then(&step),
@@ -242,7 +241,7 @@ impl<'a> Before<'a> {
         }
     }
 
-    /// Whether what is there is this manager's alone: its last apply left it so, and no other manager's said the same.
+    /// Whether only this manager owns the live value: its last apply produced it, and no other manager applied the same value.
     fn is_ours(&self, same: impl Fn(&DynamicMessage) -> bool) -> bool {
         self.implied.is_some_and(&same) && !self.others.iter().any(|other| same(other))
     }
@@ -365,7 +364,7 @@ impl Merge<'_> {
         self.message(live, Some(new), before, path)
     }
 
-    /// A list whose items have keys. In the order of the manifest; what others added keeps its place among them.
+    /// Merges a list with merge keys. Items follow the manifest's order, and items from other writers keep their positions among them.
     fn list(
         &self,
         field: &FieldDescriptor,
@@ -375,7 +374,7 @@ impl Merge<'_> {
         path: &str,
     ) -> Option<Value> {
         let (Some(there), Some(wanted)) = (keyed(field, live), keyed(field, new.unwrap_or_default())) else {
-            // Kubernetes takes variables of one name too, the last of them counts.
+            // Kubernetes allows duplicate keys, such as environment variables with one name (the last wins). Treat such a list as atomic.
             let all = Value::List(live.to_vec());
             return whole(
                 field,
@@ -423,7 +422,7 @@ impl Merge<'_> {
     }
 }
 
-/// A value that is taken as it is.
+/// Merges an atomic value.
 fn whole(field: &FieldDescriptor, live: &Value, new: Option<&Value>, before: &Before<'_>) -> Option<Value> {
     match new {
         Some(new) => Some(new.clone()),
@@ -436,7 +435,7 @@ fn whole(field: &FieldDescriptor, live: &Value, new: Option<&Value>, before: &Be
     }
 }
 
-/// What others have put in stays, in its place.
+/// Merges a list as a set. Values from other writers keep their positions.
 fn set(field: &FieldDescriptor, live: &[Value], new: &[Value], before: &Before<'_>) -> Option<Value> {
     let has = |said: &DynamicMessage, word: &Value| {
         let said = held(said, field).and_then(Value::as_list);
@@ -477,7 +476,7 @@ fn map(
     (!merged.is_empty()).then_some(Value::Map(merged))
 }
 
-/// Whether everything that `new` says is in `live` already.
+/// Whether every value that `new` sets is already in `live`.
 fn covers(live: &DynamicMessage, new: &DynamicMessage) -> bool {
     new.fields().all(|(field, new)| match (held(live, &field), new) {
         (Some(live), new) if is_atomic(&field) => same::values(&field, live, new),
@@ -491,7 +490,7 @@ fn covers(live: &DynamicMessage, new: &DynamicMessage) -> bool {
     })
 }
 
-/// The field's value, when it is set.
+/// Returns the field's value if it is set.
 pub(crate) fn held<'a>(message: &'a DynamicMessage, field: &FieldDescriptor) -> Option<&'a Value> {
     match message.has_field(field).then(|| message.get_field(field))? {
         Cow::Borrowed(value) => Some(value),
@@ -519,13 +518,13 @@ pub(crate) fn positions<'a>(items: &'a [(String, &DynamicMessage)]) -> HashMap<&
     items.iter().map(|(key, _)| key.as_str()).zip(0..).collect()
 }
 
-/// The fields by which items of this list are told apart.
+/// Returns the merge keys of a list.
 pub(crate) fn keys(field: &FieldDescriptor) -> Option<&'static [&'static str]> {
     let keys = facts(field).keys;
     (!keys.is_empty()).then_some(keys)
 }
 
-/// Items with their keys; none when two have the same.
+/// Pairs each item with its key. Returns `None` if the list has no merge keys or has a duplicate key.
 pub(crate) fn keyed<'a>(
     field: &FieldDescriptor,
     items: &'a [Value],
@@ -560,7 +559,7 @@ fn is_union(message: &DynamicMessage) -> bool {
     schema::Outline::of(message.descriptor().full_name()).is_union
 }
 
-/// Whether [`said`] has digests in place of this map's values.
+/// Whether [`said`] replaces this map's values with digests.
 fn is_digested(field: &FieldDescriptor) -> bool {
     let parent = field.parent_message();
     matches!(parent.full_name(), "bulkhead.v1.ConfigMap" | "bulkhead.v1.Secret")

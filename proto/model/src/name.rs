@@ -39,7 +39,7 @@ pub fn env(text: &str) -> NameResult {
         return Ok(());
     }
     Err(format!(
-        "`{}` is not a name of a variable: printable ASCII without `=`",
+        "`{}` is not a valid variable name: printable ASCII without `=`",
         shown(text)
     ))
 }
@@ -59,7 +59,7 @@ pub fn port(text: &str) -> NameResult {
         return Ok(());
     }
     Err(format!(
-        "`{}` is not a name of a port: at most 15 lower case letters, digits and single `-`, at least one letter",
+        "`{}` is not a valid port name: at most 15 lower case letters, digits and single `-`, at least one letter",
         shown(text)
     ))
 }

@@ -65,7 +65,7 @@ pub fn try_kind(object: &Object) -> Option<Kind> {
 /// # Panics
 /// Panics on an empty `Object`. Inside the cluster, only a bug can create one.
 pub fn kind(object: &Object) -> Kind {
-    try_kind(object).expect("an object has a kind: empty ones are refused where they arrive")
+    try_kind(object).expect("the API rejects objects without a kind")
 }
 
 /// Returns the metadata, or empty metadata if it is unset.
@@ -81,7 +81,7 @@ pub fn meta(object: &Object) -> &ObjectMeta {
 /// Panics on an empty `Object`, like [`kind`].
 pub fn meta_mut(object: &mut Object) -> &mut ObjectMeta {
     let any = object.object.as_mut();
-    let any = any.expect("an object has a kind: empty ones are refused where they arrive");
+    let any = any.expect("the API rejects objects without a kind");
     each!(any, inner => inner.metadata.get_or_insert_default())
 }
 

@@ -22,7 +22,7 @@ const DEPTH_MAX: usize = 50;
 pub struct Shapes {
     places: HashMap<String, usize>,
     messages: Vec<Vec<Option<Field>>>,
-    /// The places of `Object` and `Json`.
+    /// The indexes of the messages `Object` and `Json`.
     object: Option<usize>,
     json: Option<usize>,
 }

@@ -58,7 +58,8 @@ pub(crate) fn rule(errors: &mut Errors, path: &str, rule: &PolicyRule) {
         !rule.api_groups.is_empty() || !rule.resources.is_empty() || !rule.resource_names.is_empty();
     if !rule.non_resource_ur_ls.is_empty() {
         if of_resources {
-            let message = "a rule is about resources or about nonResourceURLs, not both: make two of it";
+            let message =
+                "a rule is about resources or about nonResourceURLs, not both: split it into two rules";
             errors.add(format!("{path}.nonResourceURLs"), message);
         }
         return;
@@ -100,9 +101,7 @@ pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
             }
             // In a RoleBinding, defaulting has already set the namespace.
             let namespace = match subject.namespace.as_str() {
-                "" => {
-                    Err("is required: a ClusterRoleBinding is in no namespace that could be meant".to_owned())
-                }
+                "" => Err("is required: a ClusterRoleBinding has no namespace to default to".to_owned()),
                 namespace => name::dns1123_label(namespace),
             };
             errors.check(format!("{path}.namespace"), namespace);
@@ -110,7 +109,7 @@ pub(crate) fn subjects(errors: &mut Errors, subjects: &[Subject]) {
             errors.one_of(format!("{path}.apiGroup"), &subject.api_group, &[RBAC_GROUP]);
             // Kubernetes ignores this field, so the binding would be broader than its author expects.
             if !subject.namespace.is_empty() {
-                let message = format!("a {} is in no namespace: remove it", subject.kind);
+                let message = format!("a {} is not namespaced: remove it", subject.kind);
                 errors.add(format!("{path}.namespace"), message);
             }
         } else {

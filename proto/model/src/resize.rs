@@ -51,7 +51,8 @@ pub fn resized(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldE
             if list == "containers" || sidecar::is_one(container) {
                 take_over(container, wanted, &path, &mut errors);
             } else if container.resources != wanted.resources {
-                let message = "cannot change: of init containers only sidecars are resized".to_owned();
+                let message =
+                    "cannot change: init containers can be resized only if they are sidecars".to_owned();
                 errors.push(FieldError { path, message });
             }
         }
@@ -80,7 +81,7 @@ fn take_over(container: &mut Container, wanted: &Container, path: &str, errors: 
             if is_some(old.get(name)) && !is_some(new.get(name)) {
                 errors.push(FieldError {
                     path: format!("{path}.{field}[{name}]"),
-                    message: "cannot be taken away by a resize, only changed".to_owned(),
+                    message: "cannot be removed by a resize, only changed".to_owned(),
                 });
             } else if let Some(amount) = new.get(name) {
                 old.insert(name.to_owned(), amount.clone());
@@ -119,7 +120,7 @@ pub(crate) fn check_policy(errors: &mut Errors, path: &str, container: &Containe
         errors.add(format!("{path}.resizePolicy[{index}].resourceName"), message);
     }
     if pod.restart_policy == "Never" && policies.iter().any(|policy| policy.restart_policy == RESTART) {
-        let message = format!("cannot say {RESTART} in a pod with restartPolicy: Never");
+        let message = format!("cannot be {RESTART} in a pod with restartPolicy: Never");
         errors.add(format!("{path}.resizePolicy"), message);
     }
 }

@@ -1,5 +1,5 @@
-//! What means the same though it is written in another way: `1000m` for `1`, `resources: {}` for nothing. Nobody who writes it so
-//! wants a change, least of all new pods.
+//! Semantic equality: `1000m` equals `1`, and `resources: {}` equals an unset field. A different spelling of the same value must not count
+//! as a change, which would restart pods.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::merge::{held, keyed};
 use crate::schema::{QUANTITY, is_atomic};
 use crate::{default, object, quantity, schema, template_hash};
 
-/// Messages that say nothing when they are there and nothing is in them.
+/// Messages that are equivalent to an unset field when they are empty.
 const EMPTY: [&str; 4] = [
     "bulkhead.v1.Capabilities",
     "bulkhead.v1.ObjectMeta",
@@ -19,8 +19,7 @@ const EMPTY: [&str; 4] = [
     "bulkhead.v1.SELinuxOptions",
 ];
 
-/// Where `false` says what silence says. Not where silence leaves it to somebody else: `runAsNonRoot` of a container leaves it
-/// to the pod.
+/// Fields where `false` is equivalent to unset. This excludes fields that inherit a value when unset, such as a container's `runAsNonRoot`.
 const FALSE: [&str; 9] = [
     "bulkhead.v1.ConfigMapEnvSource.optional",
     "bulkhead.v1.ConfigMapKeySelector.optional",
@@ -33,10 +32,10 @@ const FALSE: [&str; 9] = [
     "bulkhead.v1.SecurityContext.readOnlyRootFilesystem",
 ];
 
-/// Names of capabilities: in any order, with or without their prefix.
+/// Capability lists, which ignore the order and the `CAP_` prefix.
 const CAPABILITIES: [&str; 2] = ["bulkhead.v1.Capabilities.add", "bulkhead.v1.Capabilities.drop"];
 
-/// Writes what means the same in both as `live` has it; the rest of `new` stays as it is.
+/// Replaces each value in `new` that is semantically equal to its counterpart in `live` with the live spelling.
 pub fn keep(new: &mut Object, live: &Object) {
     let immutable = |new: &mut Option<bool>, live: Option<bool>| {
         if *new == Some(true) || live == Some(true) {
@@ -73,7 +72,7 @@ fn spec(new: &mut Object, live: &Object) {
     }
 }
 
-/// Whether pods of both are the same, but for the hash that a template got as a revision.
+/// Whether two templates produce the same pods, ignoring the `pod-template-hash` label.
 pub fn templates(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     let images = |template: &PodTemplateSpec| -> Vec<String> {
         let spec = template.spec.iter();
@@ -81,7 +80,7 @@ pub fn templates(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
             .map(|container| container.image.clone())
             .collect()
     };
-    // Mostly another image makes another template, and the rest takes longer.
+    // Templates usually differ in their images, which are cheap to compare.
     if images(one) != images(other) {
         return false;
     }
@@ -96,7 +95,7 @@ pub fn templates(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     messages(&dynamic(one), &dynamic(other))
 }
 
-/// Whether two values of a field mean the same.
+/// Whether two values of a field are semantically equal.
 pub(crate) fn values(field: &FieldDescriptor, one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Message(one), Value::Message(other)) => messages(one, other),
@@ -150,7 +149,7 @@ fn are_same(field: &FieldDescriptor, one: Option<&Value>, other: Option<&Value>)
 fn says_nothing(field: &FieldDescriptor, value: &Value) -> bool {
     match value {
         Value::Bool(false) => FALSE.contains(&field.full_name()),
-        // Of pods alone it is filled in; a template stays as it was written.
+        // This default is applied only to pods, so a template may or may not contain it.
         Value::String(name) => {
             field.full_name() == "bulkhead.v1.PodSpec.serviceAccountName" && name == default::SERVICE_ACCOUNT
         }

@@ -1,9 +1,8 @@
-//! Times of a CronJob: what its schedule says (robfig/cron v3, `ParseStandard`, which Kubernetes reads it with), and when the next
-//! one is by the clocks of a time zone.
+//! Parses CronJob schedules as Kubernetes does (robfig/cron v3, `ParseStandard`), and computes their run times in a time zone.
 //!
-//! Clocks that are set are followed as Vixie's cron does. A fixed time (`30 2 * * *`) that is skipped comes when the clocks have been
-//! set, and one that the clocks show twice comes once; what comes every hour goes by the time that passes.
-//! Deviation: Kubernetes leaves a skipped time out, and repeats the other (kubernetes#121594).
+//! Daylight saving time follows Vixie cron. A fixed time (`30 2 * * *`) that a transition skips runs right after the transition, and one
+//! that occurs twice runs once. Schedules that run every hour follow elapsed time. Deviation: Kubernetes omits a skipped time and runs a
+//! repeated one twice (kubernetes#121594).
 
 pub use cel::time::zone;
 
@@ -16,11 +15,11 @@ use crate::text::shown;
 
 const MINUTE: i64 = 60;
 const DAY_MINUTES: i64 = 24 * 60;
-/// Days in which each schedule that has a time at all has one: February 29th may be eight years away, as around 2100.
+/// The search horizon. Every satisfiable schedule runs within it: February 29 can be eight years away, as around 2100.
 const DAYS_MAX: usize = 9 * 366;
-/// Jobs are named by the minute for which they come.
+/// The minimum `@every` interval, because Jobs are named after their scheduled minute.
 const EVERY_MIN: i64 = MINUTE;
-/// Longest text that says one.
+/// Maximum length of a schedule.
 const BYTES_MAX: usize = 1024;
 
 const MONTHS: [&str; 12] = [
@@ -28,7 +27,7 @@ const MONTHS: [&str; 12] = [
 ];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// Words for schedules that many have.
+/// The predefined schedules.
 const WORDS: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),
@@ -39,24 +38,24 @@ const WORDS: [(&str, &str); 7] = [
     ("@hourly", "0 * * * *"),
 ];
 
-/// A time with the offset that its zone has then, as 2026-03-29T03:00:00+02:00.
+/// Formats a time with the zone's offset at that time, such as `2026-03-29T03:00:00+02:00`.
 pub fn text(seconds: i64, zone: &TimeZone) -> String {
     let time = timestamp(seconds).unwrap_or_default();
     time.display_with_offset(zone.to_offset(time)).to_string()
 }
 
-/// When something comes. Times are seconds since 1970.
+/// A parsed cron schedule. Times are Unix seconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule(Rule);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Rule {
     Fields(Fields),
-    /// So many seconds after the last time.
+    /// `@every`: this many seconds after the previous run.
     Every(i64),
 }
 
-/// A bit for each number that a field has.
+/// One bit set of matching values per field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Fields {
     minutes: u64,
@@ -66,11 +65,11 @@ struct Fields {
     weekdays: u64,
     /// Both day fields are restricted, so a day has to match only one of them.
     either_day: bool,
-    /// It names hours: what passes without one is not to be lost.
+    /// The hour field is not a wildcard, so a run in an hour that a transition skips must still happen.
     is_fixed: bool,
 }
 
-/// One of the five fields.
+/// The name and range of one of the five fields.
 struct Field {
     name: &'static str,
     low: u64,
@@ -96,7 +95,7 @@ const fn field(name: &'static str, low: u64, high: u64, names: &'static [&'stati
 }
 
 impl Schedule {
-    /// Reads one.
+    /// Parses a schedule.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.len() > BYTES_MAX {
             return Err(format!(
@@ -146,14 +145,14 @@ impl Schedule {
         }
     }
 
-    /// The last time after `after` that is not after `now`.
+    /// Returns the last run time in the interval `(after, now]`.
     pub fn latest(&self, after: i64, now: i64, zone: &TimeZone) -> Option<i64> {
         if let Rule::Every(seconds) = &self.0 {
             let times = now.checked_sub(after)? / seconds;
             return (times > 0).then(|| after + times * seconds);
         }
         let is_past = |from| self.next(from, zone).is_some_and(|time| time <= now);
-        // From the last time on there is no other before now, and from any second before it there is.
+        // Binary search: a run is due from every second before the last run time, and from no later second.
         let (mut before, mut last) = (after, now);
         if before >= last || !is_past(before) {
             return None;
@@ -176,7 +175,7 @@ impl Field {
         parts.try_fold(0, |bits, part| Ok(bits | part?))
     }
 
-    /// `*`, `5`, `1-5`, `mon-fri`, each with a step behind a slash.
+    /// Parses `*`, `5`, `1-5` or `mon-fri`, each with an optional `/step`.
     fn range(&self, text: &str) -> Result<u64, String> {
         let wrong = |why: String| format!("has a wrong {} `{}`: {why}", self.name, shown(text));
         let (range, step) = match text.split_once('/') {
@@ -238,7 +237,7 @@ fn has_wildcard(field: &str) -> bool {
 /// Parses a Go duration such as `1h30m` or `1.5h`. Fractions of a second are dropped (robfig/cron, `Every`).
 fn duration(text: &str) -> Result<i64, String> {
     let nanos =
-        cel::duration(text).ok_or_else(|| format!("`{}` is no time; write it as 1h30m", shown(text)))?;
+        cel::duration(text).ok_or_else(|| format!("`{}` is not a duration such as 1h30m", shown(text)))?;
     match nanos / 1_000_000_000 {
         seconds @ EVERY_MIN.. => Ok(seconds),
         _ => Err("must be a minute or more: @every 1m".to_owned()),
@@ -250,7 +249,7 @@ fn timestamp(seconds: i64) -> Option<Timestamp> {
 }
 
 impl Fields {
-    /// The first time after `after`, both as a clock shows them, in seconds since it showed 1970.
+    /// Returns the first matching time after `after`. Both are local wall-clock times, in seconds since local 1970-01-01.
     fn after(&self, after: i64) -> Option<i64> {
         let first = after.div_euclid(MINUTE) + 1;
         let (mut day, mut minute) = (first.div_euclid(DAY_MINUTES), first.rem_euclid(DAY_MINUTES));
@@ -278,7 +277,7 @@ impl Fields {
             }
     }
 
-    /// The first minute of a day that is not before this one.
+    /// Returns the first matching minute of the day at or after `from`.
     fn minute_from(&self, from: i64) -> Option<i64> {
         (from / 60..24)
             .filter(|hour| self.hours & (1 << hour) != 0)
@@ -294,7 +293,7 @@ impl Fields {
         let seconds = |offset: Offset| i64::from(offset.seconds());
         let mut offset = seconds(zone.to_offset(from));
         let mut shown = after + offset;
-        // What the clocks have shown before they were set back does not come again.
+        // After the clocks are set back, the repeated local times must not run again.
         if self.is_fixed
             && let Some(set) = zone.preceding(timestamp(after + 1)?).next()
         {
@@ -315,7 +314,7 @@ impl Fields {
             offset = seconds(transition.offset());
             let then = set + offset;
             if self.is_fixed && found < then {
-                return Some(set); // skipped
+                return Some(set); // the transition skipped this local time
             }
             shown = match self.is_fixed {
                 true => before.max(then) - 1,

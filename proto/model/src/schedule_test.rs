@@ -1,10 +1,12 @@
+//! Tests of cron parsing and of run times around daylight saving transitions.
+
 use super::*;
 
 fn seconds(text: &str) -> i64 {
     text.parse::<Timestamp>().unwrap().as_second()
 }
 
-/// The next times, as they are in UTC.
+/// Returns the next run times in UTC.
 fn times(schedule: &str, zone: &str, after: &str, count: usize) -> Vec<String> {
     let schedule = Schedule::parse(schedule).unwrap();
     let zone = super::zone(zone).unwrap();
@@ -44,7 +46,7 @@ fn fields_are_read_as_kubernetes_reads_them() {
         new_year,
         &["2026-01-05T09:00:00Z", "2026-01-06T09:00:00Z"],
     );
-    // Where both days are said either will do.
+    // If both day fields are restricted, a day matches either of them.
     check(
         "0 0 13 * 5",
         "",
@@ -131,7 +133,7 @@ fn a_time_that_the_clocks_show_twice_comes_once_and_what_comes_every_hour_goes_o
             "2026-10-25T02:30:00Z",
         ],
     );
-    // Half an hour.
+    // This zone shifts by half an hour.
     check(
         "45 1 * * *",
         "Australia/Lord_Howe",
@@ -221,10 +223,10 @@ fn what_is_no_schedule_says_why() {
         ("-5 * * * *", "wrong minute `-5`"),
         ("1-2-3 * * * *", "wrong minute `1-2-3`"),
         ("*/2/2 * * * *", "a step is a number above 0"),
-        ("@every 1d", "is no time"),
+        ("@every 1d", "is not a duration"),
         ("@dayly", "did you mean `@daily`?"),
         ("@every 30s", "a minute or more"),
-        ("@every 1x", "is no time"),
+        ("@every 1x", "is not a duration"),
         ("TZ=UTC 0 0 * * *", "write it as timeZone"),
         ("", "must have five fields"),
     ] {

@@ -39,7 +39,7 @@ pub(crate) fn is_scalar(message: &str) -> bool {
 
 fn outline(field: &FieldDescriptor) -> &'static Field {
     let found = Outline::of(field.parent_message().full_name()).numbered(field.number());
-    found.expect("both are made of one schema")
+    found.expect("the constants and descriptors come from the same schema")
 }
 
 /// Returns a field's schema options.

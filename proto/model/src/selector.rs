@@ -289,7 +289,7 @@ impl Fields {
                     .first()
                     .is_some_and(|first| first == "spec" || first == "status")
             {
-                return Ok(()); // what it says is known to its definition
+                return Ok(()); // only the CRD knows these fields
             }
             let path = meant(kind, path);
             let mut message = schema::Outline::find(&kind.message());

@@ -128,6 +128,8 @@ fn in_syntax(line: &str) -> Option<(usize, char, Like)> {
 
 #[cfg(test)]
 mod tests {
+    use cel::text::SHOWN_MAX;
+
     use super::*;
 
     #[test]

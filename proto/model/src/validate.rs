@@ -36,7 +36,7 @@ const FINALIZERS_MAX: usize = 32;
 const KEYS_UNSEEN_MAX: usize = 3000;
 
 /// The error message for ephemeral containers in a manifest.
-pub const EPHEMERAL: &str = "are no part of a manifest: `ctl debug` adds them to a pod that runs";
+pub const EPHEMERAL: &str = "cannot be set in a manifest: `ctl debug` adds them to a running pod";
 
 /// One validation error.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -164,7 +164,7 @@ fn size(errors: &mut Errors, object: &Object) {
     // The recorded applied configuration stores a digest for each value, which is larger than a short value.
     if keys > KEYS_UNSEEN_MAX && merge::said(object).encoded_len() > OBJECT_BYTES_MAX {
         let message = format!(
-            "has {keys} keys, too many to remember each: make several objects of about {KEYS_UNSEEN_MAX} keys"
+            "has {keys} keys, too many to record for apply: split it into objects of about {KEYS_UNSEEN_MAX} keys"
         );
         errors.add("data", message);
     }
@@ -197,7 +197,7 @@ fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
     } else if !meta.namespace.is_empty() {
         errors.add(
             "metadata.namespace",
-            format!("a {kind} is in no namespace: remove it"),
+            format!("a {kind} is not namespaced: remove it"),
         );
     }
     for (index, owner) in meta.owner_references.iter().enumerate() {
@@ -263,7 +263,7 @@ fn metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
         };
         errors.add(
             format!("metadata.annotations[{annotation}]"),
-            format!("is an annotation of pods and means nothing here: {place}"),
+            format!("is a pod annotation and has no effect here: {place}"),
         );
     }
 }
@@ -326,12 +326,15 @@ fn finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind: Kind) {
     for (index, finalizer) in meta.finalizers.iter().enumerate() {
         let path = format!("{path}.finalizers[{index}]");
         if meta.finalizers[..index].contains(finalizer) {
-            errors.add(path, format!("`{}` is there twice", shown(finalizer)));
+            errors.add(path, format!("`{}` appears twice", shown(finalizer)));
         } else if finalizer.contains('/') || kind.is_custom() {
             errors.check(path, name::label_key(finalizer));
         } else if finalizer != object::FOREGROUND {
             let text = shown(finalizer);
-            errors.add(path, format!("`{text}` must say whose it is: example.com/{text}"));
+            errors.add(
+                path,
+                format!("`{text}` must have a domain prefix: example.com/{text}"),
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Labels, annotations and taints that mean something in Kubernetes, and what each does here: what would change what happens is
-//! obeyed or refused by name, what only tells something is taken.
+//! Kubernetes' well-known labels, annotations and taints, and how Bulkhead handles each. A key that changes behaviour is either honoured or
+//! explicitly rejected. An informational key is accepted.
 //!
-//! The list is Kubernetes' own, "Well-Known Labels, Annotations and Taints" (1.34), with what kubectl and the controllers of
-//! workloads write. What is not in it belongs to other tools and is taken.
+//! The table follows Kubernetes' "Well-Known Labels, Annotations and Taints" (1.34), plus the keys that kubectl and the workload
+//! controllers write. Other keys belong to third-party tools and are accepted.
 
 mod ingress;
 
@@ -15,61 +15,62 @@ use crate::{Kind, at_most_once, oom_kill, pod_security, schema, taint};
 
 pub use ingress::INGRESSES;
 
-/// What it costs to delete a pod: of those that a ReplicaSet has too many, the cheapest goes first.
+/// The cost of deleting a pod. A ReplicaSet that scales down deletes the cheapest pods first.
 pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-/// The container that is meant where a command names none.
+/// The container that commands use if none is named.
 pub const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
-/// A namespace's own name, so that a selector can mean it.
+/// The label that holds a namespace's name, so that selectors can match it.
 pub const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
-/// Bandwidth of a pod, enforced for all of it.
+/// The bandwidth limits of a whole pod.
 pub const BANDWIDTH: [&str; 2] = [
     "kubernetes.io/ingress-bandwidth",
     "kubernetes.io/egress-bandwidth",
 ];
 
-/// Where a key stands.
+/// The location of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// In `metadata.labels`.
     Label,
     /// In `metadata.annotations`.
     Annotation,
-    /// At a node, or in a toleration of a pod.
+    /// In a node's taint or a pod's toleration.
     Taint,
 }
 
-/// Whose it is.
+/// The objects to which a key applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Of {
-    /// Any object's.
+    /// Objects of any kind.
     Any,
-    /// That of one kind; a template has a pod's.
+    /// Objects of one kind. A pod template counts as a Pod.
     Kind(Kind),
-    /// Of a kind that is not here: its objects are refused. Once it is here, each of these rows has to be decided.
+    /// A kind that is not supported, so its objects are rejected. Review these rows when adding the kind.
     Absent(&'static str),
 }
 
-/// What it does here.
+/// How Bulkhead handles a key.
 #[derive(Clone, Copy, Debug)]
 pub enum Here {
-    /// What it does in Kubernetes; with a look at the value, where not every text is one.
+    /// The key has the same effect as in Kubernetes. The function validates its value.
     Obeyed(fn(&str) -> Result<(), String>),
-    /// Nothing, as in Kubernetes, or nothing that anybody would miss.
+    /// The key is informational, or its effect is irrelevant here.
     Says,
-    /// It would have to do something. With one of these values it asks for what happens anyway; else the reason, and what to do.
+    /// The key's effect is not implemented. The listed values match Bulkhead's behaviour and are accepted; any other is rejected with the
+    /// message.
     Refused(&'static [&'static str], &'static str),
 }
 
-/// A row.
+/// One row of the table of well-known keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
-    /// The key; with `*` at its end, all that begin so.
+    /// The key. A trailing `*` matches every key with that prefix.
     pub key: &'static str,
-    /// Where it stands.
+    /// The key's location.
     pub place: Place,
-    /// Whose it is.
+    /// The objects to which the key applies.
     pub of: Of,
-    /// What it does.
+    /// How the key is handled.
     pub here: Here,
 }
 
@@ -97,9 +98,9 @@ const SERVICE: Of = Of::Kind(Kind::Service);
 const SLICE: Of = Of::Kind(Kind::EndpointSlice);
 const ENDPOINTS: Of = Of::Kind(Kind::Endpoints);
 
-/// Every key that somebody may expect something of. A longer key stands before the family that it belongs to.
+/// Every key that users may expect to have an effect. A specific key must precede the wildcard that covers it.
 pub const TABLE: &[Known] = &[
-    // Of pods.
+    // Pods.
     row(Annotation, POD, DELETION_COST, Obeyed(cost)),
     row(Annotation, POD, DEFAULT_CONTAINER, OBEYED),
     row(
@@ -121,7 +122,7 @@ pub const TABLE: &[Known] = &[
         Annotation,
         POD,
         "container.apparmor.security.beta.kubernetes.io/*",
-        // No node has a default profile: both are what a container has without it.
+        // No node has a default AppArmor profile, so both values equal the default.
         Refused(
             &["runtime/default", "unconfined"],
             "not supported yet: write securityContext.appArmorProfile, which replaced it",
@@ -151,7 +152,7 @@ pub const TABLE: &[Known] = &[
         "kubernetes.io/os",
         Refused(
             &["linux"],
-            "no node takes the pod: all of them run linux; write linux, or remove it",
+            "no node can run the pod: all of them run linux; write linux, or remove it",
         ),
     ),
     row(
@@ -160,10 +161,10 @@ pub const TABLE: &[Known] = &[
         "scheduler.alpha.kubernetes.io/critical-pod",
         Says,
     ), // ignored since 1.16
-    row(Annotation, POD, "cluster-autoscaler.kubernetes.io/*", Says), // nobody adds or removes nodes
+    row(Annotation, POD, "cluster-autoscaler.kubernetes.io/*", Says), // there is no cluster autoscaler
     row(Annotation, POD, "kubernetes.io/limit-ranger", Says),
     row(Annotation, POD, "kubernetes.io/psp", Says),
-    row(Annotation, POD, "kubernetes.io/config.*", Says), // where a kubelet has a pod from
+    row(Annotation, POD, "kubernetes.io/config.*", Says), // the source from which a kubelet got the pod
     row(Annotation, POD, "batch.kubernetes.io/*", Says),
     row(Label, POD, "batch.kubernetes.io/*", Says),
     row(Label, POD, "job-name", Says),
@@ -171,9 +172,9 @@ pub const TABLE: &[Known] = &[
     row(Label, POD, "apps.kubernetes.io/pod-index", Says),
     row(Label, POD, "statefulset.kubernetes.io/pod-name", Says),
     row(Annotation, POD, "kubeadm.kubernetes.io/*", Says),
-    // Of templates: a new value is a new template, and so a rollout.
+    // Pod templates: a new value changes the template and triggers a rollout.
     row(Annotation, Any, "kubectl.kubernetes.io/restartedAt", OBEYED),
-    // Of namespaces.
+    // Namespaces.
     row(Label, NAMESPACE, NAMESPACE_NAME, OBEYED),
     row(Label, NAMESPACE, pod_security::ENFORCE, Obeyed(security_level)),
     row(
@@ -226,14 +227,14 @@ pub const TABLE: &[Known] = &[
         NAMESPACE,
         "scheduler.alpha.kubernetes.io/defaultTolerations",
         Says,
-    ), // of an admission plugin that clusters do not have by themselves
+    ), // belongs to an admission plugin that is disabled by default
     row(
         Annotation,
         NAMESPACE,
         "scheduler.alpha.kubernetes.io/tolerationsWhitelist",
         Says,
     ),
-    // Of nodes. Each label can be selected by a pod's nodeSelector.
+    // Nodes. A pod's `nodeSelector` can match any of these labels.
     row(Label, NODE, "kubernetes.io/arch", OBEYED),
     row(Label, NODE, "kubernetes.io/os", OBEYED),
     row(Label, NODE, "kubernetes.io/hostname", OBEYED),
@@ -268,14 +269,14 @@ pub const TABLE: &[Known] = &[
             "not supported yet: `ctl cordon NODE` keeps new pods off the node",
         ),
     ),
-    // Lost and cordoned nodes are so without having it.
+    // Lost and cordoned nodes behave as if they had these taints.
     row(Taint, NODE, taint::UNREACHABLE, OBEYED),
     row(Taint, NODE, taint::UNSCHEDULABLE, OBEYED),
-    // Nobody but people gives nodes such taints here.
+    // Only users add these taints in Bulkhead.
     row(Taint, NODE, "node.kubernetes.io/*", Says),
     row(Taint, NODE, "node.cloudprovider.kubernetes.io/*", Says),
     row(Taint, NODE, "node-role.kubernetes.io/*", Says),
-    // Of Services.
+    // Services.
     row(
         Label,
         SERVICE,
@@ -307,10 +308,10 @@ pub const TABLE: &[Known] = &[
         "service.kubernetes.io/topology-aware-hints",
         Obeyed(anywhere),
     ),
-    row(Annotation, SERVICE, "service.alpha.kubernetes.io/*", Says), // publishNotReadyAddresses has taken its place
-    row(Annotation, SERVICE, "service.beta.kubernetes.io/*", Says),  // of balancers that clouds have
+    row(Annotation, SERVICE, "service.alpha.kubernetes.io/*", Says), // replaced by publishNotReadyAddresses
+    row(Annotation, SERVICE, "service.beta.kubernetes.io/*", Says),  // for cloud load balancers
     row(Annotation, SERVICE, "service.kubernetes.io/*", Says),
-    // Of accounts, roles, Secrets and ConfigMaps.
+    // ServiceAccounts, roles, Secrets and ConfigMaps.
     row(
         Annotation,
         ACCOUNT,
@@ -336,11 +337,11 @@ pub const TABLE: &[Known] = &[
         "kubeadm.kubernetes.io/component-config.hash",
         Says,
     ),
-    // Of workloads.
+    // Workloads.
     row(Annotation, Any, "deployment.kubernetes.io/revision", OBEYED),
     row(Annotation, Any, "deployment.kubernetes.io/*", Says),
     row(Annotation, Any, "kubernetes.io/change-cause", OBEYED),
-    // Of any object.
+    // Any object.
     row(
         Annotation,
         Any,
@@ -355,7 +356,7 @@ pub const TABLE: &[Known] = &[
     row(Label, Any, "kubernetes.io/cluster-service", Says),
     row(Annotation, Any, "config.kubernetes.io/*", Says),
     row(Annotation, Any, "internal.config.kubernetes.io/*", Says),
-    row(Annotation, Any, "authorization.k8s.io/*", Says), // of audit events, as the next ones
+    row(Annotation, Any, "authorization.k8s.io/*", Says), // audit event annotations, like the next ones
     row(
         Annotation,
         Any,
@@ -364,13 +365,13 @@ pub const TABLE: &[Known] = &[
     ),
     row(Annotation, Any, "missing-san.invalid-cert.kubernetes.io/*", Says),
     row(Annotation, Any, "pod-security.kubernetes.io/*", Says),
-    // Of claims and volumes.
+    // PersistentVolumeClaims and PersistentVolumes.
     row(Annotation, CLASS, storage_class::DEFAULT, Obeyed(truth)),
     row(Annotation, CLAIM, persistent_volume_claim::CLASS, OBEYED),
     row(Annotation, Any, "pv.kubernetes.io/*", Says),
     row(Annotation, Any, "volume.beta.kubernetes.io/*", Says),
     row(Annotation, Any, "volume.kubernetes.io/*", Says),
-    // Of kinds that are not here.
+    // Unsupported kinds, and endpoints.
     row(
         Annotation,
         Absent("FlowSchema"),
@@ -408,7 +409,7 @@ pub const TABLE: &[Known] = &[
     ),
 ];
 
-/// Profiles that a container has without it.
+/// The profiles that equal a container's default.
 const SECCOMP: &[&str] = &["runtime/default", "docker/default"];
 const WRITE_SECCOMP: &str = "not supported yet: write securityContext.seccompProfile, which replaced it";
 
@@ -420,7 +421,7 @@ impl Known {
         }
     }
 
-    /// What is wrong with a value.
+    /// Validates a value of this key.
     pub fn check(&self, value: &str) -> Result<(), String> {
         match self.here {
             Obeyed(check) => check(value),
@@ -431,14 +432,14 @@ impl Known {
     }
 }
 
-/// The row of a key of an object.
+/// Looks up the table row for a key.
 pub fn find(place: Place, of: Of, key: &str) -> Option<&'static Known> {
     let mut rows = TABLE.iter().chain(INGRESSES);
     rows.find(|row| row.place == place && (row.of == of || row.of == Any) && row.is(key))
 }
 
-/// The container that is meant where none is named, and whether the pod's annotation says so; none in a pod without containers.
-/// As kubectl (pkg/cmd/util/podcmd, FindOrDefaultContainerByName): a name that no container has says nothing.
+/// Returns the default container, and whether the pod's annotation selected it. Returns `None` for a pod without containers. As in kubectl
+/// (pkg/cmd/util/podcmd, FindOrDefaultContainerByName), an annotation that names no container is ignored.
 pub fn default_container(pod: &v1::Pod) -> Option<(&str, bool)> {
     let spec = pod.spec.as_ref()?;
     let annotations = pod.metadata.as_ref().map(|meta| &meta.annotations);
@@ -454,7 +455,7 @@ pub fn default_container(pod: &v1::Pod) -> Option<(&str, bool)> {
     }
 }
 
-/// What it costs to delete a pod with these annotations. What is no cost, stored by an earlier version, is none.
+/// Returns the deletion cost of a pod with these annotations. An invalid value, which an earlier version may have stored, counts as 0.
 pub fn deletion_cost(annotations: &BTreeMap<String, String>) -> i32 {
     let number = annotations.get(DELETION_COST).filter(|text| cost(text).is_ok());
     number.and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -472,7 +473,8 @@ fn truth(text: &str) -> Result<(), String> {
     schema::one_of(text, &["true", "false"])
 }
 
-/// Kubernetes' rule (pkg/apis/core/helper, GetDeletionCostFromPodAnnotations): 32 bits, without `+` and leading zeros.
+/// Validates a deletion cost: a 32-bit integer without `+` or leading zeros (Kubernetes, pkg/apis/core/helper,
+/// GetDeletionCostFromPodAnnotations).
 fn cost(text: &str) -> Result<(), String> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     let plain = digits == "0" || !digits.starts_with(['0', '+']);
@@ -487,7 +489,7 @@ fn cost(text: &str) -> Result<(), String> {
     }
 }
 
-/// Whether pods of all zones serve a Service: only `Auto` asks for others (staging/src/k8s.io/endpointslice, hintsEnabled).
+/// Rejects `Auto`, the only topology mode that restricts a Service to pods of some zones (staging/src/k8s.io/endpointslice, hintsEnabled).
 fn anywhere(text: &str) -> Result<(), String> {
     match text {
         "Auto" | "auto" => {
@@ -497,7 +499,7 @@ fn anywhere(text: &str) -> Result<(), String> {
     }
 }
 
-/// Kubernetes' bounds of a pod's bandwidth: 1k to 1P bits a second.
+/// Validates a bandwidth within Kubernetes' bounds: 1k to 1P bits per second.
 fn bandwidth(text: &str) -> Result<(), String> {
     match crate::quantity::parse(text) {
         Ok(amount) if (1_000..=1_000_000_000_000_000).contains(&amount.bytes()) => Ok(()),

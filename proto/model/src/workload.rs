@@ -48,14 +48,14 @@ pub(crate) fn template(errors: &mut Errors, template: Option<&PodTemplateSpec>) 
     {
         errors.add(
             "spec.template.spec.activeDeadlineSeconds",
-            "is for pods and Jobs: these pods are replaced whenever they end",
+            "is for pods and Jobs: these pods are replaced whenever they terminate",
         );
     }
     if let Some(spec) = &template.spec
         && matches!(spec.restart_policy.as_str(), "OnFailure" | "Never")
     {
         let message = format!(
-            "must be Always here: what ended is started again or replaced, is {}",
+            "must be Always here: terminated containers are restarted, is {}",
             spec.restart_policy
         );
         errors.add("spec.template.spec.restartPolicy", message);

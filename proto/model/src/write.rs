@@ -12,7 +12,7 @@ use serde_json::Value;
 use self::encoded::{Encoded, Reader};
 use crate::schema::{METADATA, OBJECT, Outline};
 
-const WRITABLE: &str = "texts of a typed message are UTF-8, and so are the keys of its maps";
+const WRITABLE: &str = "strings of a typed message are UTF-8, and so are the keys of its maps";
 
 /// Returns the object as JSON, or null for an empty `Object`.
 pub fn json(object: &Object) -> Value {

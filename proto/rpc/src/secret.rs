@@ -1,4 +1,4 @@
-//! Debug of messages with tokens and keys, without them: made by the build script of what the schema calls `secret`.
+//! `Debug` implementations that redact tokens and keys. The build script generates them for fields with the `secret` option.
 
 include!(concat!(env!("OUT_DIR"), "/debug.rs"));
 

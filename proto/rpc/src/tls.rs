@@ -30,7 +30,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The connection is closed if a probe is not answered in this time.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The most controller addresses; a longer list is refused.
+/// Maximum number of controller addresses.
 pub const ENDPOINTS_MAX: usize = 16;
 
 /// Why a channel cannot be created. Network errors are returned by the calls.
@@ -125,7 +125,7 @@ pub fn client_config(ca_pem: &str, identity: Option<(&str, &str)>) -> Result<Cli
 /// Returns a TLS configuration with a custom verifier and no client certificate.
 pub fn client_config_with(verifier: Arc<dyn ServerCertVerifier>) -> ClientConfig {
     let mut config = builder()
-        .dangerous() // whoever calls this says how the chain is checked
+        .dangerous() // the caller's verifier checks the chain
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     finish(&mut config);
@@ -208,7 +208,7 @@ fn connector(
     Ok(connect::Connector::new(endpoints, config, name, reached))
 }
 
-/// Connects at the first call.
+/// Returns a channel that connects at the first call.
 fn lazy(connector: connect::Connector) -> Channel {
     // The scheme is http because the connector handles TLS. The authority is not used for routing.
     Endpoint::from_static("http://controller.bulkhead")
@@ -227,7 +227,7 @@ fn builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
 
 fn finish(config: &mut ClientConfig) {
     config.alpn_protocols = vec![b"h2".to_vec()];
-    config.resumption = rustls::client::Resumption::disabled(); // a resumed session keeps the identity of the old one
+    config.resumption = rustls::client::Resumption::disabled(); // a resumed session would keep the previous client certificate
 }
 
 /// Validates HOST:PORT, with or without `https://`.

@@ -1,8 +1,8 @@
-//! The schema beside that of the last release: members, agents and stored data of then go on being understood, and what is newer
-//! says which level knows it.
+//! Compares the schema with that of the last release. The release's members, agents and stored data must stay compatible, and every
+//! addition must declare its schema level.
 //!
-//! `proto/schema/released.txt` has each message and field of the release. Whoever releases makes it anew:
-//! `BULKHEAD_RELEASE=1 cargo test -p rpc --test released`.
+//! `proto/schema/released.txt` lists the messages and fields of the release. Regenerate it for each release with `BULKHEAD_RELEASE=1 cargo
+//! test -p rpc --test released`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +15,7 @@ const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../schema/released.txt"
 const ABOUT: &str = "# Messages and fields of the last release, and the texts that they may have, for proto/rpc/tests/released.rs.\n\
     # Made anew at a release by: BULKHEAD_RELEASE=1 cargo test -p rpc --test released\n";
 
-/// A field as others know it.
+/// The properties of a field that compatibility depends on.
 #[derive(Clone, Debug, PartialEq)]
 struct Field {
     name: String,
@@ -42,7 +42,7 @@ fn option(field: &FieldDescriptor, name: &str) -> Option<Value> {
         .then(|| options.get_extension(&option).into_owned())
 }
 
-/// The values of a field, with the level behind those that have one.
+/// Returns the allowed values of a field, each with its schema level if it has one.
 fn values(field: &FieldDescriptor) -> Vec<(String, Option<u32>)> {
     let values = option(field, "bulkhead.values");
     let values = values.as_ref().and_then(Value::as_str).unwrap_or_default();
@@ -66,13 +66,13 @@ fn kind(field: &FieldDescriptor) -> String {
             format!("map<{},{}>", plain(&key.kind()), plain(&value.kind()))
         }
         _ if field.cardinality() == Cardinality::Repeated => format!("repeated:{}", plain(&kind)),
-        // A message is the same with and without: a oneof of messages is written as its cases were before.
+        // Presence is irrelevant for messages: the cases of a `oneof` are encoded like plain message fields.
         None if field.supports_presence() => format!("optional:{}", plain(&kind)),
         _ => plain(&kind),
     }
 }
 
-/// The schema as it is now.
+/// Returns the current schema.
 fn present(pool: &DescriptorPool) -> Released {
     let messages = pool
         .all_messages()
@@ -138,7 +138,7 @@ fn read(text: &str) -> Released {
     schema
 }
 
-/// What would make a program of the release misunderstand one of now, or the other way round.
+/// Lists the changes that are incompatible with the release, in either direction.
 fn wrong(released: &Released, pool: &DescriptorPool) -> Vec<String> {
     let mut wrong = Vec::new();
     let newer = |level: Option<u32>| {
@@ -180,7 +180,7 @@ fn wrong(released: &Released, pool: &DescriptorPool) -> Vec<String> {
                 }
             }
         }
-        // The fields of a new message have the level of those that lead to it.
+        // The fields of a new message inherit the level of the fields that refer to it.
         for field in message
             .fields()
             .filter(|field| !known.contains_key(&field.number()))
@@ -219,7 +219,7 @@ type Messages = BTreeMap<String, BTreeMap<u32, Field>>;
 #[test]
 fn each_way_to_be_misunderstood_is_found() {
     let pool = pool();
-    // The release before this schema, in which one thing was different each time.
+    // Each case simulates a previous release that differs from the current schema in one way.
     let beside = |change: &dyn Fn(&mut Messages)| {
         let mut released = read(&written(&present(&pool)));
         change(&mut released.messages);

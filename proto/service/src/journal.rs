@@ -85,7 +85,7 @@ impl Entry {
             self.message = value.to_owned();
             return;
         }
-        write!(self.values, " {}={shown}", field.name()).expect("a String takes all");
+        write!(self.values, " {}={shown}", field.name()).expect("writing to a String cannot fail");
         let name = field.name().to_uppercase().replace('.', "_");
         self.add(&format!("{PREFIX}{name}"), value);
     }
@@ -105,7 +105,7 @@ impl Visit for Entry {
         let mut text = value.to_string();
         let mut source = value.source();
         while let Some(cause) = source {
-            write!(text, ": {cause}").expect("a String takes all");
+            write!(text, ": {cause}").expect("writing to a String cannot fail");
             source = cause.source();
         }
         self.take(field, &text, &text);

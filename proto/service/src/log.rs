@@ -37,7 +37,7 @@ enum ReloadError {
     NoFile,
     #[error("failed to read {path}")]
     Read { path: String, source: io::Error },
-    #[error("{SETTING} of {path} is no filter")]
+    #[error("{SETTING} in {path} is not a valid log filter")]
     Filter { path: String, source: ParseError },
     #[error(transparent)]
     Gone(#[from] reload::Error),

@@ -1,4 +1,4 @@
-//! Manual pages: made from the same definitions that read the command line, when packages are.
+//! Generates manual pages from the clap definitions when the packages are built.
 
 use std::io;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Command;
 use clap_mangen::Man;
 
-/// Writes a page of section 8 for `command`, and one for each of its verbs, into `directory`.
+/// Writes a section 8 page for `command`, and one for each of its subcommands, into `directory`.
 pub fn write(command: Command, directory: &Path) -> io::Result<()> {
     let mut command = command.disable_help_subcommand(true);
     command.build();

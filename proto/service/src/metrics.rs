@@ -31,7 +31,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub trait Source: Clone + Send + Sync + 'static {
     /// Returns a description of the ready service, or the reason why it is not ready.
     fn ready(&self) -> Result<String, String>;
-    /// Its metrics, in the text format of Prometheus.
+    /// Returns the metrics in Prometheus' text format.
     fn metrics(&self) -> Result<String, std::fmt::Error>;
 }
 

@@ -34,7 +34,7 @@ mod tests {
     #[test]
     fn what_root_has_made_in_anothers_directory_is_the_others() {
         if !Uid::effective().is_root() {
-            return; // nobody else can give a directory away
+            return; // only root can change a directory's owner
         }
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! IP addresses, their ranges, and URLs.
+//! IP addresses, CIDR ranges and URLs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -84,7 +84,7 @@ pub(crate) fn is_url(text: &str) -> bool {
     Url::parse(text).is_some()
 }
 
-/// As Kubernetes reads them: no zone, no zeros before a number, no address of version 4 in one of version 6.
+/// Parses an address as Kubernetes does: zones, leading zeros and IPv4-mapped IPv6 addresses are invalid.
 fn ip(text: &str) -> Outcome<IpAddr> {
     let address = text
         .parse::<IpAddr>()
@@ -101,7 +101,7 @@ fn cidr(text: &str) -> Outcome<(IpAddr, u8)> {
         {
             Ok((address, bits))
         }
-        _ => is_no("range of addresses", text),
+        _ => is_no("CIDR", text),
     }
 }
 
@@ -120,11 +120,11 @@ fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// What Go's `ParseRequestURI` takes: it has a scheme, or is a path from the root (RFC 3986, section 3).
+/// A URL that Go's `ParseRequestURI` accepts: it has a scheme or is an absolute path (RFC 3986, section 3).
 #[derive(Default)]
 struct Url<'a> {
     scheme: &'a str,
-    /// Name and port.
+    /// The host name and port.
     host: &'a str,
     name: &'a str,
     port: &'a str,
@@ -166,13 +166,13 @@ impl<'a> Url<'a> {
                 return None;
             }
         }
-        // What follows a scheme without a slash is no path.
+        // Without a leading slash, the text after the scheme is opaque and not a path.
         url.path = if rest.starts_with('/') { rest } else { "" };
         decoded(url.path).map(|_| url)
     }
 }
 
-/// None: a percent sign has no two digits behind it.
+/// Returns `None` if a percent sign is not followed by two hexadecimal digits.
 fn decoded(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
@@ -200,7 +200,7 @@ fn query(text: &str, meter: &mut Meter) -> Outcome {
     for pair in text.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
         meter.steps(2)?;
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        // As in Go, a pair that can't be read is none.
+        // As in Go, malformed pairs are skipped.
         if let (Some(name), Some(value)) = (decoded(name), decoded(value)) {
             all.entry(Key::Text(name.into()))
                 .or_default()

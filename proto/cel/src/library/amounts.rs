@@ -41,7 +41,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
         ("isInteger", [Quantity(amount)], _) => Bool(amount.is_whole()),
         ("asInteger", [Quantity(amount)], _) if amount.is_whole() => Int(amount.bytes()),
         ("asInteger", [Quantity(amount)], _) => {
-            return wrong(format!("{} is no whole number", amount.decimal()));
+            return wrong(format!("{} is not an integer", amount.decimal()));
         }
         ("asApproximateFloat", [Quantity(amount)], _) => Double(amount.approximately()),
         ("sign", [Quantity(amount)], _) => Int(amount.cmp(&Amount::ZERO) as i64),
@@ -61,16 +61,16 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
     })
 }
 
-/// Semantic Versioning 2.0.0, without what it says of the build.
+/// A version in Semantic Versioning 2.0.0, without its build metadata.
 #[derive(Debug, PartialEq)]
 pub struct Version {
     numbers: [u64; 3],
-    /// What stands behind the minus; empty: it is a release.
+    /// The pre-release identifiers after the hyphen. Empty for a release.
     before: String,
 }
 
 impl Version {
-    /// Loosely read it may begin with `v`, lack numbers, and have zeros before them.
+    /// With `is_loose`, accepts a `v` prefix, missing components and leading zeros.
     fn parse(text: &str, is_loose: bool) -> Option<Self> {
         let text = text.strip_prefix('v').filter(|_| is_loose).unwrap_or(text);
         let (text, build) = text
@@ -102,7 +102,7 @@ impl Version {
         self.before.len()
     }
 
-    /// Section 11: a release is behind what came before it, and there numbers are before words.
+    /// Section 11: a release sorts after its pre-releases, and numeric identifiers sort before alphanumeric ones.
     fn order(&self, other: &Self) -> Ordering {
         fn words(before: &str) -> impl Iterator<Item = Result<u64, &str>> {
             before.split('.').map(|word| word.parse().map_err(|_| word))

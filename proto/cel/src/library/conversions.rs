@@ -70,8 +70,8 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
 fn whole(name: &str, value: &Value) -> Outcome<i128> {
     match (value, value.whole()) {
         (_, Some(whole)) => Ok(whole),
-        (Text(text), _) => text.parse().or_else(|_| is_no("whole number", text)),
-        // What is too large stays so.
+        (Text(text), _) => text.parse().or_else(|_| is_no("integer", text)),
+        // The cast saturates, so the caller still detects an overflow.
         (Double(number), _) if !number.is_nan() => Ok(*number as i128),
         _ => unfit(name, std::slice::from_ref(value)),
     }
@@ -87,12 +87,12 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// As `string` gives it.
+/// Implements the `string()` conversion.
 pub(super) fn written(value: &Value) -> Outcome<String> {
     Ok(match value {
         Text(text) | Value::Url(text) => text.to_string(),
         Bytes(bytes) => str::from_utf8(bytes)
-            .or_else(|_| wrong("the bytes are no UTF-8"))?
+            .or_else(|_| wrong("the bytes are not valid UTF-8"))?
             .to_owned(),
         Bool(flag) => flag.to_string(),
         Int(whole) => whole.to_string(),

@@ -1,4 +1,4 @@
-//! Kubernetes' named formats of texts: `format.dns1123Label().validate(self)` has a value where something is wrong.
+//! Kubernetes' named string formats. `format.dns1123Label().validate(self)` returns the errors, or no value if the string is valid.
 
 use super::Listed;
 use crate::Value::{Format, Text};
@@ -37,7 +37,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Ou
 }
 
 fn check(format: &str, text: &str) -> NameResult {
-    // What a name may begin with may end in a dash.
+    // A name prefix may end in a hyphen.
     if let Some(format) = format.strip_suffix("Prefix") {
         let begun = text.strip_suffix('-').filter(|begun| !begun.is_empty());
         return check(

@@ -1,4 +1,4 @@
-//! Lists, and lists as sets.
+//! List and set functions.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
         ("slice", [Int(from), Int(to)]) => {
             match items.get(place(*from, items.len())?..place(*to, items.len())?) {
                 Some(part) => Value::list(part.to_vec()),
-                None => return wrong(format!("a slice from {from} to {to}")),
+                None => return wrong(format!("invalid slice range from {from} to {to}")),
             }
         }
         ("distinct", []) => Value::list(with_new(Vec::new(), items, meter)?),
@@ -94,7 +94,7 @@ fn position<'a>(
 
 fn outermost(items: &[Value], side: Ordering, meter: &mut Meter) -> Outcome {
     let Some(mut best) = items.first() else {
-        return wrong("an empty list has no least and no greatest item");
+        return wrong("min() and max() require a non-empty list");
     };
     for item in items {
         if item.compare(best, meter)? == side {
@@ -144,7 +144,8 @@ fn with_new(mut items: Vec<Value>, more: &[Value], meter: &mut Meter) -> Outcome
     Ok(items)
 }
 
-/// `+`. To a list whose schema says `set` or `map` only new items are added; one with a known key takes the place of the other.
+/// Implements `+`. If the left list has type `set` or `map`, an item with an existing key replaces the old item, and only new items are
+/// appended.
 pub(super) fn joined(left: &List, right: &List, meter: &mut Meter) -> Outcome {
     meter.steps(left.items.len() + right.items.len())?;
     if !left.is_unordered {

@@ -1,10 +1,10 @@
-//! `+`, `-`, `*`, `/` and `%`. Whole numbers do not wrap around, and none becomes another type by itself.
+//! `+`, `-`, `*`, `/` and `%`. Integer overflow is an error, and there are no implicit conversions.
 
 use super::{lists, times};
 use crate::Value::{Bytes, Double, Duration, Int, List, Text, Timestamp, Uint};
 use crate::{Error, Meter, Operator, Outcome, Value, unfit, wrong};
 
-/// A whole number, where it fits.
+/// Narrows an integer, or fails with an overflow error.
 pub(super) fn fitted<T: TryFrom<i128>>(whole: i128) -> Outcome<T> {
     T::try_from(whole).map_err(|_| Error::Wrong("integer overflow".to_owned()))
 }

@@ -1,4 +1,4 @@
-//! Texts (cel-go, ext/README.md, "Strings"). Places count characters.
+//! String functions (cel-go, ext/README.md, "Strings"). Indexes count characters, not bytes.
 
 use super::interpolation::{format, quote};
 use super::{Listed, found, lists, place};
@@ -40,7 +40,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
         ("substring", [Text(text), Int(from), Int(to)]) => {
             match text.get(offset(text, *from)?..offset(text, *to)?) {
                 Some(part) => Value::text(part),
-                None => return wrong(format!("a substring from {from} to {to}")),
+                None => return wrong(format!("invalid substring range from {from} to {to}")),
             }
         }
         ("lowerAscii", [Text(text)]) => Value::text(&text.to_ascii_lowercase()),
@@ -60,7 +60,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut Meter) -
     })
 }
 
-/// Bytes before a character.
+/// Converts a character index to a byte offset.
 fn offset(text: &str, index: i64) -> Outcome<usize> {
     let mut offsets = text.char_indices().map(|(offset, _)| offset);
     Ok(offsets

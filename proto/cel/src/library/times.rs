@@ -18,9 +18,9 @@ pub(super) const LISTED: Listed = &[
     ),
 ];
 
-/// In nanoseconds.
+/// One second in nanoseconds.
 pub(super) const SECOND: i128 = 1_000_000_000;
-/// Seconds of the years 1 to 9999.
+/// The Unix seconds of the years 1 to 9999.
 const YEARS: std::ops::Range<i128> = -62_135_596_800..253_402_300_800;
 const UNITS: [(&str, i128); 8] = [
     ("ns", 1),
@@ -120,7 +120,7 @@ pub fn duration(text: &str) -> Option<i64> {
         let (number, behind) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
         let (unit, nanos) = UNITS.into_iter().find(|(unit, _)| behind.starts_with(unit))?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let fraction = &fraction[..fraction.len().min(18)]; // what is behind these is below a nanosecond
+        let fraction = &fraction[..fraction.len().min(18)]; // further digits are below a nanosecond
         let digits: i128 = [whole, fraction].concat().parse().ok()?;
         sum = sum.checked_add(digits.checked_mul(nanos)? / 10_i128.pow(fraction.len() as u32))?;
         rest = &behind[unit.len()..];

@@ -3,11 +3,12 @@
 //! In Go, `\d`, `\s`, `\w` and `\b` are ASCII only; `\Q...\E`, octal escapes and `\p{^Greek}` exist; and `\<`, a stray `{` and, within a
 //! class, `[`, `&&`, `--` and `~~` are literals. Invalid syntax is copied unchanged, so that the crate reports it.
 
-/// The automaton reads bytes, so a character costs more memory the more UTF-8 sequences it can be: an ASCII literal or range,
+/// The estimated size of an ASCII literal or range. The automaton reads bytes, so the size grows with the number of UTF-8 sequences that
+/// can match.
 const ASCII_BYTES: usize = 128;
-/// `.`, a negated class or a non-ASCII range,
+/// The estimated size of `.`, a negated class or a non-ASCII range.
 const NON_ASCII_BYTES: usize = 1 << 10;
-/// and a Unicode class such as `\p{L}`.
+/// The estimated size of a Unicode class such as `\p{L}`.
 const UNICODE_CLASS_BYTES: usize = 32 << 10;
 /// Case folding visits every code point of a class. This surcharge stands for that time.
 const FOLDING_BYTES: usize = 256 << 10;

@@ -1,4 +1,4 @@
-//! Whether a value is what its schema says.
+//! Validates a value against an OpenAPI schema.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ use crate::text::shown;
 use crate::validate::FieldError;
 use cel::format;
 
-/// What is wrong with a whole object.
+/// Validates a whole custom resource.
 pub(super) fn object(schema: &Schema, object: &Value) -> Vec<FieldError> {
     let mut check = Check::default();
     check.value(schema, object);
@@ -20,10 +20,10 @@ pub(super) fn object(schema: &Schema, object: &Value) -> Vec<FieldError> {
 
 #[derive(Default)]
 struct Check {
-    /// Where we are.
+    /// The path of the current value.
     path: String,
     errors: Vec<FieldError>,
-    /// Only whether there is an error is asked.
+    /// Stops at the first error, because the caller only needs to know whether there is one.
     is_trial: bool,
 }
 
@@ -71,7 +71,7 @@ impl Check {
     fn wrong_type(&self, schema: &Schema, value: &Value) -> Option<&'static str> {
         let is_whole = value.as_f64().is_some_and(|number| number.fract() == 0.0);
         if schema.int_or_string {
-            return (!is_whole && !value.is_string()).then_some("a whole number or a text");
+            return (!is_whole && !value.is_string()).then_some("a whole number or a string");
         }
         let (is_right, wanted) = match schema.of? {
             Type::Array => (value.is_array(), "a list"),
@@ -79,7 +79,7 @@ impl Check {
             Type::Integer => (is_whole, "a whole number"),
             Type::Number => (value.is_number(), "a number"),
             Type::Object => (value.is_object(), "a mapping of fields"),
-            Type::String => (value.is_string(), "a text"),
+            Type::String => (value.is_string(), "a string"),
         };
         (!is_right).then_some(wanted)
     }
@@ -144,7 +144,7 @@ impl Check {
             if schema.list.key(item).is_some_and(|key| !seen.insert(key)) {
                 let length = self.path.len();
                 write!(self.path, "[{index}]").unwrap_or_default();
-                self.refuse("is there twice");
+                self.refuse("appears twice");
                 self.path.truncate(length);
             }
         }
@@ -245,13 +245,13 @@ impl Check {
             limits.one_of.is_empty() || limits.one_of.iter().filter(|schema| holds(schema)).count() == 1;
         let not = limits.not.as_ref().is_none_or(|schema| !holds(schema));
         if !any {
-            self.refuse("fits none of the forms that its schema names (anyOf)");
+            self.refuse("must match at least one of the schemas in anyOf");
         }
         if !one {
-            self.refuse("must fit exactly one of the forms that its schema names (oneOf)");
+            self.refuse("must match exactly one of the schemas in oneOf");
         }
         if !not {
-            self.refuse("has the form that its schema excludes (not)");
+            self.refuse("must not match the schema in `not`");
         }
     }
 }
@@ -279,7 +279,7 @@ fn kind(value: &Value) -> &'static str {
         Value::Null => "null",
         Value::Bool(_) => "true or false",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Array(_) => "a list",
         Value::Object(_) => "a mapping",
     }
@@ -289,7 +289,7 @@ fn plain(value: &Value) -> String {
     shown(&value.to_string())
 }
 
-/// 1 and 1.0 are the same.
+/// Compares values, treating `1` and `1.0` as equal.
 fn same(one: &Value, other: &Value) -> bool {
     one == other || one.is_number() && other.is_number() && one.as_f64() == other.as_f64()
 }

@@ -1,4 +1,4 @@
-//! Rules in CEL, as a schema has them in `x-kubernetes-validations` (apiextensions-apiserver, pkg/apiserver/schema/cel).
+//! CEL validation rules from `x-kubernetes-validations` (apiextensions-apiserver, pkg/apiserver/schema/cel).
 
 mod shape;
 mod verdict;
@@ -13,10 +13,10 @@ pub use verdict::Broken;
 pub(super) use verdict::broken;
 
 pub(super) const FIELD: &str = "x-kubernetes-validations";
-/// The variables of a rule, by their places.
+/// The variables of a rule, in index order.
 const VARIABLES: [&str; 2] = ["self", "oldSelf"];
 const OLD: usize = 1;
-/// Kubernetes' words for why a value is refused; the first is that of a rule that names none.
+/// The allowed values of a rule's `reason`. The first is the default.
 const REASONS: [&str; 4] = [
     "FieldValueInvalid",
     "FieldValueForbidden",
@@ -24,44 +24,44 @@ const REASONS: [&str; 4] = [
     "FieldValueDuplicate",
 ];
 
-/// What has to hold of a value.
+/// A compiled validation rule.
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
     holds: Expression,
-    /// What is said where it does not.
+    /// The message for a violation.
     message: String,
-    /// What is said in its place, if it can be.
+    /// The `messageExpression`. Its result replaces `message` if it is usable.
     told: Option<Expression>,
-    /// The fields below the value that it is said of.
+    /// The segments of `fieldPath`: the field, relative to the validated value, at which a violation is reported.
     below: Vec<String>,
     reason: &'static str,
     old: Old,
 }
 
-/// What a rule needs of the value before.
+/// How a rule uses `oldSelf`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Old {
     Nothing,
-    /// It is about a change, and is not looked at where there was no value.
+    /// A transition rule, which is skipped if there is no previous value.
     Value,
-    /// It is looked at in any case.
+    /// A rule with `optionalOldSelf`, which is always evaluated.
     Optional,
 }
 
-/// A field of a rule, and what is wrong with it.
+/// The name of an invalid field of a rule, and the error message.
 type Wrong = (String, String);
 
 fn wrong<T>(field: &str, message: impl Into<String>) -> Result<T, Wrong> {
     Err((field.to_owned(), message.into()))
 }
 
-/// Where rules stand.
+/// The position of a rule in the schema.
 #[derive(Clone, Copy)]
 pub(super) struct Site<'a> {
     pub(super) schema: &'a Schema,
-    /// It is that of the whole object.
+    /// Whether the schema is that of the whole object.
     pub(super) is_root: bool,
-    /// Which value before belongs to a value can be told: no list above it is without keys.
+    /// Whether a value can be matched to its previous value, which requires that every enclosing list has keys.
     pub(super) has_past: bool,
 }
 
@@ -74,7 +74,7 @@ impl Rule {
             match name.as_str() {
                 "rule" | "message" | "messageExpression" | "fieldPath" | "reason" if value.is_string() => {}
                 "rule" | "message" | "messageExpression" | "fieldPath" | "reason" => {
-                    return wrong(name, "must be a text");
+                    return wrong(name, "must be a string");
                 }
                 "optionalOldSelf" if value.is_boolean() => {}
                 "optionalOldSelf" => return wrong(name, "must be true or false"),
@@ -94,7 +94,7 @@ impl Rule {
         };
         let old = match (holds.uses(OLD), is_optional) {
             (false, false) => Old::Nothing,
-            (false, true) => return wrong("optionalOldSelf", "is for rules with oldSelf"),
+            (false, true) => return wrong("optionalOldSelf", "requires a rule that uses oldSelf"),
             (true, _) if !site.has_past => {
                 return wrong(
                     "rule",
@@ -129,7 +129,7 @@ impl Rule {
     }
 }
 
-/// The fields of `.a.b` or `.a['b.c']`.
+/// Splits a path such as `.a.b` or `.a['b.c']` into field names and checks them against the schema.
 fn below(mut path: &str, site: Site<'_>) -> Result<Vec<String>, String> {
     let (mut fields, mut shape) = (Vec::new(), shape::Shape::of_site(site));
     while !path.is_empty() {

@@ -13,28 +13,28 @@ use cel::pattern::Pattern;
 /// The estimated memory of all distinct patterns of one schema, once compiled.
 const PATTERNS_BYTES_MAX: usize = 128 << 20;
 
-/// What a value may be.
+/// The parsed schema of a value.
 #[derive(Clone, Debug, Default)]
 pub struct Schema {
-    /// None: any type.
+    /// `None` allows any type.
     pub(super) of: Option<Type>,
     pub(super) nullable: bool,
-    /// What is not listed is kept too.
+    /// `x-kubernetes-preserve-unknown-fields`.
     pub(super) preserves: bool,
     pub(super) int_or_string: bool,
-    /// A whole object of some kind.
+    /// `x-kubernetes-embedded-resource`: the value is a complete object of some kind.
     pub(super) embedded: bool,
     pub(super) properties: BTreeMap<String, Schema>,
-    /// What stands under any other name.
+    /// `additionalProperties`.
     pub(super) others: Option<Box<Schema>>,
     pub(super) items: Option<Box<Schema>>,
     pub(super) default: Option<Box<Value>>,
     pub(super) list: List,
-    /// A mapping that an apply takes whole.
+    /// `x-kubernetes-map-type: atomic`: an apply replaces the whole map.
     pub(super) atomic: bool,
     pub(super) limits: Option<Box<Limits>>,
     pub(super) rules: Vec<Rule>,
-    /// It has rules, or something below it has.
+    /// Whether this schema or a nested one has CEL rules.
     is_ruled: bool,
 }
 
@@ -48,20 +48,20 @@ pub(super) enum Type {
     String,
 }
 
-/// How items of a list are told apart.
+/// `x-kubernetes-list-type`: how list items are identified.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) enum List {
-    /// Not at all: it is one value.
+    /// The list is one value, and its items have no identity.
     #[default]
     Atomic,
-    /// Each is there once.
+    /// Each item is unique.
     Set,
-    /// By these fields.
+    /// These fields form the key of an item.
     Map(Vec<String>),
 }
 
 impl List {
-    /// What tells an item from the others; none where nothing does.
+    /// Returns the key that identifies an item, or `None` in an atomic list.
     pub(super) fn key(&self, item: &Value) -> Option<String> {
         match self {
             Self::Atomic => None,
@@ -71,17 +71,17 @@ impl List {
     }
 }
 
-/// What is asked of a value besides its type. Most have nothing of it.
+/// The constraints on a value besides its type. Most schemas have none.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Limits {
     pub(super) format: String,
     pub(super) pattern: Option<Arc<Pattern>>,
-    /// The only values; none: any.
+    /// `enum`. An empty list allows any value.
     pub(super) values: Vec<Value>,
     pub(super) minimum: Option<(f64, bool)>,
     pub(super) maximum: Option<(f64, bool)>,
     pub(super) multiple_of: Option<f64>,
-    /// Least and most characters.
+    /// The minimum and maximum number of characters.
     pub(super) length: [Option<u64>; 2],
     pub(super) items: [Option<u64>; 2],
     pub(super) properties: [Option<u64>; 2],
@@ -92,11 +92,11 @@ pub(super) struct Limits {
     pub(super) not: Option<Box<Schema>>,
 }
 
-/// What people read, and what has no meaning here.
+/// Keywords that only document a schema and are ignored.
 const SILENT: [&str; 6] = ["$schema", "description", "example", "externalDocs", "id", "title"];
-/// What Kubernetes refuses in such schemas too, with the reason.
+/// Keywords that Kubernetes also rejects in a CRD, with the error message.
 const REFUSED: [(&str, &str); 6] = [
-    ("$ref", "a schema is written out, without references"),
+    ("$ref", "references are not allowed; inline the schema"),
     ("additionalItems", "is not possible in a CustomResourceDefinition"),
     ("definitions", "is not possible in a CustomResourceDefinition"),
     ("dependencies", "is not possible in a CustomResourceDefinition"),
@@ -110,9 +110,9 @@ const REFUSED: [(&str, &str); 6] = [
     ),
 ];
 
-/// The reading of one schema.
+/// The state for parsing one schema.
 struct Reader {
-    /// Where the schema of the whole object stands.
+    /// The path of the root schema.
     root: String,
     errors: Vec<FieldError>,
     /// Generated schemas repeat the same pattern hundreds of times.
@@ -120,24 +120,24 @@ struct Reader {
     patterns_bytes: usize,
 }
 
-/// Where a schema stands.
+/// The context of a nested schema.
 #[derive(Clone, Copy, PartialEq)]
 enum Place {
-    /// It says of which type everything is.
+    /// A structural schema, which must specify a type.
     Whole,
-    /// Likewise, below a list whose items have no keys: what a value was before can't be told.
+    /// A structural schema below a list without keys, where a value cannot be matched to its previous value.
     Unkeyed,
-    /// Below anyOf, allOf, oneOf or not: it adds conditions.
+    /// Below `anyOf`, `allOf`, `oneOf` or `not`, where a schema only adds constraints.
     Condition,
 }
 
 impl Schema {
-    /// Of values of which nothing is known.
+    /// Returns the schema that allows any value.
     pub fn anything() -> Self {
         Self::unknown()
     }
 
-    /// The same, for what is always there.
+    /// The `const` form of `anything`, for statics.
     pub(super) const fn unknown() -> Self {
         Self {
             of: None,
@@ -157,12 +157,12 @@ impl Schema {
         }
     }
 
-    /// Whether it has rules in CEL, at any depth.
+    /// Whether the schema has CEL rules at any depth.
     pub(super) fn has_rules(&self) -> bool {
         self.is_ruled
     }
 
-    /// A schema, and what is wrong with it. `path`: where it stands.
+    /// Parses a schema and returns it with its errors. `path` is the schema's path in the CRD.
     pub fn read(value: &Value, path: &str) -> (Self, Vec<FieldError>) {
         let mut reader = Reader {
             root: path.to_owned(),
@@ -172,12 +172,12 @@ impl Schema {
         };
         let schema = reader.schema(value, path, Place::Whole);
         if schema.of != Some(Type::Object) {
-            reader.refuse(path, "type", "must be object: it is that of a whole object");
+            reader.refuse(path, "type", "must be object at the root of the schema");
         }
         (schema, reader.errors)
     }
 
-    /// What stands under this name.
+    /// Returns the schema of a field, from `properties` or `additionalProperties`.
     pub(super) fn field(&self, name: &str) -> Option<&Schema> {
         self.properties.get(name).or(self.others.as_deref())
     }
@@ -201,7 +201,7 @@ impl Reader {
         let mut schema = Schema::default();
         let (mut limits, mut has_limits) = (Limits::default(), false);
         for (name, value) in said {
-            // Rules are read when all else is known.
+            // Rules are parsed last, because they are type-checked against the schema.
             let is_silent = value.is_null() || SILENT.contains(&name.as_str()) || name == rule::FIELD;
             let is_unkeyed =
                 name == "items" && said.get("x-kubernetes-list-type").is_none_or(|it| it != "map");
@@ -215,7 +215,7 @@ impl Reader {
                 self.limit(name, value, path, &mut limits);
             }
         }
-        // The ends themselves belong to what is possible, unless another field says otherwise.
+        // Bounds are inclusive unless these keywords make them exclusive.
         for (name, end) in [
             ("exclusiveMinimum", &mut limits.minimum),
             ("exclusiveMaximum", &mut limits.maximum),
@@ -229,7 +229,7 @@ impl Reader {
         // `additionalProperties: true` is valid beside `properties`.
         let has_value_schema = said.get("additionalProperties").is_some_and(Value::is_object);
         if has_value_schema && !schema.properties.is_empty() && place != Place::Condition {
-            self.refuse(path, "additionalProperties", "excludes properties");
+            self.refuse(path, "additionalProperties", "cannot be combined with properties");
         }
         schema.limits = has_limits.then(|| Box::new(limits));
         schema.rules = self.rules(&value[rule::FIELD], path, &schema, place);
@@ -273,7 +273,7 @@ impl Reader {
         rules
     }
 
-    /// What a value is; whether the name is one that says so.
+    /// Parses a keyword that defines the structure of a value. Returns false for any other keyword.
     fn own(&mut self, name: &str, value: &Value, path: &str, schema: &mut Schema, place: Place) -> bool {
         match name {
             "type" => {
@@ -333,7 +333,7 @@ impl Reader {
         if let Some(ends) = ends {
             ends[usize::from(name.starts_with("max"))] = value.as_u64();
             if value.as_u64().is_none() {
-                self.refuse(path, name, "must be a whole number from 0 on");
+                self.refuse(path, name, "must be a non-negative integer");
             }
             return;
         }
@@ -390,7 +390,7 @@ impl Reader {
         ))
     }
 
-    /// What is said of lists and mappings stands in several fields.
+    /// Parses the list and map types, which span several keywords.
     fn list(&mut self, said: &Map<String, Value>, path: &str, schema: &mut Schema) {
         let keys = said.get("x-kubernetes-list-map-keys");
         let keys = keys.map_or_else(Vec::new, |keys| {
@@ -404,7 +404,7 @@ impl Reader {
             Some("set") => List::Set,
             Some("map") if !keys.is_empty() => List::Map(keys),
             Some("map") => {
-                let message = "is required: it says by which fields the items are told apart";
+                let message = "is required: it names the fields that identify an item";
                 self.refuse(path, "x-kubernetes-list-map-keys", message);
                 List::Atomic
             }
@@ -423,7 +423,7 @@ impl Reader {
         }
     }
 
-    /// What makes a schema structural.
+    /// Checks the requirements for a structural schema.
     fn agree(&mut self, schema: &Schema, path: &str, place: Place) {
         if place == Place::Condition {
             return;
@@ -436,7 +436,7 @@ impl Reader {
             self.refuse(path, "items", "is required");
         }
         if schema.embedded && schema.of != Some(Type::Object) {
-            self.refuse(path, "type", "must be object where a whole object stands");
+            self.refuse(path, "type", "must be object for an embedded resource");
         }
     }
 
@@ -469,7 +469,7 @@ impl Reader {
     fn text(&mut self, name: &str, value: &Value, path: &str) -> String {
         let text = value.as_str().map(str::to_owned);
         text.unwrap_or_else(|| {
-            self.refuse(path, name, "must be a text");
+            self.refuse(path, name, "must be a string");
             String::new()
         })
     }
@@ -482,7 +482,7 @@ impl Reader {
         match (texts, value.as_array()) {
             (Some(texts), Some(values)) if texts.len() == values.len() => texts,
             _ => {
-                self.refuse(path, name, "must be a list of texts");
+                self.refuse(path, name, "must be a list of strings");
                 Vec::new()
             }
         }

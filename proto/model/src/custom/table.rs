@@ -1,4 +1,4 @@
-//! Tables of objects of programs' kinds (apiextensions-apiserver, pkg/registry/customresource/tableconvertor).
+//! Table output for custom resources (apiextensions-apiserver, pkg/registry/customresource/tableconvertor).
 
 use proto::Timestamp;
 use proto::v1::CustomResourceColumnDefinition;
@@ -9,7 +9,7 @@ use crate::age;
 use crate::jsonpath::Template;
 
 impl Version<'_> {
-    /// The columns behind the name: those that the definition names, or the age.
+    /// Returns the columns after the name: the CRD's `additionalPrinterColumns`, or else the age.
     pub fn columns(&self) -> Vec<CustomResourceColumnDefinition> {
         let own = &self.said.additional_printer_columns;
         if !own.is_empty() {
@@ -23,11 +23,11 @@ impl Version<'_> {
         }]
     }
 
-    /// What stands in them for an object as its clients see it; null for nothing. `now`: seconds since 1970.
+    /// Returns the cells for an object in its client form. A missing value is null. `now` is in Unix seconds.
     pub fn cells(&self, object: &Value, now: i64) -> Vec<Value> {
         let columns = self.columns().into_iter();
         let cells = columns.map(|column| {
-            // What is no path was refused with its definition, and what an object does not have is nothing.
+            // Errors yield an empty cell: an invalid path was rejected with the CRD, so the object merely lacks the field.
             let template: Option<Template> = format!("{{{}}}", column.json_path).parse().ok();
             let text = template.and_then(|template| template.fill(object).ok());
             let text = text.filter(|text| !text.is_empty());

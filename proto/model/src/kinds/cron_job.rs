@@ -149,7 +149,7 @@ fn cron_job_name(text: &str) -> Result<(), String> {
     match text.len() {
         ..=NAME_BYTES_MAX => Ok(()),
         length => Err(format!(
-            "has {length} characters; at most {NAME_BYTES_MAX} are possible, as its Jobs have the time behind it"
+            "has {length} characters; at most {NAME_BYTES_MAX} are allowed, because its Job names append a timestamp"
         )),
     }
 }

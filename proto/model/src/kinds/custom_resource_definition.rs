@@ -1,4 +1,4 @@
-//! CustomResourceDefinition: a kind that a program brings along (Kubernetes, apiextensions-apiserver, pkg/apis/apiextensions/validation).
+//! CustomResourceDefinition: defines a kind of custom resource (Kubernetes, apiextensions-apiserver, pkg/apis/apiextensions/validation).
 
 use std::collections::BTreeSet;
 
@@ -16,12 +16,12 @@ use crate::rules::{
 use crate::validate::Errors;
 use crate::{Kind, age, default, name};
 
-/// Groups of Kubernetes itself: whoever has one says where it was approved.
+/// Suffixes of Kubernetes' own API groups. A CRD in such a group needs the approval annotation.
 const PROTECTED: [&str; 2] = [".k8s.io", ".kubernetes.io"];
 const APPROVED: &str = "api-approved.kubernetes.io";
 /// Kubernetes' own limit.
 const SELECTABLE_MAX: usize = 8;
-/// Versions of one kind: each has a schema of its own, and the object its limit.
+/// Maximum number of versions. Each has its own schema, and all must fit in the size limit of one object.
 const VERSIONS_MAX: usize = 32;
 
 impl Rules for CustomResourceDefinition {
@@ -33,8 +33,8 @@ impl Rules for CustomResourceDefinition {
         scope: Scope::Cluster,
         name: name::dns1123_subdomain,
         made_by: MadeBy::People,
-        pruned: false,        // all objects of the kind would go with it
-        read_by: Least::View, // as everybody may ask which kinds there are
+        pruned: false,        // pruning would delete all its custom resources
+        read_by: Least::View, // discovery already shows every user which kinds exist
         written_by: Least::ClusterAdmin,
         stored: true,
         rank: Rank::Place,
@@ -87,15 +87,14 @@ impl Rules for CustomResourceDefinition {
             if !is_same {
                 errors.add(
                     path,
-                    "cannot change: delete the definition, and its objects with it, and create it again",
+                    "cannot change: delete the CRD, which deletes its objects, and create it again",
                 );
             }
         }
         let stored = before.status.iter().flat_map(|status| &status.stored_versions);
         for name in stored.filter(|name| !spec.versions.iter().any(|version| version.name == **name)) {
-            let message = format!(
-                "{name} is missing, and objects may be kept in it: leave it there with served: false"
-            );
+            let message =
+                format!("{name} is missing, but objects may be stored in it: keep it with served: false");
             errors.add("spec.versions", message);
         }
     }
@@ -144,19 +143,19 @@ fn group(errors: &mut Errors, definition: &CustomResourceDefinition, spec: &Cust
     let is_own = Kind::ALL.into_iter().any(|kind| kind.group() == group);
     if is_own || !group.contains('.') {
         let message =
-            "must be a domain of its maker, as example.com; the cluster's own groups take no other kinds";
+            "must be a domain such as example.com; built-in API groups cannot have custom resources";
         errors.add("spec.group", message);
     }
     let annotations = definition.metadata.as_ref().map(|meta| &meta.annotations);
     let is_approved = annotations.is_some_and(|annotations| annotations.contains_key(APPROVED));
     if PROTECTED.iter().any(|end| group.ends_with(end)) && !is_approved {
         let message =
-            format!("is Kubernetes' own: the annotation {APPROVED} says where the kind was approved");
+            format!("is reserved for Kubernetes: the annotation {APPROVED} must link to the API approval");
         errors.add("spec.group", message);
     }
 }
 
-/// A word that begins with a letter (RFC 1035, section 2.3.1).
+/// Validates a DNS label that begins with a letter (RFC 1035, section 2.3.1).
 fn word(text: &str) -> name::NameResult {
     match text.starts_with(|c: char| c.is_ascii_digit()) {
         true => Err("must begin with a letter".to_owned()),
@@ -171,7 +170,7 @@ fn names(errors: &mut Errors, names: &CustomResourceDefinitionNames) {
     errors.check(path("kind"), word(&names.kind.to_ascii_lowercase()));
     errors.check(path("listKind"), word(&names.list_kind.to_ascii_lowercase()));
     if names.kind == names.list_kind {
-        errors.add(path("listKind"), "must be another one than kind");
+        errors.add(path("listKind"), "must differ from kind");
     }
     for (field, words) in [
         ("shortNames", &names.short_names),
@@ -201,7 +200,7 @@ fn versions(errors: &mut Errors, versions: &[CustomResourceDefinitionVersion]) {
         let path = format!("spec.versions[{index}]");
         errors.check(format!("{path}.name"), word(&version.name));
         if !seen.insert(&version.name) {
-            errors.add(format!("{path}.name"), format!("{} is there twice", version.name));
+            errors.add(format!("{path}.name"), format!("{} appears twice", version.name));
         }
         schema(errors, &path, version);
         parts(errors, &path, version);
@@ -215,7 +214,7 @@ fn schema(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVer
         .as_ref()
         .and_then(|schema| schema.open_apiv3_schema.as_ref());
     match schema.map(|schema| serde_json::from_str::<Value>(&schema.text)) {
-        None => errors.add(path, "is required: what objects of this version may say"),
+        None => errors.add(path, "is required: it defines the fields of this version"),
         Some(Err(cause)) => errors.add(path, format!("must be a schema: {cause}")),
         Some(Ok(value)) => errors.list.extend(Schema::read(&value, &path).1),
     }
@@ -260,7 +259,7 @@ fn parts(errors: &mut Errors, path: &str, version: &CustomResourceDefinitionVers
     }
 }
 
-/// Fields with dots before them, and nothing else.
+/// Whether a JSONPath consists only of `.field` segments.
 fn is_plain(path: &str) -> bool {
     let field =
         |field: &str| !field.is_empty() && field.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');

@@ -206,11 +206,11 @@ fn strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
     match (unavailable, surge) {
         (Some(0), Some(0)) => errors.add(
             format!("{path}.maxUnavailable"),
-            "must not be 0 with maxSurge: 0: nothing could move",
+            "must not be 0 with maxSurge: 0: the rollout could not progress",
         ),
         (Some(unavailable), Some(surge)) if unavailable > 0 && surge > 0 => errors.add(
             surge_path.clone(),
-            "needs `maxUnavailable: 0` beside it: a new pod comes before the old one goes, or after it",
+            "needs `maxUnavailable: 0`: a new pod starts either before or after the old one is deleted",
         ),
         _ => {}
     }
@@ -223,14 +223,14 @@ fn strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
         .and_then(host_port)
     {
         let message = format!(
-            "must be 0: the pods have port {port} of their node, so no new one can run beside the old one"
+            "must be 0: the pods use host port {port}, so a new pod cannot run alongside the old one"
         );
         errors.add(surge_path.clone(), message);
     }
     let meta = template.and_then(|template| template.metadata.as_ref());
     if meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations)) {
         let message = format!(
-            "must be 0: the pods ask for {}, so no new one may run beside the old one",
+            "must be 0: the pods ask for {}, so a new pod must not run alongside the old one",
             at_most_once::ANNOTATION
         );
         errors.add(surge_path, message);

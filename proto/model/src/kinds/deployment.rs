@@ -225,7 +225,7 @@ fn strategy(errors: &mut Errors, strategy: &DeploymentStrategy) {
     if unavailable == Some(0) && surge == Some(0) {
         errors.add(
             format!("{path}.maxUnavailable"),
-            "must not be 0 with maxSurge: 0: nothing could move",
+            "must not be 0 with maxSurge: 0: the rollout could not progress",
         );
     }
 }

@@ -116,7 +116,7 @@ pub(super) fn ports(errors: &mut Errors, path: &str, ports: &[EndpointPort]) {
         if !names.insert(&port.name) {
             errors.add(
                 format!("{path}.name"),
-                format!("`{}` is there twice", shown(&port.name)),
+                format!("`{}` appears twice", shown(&port.name)),
             );
         }
         if port.port != 0 {
@@ -145,7 +145,10 @@ pub(super) fn address(errors: &mut Errors, path: String, text: &str) {
         Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", shown(text))),
         // Such an address would route clients to a node's local services or to a cloud metadata service.
         Ok(address) if is_special(address) => {
-            errors.add(path, format!("{address} means something else to every machine"));
+            errors.add(
+                path,
+                format!("{address} is a loopback, link-local, multicast, broadcast or unspecified address"),
+            );
         }
         Ok(_) => {}
     }

@@ -71,7 +71,7 @@ impl Rules for Event {
             "" if OF_THE_CLUSTER.contains(&own) => {}
             "" => errors.add(
                 "involvedObject.namespace",
-                "is required, but of events in default and kube-system",
+                "is required, except for events in default and kube-system",
             ),
             namespace if namespace == own => {}
             _ => errors.add(

@@ -1,7 +1,7 @@
-//! Ingress: by which names and paths visitors from outside reach Services (Kubernetes, pkg/apis/networking/validation).
+//! Ingress: routes external HTTP requests to Services by host and path (Kubernetes, pkg/apis/networking/validation).
 //!
-//! Who serves it hangs on its class, which the state knows; what it asks for by annotations of a well-known controller is in
-//! [`Wishes`].
+//! The IngressClass determines which controller serves an Ingress; resolving it needs cluster state and happens elsewhere. [`Wishes`] holds
+//! the settings from ingress-nginx annotations.
 
 pub mod pattern;
 pub mod support;
@@ -19,31 +19,31 @@ use crate::text::shown;
 use crate::validate::{Errors, FieldError};
 use crate::{name, schema};
 
-/// A type of path: this one alone.
+/// The path type that matches only the exact path.
 pub const EXACT: &str = "Exact";
-/// What names the class where `ingressClassName` does not.
+/// The legacy annotation that names the class if `ingressClassName` is unset.
 pub const CLASS: &str = "kubernetes.io/ingress.class";
 /// The annotation, on an Ingress or its namespace, that lists the namespaces which may add rules to its hosts; `*` is all.
 pub const SHARE_HOSTS: &str = "ingress.bulkhead.io/share-hosts-with";
-/// The condition that says whether anybody serves it.
+/// The condition that reports whether the built-in ingress controller serves the Ingress.
 pub const SERVED: &str = "Served";
-/// The label of nodes; with `false` they serve no Ingress.
+/// A node with this label set to `false` serves no Ingress.
 pub const NODE_LABEL: &str = "bulkhead.io/ingress";
-/// The condition of nodes that can't serve Ingresses, as somebody else has the ports.
+/// The condition of a node that cannot serve Ingresses because another process uses the ports.
 pub const NODE_TROUBLE: &str = "IngressUnavailable";
-/// The ports of the nodes at which Ingresses are reached.
+/// The host ports on which nodes serve Ingresses.
 pub const PORTS: [u16; 2] = [80, 443];
-/// The type of the Secrets that have certificates.
+/// The type of Secrets that contain a TLS certificate.
 pub const TLS_SECRET: &str = "kubernetes.io/tls";
-/// Hosts that a table shows, as kubectl does.
+/// The number of hosts that a table shows, as in kubectl.
 const HOSTS_SHOWN: usize = 3;
-/// Of what nobody serves, in place of an address.
+/// The ADDRESS cell of an Ingress that no controller serves.
 const NOBODY: &str = "<nobody>";
-/// What no path has in it, and how none ends (Kubernetes, invalidPathSequences and invalidPathSuffixes).
+/// Forbidden substrings and suffixes of a path (Kubernetes, invalidPathSequences and invalidPathSuffixes).
 const PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 const PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
 
-/// Annotations of ingress-nginx that are obeyed (its docs/user-guide/nginx-configuration/annotations.md).
+/// The supported ingress-nginx annotations (ingress-nginx, docs/user-guide/nginx-configuration/annotations.md).
 pub(crate) const REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 pub(crate) const FORCED_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
 pub(crate) const REWRITE: &str = "nginx.ingress.kubernetes.io/rewrite-target";
@@ -79,7 +79,7 @@ impl Rules for Ingress {
             return errors.add("spec", "is required");
         };
         if spec.rules.is_empty() && spec.default_backend.is_none() {
-            errors.add("spec", "leads nowhere: write rules, or a defaultBackend");
+            errors.add("spec", "has no backend: set rules or defaultBackend");
         }
         if let Some(backend) = &spec.default_backend {
             check_backend(errors, "spec.defaultBackend", backend);
@@ -126,7 +126,7 @@ impl Rules for Ingress {
         let status = self.status.as_ref();
         let is_told = status.is_some_and(|status| !status.conditions.is_empty());
         match is_told && (!addresses(self).is_empty() || !is_served(self)) {
-            true => Progress::Reached, // whoever serves it otherwise may never say so
+            true => Progress::Reached, // a third-party controller may never report an address
             false => Progress::Waiting("no node serves it yet".to_owned()),
         }
     }
@@ -171,7 +171,7 @@ impl Status for IngressStatus {
     }
 }
 
-/// The name of its class; empty where it names none.
+/// Returns the name of the Ingress's class, or an empty string if it names none.
 pub fn class(ingress: &Ingress) -> &str {
     let named = ingress.spec.as_ref().map_or("", |spec| &spec.ingress_class_name);
     let annotations = ingress.metadata.as_ref().map(|meta| &meta.annotations);
@@ -183,18 +183,18 @@ pub fn class(ingress: &Ingress) -> &str {
     }
 }
 
-/// Whether nobody has said that nobody serves it.
+/// Returns true unless the `Served` condition is false.
 fn is_served(ingress: &Ingress) -> bool {
     let status = ingress.status.as_ref();
     !status.is_some_and(|status| rules::holds(&status.conditions, SERVED, "False"))
 }
 
-/// Whether the nodes do not serve it, and a controller of somebody else's has said that it does.
+/// Whether a third-party controller has reported an address for an Ingress that the built-in controller does not serve.
 pub fn is_served_by_others(ingress: &Ingress) -> bool {
     !is_served(ingress) && entrances(ingress).next().is_some()
 }
 
-/// `192.0.2.1,192.0.2.2`: where it is reached.
+/// Formats the load balancer addresses: `192.0.2.1,192.0.2.2`.
 pub fn addresses(ingress: &Ingress) -> String {
     let all = entrances(ingress).map(|one| {
         if one.ip.is_empty() {
@@ -212,7 +212,7 @@ fn entrances(ingress: &Ingress) -> impl Iterator<Item = &LoadBalancerIngress> {
     balancer.into_iter().flat_map(|balancer| &balancer.ingress)
 }
 
-/// What is wrong with where another controller says that it is reached (Kubernetes, ValidateIngressLoadBalancerStatus).
+/// Validates the addresses that a third-party controller reports (Kubernetes, ValidateIngressLoadBalancerStatus).
 pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (index, one) in entrances(ingress).enumerate() {
@@ -221,7 +221,7 @@ pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
             errors.push(FieldError { path, message });
         };
         if !one.ip.is_empty() && one.ip.parse::<IpAddr>().is_err() {
-            refuse("ip", format!("`{}` is no address", shown(&one.ip)));
+            refuse("ip", format!("`{}` is not an IP address", shown(&one.ip)));
         }
         if one.hostname.parse::<IpAddr>().is_ok() {
             refuse(
@@ -237,7 +237,7 @@ pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
     errors
 }
 
-/// As kubectl has it (pkg/printers/internalversion, formatHosts).
+/// Formats the HOSTS column as kubectl does (pkg/printers/internalversion, formatHosts).
 fn hosts_text(spec: &IngressSpec) -> String {
     let hosts = spec.rules.iter().map(|rule| rule.host.as_str());
     let hosts: Vec<&str> = hosts.filter(|host| !host.is_empty()).collect();
@@ -249,7 +249,7 @@ fn hosts_text(spec: &IngressSpec) -> String {
     }
 }
 
-/// All Services that it leads to, as often as it names them.
+/// Returns every Service backend, including duplicates.
 pub fn backends(spec: &IngressSpec) -> impl Iterator<Item = &IngressServiceBackend> {
     let rules = spec.rules.iter().filter_map(|rule| rule.http.as_ref());
     let paths = rules.flat_map(|http| &http.paths);
@@ -258,7 +258,7 @@ pub fn backends(spec: &IngressSpec) -> impl Iterator<Item = &IngressServiceBacke
     all.filter_map(|backend| backend.service.as_ref())
 }
 
-/// Secrets that have its certificates, each with the hosts that it is for; none: for every host.
+/// Returns the name of each TLS Secret with its hosts. An empty list means all hosts.
 pub fn certificates(spec: &IngressSpec) -> impl Iterator<Item = (&str, Vec<&str>)> {
     let named = spec.tls.iter().filter(|tls| !tls.secret_name.is_empty());
     named.map(|tls| {
@@ -273,7 +273,7 @@ pub fn certificates(spec: &IngressSpec) -> impl Iterator<Item = (&str, Vec<&str>
     })
 }
 
-/// Whether a name with `*.` in front, or a plain one, is that of a host: the star is one label (Kubernetes, "Hostname wildcards").
+/// Whether a host matches a name, in which a leading `*.` stands for exactly one label (Kubernetes, "Hostname wildcards").
 pub fn is_of(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix("*.") {
         Some(rest) => host
@@ -292,7 +292,7 @@ fn check_host(host: &str) -> Result<(), String> {
     match host.strip_prefix("*.") {
         Some(rest) => name::dns1123_subdomain(rest),
         None if host.contains('*') => Err(format!(
-            "`{}`: a star stands for the whole first label alone, as in *.example.com",
+            "`{}`: a wildcard must be the whole first label, as in *.example.com",
             shown(host)
         )),
         None => name::dns1123_subdomain(host),
@@ -328,7 +328,7 @@ fn looks_like_pattern(path: &HttpIngressPath) -> bool {
 }
 
 fn check_backend(errors: &mut Errors, path: &str, backend: &IngressBackend) {
-    let Some(service) = &backend.service else { return }; // the schema asks for it
+    let Some(service) = &backend.service else { return }; // schema validation reports the missing field
     let path = format!("{path}.service");
     if !service.name.is_empty() {
         errors.check(format!("{path}.name"), name::dns1123_label(&service.name));
@@ -360,10 +360,10 @@ fn check_class(errors: &mut Errors, ingress: &Ingress, spec: &IngressSpec) {
     }
 }
 
-/// When a request without TLS is sent to HTTPS.
+/// When a plain HTTP request is redirected to HTTPS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Redirect {
-    /// Where the Ingress has a certificate for the host.
+    /// Redirect if the Ingress has a certificate for the host.
     #[default]
     Secured,
     /// Always.
@@ -372,27 +372,27 @@ pub enum Redirect {
     Never,
 }
 
-/// What an Ingress asks for by annotations.
+/// The settings that an Ingress configures through annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wishes {
-    /// When a request without TLS is sent to HTTPS.
+    /// When a plain HTTP request is redirected to HTTPS.
     pub redirect: Redirect,
-    /// The path that pods are asked for in place of the one that a visitor asked for; behind `$` goes what follows the rule's.
+    /// The path that replaces the client's path in the backend request. `$1` or `$2` stands for the part after the rule's prefix.
     pub rewrite: Option<String>,
-    /// Paths of rules may be patterns.
+    /// Whether the paths of rules may be regular expressions.
     pub has_patterns: bool,
-    /// Pods are spoken to by HTTP/2, whatever their Service says.
+    /// Whether to use HTTP/2 to the backend, regardless of the Service's `appProtocol`.
     pub is_grpc: bool,
-    /// Pods are spoken to by TLS, whatever their Service says.
+    /// Whether to use TLS to the backend, regardless of the Service's `appProtocol`.
     pub is_secure: bool,
-    /// Most bytes of a request's body.
+    /// Maximum size of a request body.
     pub body_bytes_max: Option<u64>,
-    /// For how long a pod may say nothing, and take nothing.
+    /// The timeout for reading from or writing to the backend.
     pub silence_seconds: Option<u32>,
 }
 
 impl Wishes {
-    /// Those of an Ingress with these annotations. What is no value of theirs, stored by an earlier version, asks for nothing.
+    /// Parses the annotations. Invalid values, which an earlier version may have stored, are ignored.
     pub fn of(annotations: &BTreeMap<String, String>) -> Self {
         let get = |key: &str| annotations.get(key).map(String::as_str);
         let protocol = get(PROTOCOL).unwrap_or_default();
@@ -414,7 +414,7 @@ impl Wishes {
     }
 }
 
-/// nginx's sizes (its "Configuration file measurement units").
+/// Parses an nginx size (nginx, "Configuration file measurement units").
 fn bytes(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let shift = match text[digits.len()..].to_ascii_lowercase().as_str() {

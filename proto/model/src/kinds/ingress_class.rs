@@ -1,4 +1,4 @@
-//! IngressClass: who serves the Ingresses that name it (Kubernetes, pkg/apis/networking/validation).
+//! IngressClass: selects the controller that serves an Ingress (Kubernetes, pkg/apis/networking/validation).
 
 use proto::v1::{IngressClass, IngressClassSpec, ObjectMeta};
 
@@ -6,16 +6,16 @@ use crate::name;
 use crate::rules::{self, About, Cell, Least, MadeBy, Pods, Progress, Rank, Rules, Scope, cell};
 use crate::validate::Errors;
 
-/// Of the class that Ingresses get which name none.
+/// The annotation that marks the default class, which applies to Ingresses that name no class.
 pub const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// The nodes of this cluster.
+/// The name of the built-in ingress controller.
 pub const CONTROLLER: &str = "bulkhead.io/ingress";
-/// The class that every cluster has.
+/// The name of the built-in class.
 const OF_THE_CLUSTER: &str = "bulkhead";
-/// Classes that manifests name because the usual controllers make them. While nobody has made one here, the nodes serve its
-/// Ingresses: what such an Ingress asks for beyond Kubernetes' own fields is obeyed or refused by name.
+/// Class names that manifests use because common controllers create them. Unless such a class exists in the cluster, the built-in
+/// controller serves its Ingresses, and either supports or explicitly rejects each of their annotations.
 pub const OF_OTHERS: [&str; 2] = ["nginx", "traefik"];
-/// Longest name of a controller; Kubernetes' limit.
+/// Maximum length of a controller name, as in Kubernetes.
 const CONTROLLER_BYTES_MAX: usize = 250;
 
 impl Rules for IngressClass {
@@ -46,7 +46,9 @@ impl Rules for IngressClass {
             );
             errors.add("spec.controller", message);
         } else if !controller.is_empty() && !controller.contains('/') {
-            let message = format!("must say whose it is, as example.com/ingress; {CONTROLLER}: the nodes");
+            let message = format!(
+                "must have a domain prefix, as in example.com/ingress; the built-in controller is {CONTROLLER}"
+            );
             errors.add("spec.controller", message);
         }
     }
@@ -83,18 +85,18 @@ fn controller(class: &IngressClass) -> &str {
     class.spec.as_ref().map_or("", |spec| &spec.controller)
 }
 
-/// Whether the nodes serve its Ingresses.
+/// Whether the built-in ingress controller serves this class.
 pub fn is_served(class: &IngressClass) -> bool {
     controller(class) == CONTROLLER
 }
 
-/// Whether Ingresses that name no class get it.
+/// Whether this is a default class.
 pub fn is_default(class: &IngressClass) -> bool {
     let meta = class.metadata.as_ref();
     meta.is_some_and(|meta| meta.annotations.get(DEFAULT).is_some_and(|said| said == "true"))
 }
 
-/// The class that every cluster has. It is the default.
+/// Returns the built-in class, which is the default.
 pub fn of_the_cluster() -> IngressClass {
     IngressClass {
         metadata: Some(ObjectMeta {

@@ -192,12 +192,12 @@ pub(super) fn check(errors: &mut Errors, path: &str, spec: &JobSpec) {
     policy::failures(errors, path, spec);
     match (&spec.selector, spec.manual_selector) {
         (Some(_), false) => {
-            let message = "is made by the cluster: leave it out, or write manualSelector: true to take pods that are there";
+            let message = "is generated: omit it, or set manualSelector: true to adopt existing pods";
             errors.add(format!("{path}.selector"), message);
         }
         (None, false) => {}
         (_, true) if path != "spec" => {
-            let message = "is not for CronJobs: their Jobs would take each other's pods";
+            let message = "is not for CronJobs: their Jobs would adopt each other's pods";
             errors.add(format!("{path}.manualSelector"), message);
         }
         (selector, true) => workload::selector(errors, selector.as_ref(), spec.template.as_ref()),
@@ -318,8 +318,8 @@ fn template(errors: &mut Errors, path: &str, template: Option<&PodTemplateSpec>)
     if let Some(spec) = &template.spec
         && !matches!(spec.restart_policy.as_str(), "OnFailure" | "Never")
     {
-        let message = "has to be said, since the pods of a Job end: Never (another pod follows one that failed) or OnFailure \
-                       (its containers are started again)";
+        let message = "must be set for a Job: Never (a failed pod is replaced) or OnFailure \
+                       (its containers are restarted)";
         errors.add(format!("{path}.spec.restartPolicy"), message);
     }
 }

@@ -52,7 +52,7 @@ impl Rules for LimitRange {
         for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
             let path = format!("spec.limits[{index}]");
             if !types.insert(item.r#type.as_str()) {
-                errors.add(format!("{path}.type"), format!("{} is there twice", item.r#type));
+                errors.add(format!("{path}.type"), format!("{} appears twice", item.r#type));
             }
             check(errors, &path, item);
         }
@@ -99,7 +99,7 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
         let path = format!("{path}.{field}");
         let is_default = field.starts_with("default");
         if !amounts.is_empty() && (is_default && item.r#type != CONTAINER) {
-            errors.add(&path, format!("is possible with type {CONTAINER} alone"));
+            errors.add(&path, format!("is allowed only with type {CONTAINER}"));
             continue;
         }
         if !amounts.is_empty() && field == "maxLimitRequestRatio" && item.r#type == CLAIM {
@@ -124,7 +124,7 @@ fn check(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
         }
     }
     if item.r#type == CLAIM && item.min.is_empty() && item.max.is_empty() {
-        errors.add(path, "says neither min nor max of storage");
+        errors.add(path, "must set min or max for storage");
     }
     order(errors, path, item);
     unshared(errors, path, item);
@@ -137,7 +137,7 @@ fn unshared(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
             && let (Ok(requested), Ok(limited)) = (quantity::of(request), quantity::of(limit))
             && requested < limited
         {
-            let message = format!("is never shared: must be default, {}", limit.text);
+            let message = format!("cannot be overcommitted: must be default, {}", limit.text);
             errors.add(format!("{path}.defaultRequest[{name}]"), message);
         }
     }

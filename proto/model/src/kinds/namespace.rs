@@ -1,4 +1,4 @@
-//! Namespace: a room of names.
+//! Namespace: a scope for object names.
 
 use proto::v1::{Condition, Namespace, NamespaceStatus};
 
@@ -8,10 +8,10 @@ use crate::{name, pod_security, wellknown};
 
 /// The entry of `spec.finalizers` that stands for the deletion of the namespace's content.
 pub const CONTENT_FINALIZER: &str = "kubernetes";
-/// Most entries of `spec.finalizers`: the same limit as for `metadata.finalizers`.
+/// Maximum number of entries in `spec.finalizers`, the same as for `metadata.finalizers`.
 const FINALIZERS_MAX: usize = 32;
 
-/// The entries of `spec.finalizers` that other programs have to remove before the namespace can be removed.
+/// Returns the entries of `spec.finalizers` that third-party controllers must remove before the namespace can be deleted.
 pub fn foreign_finalizers(namespace: &Namespace) -> impl Iterator<Item = &str> {
     let all = namespace.spec.iter().flat_map(|spec| &spec.finalizers);
     all.map(String::as_str).filter(|name| *name != CONTENT_FINALIZER)
@@ -38,7 +38,7 @@ impl Rules for Namespace {
         scope: Scope::Cluster,
         name: name::dns1123_label,
         made_by: MadeBy::People,
-        pruned: false, // it takes everything in it along
+        pruned: false, // pruning would delete all its content
         read_by: Least::View,
         written_by: Least::ClusterAdmin,
         stored: true,
@@ -46,7 +46,7 @@ impl Rules for Namespace {
         idle: None,
     };
 
-    /// As Kubernetes (pkg/apis/core/v1/defaults.go, SetDefaults_Namespace), whatever was written.
+    /// Always sets the name label, as Kubernetes does (pkg/apis/core/v1/defaults.go, SetDefaults_Namespace).
     fn complete(&mut self) {
         let meta = self.metadata.get_or_insert_default();
         if name::dns1123_label(&meta.name).is_ok() {

@@ -76,7 +76,7 @@ impl Rules for NetworkPolicy {
             let path = format!("spec.policyTypes[{index}]");
             match direction.as_str() {
                 INGRESS | EGRESS if !seen.insert(direction) => {
-                    errors.add(path, format!("{direction} is there twice"));
+                    errors.add(path, format!("{direction} appears twice"));
                 }
                 INGRESS | EGRESS => {}
                 other => errors.add(
@@ -89,7 +89,7 @@ impl Rules for NetworkPolicy {
 
     fn check_change(&self, _: &Self, _: &mut Errors) {}
 
-    /// Nodes enforce it as soon as they know of it.
+    /// Nodes enforce a policy as soon as they receive it, so there is nothing to wait for.
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
@@ -238,12 +238,12 @@ fn check_peer(errors: &mut Errors, path: &str, peer: &NetworkPolicyPeer) {
     match &peer.ip_block {
         Some(_) if selects => errors.add(
             format!("{path}.ipBlock"),
-            "stands alone: write a peer of its own for it",
+            "cannot be combined with a selector: use a separate peer",
         ),
         Some(block) => check_block(errors, &format!("{path}.ipBlock"), block),
         None if !selects => errors.add(
             path,
-            "means nobody: write podSelector, namespaceSelector or ipBlock; `podSelector: {}` means all pods of the namespace",
+            "selects nothing: set podSelector, namespaceSelector or ipBlock; `podSelector: {}` means all pods of the namespace",
         ),
         None => {}
     }
@@ -271,13 +271,10 @@ fn check_block(errors: &mut Errors, path: &str, block: &IpBlock) {
 }
 
 pub(super) fn not_a_range(text: &str) -> String {
-    format!(
-        "must be a range of addresses, as 10.0.0.0/8, is `{}`",
-        shown(text)
-    )
+    format!("must be a CIDR such as 10.0.0.0/8, is `{}`", shown(text))
 }
 
-/// A range of addresses.
+/// A CIDR range.
 pub(super) struct Range {
     address: IpAddr,
     prefix: u32,

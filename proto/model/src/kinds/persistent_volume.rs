@@ -53,7 +53,7 @@ impl Rules for PersistentVolume {
             );
         }
         match &spec.source {
-            None => errors.add("spec", "needs hostPath, local or nfs: where its data are"),
+            None => errors.add("spec", "needs hostPath, local or nfs as its source"),
             Some(Source::HostPath(host)) => volume::host_path(errors, "spec.hostPath.path", host),
             Some(Source::Nfs(share)) => volume::nfs(errors, "spec.nfs", share),
             Some(Source::Local(local)) => {
@@ -81,7 +81,7 @@ impl Rules for PersistentVolume {
         let (Some(new), Some(old)) = (&self.spec, &before.spec) else {
             return;
         };
-        let message = "cannot change: the data would be elsewhere; make another volume";
+        let message = "cannot change: the data would not move; create another volume";
         if new.source != old.source {
             errors.add("spec", message);
         }

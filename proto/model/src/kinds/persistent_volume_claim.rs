@@ -130,7 +130,7 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PersistentVolumeClaim
     if spec.access_modes.len() > 1 && spec.access_modes.iter().any(|mode| mode == ONE_POD) {
         errors.add(
             format!("{path}.accessModes"),
-            format!("{ONE_POD} cannot stand beside others"),
+            format!("{ONE_POD} cannot be combined with others"),
         );
     }
     let requests = spec.resources.as_ref().map(|resources| &resources.requests);
@@ -157,7 +157,7 @@ pub(super) fn modes(errors: &mut Errors, path: &str, modes: &[String], volume_mo
     if modes.is_empty() {
         errors.add(
             format!("{path}.accessModes"),
-            "is required: ReadWriteOnce, as most have it",
+            "is required, for example ReadWriteOnce",
         );
     }
     for (index, mode) in modes.iter().enumerate() {
@@ -186,7 +186,10 @@ pub(super) fn size(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Q
         Some(Ok(_)) => {}
     }
     for name in amounts.keys().filter(|name| *name != STORAGE) {
-        errors.add(format!("{path}[{name}]"), "is no size: write storage alone");
+        errors.add(
+            format!("{path}[{name}]"),
+            "is not allowed: only storage can be set",
+        );
     }
 }
 

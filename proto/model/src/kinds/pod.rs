@@ -49,7 +49,7 @@ impl Rules for Pod {
             .map_or(0, |meta| meta.name.len() + meta.namespace.len());
         if names > POD_NAMES_BYTES_MAX {
             let message = format!(
-                "has {names} characters with its namespace; at most {POD_NAMES_BYTES_MAX} are possible, as the node \
+                "has {names} characters with its namespace; at most {POD_NAMES_BYTES_MAX} are allowed, because the node \
                  keeps its logs under both"
             );
             errors.add("metadata.name", message);

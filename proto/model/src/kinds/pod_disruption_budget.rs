@@ -35,9 +35,9 @@ impl Rules for PodDisruptionBudget {
             workload::requirements(errors, "spec.selector", selector);
         }
         match (&spec.min_available, &spec.max_unavailable) {
-            (Some(_), Some(_)) => errors.add("spec.maxUnavailable", "cannot stand beside minAvailable"),
+            (Some(_), Some(_)) => errors.add("spec.maxUnavailable", "cannot be combined with minAvailable"),
             // Deviation: Kubernetes accepts such a budget and then blocks every eviction.
-            (None, None) => errors.add("spec", "says neither minAvailable nor maxUnavailable"),
+            (None, None) => errors.add("spec", "must set minAvailable or maxUnavailable"),
             _ => {}
         }
         for (field, value) in [

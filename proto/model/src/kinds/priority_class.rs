@@ -51,7 +51,7 @@ impl Rules for PriorityClass {
                 Some((_, value)) => errors.add("value", format!("must be {value} for {name}")),
                 None => errors.add(
                     "metadata.name",
-                    format!("must not begin with {SYSTEM}: such classes are the cluster's own"),
+                    format!("must not begin with {SYSTEM}: the prefix is reserved for built-in classes"),
                 ),
             }
         } else if self.value > VALUE_MAX {

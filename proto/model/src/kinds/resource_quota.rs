@@ -70,7 +70,7 @@ impl Measure {
             });
             let found = found.map(Measure::Objects);
             return found.ok_or_else(|| {
-                "counts no kind of a namespace: write its plural and group, as count/deployments.apps"
+                "does not name a namespaced kind: use its plural and group, as in count/deployments.apps"
                     .to_owned()
             });
         }
@@ -82,7 +82,7 @@ impl Measure {
                 "requests.storage" => Ok(Measure::Storage(Some(class.to_owned()))),
                 "persistentvolumeclaims" => Ok(Measure::Claims(class.to_owned())),
                 _ => Err(format!(
-                    "of a storage class requests.storage and persistentvolumeclaims can be counted, not {what}"
+                    "a StorageClass quota supports requests.storage and persistentvolumeclaims, not {what}"
                 )),
             };
         }
@@ -105,7 +105,7 @@ impl Measure {
         match (requested, limited) {
             (Some(name), _) => Ok(Measure::Requests(name.to_owned())),
             (None, Some(name)) => Ok(Measure::Limits(name.to_owned())),
-            (None, None) => Err(format!("is nothing that can be counted{}", hint(text))),
+            (None, None) => Err(format!("is not a quota resource{}", hint(text))),
         }
     }
 
@@ -197,9 +197,9 @@ impl Rules for ResourceQuota {
             }
             let is_idle = scopes.iter().any(|one| one.scope_name == BEST_EFFORT);
             if !scopes.is_empty() && !measure.is_of_pods() {
-                errors.add(path, "cannot stand beside scopes, which choose among pods");
+                errors.add(path, "cannot be combined with scopes, which apply only to pods");
             } else if is_idle && measure != Measure::Pods {
-                errors.add(path, "is always 0 of pods with the scope BestEffort");
+                errors.add(path, "is always 0 for pods with the scope BestEffort");
             }
         }
         for (one, other) in [(TERMINATING, NOT_TERMINATING), (BEST_EFFORT, NOT_BEST_EFFORT)] {
@@ -269,7 +269,7 @@ fn expression(errors: &mut Errors, path: &str, scope: &ScopedResourceSelectorReq
         );
     }
     if !has_values && !scope.values.is_empty() {
-        errors.add(format!("{path}.values"), "goes with In and NotIn alone");
+        errors.add(format!("{path}.values"), "is allowed only with In and NotIn");
     }
     if scope.scope_name != PRIORITY_CLASS && scope.operator != "Exists" {
         let message = format!("must be Exists for {}", scope.scope_name);
@@ -356,10 +356,10 @@ mod tests {
         }
         for (text, part) in [
             ("count/deployments", "count/deployments.apps"),
-            ("count/nodes", "no kind of a namespace"),
+            ("count/nodes", "not name a namespaced kind"),
             ("deployments", "count/deployments.apps"),
             ("request.cpu", "requests.cpu"),
-            ("requests.pods", "nothing that can be counted"),
+            ("requests.pods", "not a quota resource"),
         ] {
             let message = Measure::of(text).unwrap_err();
             assert!(message.contains(part), "{text}: {message}");

@@ -31,7 +31,7 @@ impl Rules for Role {
             if !rule.non_resource_ur_ls.is_empty() {
                 errors.add(
                     format!("{path}.nonResourceURLs"),
-                    "a Role is of one namespace and paths are of none: only a ClusterRole can name them",
+                    "non-resource URLs are not namespaced: only a ClusterRole can name them",
                 );
             }
             rbac::rule(errors, &path, rule);

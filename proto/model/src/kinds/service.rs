@@ -290,20 +290,22 @@ fn addresses(errors: &mut Errors, spec: &ServiceSpec) {
     for (index, text) in spec.external_i_ps.iter().enumerate() {
         let path = format!("spec.externalIPs[{index}]");
         if !seen.insert(text) {
-            errors.add(path, format!("{} is there twice", shown(text)));
+            errors.add(path, format!("{} appears twice", shown(text)));
             continue;
         }
         match text.parse::<Ipv4Addr>() {
             Err(_) => errors.add(path, format!("`{}` is not an IPv4 address", shown(text))),
             // Such an address would shadow a cloud metadata service or the node's local services.
             Ok(address) if is_special(address) => {
-                errors.add(path, format!("{address} means something else to every machine"));
-            }
-            Ok(_) if spec.cluster_ip == HEADLESS || spec.r#type == EXTERNAL_NAME => {
                 errors.add(
                     path,
-                    "is for services that have an address of their own: remove it",
+                    format!(
+                        "{address} is a loopback, link-local, multicast, broadcast or unspecified address"
+                    ),
                 );
+            }
+            Ok(_) if spec.cluster_ip == HEADLESS || spec.r#type == EXTERNAL_NAME => {
+                errors.add(path, "is for services that have a cluster IP: remove it");
             }
             Ok(_) => {}
         }
@@ -453,7 +455,8 @@ fn sources(errors: &mut Errors, spec: &ServiceSpec) {
         return;
     }
     if spec.r#type != LOAD_BALANCER {
-        let message = "is for type: LoadBalancer only: remove it; a NetworkPolicy says who may reach the pods themselves";
+        let message =
+            "is for type: LoadBalancer only: remove it; use a NetworkPolicy to restrict access to the pods";
         return errors.add(path, message);
     }
     if ranges.len() > SOURCE_RANGES_MAX {

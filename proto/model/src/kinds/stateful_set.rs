@@ -159,7 +159,10 @@ impl Rules for StatefulSet {
             ));
         }
         if status.replicas > wanted {
-            return say(format!("{} pods are to go", status.replicas - wanted));
+            return say(format!(
+                "{} pods are pending termination",
+                status.replicas - wanted
+            ));
         }
         if status.available_replicas < wanted {
             return say(format!(
@@ -274,7 +277,7 @@ fn claims(errors: &mut Errors, templates: &[PersistentVolumeClaim]) {
             ("kind", &template.kind, Kind::PersistentVolumeClaim.as_str()),
         ] {
             if !said.is_empty() {
-                errors.add(format!("{path}.{field}"), format!("must be {is}, or nothing"));
+                errors.add(format!("{path}.{field}"), format!("must be {is} or unset"));
             }
         }
         if let Some(spec) = &template.spec {
@@ -298,7 +301,7 @@ fn short_label(text: &str) -> Result<(), String> {
     name::dns1123_label(text)?;
     if text.len() > NAME_MAX {
         return Err(format!(
-            "must have at most {NAME_MAX} characters, has {}: its pods have longer ones",
+            "must have at most {NAME_MAX} characters, has {}: its pod names append a suffix",
             text.len()
         ));
     }
@@ -317,7 +320,7 @@ fn strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy) {
     let path = format!("{path}.maxUnavailable");
     let unavailable = rolling.max_unavailable.as_ref();
     if workload::share(errors, path.clone(), unavailable, true) == Some(0) {
-        errors.add(path, "must not be 0: nothing could move");
+        errors.add(path, "must not be 0: the rollout could not progress");
     }
 }
 

@@ -53,7 +53,7 @@ impl Rules for StorageClass {
     fn check(&self, errors: &mut Errors) {
         if !self.provisioner.is_empty() && self.provisioner != NOBODY && !makes_volumes(self) {
             let message = format!(
-                "nobody here makes volumes of {}: write {}, for directories on the disks of nodes",
+                "unknown provisioner {}: use {} for directories on node disks",
                 self.provisioner, LOCAL[0]
             );
             errors.add("provisioner", message);
@@ -65,7 +65,7 @@ impl Rules for StorageClass {
             .filter(|(name, _)| *name == BACKING || !lets_be)
         {
             if name != BACKING || !makes_volumes(self) {
-                let message = format!("`{name}` means nothing to {}: remove it", self.provisioner);
+                let message = format!("`{name}` is not a parameter of {}: remove it", self.provisioner);
                 errors.add("parameters", message);
             } else if !BACKINGS.contains(&value.as_str()) {
                 errors.add(

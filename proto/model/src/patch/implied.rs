@@ -1,38 +1,37 @@
-//! Defaults of a pod template that follow from its other fields, when a patch changes those.
+//! Recomputes the derived defaults of a pod template when a patch changes the fields that they derive from.
 //!
-//! Templates are stored with their defaults, and Kubernetes has none of this sort in a template: so no client takes one back. A chart that
-//! lowers `limits.memory` would be refused for a request that nobody wrote. An apply knows what was written ([`crate::merge`]); a patch
-//! does not always:
+//! Templates are stored with their defaults. Kubernetes has no derived defaults in templates, so no client removes one. A chart that lowers
+//! `limits.memory` would then be rejected because of a request that its author never wrote. An apply knows which fields the user wrote
+//! ([`crate::merge`]), but a patch does not always. For a field that has its default and that the patch does not set:
 //!
-//! | the patch | a field that has its default, and that the patch does not write |
-//! |---|---|
-//! | has the whole manifest, as that of `kubectl apply` | gets the default of the new template |
-//! | any other, as that of helm 3 | may have been written earlier. It gets the new default only where the old one would be refused, and that is told |
+//! - If the patch contains the whole manifest, as with `kubectl apply`, the field gets the default of the new template.
+//! - With any other patch, such as Helm 3's, the user may have set the field earlier. It gets the new default only if the old value would
+//!   be rejected, and the client receives a warning.
 
 use serde_json::Value;
 
 use crate::{default, extended, quantity, read, write};
 
-/// Where kinds have the spec of their pods. That of a Pod can't change.
+/// The locations of the pod spec in workloads. A Pod's own spec is immutable.
 const SPECS: [&str; 2] = ["/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
-/// Where `kubectl apply` has the manifest.
+/// The annotation in which `kubectl apply` sends the manifest.
 const MANIFEST: &str = "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration";
 const REQUESTS: &str = "/resources/requests";
-/// Those of some 200 containers. Each is looked for among all containers, before anything has counted them: a template with more keeps
-/// its defaults.
+/// Enough for about 200 containers. Each field causes a search through all containers, before validation has limited their number. A
+/// template with more fields keeps its defaults.
 const FIELDS_MAX: usize = 1024;
 
-/// A field that has another value now, though the patch did not speak of it.
+/// A field whose value changed although the patch did not set it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Adjustment {
     /// The field.
     pub path: String,
-    /// From what to what, and why.
+    /// The old value, the new value and the reason.
     pub message: String,
 }
 
-/// Takes the defaults out of `after` that `patch` has outdated, so that they are filled in anew. `before` is what was patched. What is
-/// no manifest stays as it is, for whoever reads it to refuse.
+/// Removes the defaults that `patch` has made stale from `after`, so that defaulting recomputes them. `before` is the object before the
+/// patch. An invalid manifest is left unchanged for the parser to reject.
 pub fn renew_defaults(before: &Value, patch: &Value, after: &mut Value) -> Vec<Adjustment> {
     let is_changed = |spec: &&str| before.pointer(spec) != after.pointer(spec);
     let Some(spec) = SPECS.into_iter().find(is_changed) else {
@@ -55,7 +54,7 @@ pub fn renew_defaults(before: &Value, patch: &Value, after: &mut Value) -> Vec<A
             (Some(manifest), _) if field.of(manifest).is_none() => {}
             (None, Some(new)) if field.is_refused(old, new) => adjustments.push(Adjustment {
                 path: field.path(),
-                message: format!("was {old}, its default; with this change that is {new}, and so it is now"),
+                message: format!("changed from {old} to {new}, because its default depends on a field that this patch changes"),
             }),
             _ => continue,
         }
@@ -64,7 +63,7 @@ pub fn renew_defaults(before: &Value, patch: &Value, after: &mut Value) -> Vec<A
     adjustments
 }
 
-/// An object with the defaults in place of whatever these fields say.
+/// Returns the object with all derived fields reset to their defaults.
 fn defaulted(object: &Value, spec: &'static str) -> Option<Value> {
     let fields = Some(Field::all(object, spec)).filter(|fields| fields.len() <= FIELDS_MAX)?;
     let mut object = object.clone();
@@ -77,18 +76,18 @@ fn defaulted(object: &Value, spec: &'static str) -> Option<Value> {
     Some(write::json(&object))
 }
 
-/// One whose default follows from others ([`default::pod_spec`]). Its parts but the name are JSON pointers (RFC 6901).
+/// A field whose default derives from other fields ([`default::pod_spec`]). Except for the name, its parts are JSON pointers (RFC 6901).
 struct Field {
     spec: &'static str,
     container: Option<Container>,
-    /// What has the field, below the container or the spec.
+    /// The field's parent, relative to the container or the spec.
     within: &'static str,
     name: String,
 }
 
 struct Container {
     list: &'static str,
-    /// In the object that the field was found in. In others it is the name that counts.
+    /// The index in the object where the field was found. Other objects are searched by name.
     index: usize,
     name: Value,
 }
@@ -124,7 +123,7 @@ impl Field {
         fields
     }
 
-    /// What an object, or a part of one, says of it.
+    /// Returns the field's value in an object or a partial object.
     fn of<'a>(&self, object: &'a Value) -> Option<&'a Value> {
         let mut holder = object.pointer(self.spec)?;
         if let Some(container) = &self.container {
@@ -134,7 +133,7 @@ impl Field {
         holder.pointer(self.within)?.get(&self.name)
     }
 
-    /// What has it, in the object that it was found in.
+    /// Returns the pointer to the field's parent in the object where it was found.
     fn holder(&self) -> String {
         match &self.container {
             Some(Container { list, index, .. }) => format!("{}{list}/{index}{}", self.spec, self.within),
@@ -148,7 +147,7 @@ impl Field {
         }
     }
 
-    /// Whether a patch has it; a list of operations: whether one is about it, or about something around it.
+    /// Whether the patch sets the field. For a JSON patch, whether an operation targets the field or one of its ancestors.
     fn is_written(&self, patch: &Value) -> bool {
         let Value::Array(operations) = patch else {
             return self.of(patch).is_some();
@@ -158,7 +157,7 @@ impl Field {
         paths.any(|path| own.strip_prefix(path).is_some_and(|rest| rest.starts_with('/')))
     }
 
-    /// Whether the old default contradicts what the new one follows from.
+    /// Whether the old default would fail validation in the new template.
     fn is_refused(&self, old: &Value, new: &Value) -> bool {
         let amount = |value: &Value| quantity::parse(value.as_str()?).ok();
         match (amount(old), amount(new)) {
@@ -168,7 +167,7 @@ impl Field {
         }
     }
 
-    /// As refusals name it.
+    /// Returns the path in the format of validation errors.
     fn path(&self) -> String {
         let dotted = |pointer: &str| pointer.replace('/', ".");
         let mut path = dotted(self.spec.trim_start_matches('/'));

@@ -54,7 +54,7 @@ fn plain(text: &str) -> Result<Value, String> {
             small.or_else(|| u64::try_from(number).ok().map(Number::from))
         });
         let number = whole.or_else(|| Number::from_f64(text.replace('_', "").parse().ok()?));
-        number.ok_or_else(|| format!("`{}` is no number that JSON knows", shown(text)))
+        number.ok_or_else(|| format!("`{}` is not a valid JSON number", shown(text)))
     };
     match scalar::plain(text) {
         Plain::Null => Ok(Value::Null),
@@ -63,7 +63,7 @@ fn plain(text: &str) -> Result<Value, String> {
         Plain::Boolean | Plain::OldBoolean => match scalar::boolean(text) {
             Some(Boolean::New(value)) => Ok(Value::Bool(value)),
             _ => Err(format!(
-                "`{text}` is a text to some readers and true or false to others: write \"{text}\" with quotes, or true or false"
+                "`{text}` is a string in YAML 1.2 and a boolean in YAML 1.1: write \"{text}\" with quotes, or true or false"
             )),
         },
     }

@@ -1,4 +1,4 @@
-//! Objects of kinds that programs bring along, for those who know their definitions.
+//! Parses custom resources whose CRDs the caller provides.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::custom::{Definition, Version};
 use crate::schema::{METADATA, Outline};
 use crate::{default, validate};
 
-/// Metadata that stands alone; places and paths are those of an object's.
+/// Parses a document that contains only metadata. Error paths start with `metadata`, as in a whole object.
 pub(super) fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, Refusals> {
     let mut refusals = Refusals::default();
     let text = String::from_utf8_lossy(bytes);
@@ -41,11 +41,11 @@ pub(super) fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, Refusals>
 }
 
 fn typed(message: &[u8]) -> ObjectMeta {
-    ObjectMeta::decode(message).expect("the types are made of the same schema")
+    ObjectMeta::decode(message).expect("the types were generated from the same schema")
 }
 
 impl Reader<'_> {
-    /// The definition of a kind, where it has the version that is written.
+    /// Returns the CRD of a kind, if it serves the given version.
     pub(super) fn definition(&self, api_version: &str, kind: &str) -> Option<Arc<Definition>> {
         let (group, version) = api_version.split_once('/')?;
         let definition = self.definitions?.of_kind(group, kind)?;
@@ -53,7 +53,7 @@ impl Reader<'_> {
         Some(definition.clone())
     }
 
-    /// An object of such a kind.
+    /// Parses and validates a custom resource.
     pub(super) fn custom(&mut self, root: &Rc<Node>, version: &Version<'_>) {
         let tree::Value::Map(entries) = &root.value else {
             return;
@@ -83,7 +83,7 @@ impl Reader<'_> {
             self.refusals.push(refusal(self.file, at, &path, message));
         }
         if !is_readable {
-            return; // what follows from it would be told too
+            return; // validation would only add follow-up errors
         }
         let mut said = Value::Object(said);
         let unknown = version.prune(&mut said).into_iter();

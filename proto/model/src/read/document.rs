@@ -109,7 +109,7 @@ impl Reader<'_> {
         match walk::entry(root, name).map(|entry| &entry.value) {
             Some(node) if !node.is_null() => match &node.value {
                 Value::Scalar { text, .. } if !text.is_empty() => return Some((text.clone(), node.at)),
-                _ => self.refuse(node.at, name, "must be a text"),
+                _ => self.refuse(node.at, name, "must be a string"),
             },
             _ => {
                 // Errors beyond the limit are only counted, so skip the search for a hint.

@@ -173,7 +173,7 @@ impl Builder {
             refuse(
                 at,
                 format!(
-                    "tags are not supported: remove `{}`; quotes make a text",
+                    "tags are not supported: remove `{}`; use quotes for a string",
                     tag.original()
                 ),
             );
@@ -261,7 +261,7 @@ impl Builder {
                 match self.anchors.get(&id).cloned() {
                     Some(node) => self.attach(node, at, refuse),
                     None => {
-                        refuse(at, "the alias stands inside of what it repeats".to_owned());
+                        refuse(at, "the alias is inside the node that it refers to".to_owned());
                         Err(Fatal::Document)
                     }
                 }
@@ -446,13 +446,13 @@ fn syntax(error: &ScanError, text: &str) -> String {
         ErrorKind::ExpectedDocumentStart => {
             "not valid YAML: something follows the end of the document; `---` separates documents".to_owned()
         }
-        ErrorKind::UnknownAnchor => "an alias to an anchor that is not there".to_owned(),
+        ErrorKind::UnknownAnchor => "an alias to an undefined anchor".to_owned(),
         _ => {
             let first = error.marker().line().saturating_sub(2);
             let near = text.lines().enumerate().skip(first).take(2);
             let mut glued = near.filter(|(_, line)| is_glued(line));
             let hint = match glued.next() {
-                Some((index, _)) => format!("; write a space behind the `-` of line {}", index + 1),
+                Some((index, _)) => format!("; write a space after the `-` of line {}", index + 1),
                 None if error.info().contains("expected key") => {
                     "; is the line indented as those beside it?".to_owned()
                 }

@@ -1,5 +1,6 @@
-//! Fields of Kubernetes that we do not have yet: which of them ask for nothing, and what to do about the others. Here are those of
-//! pods and of all kinds; those of one kind stand behind its messages in the schema, as `(nothing)`.
+//! Handles Kubernetes fields that are not supported yet: accepts values that have no effect, and explains how to replace the others.
+//!
+//! The tables here cover pods and fields that all kinds share. Kind-specific fields are declared in the schema with the `(nothing)` option.
 
 use super::Position;
 use super::scalar::{self, Plain};
@@ -7,7 +8,7 @@ use super::tree::{Entry, Node, Value};
 use crate::schema;
 use crate::text::shown;
 
-/// Fields that we do not have yet and that are lists in Kubernetes: an empty one says nothing. Elsewhere it is a mistake.
+/// Unsupported fields that are lists in Kubernetes, where an empty list has no effect. For any other field a list is an error.
 const LISTS: [&str; 10] = [
     "claims",
     "finalizers",
@@ -21,11 +22,11 @@ const LISTS: [&str; 10] = [
     "volumeDevices",
 ];
 
-/// The same of those that are mappings: `overhead: {}` is what templates make of a value that nobody set.
+/// Unsupported fields that are mappings. Helm templates render an unset value as `overhead: {}`.
 const MAPS: [&str; 2] = ["overhead", "resources"];
 
-/// Fields that we do not have yet, with the values that ask for what happens anyway: Kubernetes and its tools write their
-/// defaults out. An empty text is no value where Kubernetes has a plain text.
+/// Unsupported fields and their values that match Bulkhead's behaviour. They are accepted because Kubernetes and its tools write defaults
+/// explicitly. An empty string counts as unset where Kubernetes' field is not a pointer.
 const DEFAULTS: [(&str, &[&str]); 4] = [
     ("collisionCount", &["0"]),
     ("finalizers", &["kubernetes"]),
@@ -33,42 +34,42 @@ const DEFAULTS: [(&str, &[&str]); 4] = [
     ("terminatingReplicas", &["0"]),
 ];
 
-/// What to do about a field that we do not have yet, where that is not to remove it.
+/// The advice for unsupported fields that should be replaced instead of removed.
 const INSTEAD: [(&str, &str); 4] = [
     ("resources", "write them in each container"),
     (
         "restartPolicy",
-        "write it beside containers, where it is for all of them",
+        "set it in the pod's spec, where it applies to all containers",
     ),
     ("serviceAccount", "write serviceAccountName"),
     (
         "tcpSocket",
-        "write exec, httpGet or sleep; Kubernetes takes it in a hook and never carries it out",
+        "write exec, httpGet or sleep; Kubernetes accepts it in a hook but never executes it",
     ),
 ];
 
-/// A field and the words that it may have; no words: any text or number.
+/// A field and its allowed values. An empty list allows any scalar.
 type Field = (&'static str, &'static [&'static str]);
 
-/// Fields that we do not have yet and whose objects may ask for nothing: what stands in them. What is misspelled there is told
-/// as such, since without it the object would be taken.
+/// Unsupported object fields that may have no effect, with their subfields. A misspelling in them is reported as such, because the
+/// corrected object would be accepted.
 const PARTS: [(&str, &[Field]); 1] = [("os", &[("name", &["linux", "windows"])])];
 
-/// Shorter words are too near to each other for a hint.
+/// Minimum length of a value that gets a suggestion. Shorter values are too similar to each other.
 const HINT_MIN: usize = 4;
 
-/// Most items of a list that asks for nothing. No pod has more, and each alias of the list would be looked through again.
+/// Maximum length of a list that is accepted as having no effect. No real pod has more items, and every alias of the list is scanned again.
 const ITEMS_MAX: usize = 256;
 
-/// Where such a field stands.
+/// The context of an unsupported field.
 pub(super) struct Place<'a> {
-    /// It and the fields beside it.
+    /// The field's entry and its siblings.
     pub(super) entries: &'a [Entry],
-    /// Name of the message that they are fields of.
+    /// The name of the enclosing message.
     pub(super) message: &'a str,
-    /// Path of that message.
+    /// The path of the enclosing message.
     pub(super) path: &'a str,
-    /// That of the pod.
+    /// The pod's restart policy.
     pub(super) restart_policy: &'a str,
 }
 
@@ -92,21 +93,21 @@ pub(super) fn present_name<'n>(entry: &'n Entry, entries: &[Entry], message: &st
     }
 }
 
-/// Whether a path leads to an init container.
+/// Whether a path refers to an init container.
 pub(super) fn is_init_container(path: &str) -> bool {
     let step = path.rsplit('.').next();
     step.is_some_and(|step| step.starts_with("initContainers["))
 }
 
-/// A reason against a field or something in it.
+/// An error in an unsupported field or one of its subfields.
 pub(super) struct Reason {
     pub(super) at: Position,
-    /// The way there from the message.
+    /// The path relative to the enclosing message.
     pub(super) step: String,
     pub(super) message: String,
 }
 
-/// Why a field that we do not have is refused; none where it asks for nothing.
+/// Returns the errors for an unsupported field. There are none if its value has no effect.
 pub(super) fn refusals(entry: &Entry, place: &Place) -> Vec<Reason> {
     let mut reasons = match place.is_status() {
         true => Vec::new(),
@@ -122,12 +123,12 @@ pub(super) fn refusals(entry: &Entry, place: &Place) -> Vec<Reason> {
     reasons
 }
 
-/// What to do about a field that is refused.
+/// Builds the error message, with advice, for an unsupported field.
 fn instead(entry: &Entry, place: &Place) -> String {
     let instead = INSTEAD.iter().find(|(name, _)| *name == entry.key);
     let what = match instead {
         Some((_, what)) => *what,
-        // Without its source it would be an empty directory.
+        // Removing only the source would turn the volume into an `emptyDir`.
         None if place.message == "Volume" => "remove the volume and its mounts",
         None => "remove it",
     };
@@ -136,7 +137,7 @@ fn instead(entry: &Entry, place: &Place) -> String {
     format!("not supported yet: {what}{}", schema::hint(near.as_deref()))
 }
 
-/// The values of a field that ask for what happens anyway.
+/// Returns the values of a field that have no effect.
 fn defaults(message: &str, field: &str) -> impl Iterator<Item = &'static str> + use<> {
     let shared = DEFAULTS.iter().find(|(name, _)| *name == field);
     let own = schema::nothing(message, field).map_or(&[][..], |own| own.values);
@@ -148,7 +149,7 @@ fn is_list(message: &str, field: &str) -> bool {
     LISTS.contains(&field) || schema::nothing(message, field).is_some_and(|own| own.is_list)
 }
 
-/// What is misspelled in an object that may ask for nothing.
+/// Finds misspellings in an unsupported object that would otherwise be accepted.
 fn misspelled(entry: &Entry) -> Vec<Reason> {
     let Some((key, fields)) = PARTS.iter().find(|(name, _)| *name == entry.key) else {
         return Vec::new();
@@ -179,11 +180,12 @@ fn misspelled_in(node: &Node, path: &str, fields: &[Field]) -> Vec<Reason> {
     wrong.take(fields.len()).collect()
 }
 
-/// Templates write `readinessGates: []` and `overhead: null`, Kubernetes its defaults; and some fields speak of what is not here.
+/// Whether the entry has no effect. Helm templates render `readinessGates: []` and `overhead: null`, Kubernetes writes its defaults, and
+/// some fields are irrelevant to Bulkhead.
 fn says_nothing(entry: &Entry, place: &Place) -> bool {
     let key = entry.key.as_str();
     let is_default = |node: &Node| match &node.value {
-        // A text may have quotes, a number or a boolean may not.
+        // A string may be quoted, but a number or boolean may not.
         Value::Scalar { text, plain } if *plain || text.is_empty() || scalar::plain(text) == Plain::Text => {
             defaults(place.message, key).any(|value| value == text)
         }
@@ -191,11 +193,11 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
     };
     match &entry.value.value {
         _ if entry.value.is_null() => true,
-        // Kubernetes' own notes about the object that was read from it.
+        // Kubernetes' bookkeeping in an exported object.
         _ if matches!(key, "managedFields" | "selfLink") => true,
-        // What was observed elsewhere asks for nothing.
+        // A status from another cluster requests nothing.
         _ if place.is_status() => true,
-        // Kubernetes writes the address in both.
+        // Kubernetes repeats `clusterIP` in this list.
         Value::List(items) if key == "clusterIPs" => {
             let address = text(place.entries, "clusterIP");
             items.len() <= ITEMS_MAX
@@ -209,12 +211,12 @@ fn says_nothing(entry: &Entry, place: &Place) -> bool {
                 && items.iter().all(|item| is_default(item))
         }
         Value::Map(fields) if fields.is_empty() => MAPS.contains(&key),
-        // Up to which size a volume is taken or made: here it is as large as was asked for.
+        // An upper bound for the volume's size. Bulkhead provisions exactly the requested size.
         Value::Map(fields) if key == "limits" && place.message == "VolumeResources" => {
             fields.len() == 1 && fields[0].key == "storage"
         }
         Value::Map(_) if is_misspelled(&entry.value, key) => true,
-        // All nodes are.
+        // Every node runs Linux.
         Value::Map(fields) if key == "os" => fields.len() == 1 && text(fields, "name") == Some("linux"),
         // `present_name` has chosen the other entry of this pair.
         Value::Scalar { .. } if matches!(key, "serviceAccount" | "serviceAccountName") => true,
@@ -228,7 +230,7 @@ fn is_misspelled(node: &Node, key: &str) -> bool {
     part.is_some_and(|(_, fields)| !misspelled_in(node, "", fields).is_empty())
 }
 
-/// The single value of a field, if it has one.
+/// Returns the value of a field if it is a non-null scalar.
 pub(super) fn text<'n>(entries: &'n [Entry], key: &str) -> Option<&'n str> {
     let entry = entries.iter().find(|entry| entry.key == key)?;
     single(&entry.value)

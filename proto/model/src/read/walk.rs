@@ -64,7 +64,7 @@ fn made<const N: usize>(outline: &Outline, fields: [(&str, Held); N]) -> Vec<u8>
     let mut message = Vec::new();
     for (name, value) in fields {
         value.put(
-            outline.field(name).expect("such a message has it").number,
+            outline.field(name).expect("the message has this field").number,
             &mut message,
         );
     }
@@ -327,7 +327,7 @@ impl<'a> Walk<'a> {
         }
         let Value::Scalar { text, plain } = &node.value else {
             let wanted = match kind {
-                Type::String => "a text",
+                Type::String => "a string",
                 Type::Bool => "true or false",
                 Type::Bytes => "base64",
                 _ => "a number",
@@ -386,7 +386,7 @@ impl<'a> Walk<'a> {
     }
 
     fn int_or_string(&mut self, node: &Node, outline: &Outline) -> Option<Vec<u8>> {
-        let (text, plain) = self.scalar(node, "a number or a text")?;
+        let (text, plain) = self.scalar(node, "a number or a string")?;
         if !plain || scalar::plain(text) == Plain::Text {
             return Some(made(outline, [("text", Held::Bytes(text.into()))]));
         }
@@ -395,7 +395,7 @@ impl<'a> Walk<'a> {
             Err(_) => {
                 self.refuse(
                     node.at,
-                    format!("must be a whole number or a text, is {}", short(text)),
+                    format!("must be a whole number or a string, is {}", short(text)),
                 );
                 None
             }
@@ -480,7 +480,7 @@ fn string(text: &str, plain: bool) -> Result<(), String> {
         Plain::Number => "a number",
     };
     Err(format!(
-        "must be a text, is {taken_for}: write \"{text}\" with quotes"
+        "must be a string, is {taken_for}: write \"{text}\" with quotes"
     ))
 }
 
@@ -488,7 +488,7 @@ fn boolean(text: &str, plain: bool) -> Result<bool, String> {
     match scalar::boolean(text) {
         Some(Boolean::New(value)) if plain => Ok(value),
         Some(Boolean::New(value)) => Err(format!(
-            "must be true or false, is a text: write {value} without quotes"
+            "must be true or false, is a string: write {value} without quotes"
         )),
         Some(Boolean::Old(value)) => Err(format!("must be true or false: write {value} instead of {text}")),
         None => Err(format!("must be true or false, is {}", short(text))),
@@ -500,7 +500,7 @@ fn integer<T: TryFrom<i128> + Bounds>(text: &str, plain: bool) -> Result<T, Stri
         Some(number) if plain => T::try_from(number)
             .map_err(|_| format!("{number} is out of range: from {} to {}", T::MIN, T::MAX)),
         Some(number) => Err(format!(
-            "must be a number, is a text: write {number} without quotes"
+            "must be a number, is a string: write {number} without quotes"
         )),
         None => Err(format!("must be a whole number, is {}", short(text))),
     }

@@ -1,4 +1,4 @@
-//! One container.
+//! Validates a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +12,14 @@ use crate::default::{REQUESTED, is_requested};
 use crate::huge_pages::{self, Size};
 use crate::{extended, image, name, quantity, resize, sidecar};
 
-/// Block I/O limits, under our own names.
+/// Bulkhead's resource names for block I/O limits.
 const IO_LIMITS: [&str; 4] = [
     "bulkhead.io/read-bps",
     "bulkhead.io/write-bps",
     "bulkhead.io/read-iops",
     "bulkhead.io/write-iops",
 ];
-/// Less memory than a page holds no process: somebody forgot the unit.
+/// No process fits in less than a page, so a smaller limit means that the unit is missing.
 const MEMORY_MIN: i64 = 4096;
 
 pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec, init: bool) {
@@ -57,13 +57,13 @@ pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, 
     if !init && !container.restart_policy.is_empty() {
         errors.add(
             format!("{path}.restartPolicy"),
-            "is for init containers: write it beside containers, where it is for all of them",
+            "is for init containers: set it in the pod's spec, where it applies to all containers",
         );
     }
     if let Some(lifecycle) = &container.lifecycle {
         let path = format!("{path}.lifecycle");
         match init && !sidecar {
-            true => errors.add(path, "an init container has no hooks: it runs to its end"),
+            true => errors.add(path, "an init container has no hooks: it runs to completion"),
             false => lifecycle::lifecycle(errors, &path, lifecycle, container, pod),
         }
     }
@@ -77,7 +77,7 @@ pub(super) fn container(errors: &mut Errors, path: &str, container: &Container, 
             Some(_) if init && !sidecar => {
                 errors.add(
                     format!("{path}.{field}"),
-                    "an init container has no probes: it runs to its end",
+                    "an init container has no probes: it runs to completion",
                 );
             }
             Some(written) => probe::probe(errors, &format!("{path}.{field}"), written, purpose, container),
@@ -185,7 +185,7 @@ fn value_from(errors: &mut Errors, path: &str, from: &EnvVarSource, pod: &PodSpe
     }
 }
 
-/// Fields that a variable may show.
+/// The pod fields that an environment variable may expose.
 const FIELD_PATHS: [&str; 9] = [
     "metadata.name",
     "metadata.namespace",
@@ -198,7 +198,7 @@ const FIELD_PATHS: [&str; 9] = [
     "status.podIPs",
 ];
 
-/// One of these fields, or a single label or annotation.
+/// Validates a `fieldPath`, which must be one of `fields` or name a single label or annotation.
 pub(super) fn field_path(errors: &mut Errors, path: String, text: &str, fields: &[&str]) {
     if !errors.required(path.clone(), text) || fields.contains(&text) {
         return;
@@ -208,7 +208,7 @@ pub(super) fn field_path(errors: &mut Errors, path: String, text: &str, fields: 
         .find_map(|start| text.strip_prefix(start))
         .and_then(|rest| rest.strip_suffix("']"));
     match subscript {
-        // Keys of annotations may have capitals before the slash too, as where they are written.
+        // As in `metadata.annotations`, the prefix of an annotation key may contain upper-case letters.
         Some(key) if text.starts_with("metadata.annotations") => {
             errors.check(path, name::label_key(&key.to_ascii_lowercase()));
         }
@@ -237,7 +237,7 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
         );
         errors.add(format!("{path}.limits[memory]"), message);
     }
-    // A request that was not written is its limit: what is wrong with that was told.
+    // A defaulted request is a copy of its limit, whose errors were already reported.
     let copied =
         |name: &str, request: &Quantity| is_requested(name) && resources.limits.get(name) == Some(request);
     let own = resources
@@ -252,7 +252,7 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
         let is_whole = extended::is_unshared(name);
         let Some(limit) = resources.limits.get(name) else {
             if is_whole {
-                let message = "is never shared, and needs a limit: write it among the limits";
+                let message = "cannot be overcommitted, and needs a limit: add it to limits";
                 errors.add(format!("{path}.requests[{name}]"), message);
             }
             continue;
@@ -264,7 +264,7 @@ fn resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) 
             let message = format!("{} is more than the limit {}", request.text, limit.text);
             errors.add(format!("{path}.requests[{name}]"), message);
         } else if requested < limited && is_whole {
-            let message = format!("is never shared: must be the limit, {}", limit.text);
+            let message = format!("cannot be overcommitted: must be the limit, {}", limit.text);
             errors.add(format!("{path}.requests[{name}]"), message);
         }
     }
@@ -312,7 +312,7 @@ fn amounts(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>
                     Some(number) => format!("; did you mean `{number}m`?"),
                     None => String::new(),
                 };
-                let message = format!("`{}` is more processors than any machine has{hint}", written.text);
+                let message = format!("`{}` is more CPUs than any machine has{hint}", written.text);
                 errors.add(path, message);
             }
             Ok(amount) if more.contains(&name.as_str()) && (amount.is_zero() || !amount.is_whole()) => {

@@ -66,7 +66,7 @@ fn handler(errors: &mut Errors, path: &str, hook: &LifecycleHandler, container: 
             let grace = pod.termination_grace_period_seconds.unwrap_or(GRACE_SECONDS);
             if !(0..=grace.max(0)).contains(&sleep.seconds) {
                 let message = format!(
-                    "must be from 0 to the {grace} s that the pod has to end, is {}; or raise terminationGracePeriodSeconds",
+                    "must be from 0 to the {grace} s of the pod's grace period, is {}; or raise terminationGracePeriodSeconds",
                     sleep.seconds
                 );
                 errors.add(format!("{path}.sleep.seconds"), message);

@@ -196,10 +196,7 @@ fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: 
             continue;
         }
         if selector.is_none() && !keys.is_empty() {
-            errors.add(
-                &path,
-                "needs a labelSelector beside it: without one no pod is meant",
-            );
+            errors.add(&path, "needs a labelSelector: without one, no pod is selected");
         }
         for (index, key) in keys.iter().enumerate() {
             let path = format!("{path}[{index}]");
@@ -208,7 +205,10 @@ fn pods(errors: &mut Errors, path: &str, selector: Option<&LabelSelector>, own: 
             // A key in `mismatchLabelKeys` may also be in the selector, which can require that the label exists.
             let is_twice = *field == "matchLabelKeys" && asked.contains(key.as_str());
             if is_twice || !named.insert(key) {
-                errors.add(path, format!("`{}` is asked for beside it already", shown(key)));
+                errors.add(
+                    path,
+                    format!("`{}` is already in the selector or a key list", shown(key)),
+                );
             }
         }
     }
@@ -242,7 +242,10 @@ pub(super) fn spread(errors: &mut Errors, path: &str, constraints: &[TopologySpr
         let own = [("matchLabelKeys", &one.match_label_keys)];
         pods(errors, &path, one.label_selector.as_ref(), &own);
         if !seen.insert((&one.topology_key, &one.when_unsatisfiable)) {
-            let message = format!("there is another one for {} that says the same", one.topology_key);
+            let message = format!(
+                "duplicates another constraint for {} with the same whenUnsatisfiable",
+                one.topology_key
+            );
             errors.add(path, message);
         }
     }

@@ -1,4 +1,4 @@
-//! The spec of a pod.
+//! Validates a pod spec.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{Kind, name, sidecar};
 
-/// A template: its labels and its spec.
+/// Validates the metadata and spec of a pod template.
 pub(crate) fn template(errors: &mut Errors, path: &str, template: &PodTemplateSpec) {
     if let Some(meta) = &template.metadata {
         written_metadata(errors, &format!("{path}.metadata"), meta);
@@ -27,14 +27,11 @@ pub(crate) fn template(errors: &mut Errors, path: &str, template: &PodTemplateSp
     }
 }
 
-/// What is wrong with the spec of a pod or of a template.
+/// Validates the spec of a pod or pod template.
 pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     names::names(errors, path, spec);
     if !spec.held_requests.is_empty() {
-        errors.add(
-            format!("{path}.heldRequests"),
-            "is kept by the cluster: remove it",
-        );
+        errors.add(format!("{path}.heldRequests"), "is set by the cluster: remove it");
     }
     if !spec.node_name.is_empty() {
         errors.check(
@@ -75,7 +72,7 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     }
     limits::containers(errors, path, spec);
     let mut all = containers(path, spec);
-    all.truncate(limits::CONTAINERS_MAX); // the first that is too many is told
+    all.truncate(limits::CONTAINERS_MAX); // the excess was reported above
     let init = spec.init_containers.len();
     let lasting = all.iter().enumerate();
     let lasting = lasting.filter(|(index, (_, each))| *index >= init || sidecar::is_one(each));
@@ -97,7 +94,7 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
         if !each.target_container_name.is_empty() {
             errors.add(
                 format!("{path}.targetContainerName"),
-                "is for ephemeral containers alone",
+                "is only for ephemeral containers",
             );
         }
     }
@@ -115,7 +112,7 @@ pub(crate) fn spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     ports(errors, &lasting);
 }
 
-/// What only containers have that are there from the beginning (Kubernetes, pkg/apis/core/validation, validateEphemeralContainers).
+/// Rejects the fields that ephemeral containers cannot have (Kubernetes, pkg/apis/core/validation, validateEphemeralContainers).
 fn ephemeral(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
     for (field, is_said) in [
         ("ports", !container.ports.is_empty()),
@@ -133,7 +130,10 @@ fn ephemeral(errors: &mut Errors, path: &str, container: &Container, pod: &PodSp
         ),
     ] {
         if is_said {
-            errors.add(format!("{path}.{field}"), "an ephemeral container has none");
+            errors.add(
+                format!("{path}.{field}"),
+                "is not allowed in an ephemeral container",
+            );
         }
     }
     let target = &container.target_container_name;
@@ -146,7 +146,7 @@ fn ephemeral(errors: &mut Errors, path: &str, container: &Container, pod: &PodSp
     }
 }
 
-/// `imagePullSecrets` of what stands at `path`; none for the object itself.
+/// Validates the `imagePullSecrets` below `path`. An empty path means the top level of the object.
 pub(crate) fn pull_secrets(errors: &mut Errors, path: &str, secrets: &[LocalObjectReference]) {
     let list = match path {
         "" => "imagePullSecrets".to_owned(),
@@ -166,7 +166,7 @@ pub(crate) fn pull_secrets(errors: &mut Errors, path: &str, secrets: &[LocalObje
     }
 }
 
-/// Init containers first, each with its path.
+/// Returns the init containers and then the app containers, each with its field path.
 fn containers<'a>(path: &str, spec: &'a PodSpec) -> Vec<(String, &'a Container)> {
     let init = spec.init_containers.iter().enumerate();
     let init = init.map(|(index, each)| (format!("{path}.initContainers[{index}]"), each));
@@ -199,7 +199,7 @@ fn host(errors: &mut Errors, path: &str, spec: &PodSpec) {
     }
 }
 
-/// A port of the host can be had once, also inside of one pod.
+/// Rejects conflicting host ports within one pod.
 fn ports(errors: &mut Errors, containers: &[(String, &Container)]) {
     let mut taken: BTreeMap<(i32, &str), Vec<(&str, String)>> = BTreeMap::new();
     for (path, container) in containers {

@@ -72,7 +72,7 @@ pub(super) fn probe(errors: &mut Errors, path: &str, probe: &Probe, purpose: Pur
         if purpose == Purpose::Readiness {
             errors.add(
                 format!("{path}.terminationGracePeriodSeconds"),
-                "a readiness probe ends nothing",
+                "a readiness probe never terminates a container",
             );
         }
         errors.range(

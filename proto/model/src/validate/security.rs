@@ -1,4 +1,4 @@
-//! Security of pods and containers.
+//! Validates the security contexts of pods and containers.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::{Errors, limits};
 use crate::default::USER_NAMESPACE_IDS;
 use crate::text::shown;
 
-/// Capabilities of Linux 6.
+/// The capabilities of Linux 6.
 const CAPABILITIES: [&str; 42] = [
     "ALL",
     "AUDIT_CONTROL",
@@ -54,9 +54,9 @@ const CAPABILITIES: [&str; 42] = [
     "WAKE_ALARM",
 ];
 
-/// Sysctls that concern the pod alone: Kubernetes 1.34, "Using sysctls in a Kubernetes Cluster", safe sysctls; and those of a pod's own
-/// network that VPNs and busy servers need, for which clusters there have to be set up. Each with what the kernel takes (ip-sysctl.rst,
-/// kernel.rst, net.rst): how many numbers, and the largest.
+/// The sysctls that affect only the pod, each with the values that the kernel accepts (ip-sysctl.rst, kernel.rst, net.rst). They are the
+/// safe sysctls of Kubernetes 1.34 ("Using sysctls in a Kubernetes Cluster"), plus network sysctls that VPNs and busy servers need and that
+/// Kubernetes allows only after configuration.
 const SYSCTLS: [(&str, Numbers); 19] = [
     ("kernel.shm_rmid_forced", Numbers::UpTo(1, 1)),
     ("net.core.somaxconn", Numbers::UpTo(1, INT_MAX)),
@@ -81,12 +81,12 @@ const SYSCTLS: [(&str, Numbers); 19] = [
 const PORT_MAX: u32 = 65_535;
 const INT_MAX: u32 = i32::MAX as u32;
 
-/// What the value of a sysctl is.
+/// The format of a sysctl's value.
 #[derive(Clone, Copy)]
 enum Numbers {
-    /// So many, each up to this one.
+    /// The maximum count of numbers, and the maximum of each.
     UpTo(usize, u32),
-    /// Ports and ranges of them: `80,8000-8010`.
+    /// Ports and port ranges: `80,8000-8010`.
     Ranges,
 }
 
@@ -170,7 +170,7 @@ fn sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContext, spec: 
                 let hint = crate::schema::hint(crate::schema::nearest(&dotted, names).as_deref());
                 errors.add(
                     &path,
-                    format!("not supported yet: not one of the sysctls that concern the pod alone{hint}"),
+                    format!("not supported yet: not one of the sysctls that affect only the pod{hint}"),
                 );
             }
         }
@@ -189,7 +189,7 @@ fn sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContext, spec: 
     }
 }
 
-/// Beyond the pod's range of ids there is nobody to run as.
+/// Validates a user or group id, which must be within the pod's user namespace.
 fn id(errors: &mut Errors, path: String, id: Option<u32>, spec: &PodSpec) {
     let Some(id) = id else { return };
     if id > i32::MAX as u32 {

@@ -43,7 +43,7 @@ pub(super) fn tolerations(errors: &mut Errors, path: &str, tolerations: &[Tolera
         if !one.key.is_empty() {
             errors.check(format!("{path}.key"), name::label_key(&one.key));
         } else if !is_any_value {
-            let message = "must be Exists without a key: it is for all taints then";
+            let message = "must be Exists without a key: it then matches all taints";
             errors.add(format!("{path}.operator"), message);
         }
         if is_any_value && !one.value.is_empty() {
@@ -52,7 +52,7 @@ pub(super) fn tolerations(errors: &mut Errors, path: &str, tolerations: &[Tolera
             errors.check(format!("{path}.value"), name::label_value(&one.value));
         }
         if one.toleration_seconds.is_some() && one.effect != NO_EXECUTE {
-            let message = "needs `effect: NoExecute`: other taints end no pods";
+            let message = "needs `effect: NoExecute`: other taints evict no pods";
             errors.add(format!("{path}.tolerationSeconds"), message);
         }
     }

@@ -1,4 +1,4 @@
-//! Volumes and where they are mounted.
+//! Validates volumes and volume mounts.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use crate::huge_pages::Size;
 use crate::kinds::persistent_volume_claim;
 use crate::{name, quantity};
 
-/// Longest name of a host (RFC 1035, section 2.3.4).
+/// Maximum length of a host name (RFC 1035, section 2.3.4).
 const SERVER_BYTES_MAX: usize = 253;
-/// Shortest life of a token that can be asked for, as in Kubernetes.
+/// Minimum lifetime of a projected token, as in Kubernetes.
 const TOKEN_SECONDS_MIN: i32 = 600;
 
 pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
@@ -70,30 +70,30 @@ pub(super) fn volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
                 let path = format!("{path}.persistentVolumeClaim");
                 object(errors, format!("{path}.claimName"), &claim.claim_name);
                 if claim.volume.is_some() {
-                    errors.add(format!("{path}.volume"), "is set by the cluster alone: remove it");
+                    errors.add(format!("{path}.volume"), "is set only by the cluster: remove it");
                 }
             }
             Some(Source::Ephemeral(source)) => {
                 let path = format!("{path}.ephemeral.volumeClaimTemplate");
                 ephemeral(errors, &path, source);
             }
-            // An emptyDir, once it has its defaults.
+            // Defaulting turns this into an `emptyDir`.
             None => {}
         }
     }
 }
 
-/// A claim of the pod's own.
+/// Validates a generic ephemeral volume.
 fn ephemeral(errors: &mut Errors, path: &str, source: &EphemeralVolumeSource) {
     let Some(claim) = &source.volume_claim_template else {
-        return; // the schema says that it is missing
+        return; // schema validation reports the missing field
     };
     if let Some(meta) = &claim.metadata {
         written_metadata(errors, &format!("{path}.metadata"), meta);
         if !meta.name.is_empty() {
             errors.add(
                 format!("{path}.metadata.name"),
-                "is chosen by the cluster, from those of pod and volume: remove it",
+                "is chosen by the cluster, from the names of the pod and volume: remove it",
             );
         }
     }
@@ -115,7 +115,7 @@ fn empty_dir(errors: &mut Errors, path: &str, empty: &EmptyDirVolumeSource, pod:
     }
 }
 
-/// A path of the node.
+/// Validates a `hostPath` source.
 pub(crate) fn host_path(errors: &mut Errors, field: &str, host: &HostPathVolumeSource) {
     absolute(errors, field, &host.path, "node");
 }
@@ -133,10 +133,10 @@ fn absolute(errors: &mut Errors, field: &str, path: &str, whose: &str) {
     errors.check(field, limits::path(path, limits::PATH_BYTES_MAX));
 }
 
-/// A share of a server.
+/// Validates an NFS export.
 pub(crate) fn nfs(errors: &mut Errors, path: &str, share: &NfsVolumeSource) {
     let field = format!("{path}.server");
-    // It begins what the kernel is told of the share: `server:/path`.
+    // The server becomes the prefix of the mount source, `server:/path`.
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b':' | b'_');
     if errors.required(field.clone(), &share.server)
         && !(share.server.len() <= SERVER_BYTES_MAX && share.server.bytes().all(is_name))
@@ -147,19 +147,19 @@ pub(crate) fn nfs(errors: &mut Errors, path: &str, share: &NfsVolumeSource) {
     if !share.options.is_empty() {
         errors.add(
             format!("{path}.options"),
-            "is set by the cluster alone: write mountOptions in a PersistentVolume",
+            "is set only by the cluster: write mountOptions in a PersistentVolume",
         );
     }
 }
 
-/// The name of a ConfigMap, a Secret or a claim.
+/// Validates the name of a referenced ConfigMap, Secret or PersistentVolumeClaim.
 fn object(errors: &mut Errors, path: String, name: &str) {
     if errors.required(path.clone(), name) {
         errors.check(path, name::dns1123_subdomain(name));
     }
 }
 
-/// Several sources in one directory.
+/// Validates a projected volume.
 fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, pod: &PodSpec) {
     use volume_projection::Source;
 
@@ -208,7 +208,7 @@ fn projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeSource, po
     }
 }
 
-/// Fields of the pod as files.
+/// Validates the files of a downward API source.
 fn fields<'a>(
     errors: &mut Errors,
     path: &str,
@@ -251,7 +251,7 @@ fn default_mode(errors: &mut Errors, path: &str, default_mode: Option<i32>) {
     }
 }
 
-/// Keys as files.
+/// Validates the `items` of a ConfigMap or Secret source.
 fn files<'a>(errors: &mut Errors, path: &str, items: &'a [KeyToPath], paths: &mut UsedPaths<'a>) {
     for (index, item) in items.iter().enumerate() {
         let path = format!("{path}.items[{index}]");
@@ -328,13 +328,13 @@ pub(super) fn mounts(errors: &mut Errors, path: &str, container: &Container, pod
             errors.check(path, limits::path(inner, limits::PATH_BYTES_MAX));
         }
         if !mount.sub_path.is_empty() && !mount.sub_path_expr.is_empty() {
-            errors.add(format!("{path}.subPathExpr"), "must not stand beside subPath");
+            errors.add(format!("{path}.subPathExpr"), "cannot be combined with subPath");
         }
         passing_on(errors, &path, mount, container);
     }
 }
 
-/// What becomes of mounts in the volume.
+/// Validates `mountPropagation` and `recursiveReadOnly`.
 fn passing_on(errors: &mut Errors, path: &str, mount: &VolumeMount, container: &Container) {
     let context = container.security_context.as_ref();
     let privileged = context.is_some_and(|context| context.privileged == Some(true));
@@ -351,6 +351,6 @@ fn passing_on(errors: &mut Errors, path: &str, mount: &VolumeMount, container: &
     if !mount.read_only {
         errors.add(path, "needs readOnly: true");
     } else if !mount.mount_propagation.is_empty() {
-        errors.add(path, "must not stand beside mountPropagation");
+        errors.add(path, "cannot be combined with mountPropagation");
     }
 }

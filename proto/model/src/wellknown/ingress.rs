@@ -1,4 +1,4 @@
-//! Annotations of Ingresses and their classes: those of ingress-nginx, which many manifests carry, and of other controllers.
+//! Annotations of Ingresses and IngressClasses: those of ingress-nginx, which many manifests use, and those of other controllers.
 //!
 //! The rows for Ingresses apply only to the built-in classes, through [`ingress::support`].
 
@@ -11,15 +11,15 @@ use crate::kinds::{ingress, ingress_class};
 const INGRESS: Of = Of::Kind(Kind::Ingress);
 const INGRESS_CLASS: Of = Of::Kind(Kind::IngressClass);
 
-/// What another controller of Ingresses would do; `false` says that it is not to.
+/// A feature of another ingress controller. `false` disables it and is accepted.
 const OF_OTHERS: Here = Refused(
     &["", "false"],
     "not supported: the nodes serve the Ingress, and would not do it; remove it",
 );
-/// Nobody is kept out.
+/// Source ranges that exclude no client.
 const EVERYBODY: &[&str] = &["", "0.0.0.0/0", "0.0.0.0/0,::/0"];
 
-/// As [`super::TABLE`].
+/// The rows for Ingresses, in the format of [`super::TABLE`].
 pub const INGRESSES: &[Known] = &[
     row(Label, Of::Kind(Kind::Node), ingress::NODE_LABEL, Obeyed(truth)),
     row(Annotation, INGRESS_CLASS, ingress_class::DEFAULT, Obeyed(truth)),
@@ -78,7 +78,7 @@ pub const INGRESSES: &[Known] = &[
         ingress::TIMEOUTS[1],
         Obeyed(ingress::check_seconds),
     ),
-    // How nginx does it: nothing is kept until it is whole, and no access is logged.
+    // nginx tuning that does not apply: the built-in controller does not buffer and has no access log.
     row(
         Annotation,
         INGRESS,

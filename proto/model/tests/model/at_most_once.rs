@@ -36,7 +36,7 @@ fn only_true_and_false_are_understood() {
     for value in ["\"yes\"", "\"True\"", "\"\"", "\"1\""] {
         check(&asking(value), &path, "must be true or false");
     }
-    check(&asking("true"), &path, "must be a text, is a boolean");
+    check(&asking("true"), &path, "must be a string, is a boolean");
     accepted(&asking("\"true\""));
     accepted(&asking("\"false\""));
 }
@@ -76,7 +76,7 @@ fn on_a_workload_itself_it_is_refused_with_its_place() {
     check(
         &above,
         &format!("metadata.annotations[{KEY}]"),
-        "is an annotation of pods and means nothing here: write it into spec.template.metadata.annotations",
+        "is a pod annotation and has no effect here: write it into spec.template.metadata.annotations",
     );
 }
 
@@ -113,5 +113,9 @@ fn a_pod_cannot_change_its_mind() {
         assert_eq!(refused[0].path, format!("metadata.annotations[{KEY}]"));
     }
     let denies = accepted(&asking("\"false\""));
-    assert_eq!(validate::update(&plain, &denies), [], "it says the same");
+    assert_eq!(
+        validate::update(&plain, &denies),
+        [],
+        "`false` equals no annotation"
+    );
 }

@@ -64,7 +64,7 @@ fn a_metric_says_what_is_to_be_used() {
         ),
     ] {
         match read("v2", &spec) {
-            Ok(_) => assert_eq!(path, "", "{spec} is taken"),
+            Ok(_) => assert_eq!(path, "", "{spec} was accepted"),
             Err(refusal) => assert!(!path.is_empty() && refusal.contains(path), "{refusal}"),
         }
     }

@@ -19,7 +19,7 @@ fn a_budget_says_one_number_or_share() {
         ("maxUnavailable: 50%, selector: {matchLabels: {a: b}}", ""),
         ("maxUnavailable: 0, unhealthyPodEvictionPolicy: AlwaysAllow", ""),
         ("minAvailable: 1, maxUnavailable: 1", "spec.maxUnavailable"),
-        ("selector: {}", "spec: says neither"),
+        ("selector: {}", "spec: must set minAvailable"),
         ("minAvailable: 101%", "spec.minAvailable"),
         ("maxUnavailable: -1", "spec.maxUnavailable"),
         ("maxUnavailable: many", "spec.maxUnavailable"),
@@ -33,7 +33,7 @@ fn a_budget_says_one_number_or_share() {
         ),
     ] {
         match read(spec) {
-            Ok(_) => assert_eq!(path, "", "{spec} is taken"),
+            Ok(_) => assert_eq!(path, "", "{spec} was accepted"),
             Err(refusal) => assert!(!path.is_empty() && refusal.contains(path), "{refusal}"),
         }
     }

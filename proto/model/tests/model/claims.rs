@@ -97,7 +97,7 @@ fn what_nobody_could_keep_is_refused_by_name() {
     check(
         &class("ebs.csi.aws.com"),
         "provisioner",
-        "nobody here makes volumes",
+        "unknown provisioner ebs.csi.aws.com",
     );
 }
 

@@ -23,7 +23,7 @@ fn what_could_not_come_as_it_is_written_is_refused() {
             "a",
             "schedule: '@daily', timeZone: Mars",
             "spec.timeZone",
-            "`Mars` is no time zone",
+            "`Mars` is not a known time zone",
         ),
         (
             "a",
@@ -55,6 +55,6 @@ fn its_jobs_are_looked_at_as_jobs_are() {
         "{apiVersion: batch/v1, kind: CronJob, metadata: {name: a}, spec: {schedule: '@daily', jobTemplate: {spec: {template: {spec: \
          {containers: [{name: a, image: a:1}]}}}}}}\n",
         "spec.jobTemplate.spec.template.spec.restartPolicy",
-        "has to be said",
+        "must be set for a Job",
     );
 }

@@ -1,4 +1,4 @@
-//! Kinds that programs bring along: their definitions, and what those make of their objects.
+//! CRDs, and the pruning, defaulting, validation and merging of their custom resources.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ fn gadget() -> Arc<Definition> {
     let definitions = definitions(GADGETS);
     definitions
         .get("gadgets.example.com")
-        .expect("it is there")
+        .expect("GADGETS defines this CRD")
         .clone()
 }
 
@@ -122,16 +122,16 @@ fn each_rule_of_a_schema_is_told_with_its_place() {
         (json!({}), "spec.size: is required"),
         (
             json!({ "size": "1" }),
-            "spec.size: must be a whole number, is a text",
+            "spec.size: must be a whole number, is a string",
         ),
         (json!({ "size": 0 }), "spec.size: must be at least 1, is 0"),
         (
             json!({ "size": 1, "tags": ["a", "b", "a"] }),
-            "spec.tags[2]: is there twice",
+            "spec.tags[2]: appears twice",
         ),
         (
             json!({ "size": 1, "limits": { "a": 1.5 } }),
-            "spec.limits[a]: must be a whole number or a text, is a number",
+            "spec.limits[a]: must be a whole number or a string, is a number",
         ),
         (
             json!({ "size": 1, "template": { "kind": "Pod" } }),
@@ -143,7 +143,7 @@ fn each_rule_of_a_schema_is_told_with_its_place() {
         ),
         (
             json!({ "size": 1, "one": { "a": "", "b": "" } }),
-            "spec.one: must fit exactly one of the forms that its schema names (oneOf)",
+            "spec.one: must match exactly one of the schemas in oneOf",
         ),
     ] {
         assert_eq!(wrong(spec.clone()), message, "{spec}");
@@ -190,7 +190,7 @@ fn an_apply_leaves_others_what_is_theirs() {
         custom::joined(version.schema(), &live, &new, said.as_ref(), &others)
     };
     let live = json!({ "spec": { "size": 3, "color": "blue", "parts": [{ "name": "x" }, { "name": "y", "weight": 1 }] } });
-    // What it said last and leaves out now goes; what nobody said stays.
+    // A field that this manager applied earlier and now omits is removed. A field that no manager applied is kept.
     let said = json!({ "spec": { "size": 3, "parts": [{ "name": "x" }] } });
     assert_eq!(
         joined(
@@ -201,7 +201,7 @@ fn an_apply_leaves_others_what_is_theirs() {
         ),
         json!({ "spec": { "size": 4, "color": "blue", "parts": [{ "name": "y", "weight": 1 }] } })
     );
-    // Unless somebody else says it too.
+    // The field is kept if another manager also applied it.
     let other = json!({ "spec": { "parts": [{ "name": "x" }] } });
     let both = joined(
         live.clone(),
@@ -252,7 +252,7 @@ fn what_makes_no_structural_schema_is_refused() {
         ),
         (
             "size: {$ref: '#/a'}",
-            "properties[size].$ref: a schema is written out",
+            "properties[size].$ref: references are not allowed",
         ),
         (
             "size: {type: integer, x-kubernetes-validations: [{rule: self >}]}",
@@ -268,7 +268,7 @@ fn what_makes_no_structural_schema_is_refused() {
     assert!(refused("name: gadgets.", "name: gadget.").contains("must be gadgets.example.com"));
 }
 
-/// As those of Prometheus' operator are: half a megabyte, with pods within them.
+/// The CRDs of the Prometheus operator have this size, because they embed pod specs.
 #[test]
 fn a_definition_of_half_a_megabyte_is_read_and_written_back() {
     fn level(text: &mut String, depth: usize, indent: usize) {

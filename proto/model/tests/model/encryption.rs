@@ -1,4 +1,4 @@
-//! The annotations by which a cluster is told to encrypt what pods send: where they may stand, and what they may say.
+//! Validation of the annotations that configure encryption of pod traffic.
 
 use crate::refusals::{check, pod};
 use model::read::manifests;

@@ -105,7 +105,7 @@ fn policies_are_taken_or_refused_by_name() {
         ),
     ] {
         match job("a", &format!("{before}{policy}, {TEMPLATE}")) {
-            Ok(_) => assert_eq!(path, "", "{policy} is taken"),
+            Ok(_) => assert_eq!(path, "", "{policy} was accepted"),
             Err(refusal) => assert!(!path.is_empty() && refusal.contains(path), "{policy}: {refusal}"),
         }
     }
@@ -164,7 +164,7 @@ fn what_waits_may_be_sent_elsewhere_and_what_is_elastic_may_grow() {
             ..JobStatus::default()
         });
     }
-    assert!(!changed(&waits, &elsewhere), "it has begun");
+    assert!(!changed(&waits, &elsewhere), "the Job has started");
     let of = |completions: i32, parallelism: i32| {
         format!("completionMode: Indexed, completions: {completions}, parallelism: {parallelism}, {TEMPLATE}")
     };

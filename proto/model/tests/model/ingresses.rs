@@ -26,9 +26,13 @@ fn what_no_node_could_serve_is_refused_with_its_place() {
     let backend = |backend: &str| manifest(&format!("defaultBackend: {{{backend}}}"));
     let path = "spec.rules[0].http.paths[0].path";
     for (text, place, message) in [
-        (manifest("ingressClassName: bulkhead"), "spec", "leads nowhere"),
+        (manifest("ingressClassName: bulkhead"), "spec", "has no backend"),
         (rule("192.0.2.1"), "spec.rules[0].host", "192.0.2.1 is an address"),
-        (rule("a.*.com"), "spec.rules[0].host", "`a.*.com`: a star stands"),
+        (
+            rule("a.*.com"),
+            "spec.rules[0].host",
+            "`a.*.com`: a wildcard must be",
+        ),
         (with_path("path: a, pathType: Prefix"), path, "must begin with /"),
         (
             with_path("path: \"/a//b\", pathType: Exact"),

@@ -43,7 +43,7 @@ fn how_a_pod_ends_has_to_be_said() {
             Err(refusals) => {
                 let told = refusals.to_string();
                 assert!(
-                    !is_right && told.contains("spec.template.spec.restartPolicy: has to be said"),
+                    !is_right && told.contains("spec.template.spec.restartPolicy: must be set for a Job"),
                     "{told}"
                 );
             }

@@ -206,7 +206,7 @@ fn amounts_are_those_of_machines_and_kernels() {
     check(
         &pod(", resources: {limits: {cpu: 500M}}", ""),
         "spec.containers[0].resources.limits[cpu]",
-        "`500M` is more processors than any machine has; did you mean `500m`?",
+        "`500M` is more CPUs than any machine has; did you mean `500m`?",
     );
     for (name, good, bad) in [
         ("net.ipv4.ip_local_port_range", "1024 65535", "1024-65535"),
@@ -245,7 +245,7 @@ fn an_object_has_no_more_than_is_stored() {
     assert!(
         refused[0]
             .message
-            .starts_with("has 30000 keys, too many to remember each")
+            .starts_with("has 30000 keys, too many to record")
     );
 }
 
@@ -280,6 +280,6 @@ fn what_was_stored_under_older_rules_can_still_be_changed() {
     assert_eq!(
         validate::changed(&stored, &labelled).len(),
         1,
-        "what is new is told"
+        "a new error is reported"
     );
 }

@@ -1,5 +1,5 @@
-//! Manifests as people write them: those of the fields that we have are read, defaulted, valid, and written back equal;
-//! of others each field that we lack is named.
+//! Realistic manifests: supported ones are parsed, defaulted, validated and written back unchanged; in the others, every unsupported field
+//! is reported.
 
 use crate::refusals::{check, pod};
 use model::custom::Definitions;
@@ -51,13 +51,13 @@ fn manifests_of_the_supported_fields_are_read_and_written_back_equal() {
 #[test]
 fn every_field_that_is_not_listed_is_named_with_its_place() {
     let text = include_str!("manifests/unsupported.yaml");
-    let refusals = manifests("unsupported.yaml", text.as_bytes()).expect_err("it is full of what we lack");
+    let refusals = manifests("unsupported.yaml", text.as_bytes()).expect_err("it has unsupported fields");
     let refused: Vec<(u32, String)> = refusals
         .refusals
         .iter()
         .map(|refusal| (refusal.line, refusal.to_string()))
         .collect();
-    // Each line that must be refused says so itself.
+    // A comment in the file marks each line that must be rejected.
     let marked: Vec<u32> = (1_u32..)
         .zip(text.lines())
         .filter(|(_, line)| line.contains("# refused"))
@@ -95,7 +95,7 @@ fn advice_loses_nothing_that_was_asked_for() {
             ", restartPolicy: Never",
             "",
             "containers[0].restartPolicy",
-            "not supported yet: write it beside containers",
+            "not supported yet: set it in the pod's spec",
         ),
         (
             ", lifecycle: {preStop: {tcpSocket: {port: 9000}}}",
@@ -188,7 +188,7 @@ fn of_a_pod_only_images_may_change() {
     };
     let old = make("a:1", "");
     assert_eq!(validate::update(&old, &make("a:2", "")), []);
-    // The policy that nobody wrote goes with the image, one that somebody wrote does not.
+    // A defaulted pull policy follows the image, but an explicit one may not change.
     assert_eq!(validate::update(&make("a", ""), &make("a:2", "")), []);
     let errors = validate::update(&make("a", ""), &make("a:2", ", imagePullPolicy: Never"));
     assert_eq!(errors.len(), 1);
@@ -249,14 +249,14 @@ fn objects_of_kinds_that_are_not_here_can_be_left_out() {
         "{said}"
     );
     assert!(lines[1].starts_with("f.yaml:5:"), "{said}");
-    // What is wrong with the others is told all the same.
+    // Errors in the other objects are still reported.
     let wrong = format!("{text}---\n{{apiVersion: v1, kind: Namespace, metadata: {{nam: a}}}}\n");
     let refusals =
         model::read::of_known_kinds("f.yaml", wrong.as_bytes(), &Definitions::default()).unwrap_err();
     assert!(refusals.to_string().contains("metadata.nam"), "{refusals}");
 }
 
-/// What charts and manifests of clusters with other storage say.
+/// Legacy storage settings from charts and from manifests for other provisioners.
 #[test]
 fn older_words_for_storage_mean_what_they_did() {
     let text = "
@@ -286,12 +286,12 @@ parameters: {type: pd-ssd}
     assert!(
         refusals
             .to_string()
-            .contains("parameters: `type` means nothing to bulkhead.io/local"),
+            .contains("parameters: `type` is not a parameter of bulkhead.io/local"),
         "{refusals}"
     );
 }
 
-/// Charts leave what nobody has set without a value.
+/// Helm charts render unset fields as null.
 #[test]
 fn a_field_with_nothing_but_empty_ones_is_empty_itself() {
     let text = pod(

@@ -1,7 +1,5 @@
 //! Tests of apply: example tests with one claim each, then property tests with arbitrary manifests and other writers.
 
-// The lint's exception for tests does not cover their helper functions.
-
 use std::collections::BTreeSet;
 
 use model::merge::{self, Known};
@@ -10,7 +8,7 @@ use proptest::prelude::*;
 use proto::v1::Object;
 
 fn object(yaml: &str) -> Object {
-    let mut read = read::manifests("test.yaml", yaml.as_bytes()).expect("the manifest is one");
+    let mut read = read::manifests("test.yaml", yaml.as_bytes()).expect("the manifest is valid");
     read.remove(0).object
 }
 
@@ -24,7 +22,7 @@ struct One {
 impl One {
     fn apply(&mut self, manager: &'static str, yaml: &str) -> Object {
         let manifest = read::manifests("test.yaml", yaml.as_bytes())
-            .expect("the manifest is one")
+            .expect("the manifest is valid")
             .remove(0);
         self.apply_object(manager, manifest.object, manifest.empty.into_iter().collect())
     }

@@ -1,4 +1,4 @@
-//! NetworkPolicies: what is filled in, what is refused, what their tables say.
+//! Defaulting, validation and pod selection of NetworkPolicies.
 
 use crate::refusals::check;
 use model::kinds::network_policy::selects;
@@ -56,29 +56,29 @@ fn a_selector_that_is_empty_is_another_than_none() {
         [(true, false), (false, true), (true, true)]
     );
     assert!(spec.ingress[1].from.is_empty());
-    // The same once it was written and read.
+    // The distinction survives a round trip through YAML.
     let first = read("ingress: [{from: [{podSelector: {}}]}, {}]");
     let mut again = manifests("f.yaml", write::yaml(&first).as_bytes()).unwrap();
     assert_eq!(again.remove(0).object, first);
 }
 
-/// The spec, and the one refusal: path below the spec, start of the message.
+/// Each case has a spec and the only expected error: its path relative to the spec, and the start of its message.
 const REFUSED: &[(&str, &str, &str)] = &[
-    ("ingress: [{from: [{}]}]", "ingress[0].from[0]", "means nobody"),
+    ("ingress: [{from: [{}]}]", "ingress[0].from[0]", "selects nothing"),
     (
         "egress: [{to: [{podSelector: {}, ipBlock: {cidr: 10.0.0.0/8}}]}]",
         "egress[0].to[0].ipBlock",
-        "stands alone",
+        "cannot be combined with a selector",
     ),
     (
         "ingress: [{from: [{ipBlock: {cidr: 10.0.0.0}}]}]",
         "ingress[0].from[0].ipBlock.cidr",
-        "must be a range",
+        "must be a CIDR",
     ),
     (
         "ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/08}}]}]",
         "ingress[0].from[0].ipBlock.cidr",
-        "must be a range",
+        "must be a CIDR",
     ),
     (
         "ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8, except: [11.0.0.0/16]}}]}]",
@@ -118,7 +118,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "policyTypes: [Egress, Egress]",
         "policyTypes[1]",
-        "Egress is there twice",
+        "Egress appears twice",
     ),
     (
         "podSelector: {matchExpressions: [{key: a, operator: In}]}",

@@ -33,12 +33,12 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: zone, matchLabelKeys: [app]}]}}",
         "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].matchLabelKeys",
-        "needs a labelSelector beside it",
+        "needs a labelSelector",
     ),
     (
         "affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: zone, labelSelector: {matchLabels: {app: a}}, matchLabelKeys: [app]}]}}",
         "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].matchLabelKeys[0]",
-        "`app` is asked for beside it already",
+        "`app` is already in the selector or a key list",
     ),
     (
         "affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: zone, labelSelector: {matchLabels: {apps.kubernetes.io/pod-index: '0'}}}]}}",
@@ -63,7 +63,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "topologySpreadConstraints: [{maxSkew: 1, topologyKey: a, whenUnsatisfiable: DoNotSchedule}, {maxSkew: 2, topologyKey: a, whenUnsatisfiable: DoNotSchedule}]",
         "topologySpreadConstraints[1]",
-        "there is another one for a that says the same",
+        "duplicates another constraint for a with the same whenUnsatisfiable",
     ),
 ];
 

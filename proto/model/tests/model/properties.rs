@@ -166,7 +166,7 @@ proptest! {
         bytes.splice(start..end, piece);
         match manifests("f", &bytes) {
             Ok(read) => for manifest in read {
-                let again = manifests("g", write::yaml(&manifest.object).as_bytes()).expect("what is written is read");
+                let again = manifests("g", write::yaml(&manifest.object).as_bytes()).expect("the writer's output parses");
                 prop_assert_eq!(&again[0].object, &manifest.object);
             },
             Err(refusals) => {
@@ -194,7 +194,7 @@ proptest! {
         let metadata = Some(ObjectMeta { name: "a".to_owned(), ..Default::default() });
         let binary_data = BTreeMap::from([("b".to_owned(), bytes)]);
         let object = object::from(ConfigMap { metadata, binary_data, ..Default::default() });
-        let read = manifests("f", write::yaml(&object).as_bytes()).expect("what is written is read");
+        let read = manifests("f", write::yaml(&object).as_bytes()).expect("the writer's output parses");
         prop_assert_eq!(&read[0].object, &object);
     }
 

@@ -5,7 +5,7 @@ use proto::v1::{LimitRange, Object};
 
 fn manifest(text: &str) -> Object {
     let read = read::manifests("m.yaml", text.as_bytes());
-    read.expect("the schema takes it").remove(0).object
+    read.expect("the manifest is valid").remove(0).object
 }
 
 /// Returns the paths of the validation errors.
@@ -108,7 +108,7 @@ fn bounds_of_huge_pages_have_a_level_and_give_whole_pages_that_are_not_shared() 
     for (item, part) in [
         (
             "type: Container, default: {hugepages-2Mi: 4Mi}, defaultRequest: {hugepages-2Mi: 2Mi}",
-            "defaultRequest[hugepages-2Mi]: is never shared: must be default, 4Mi",
+            "defaultRequest[hugepages-2Mi]: cannot be overcommitted: must be default, 4Mi",
         ),
         (
             "type: Container, default: {hugepages-2Mi: 3Mi}",

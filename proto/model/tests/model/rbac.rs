@@ -87,7 +87,7 @@ fn what_means_nothing_is_refused() {
             "Role",
             "{nonResourceURLs: [/x], verbs: [get]}",
             "rules[0].nonResourceURLs",
-            "a Role is of one namespace",
+            "non-resource URLs are not namespaced",
         ),
         (
             "ClusterRole",
@@ -113,7 +113,7 @@ fn what_means_nothing_is_refused() {
         (
             of_user("RoleBinding", "{kind: User, name: a, namespace: b}"),
             "subjects[0].namespace",
-            "a User is in no",
+            "a User is not namespaced",
         ),
         (
             of_user("ClusterRoleBinding", "{kind: ServiceAccount, name: a}"),
@@ -207,6 +207,6 @@ fn an_account_without_a_namespace_is_of_the_namespace_of_its_binding() {
     check(
         &binding("ClusterRoleBinding", "ClusterRole", account),
         "subjects[0].namespace",
-        "is required: a ClusterRoleBinding is in no namespace",
+        "is required: a ClusterRoleBinding has no namespace",
     );
 }

@@ -32,7 +32,7 @@ fn huge_pages_are_not_shared_and_a_volume_has_those_of_its_pod() {
     check(
         &text,
         &format!("{RESOURCES}.requests[hugepages-2Mi]"),
-        "is never shared: must be the limit, 4Mi",
+        "cannot be overcommitted: must be the limit, 4Mi",
     );
     let [small, large] = SIZES;
     let size = |limits: &str, medium: &str| {
@@ -51,7 +51,7 @@ fn huge_pages_are_not_shared_and_a_volume_has_those_of_its_pod() {
     assert!(
         size(both, "HugePages")
             .unwrap_err()
-            .contains("name one, as HugePages-2Mi")
+            .contains("specify one, such as HugePages-2Mi")
     );
     assert!(
         size("hugepages-2Mi: 2Mi", "HugePages-1Gi")
@@ -74,12 +74,12 @@ fn an_extended_resource_is_taken_whole_and_not_shared() {
         (
             "requests: {a.b/c: 1}",
             "requests[a.b/c]",
-            "is never shared, and needs a limit",
+            "cannot be overcommitted, and needs a limit",
         ),
         (
             "requests: {a.b/c: 1}, limits: {a.b/c: 2}",
             "requests[a.b/c]",
-            "is never shared: must be the limit, 2",
+            "cannot be overcommitted: must be the limit, 2",
         ),
         (
             "requests: {a.b/c: 3}, limits: {a.b/c: 2}",
@@ -121,7 +121,7 @@ fn a_policy_that_asks_for_nothing_is_not_stored() {
     check(
         &pod(one, ", restartPolicy: Never"),
         path,
-        "cannot say RestartContainer",
+        "cannot be RestartContainer",
     );
     let twice = pod(", resizePolicy: [{resourceName: cpu}, {resourceName: cpu}]", "");
     check(
@@ -134,7 +134,7 @@ fn a_policy_that_asks_for_nothing_is_not_stored() {
     check(
         &pod("", ", heldRequests: {cpu: 1}"),
         "spec.heldRequests",
-        "is kept by the cluster",
+        "is set by the cluster",
     );
 }
 

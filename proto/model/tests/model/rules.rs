@@ -1,4 +1,4 @@
-//! Rules in CEL of a definition: which are refused, and what the others say of objects.
+//! CEL validation rules of a CRD: which rules are rejected, and how the others validate custom resources.
 
 use model::custom::{Definitions, Meter};
 use model::read;
@@ -87,7 +87,7 @@ fn broken_of(metadata: ObjectMeta, spec: Value, before: Option<Value>) -> Vec<St
     let version = definitions
         .get("routes.example.com")
         .and_then(|it| it.kept())
-        .expect("it is there");
+        .expect("ROUTES has a storage version");
     let object = |spec| version.written(metadata.clone(), json!({ "spec": spec }));
     let broken = version.broken(&object(spec), before.map(object).as_ref(), &mut Meter::default());
     let told = broken.iter().map(|broken| match broken.reason {
@@ -118,7 +118,7 @@ fn each_rule_is_held_against_the_value_that_it_stands_at() {
             "spec.hosts: are not unique",
             "spec.hosts[1]: is an address",
             "spec.limits[cpu]: is nothing",
-            "spec.limits[gpu]: is nothing (the rule can't be decided: `x` is no quantity)",
+            "spec.limits[gpu]: is nothing (the rule could not be evaluated: `x` is not a valid quantity)",
             "spec.port: is no port",
             "spec.share: failed rule: self * 2.0 <= 2.0",
             "spec.size: only grows",
@@ -183,7 +183,7 @@ fn an_object_that_makes_a_rule_dear_is_refused() {
     let hosts =
         |count: usize| json!({ "hosts": Vec::from_iter((0..count).map(|number| format!("h{number}"))) });
     assert_eq!(broken(hosts(100), None), [""; 0]);
-    let told = "spec.hosts: are not unique (the rule can't be decided: it takes more than 1000000 steps)";
+    let told = "spec.hosts: are not unique (the rule could not be evaluated: it exceeds the cost limit of 1000000 steps)";
     assert_eq!(broken(hosts(1000), None), [told]);
 }
 
@@ -200,7 +200,7 @@ fn a_rule_that_can_not_be_carried_out_is_refused_with_its_definition() {
         (
             "[self.most]",
             "[most]",
-            "messageExpression: `most` is no variable",
+            "messageExpression: `most` is not a declared variable",
         ),
         (
             "fieldPath: .least",
@@ -233,7 +233,7 @@ fn a_rule_that_can_not_be_carried_out_is_refused_with_its_definition() {
         (
             share,
             "rule: 'true', optionalOldSelf: true",
-            "optionalOldSelf: is for rules with oldSelf",
+            "optionalOldSelf: requires a rule that uses oldSelf",
         ),
         (share, "rule: 'true', mesage: a", "mesage: unknown field"),
         (share, "message: a", "rule: is required"),
@@ -267,7 +267,7 @@ fn patterns_are_read_as_go_reads_them() {
         let version = definitions
             .get("routes.example.com")
             .and_then(|it| it.kept())
-            .expect("it is there");
+            .expect("ROUTES has a storage version");
         for (text, count) in [(right, 0), (other, 1)] {
             let said = json!({ "spec": { "text": text } });
             let broken = version.broken(

@@ -38,7 +38,7 @@ fn kubernetes_defaults_are_filled_in() {
         ("ClusterIP", "None")
     );
     assert_eq!(it.internal_traffic_policy, "Cluster");
-    assert_eq!(it.external_traffic_policy, "", "nobody reaches it from outside");
+    assert_eq!(it.external_traffic_policy, "", "it is not externally reachable");
     assert_eq!(it.ports[0].protocol, "TCP");
     assert_eq!(
         it.ports[0].target_port.as_ref().unwrap().value,
@@ -87,7 +87,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "ports: [{port: 80, targetPort: no_port}]",
         "ports[0].targetPort",
-        "`no_port` is not a name of a port",
+        "`no_port` is not a valid port name",
     ),
     (
         "ports: [{port: 80, nodePort: 30000}]",
@@ -128,7 +128,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "externalIPs: [169.254.169.254], ports: [{port: 80}]",
         "externalIPs[0]",
-        "169.254.169.254 means something else",
+        "169.254.169.254 is a loopback, link-local",
     ),
     (
         "externalIPs: ['::1'], ports: [{port: 80}]",
@@ -164,7 +164,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "loadBalancerSourceRanges: [192.0.2.0/24, 192.0.2.1], type: LoadBalancer, ports: [{port: 80}]",
         "loadBalancerSourceRanges[1]",
-        "must be a range of addresses",
+        "must be a CIDR",
     ),
     (
         "trafficDistribution: PreferFar, ports: [{port: 80}]",
@@ -290,7 +290,7 @@ fn endpoints_lead_nowhere_that_means_something_else_to_a_node() {
         check(
             &text,
             "endpoints[0].addresses[0]",
-            &format!("{address} means something else"),
+            &format!("{address} is a loopback, link-local"),
         );
     }
     for (rest, path, message) in [
@@ -308,7 +308,7 @@ fn endpoints_lead_nowhere_that_means_something_else_to_a_node() {
         (
             "addressType: IPv4, ports: [{port: 1}, {port: 2}]",
             "ports[1].name",
-            "`` is there twice",
+            "`` appears twice",
         ),
     ] {
         check(&slice(rest), path, message);
@@ -327,5 +327,8 @@ fn a_change_of_the_type_alone_is_not_refused_for_what_the_old_type_brought() {
     };
     assert_eq!(changed("NodePort", 30080), Ok(()));
     assert_eq!(changed("ClusterIP", 30080), Ok(()));
-    assert!(changed("ClusterIP", 30081).is_err(), "this one was written anew");
+    assert!(
+        changed("ClusterIP", 30081).is_err(),
+        "the update changed the node port"
+    );
 }

@@ -13,7 +13,7 @@ fn text(name: &str, more: &str) -> String {
 }
 
 fn set(more: &str) -> Object {
-    let mut all = read::manifests("f.yaml", text("db", more).as_bytes()).expect("it is taken");
+    let mut all = read::manifests("f.yaml", text("db", more).as_bytes()).expect("the manifest is valid");
     all.remove(0).object
 }
 

@@ -1,10 +1,10 @@
-//! What is refused, where and with which words: one test a claim.
+//! Strict manifest parsing: the inputs that are rejected, with the position and text of each error.
 
 mod bounds;
 
 use model::read::manifests;
 
-/// Every line of the refusals.
+/// Returns the lines of the error output.
 fn refused(text: &str) -> Vec<String> {
     refused_bytes(text.as_bytes())
 }
@@ -20,7 +20,7 @@ fn accepted(text: &str) -> Vec<model::read::Manifest> {
     manifests("f.yaml", text.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}\nin\n{text}"))
 }
 
-/// A pod whose container has these further lines.
+/// Builds a pod with these extra lines in its container.
 fn pod(lines: &str) -> String {
     let mut text = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: web\nspec:\n  containers:\n  - name: web\n    image: nginx:1\n".to_owned();
     for line in lines.lines() {
@@ -53,7 +53,7 @@ fn a_field_of_kubernetes_is_not_supported_yet() {
     accepted(&pod("lifecycle: null\nvolumeDevices: []"));
 }
 
-/// Or else a manifest that was applied before would ask for newer agents, and make its pods anew.
+/// Otherwise a manifest that was applied earlier would require newer agents and recreate its pods.
 #[test]
 fn a_default_that_is_written_out_is_read_as_silence() {
     let with = |spec: &str| {
@@ -136,9 +136,9 @@ fn wrong_types_say_what_to_write() {
         ),
         &[
             "f.yaml:9:14: spec.containers[0].command: must be a list, is a single value; write it as `- ` and the value, or in [ ]",
-            "f.yaml:10:12: spec.containers[0].args[0]: must be a text, is a number: write \"1\" with quotes",
-            "f.yaml:10:15: spec.containers[0].args[1]: must be a text, is a boolean: write \"true\" with quotes",
-            "f.yaml:11:17: spec.containers[0].workingDir: must be a text, is a mapping",
+            "f.yaml:10:12: spec.containers[0].args[0]: must be a string, is a number: write \"1\" with quotes",
+            "f.yaml:10:15: spec.containers[0].args[1]: must be a string, is a boolean: write \"true\" with quotes",
+            "f.yaml:11:17: spec.containers[0].workingDir: must be a string, is a mapping",
             "f.yaml:12:12: spec.containers[0].ports: must be a list, is a mapping; put `- ` in front",
             "f.yaml:13:5: spec.containers[0].volumeDevices: not supported yet: remove it",
         ],
@@ -146,7 +146,7 @@ fn wrong_types_say_what_to_write() {
     assert_refused(
         &pod("ports:\n- containerPort: \"80\"\n- containerPort: 1.5\n- containerPort: 99999999999"),
         &[
-            "f.yaml:10:22: spec.containers[0].ports[0].containerPort: must be a number, is a text: write 80 without quotes",
+            "f.yaml:10:22: spec.containers[0].ports[0].containerPort: must be a number, is a string: write 80 without quotes",
             "f.yaml:11:22: spec.containers[0].ports[1].containerPort: must be a whole number, is `1.5`",
             "f.yaml:12:22: spec.containers[0].ports[2].containerPort: 99999999999 is out of range: from -2147483648 to 2147483647",
         ],
@@ -159,8 +159,8 @@ fn old_booleans_are_refused() {
         &pod("securityContext:\n  privileged: yes\n  runAsNonRoot: \"true\"\nenv:\n- name: A\n  value: on"),
         &[
             "f.yaml:10:19: spec.containers[0].securityContext.privileged: must be true or false: write true instead of yes",
-            "f.yaml:11:21: spec.containers[0].securityContext.runAsNonRoot: must be true or false, is a text: write true without quotes",
-            "f.yaml:14:14: spec.containers[0].env[0].value: must be a text, is a boolean: write \"on\" with quotes",
+            "f.yaml:11:21: spec.containers[0].securityContext.runAsNonRoot: must be true or false, is a string: write true without quotes",
+            "f.yaml:14:14: spec.containers[0].env[0].value: must be a string, is a boolean: write \"on\" with quotes",
         ],
     );
 }
@@ -169,7 +169,7 @@ fn old_booleans_are_refused() {
 fn an_unquoted_number_is_no_label() {
     assert_refused(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: a\n  labels:\n    ver: 1.10\n",
-        &["f.yaml:6:10: metadata.labels[ver]: must be a text, is a number: write \"1.10\" with quotes"],
+        &["f.yaml:6:10: metadata.labels[ver]: must be a string, is a number: write \"1.10\" with quotes"],
     );
 }
 
@@ -204,12 +204,9 @@ fn an_alias_is_read_as_what_it_repeats() {
     assert_eq!(model::object::meta(&read[0].object).annotations["app"], "web");
     assert_refused(
         "a: &a [*a]\n",
-        &["f.yaml:1:8: the alias stands inside of what it repeats"],
+        &["f.yaml:1:8: the alias is inside the node that it refers to"],
     );
-    assert_refused(
-        "a: *b\n",
-        &["f.yaml:1:4: an alias to an anchor that is not there"],
-    );
+    assert_refused("a: *b\n", &["f.yaml:1:4: an alias to an undefined anchor"]);
 }
 
 #[test]
@@ -277,7 +274,7 @@ fn tags_and_merges_are_refused() {
         refused,
         [
             "f.yaml:5:3: merge keys (`<<`) are not supported: write the fields out",
-            "f.yaml:6:12: tags are not supported: remove `!!str`; quotes make a text",
+            "f.yaml:6:12: tags are not supported: remove `!!str`; use quotes for a string",
             "f.yaml:7:3: the key `on` must be quoted: YAML takes it for a boolean",
         ]
     );
@@ -335,7 +332,7 @@ fn octal_modes_are_read_as_kubernetes_reads_them() {
     assert_refused(
         text,
         &[
-            "f.yaml:6:57: spec.volumes[0].configMap.defaultMode: must be a number, is a text: write 420 without quotes",
+            "f.yaml:6:57: spec.volumes[0].configMap.defaultMode: must be a number, is a string: write 420 without quotes",
         ],
     );
 }
@@ -452,7 +449,7 @@ fn keys_and_texts_that_kubernetes_reads_otherwise_are_refused() {
     assert_refused(
         &pod("env:\n- name: A\n  value: y\n- name: B\n  value: 123e4567"),
         &[
-            "f.yaml:11:14: spec.containers[0].env[0].value: must be a text, is a boolean: write \"y\" with quotes",
+            "f.yaml:11:14: spec.containers[0].env[0].value: must be a string, is a boolean: write \"y\" with quotes",
         ],
     );
     assert_refused(
@@ -491,7 +488,7 @@ fn what_is_refused_hides_no_neighbour_and_moves_none() {
         "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec:\n  containers:\n  - 5\n  - name: b\n    image: [c]\n    imagePullPolicy: Sometimes\n  - name: C\n    image: d\n",
         &[
             "f.yaml:6:5: spec.containers[0]: must be a mapping of fields, is a single value",
-            "f.yaml:8:12: spec.containers[1].image: must be a text, is a list",
+            "f.yaml:8:12: spec.containers[1].image: must be a string, is a list",
             "f.yaml:9:22: spec.containers[1].imagePullPolicy: must be Always, IfNotPresent or Never, is `Sometimes`",
             "f.yaml:10:11: spec.containers[2].name: `C` is not a DNS-1123 label: lower case letters, digits and `-`, a letter or digit at both ends; for example `c`",
         ],
@@ -533,7 +530,7 @@ fn slips_of_indentation_are_named() {
     for (text, hint) in [
         (
             "a:\n  - b:\n      -name: web\n       image: x\n",
-            "write a space behind the `-` of line 3",
+            "write a space after the `-` of line 3",
         ),
         ("a:\n  b: 1\n c: 2\n", "is the line indented as those beside it?"),
     ] {

@@ -1,4 +1,4 @@
-//! What is refused although it fits the schema: one row a rule, each of which must be the only refusal.
+//! Validation of manifests that parse. Each row violates one rule and must produce exactly one error.
 
 mod containers;
 mod valid_in_kubernetes;
@@ -12,7 +12,7 @@ fn deployment(spec: &str, pod: &str, image: &str) -> String {
     )
 }
 
-/// The spec's fields, and the one refusal (path below the spec).
+/// Each case has pod spec fields and the only expected error: its path relative to the spec, and the start of its message.
 const SPEC: &[(&str, &str, &str)] = &[
     (
         "restartPolicy: Onfailure",
@@ -173,7 +173,7 @@ const SPEC: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// A deployment's spec, and the one refusal (path below the spec).
+/// The same for the fields of a Deployment's spec.
 const DEPLOYMENT: &[(&str, &str, &str)] = &[
     ("replicas: -1", "replicas", "must be at least 0, is -1"),
     (
@@ -288,7 +288,7 @@ fn mounts_are_checked_against_each_other() {
         (
             "{name: v, mountPath: /a, subPath: a, subPathExpr: $(A)}",
             "[0].subPathExpr",
-            "must not stand beside subPath",
+            "cannot be combined with subPath",
         ),
         (
             "{name: v, mountPath: /a, mountPropagation: Bidirectional}",
@@ -369,7 +369,7 @@ fn metadata_is_checked() {
     check(
         &slow,
         "metadata.annotations[kubernetes.io/egress-bandwidth]",
-        "must be a text, is a number",
+        "must be a string, is a number",
     );
     let armored = pod("", "").replace(
         "name: p",

@@ -1,4 +1,4 @@
-//! Labels and annotations that mean something in Kubernetes: each row of the table holds what it says.
+//! Checks that each well-known label and annotation is handled as its table row specifies.
 
 use crate::refusals::{check, pod};
 use model::Kind;
@@ -8,7 +8,7 @@ use model::wellknown::{self, Here, INGRESSES, Of, Place, TABLE};
 
 const POD: Of = Of::Kind(Kind::Pod);
 
-/// An object of those that a row is of, with this label or annotation.
+/// Builds an object of the row's kind with this label or annotation.
 fn annotated(place: Place, of: Of, key: &str, value: &str) -> String {
     let field = match place {
         Place::Label => "labels",
@@ -44,7 +44,7 @@ fn each_row_is_obeyed_taken_or_refused_by_name() {
     {
         let key = row.key.replace('*', "c");
         let found = wellknown::find(row.place, row.of, &key).expect("each row is found");
-        assert_eq!(found.key, row.key, "a family stands before one of its own");
+        assert_eq!(found.key, row.key, "a wildcard row shadows this row");
         let field = if row.place == Place::Label {
             "labels"
         } else {
@@ -66,7 +66,12 @@ fn each_row_is_obeyed_taken_or_refused_by_name() {
                 ]
                 .into_iter()
                 .find(|value| check(value).is_ok());
-                (&[value.expect("some value is one")][..].to_vec().leak()[..], None)
+                (
+                    &[value.expect("one of the sample values is valid")][..]
+                        .to_vec()
+                        .leak()[..],
+                    None,
+                )
             }
             Here::Says => (&["x"], None),
         };
@@ -75,7 +80,7 @@ fn each_row_is_obeyed_taken_or_refused_by_name() {
             assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
         }
         if let (Some(message), Of::Kind(Kind::Ingress)) = (bad, row.of) {
-            // Admission refuses it, and only for the built-in classes.
+            // Admission rejects it, and only for the built-in classes.
             assert_eq!(classify(&key, "other"), Support::Unsupported(message.to_owned()));
         } else if let Some(message) = bad {
             let text = annotated(row.place, row.of, &key, "other");
@@ -92,7 +97,7 @@ fn what_an_absent_kind_carries_is_decided_when_it_comes() {
             assert_eq!(
                 Kind::named(kind),
                 None,
-                "what does {key} do, now that it is here?"
+                "the kind is supported now: decide how to handle {key}"
             );
         }
     }

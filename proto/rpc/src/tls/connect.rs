@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::CONNECT_TIMEOUT;
 
-/// No address responded. Has the error of each address.
+/// No address responded. Contains the error of each address.
 #[derive(Debug)]
 pub struct ConnectError {
     failures: Vec<(String, io::Error)>,

@@ -43,7 +43,7 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
                 written => self.held.advance(written),
             }
         }
-        self.held = BytesMut::new(); // thousands of connections are silent
+        self.held = BytesMut::new(); // free the buffer, because thousands of connections are idle
         Poll::Ready(Ok(()))
     }
 }

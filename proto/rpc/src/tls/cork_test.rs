@@ -1,4 +1,4 @@
-//! The real h2 above a corked stream.
+//! Tests of the corked stream under the real h2 library.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use tokio_util::io::InspectWriter;
 
 use super::Corked;
 
-/// Calls that wait for their answers on a connection with room for so many bytes, and how often its server has written.
+/// Opens `count` pending calls on a connection that buffers `room` bytes. Also returns the number of the server's writes.
 async fn calls(count: usize, room: usize) -> (Vec<(SendResponse<Bytes>, ResponseFuture)>, Arc<AtomicUsize>) {
     let (near, far) = tokio::io::duplex(room);
     let writes = Arc::new(AtomicUsize::new(0));
@@ -57,7 +57,7 @@ async fn answers_that_are_ready_together_are_one_write() {
     assert_eq!(writes.load(Ordering::Relaxed), 1);
 }
 
-/// With a version of h2 that ends its turn on a frame of data, a watch's last event would never come.
+/// If a version of h2 made its final flush after a DATA frame, the last event of a watch would never arrive.
 #[tokio::test(start_paused = true)]
 async fn data_that_nothing_follows_arrives_whatever_its_size_and_the_room() {
     for room in [100, 5_000, 1 << 20] {

@@ -71,7 +71,7 @@ impl ServerCertVerifier for PinnedCa {
                 .map_err(|cause| Error::General(cause.to_string()))?;
             return verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         }
-        Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) // another cluster, or someone in between
+        Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) // another cluster, or a man in the middle
     }
 
     fn verify_tls12_signature(

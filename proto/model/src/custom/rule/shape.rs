@@ -1,6 +1,7 @@
-//! What the schema says of the values in a rule, so that a field that is misspelt is refused with the definition, and not with each object.
+//! Type-checks a rule against its schema, so that a misspelled field is rejected with the CRD instead of with every object.
 //!
-//! Deviation: Kubernetes knows the type of everything and refuses more. What is let through here is an error when the rule is looked at.
+//! Deviation: Kubernetes infers the type of every expression and rejects more rules. Here the remaining type errors occur during
+//! evaluation.
 
 use std::rc::Rc;
 
@@ -10,13 +11,13 @@ use crate::text::shown;
 use cel::pattern::Pattern;
 use cel::{Expression, Loop, Operator, Over, Type, Value};
 
-/// What is known of a value before there is one.
+/// The statically known type of a value.
 #[derive(Clone)]
 pub(super) enum Shape<'a> {
     Unknown,
-    /// Its type alone.
+    /// Only the CEL type is known.
     Of(Type),
-    /// Of an object. `is_whole`: it has a kind and metadata, whatever its schema says.
+    /// A value with a schema. With `is_whole`, it is a resource, which has `apiVersion`, `kind` and `metadata` regardless of the schema.
     Part {
         schema: &'a Schema,
         is_whole: bool,
@@ -24,7 +25,7 @@ pub(super) enum Shape<'a> {
     Optional(Rc<Shape<'a>>),
 }
 
-/// Whether an expression can give a value of this type.
+/// Checks that an expression can return a value of the type `gives`.
 pub(super) fn check(
     expression: &Expression,
     site: Site<'_>,
@@ -40,7 +41,7 @@ pub(super) fn check(
     Variables(vec![own, old]).shape(expression)?.must_be(gives)
 }
 
-/// The type that values of a schema have in rules; none: it may be any.
+/// Returns the CEL type for a schema, or `None` if it allows several types.
 pub(super) fn type_of(schema: &Schema) -> Option<Type> {
     let format = schema.limits.as_ref().map_or("", |limits| &limits.format);
     Some(match (schema.of.filter(|_| !schema.int_or_string)?, format) {
@@ -115,7 +116,7 @@ impl<'a> Shape<'a> {
         }
     }
 
-    /// Of an item of a list, or a value of a map.
+    /// Returns the type of a list item or map value.
     fn item(&self) -> Self {
         match self {
             Self::Optional(shape) => shape.item().optional(),
@@ -124,7 +125,7 @@ impl<'a> Shape<'a> {
         }
     }
 
-    /// Of the value that an optional one may have.
+    /// Returns the type inside an optional.
     fn within(&self) -> Self {
         match self {
             Self::Optional(shape) => Self::clone(shape),
@@ -133,7 +134,7 @@ impl<'a> Shape<'a> {
     }
 }
 
-/// By their places.
+/// The types of the variables in scope, by index.
 struct Variables<'a>(Vec<Shape<'a>>);
 
 impl<'a> Variables<'a> {
@@ -155,7 +156,7 @@ impl<'a> Variables<'a> {
         self.above(expression, &parts)
     }
 
-    /// That of an expression whose parts have these.
+    /// Returns the type of an expression, given the types of its children.
     fn above(&self, expression: &Expression, parts: &[Shape<'a>]) -> Result<Shape<'a>, String> {
         Ok(match expression {
             Expression::Literal(Value::Null) | Expression::Loop(_) | Expression::Bind { .. } => {

@@ -1,4 +1,4 @@
-//! Which rules an object breaks.
+//! Evaluates the CEL rules of a schema against an object.
 
 use base64::Engine;
 use serde_json::Value as Json;
@@ -13,19 +13,19 @@ use cel::format;
 use cel::time;
 use cel::{Error, Key, List, Meter, Type, Value};
 
-/// Of what a `messageExpression` gives: Kubernetes' own limit. In place of a longer one `message` is said.
+/// Maximum length of a `messageExpression` result, as in Kubernetes. `message` replaces a longer result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
-/// A rule that does not hold.
+/// A violation of a rule.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Broken {
-    /// Where, and what the rule says then.
+    /// The field path and the rule's message.
     pub error: FieldError,
-    /// Kubernetes' word for it, as `FieldValueForbidden`.
+    /// The Kubernetes reason, such as `FieldValueForbidden`.
     pub reason: &'static str,
 }
 
-/// The rules that an object breaks which is as its schema says otherwise. `before`: what it was.
+/// Returns the rule violations of an object that has passed OpenAPI validation. `before` is the previous object in an update.
 pub(in crate::custom) fn broken(
     schema: &Schema,
     object: &Json,
@@ -49,7 +49,7 @@ pub(in crate::custom) fn broken(
     verdict.broken
 }
 
-/// A part of an object: as it is written, and as rules see it.
+/// One value of an object, as JSON and as a CEL value.
 type Part<'a> = (&'a Json, &'a Value);
 
 #[derive(Clone, Copy)]
@@ -57,12 +57,12 @@ struct Seen<'a> {
     schema: &'a Schema,
     now: Part<'a>,
     before: Option<Part<'a>>,
-    /// Something above it is as it was.
+    /// Whether an enclosing value is unchanged by the update.
     is_kept: bool,
 }
 
 struct Verdict<'a> {
-    /// Where we are: `.name` or `[index]` for each step.
+    /// The path of the current value, with one `.name` or `[index]` per segment.
     path: Vec<String>,
     broken: Vec<Broken>,
     is_spent: bool,
@@ -79,7 +79,7 @@ fn item<'a>((json, value): Part<'a>, place: usize) -> Option<Part<'a>> {
     Some((json.get(place)?, list.items.get(place)?))
 }
 
-/// The item with this key.
+/// Returns the list item with this key.
 fn keyed<'a>(part: Part<'a>, key: &str) -> Option<Part<'a>> {
     let Value::List(list) = part.1 else { return None };
     item(part, *list.places.get(key)?)
@@ -98,7 +98,7 @@ impl Verdict<'_> {
             return;
         }
         let before = before.filter(|before| !before.0.is_null());
-        // A rule may be newer than the object, and what is not changed may stay as it is (Kubernetes, "Validation ratcheting").
+        // A rule may be newer than the object, so unchanged values are exempt (Kubernetes, "Validation ratcheting").
         let is_kept = seen.is_kept || before.is_some_and(|before| before.0 == now.0);
         for rule in &schema.rules {
             let before = before.map(|before| before.1.clone());
@@ -161,13 +161,13 @@ impl Verdict<'_> {
                 )
             }
             Ok(other) => (
-                format!("{} (the rule gives a {})", rule.message, other.of().name()),
+                format!("{} (the rule returned a {})", rule.message, other.of().name()),
                 REASONS[0],
             ),
             Err(cause) => {
                 self.is_spent = cause == Error::Spent;
                 (
-                    format!("{} (the rule can't be decided: {cause})", rule.message),
+                    format!("{} (the rule could not be evaluated: {cause})", rule.message),
                     REASONS[0],
                 )
             }
@@ -179,7 +179,7 @@ impl Verdict<'_> {
         self.broken.push(Broken { error, reason });
     }
 
-    /// What its `messageExpression` says, where that is one line.
+    /// Evaluates the rule's `messageExpression`. Returns `None` unless the result is one line within the length limit.
     fn told(&mut self, rule: &Rule, variables: &[Value]) -> Option<String> {
         let Ok(Value::Text(text)) = cel::evaluate(rule.told.as_ref()?, variables, self.meter) else {
             return None;
@@ -190,7 +190,7 @@ impl Verdict<'_> {
     }
 }
 
-/// A value as rules see it.
+/// Converts JSON to a CEL value.
 fn value(schema: &Schema, json: &Json) -> Value {
     static UNKNOWN: Schema = Schema::unknown();
     match json {
@@ -221,7 +221,7 @@ fn value(schema: &Schema, json: &Json) -> Value {
             }
         }
         Json::Object(fields) => {
-            // A field that is null is not there.
+            // A null field counts as absent.
             let there = fields.iter().filter(|(_, json)| !json.is_null());
             let entries = there.map(|(name, json)| {
                 (
@@ -234,7 +234,7 @@ fn value(schema: &Schema, json: &Json) -> Value {
     }
 }
 
-/// What a text stands for by its format.
+/// Converts a string to the CEL type of its `format`.
 fn formatted(schema: &Schema, text: &str) -> Option<Value> {
     match type_of(schema)? {
         Type::Bytes => format::BASE64

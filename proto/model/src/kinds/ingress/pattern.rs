@@ -1,7 +1,7 @@
-//! Paths that are patterns, as ingress-nginx has them (its docs/examples/rewrite): `/shop(/|$)(.*)` with `rewrite-target: /$2` asks
-//! the program behind it for what follows `/shop`. Hardly anybody writes another pattern, so these ends are all that is known.
+//! Regular expression paths in the style of ingress-nginx (its docs/examples/rewrite). `/shop(/|$)(.*)` with `rewrite-target: /$2` forwards
+//! the part after `/shop` to the backend. Other patterns are rare, so only a literal prefix followed by one of a few suffixes is supported.
 //!
-//! Deviation: elements are compared whole, and letters as they are. nginx takes `/Shopping` for `/shop/?(.*)` too.
+//! Deviation: matching is case-sensitive and compares whole path segments. nginx also matches `/Shopping` with `/shop/?(.*)`.
 
 use proto::v1::{HttpIngressPath, Ingress};
 
@@ -9,7 +9,7 @@ use super::{EXACT, REGEX, REWRITE};
 use crate::text::shown;
 use crate::validate::Errors;
 
-/// How a pattern ends, and which of its groups has what follows; 0: none.
+/// The supported suffixes, each with the capture group that holds the rest of the path, or 0 if there is none.
 const ENDS: [(&str, u8); 8] = [
     ("(/|$)(.*)", 2),
     ("(/|$)(.+)", 2),
@@ -20,19 +20,19 @@ const ENDS: [(&str, u8); 8] = [
     ("/.*", 0),
     ("/.+", 0),
 ];
-/// What stands in patterns alone.
+/// The characters that mark a path as a regular expression.
 const SIGNS: [char; 12] = ['*', '(', ')', '[', ']', '$', '^', '|', '\\', '?', '+', '{'];
 
-/// A path that is a pattern.
+/// A supported regular expression path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern<'p> {
-    /// What stands before the end, without a slash behind it.
+    /// The literal prefix, without a trailing slash.
     pub prefix: &'p str,
     group: u8,
 }
 
 impl<'p> Pattern<'p> {
-    /// None where it is a plain path, or a pattern that is not known.
+    /// Returns `None` for a plain path or an unsupported pattern.
     pub fn of(path: &'p str) -> Option<Self> {
         let (end, group) = ENDS.iter().find(|(end, _)| path.ends_with(end))?;
         let prefix = path.strip_suffix(end)?.trim_start_matches('^');
@@ -43,13 +43,13 @@ impl<'p> Pattern<'p> {
     }
 }
 
-/// What a `rewrite-target` has before its `$1`, and which group that is; none where it has no such thing.
+/// Splits a `rewrite-target` such as `/api/$1` into its prefix and group number. Returns `None` if it does not end in a group reference.
 pub fn with_rest(target: &str) -> Option<(&str, u8)> {
     let (before, group) = target.split_once('$')?;
     Some((before, group.parse().ok()?))
 }
 
-/// Whether the paths of an Ingress are patterns where they look like it.
+/// Whether the annotations enable regular expression paths.
 pub(super) fn are_patterns(ingress: &Ingress) -> bool {
     let meta = ingress.metadata.as_ref();
     let says = |key: &str, is_so: fn(&str) -> bool| {
@@ -66,14 +66,14 @@ pub(super) fn literal_prefix(path: &str) -> &str {
         .map_or(path, |(prefix, _)| prefix.trim_end_matches('.'))
 }
 
-/// Whether agents have to know patterns to serve it.
+/// Whether serving the Ingress requires agents that support regular expression paths.
 pub fn has_patterns(ingress: &Ingress) -> bool {
     let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
     let mut paths = rules.flat_map(|rule| rule.http.iter().flat_map(|http| &http.paths));
     are_patterns(ingress) && paths.any(|path| path.path.contains(SIGNS))
 }
 
-/// A path of an Ingress whose paths are patterns; `rewrite`: its `rewrite-target`.
+/// Validates a path of an Ingress that enables regular expressions. `rewrite` is its `rewrite-target`.
 pub(super) fn check(errors: &mut Errors, place: &str, path: &HttpIngressPath, rewrite: &str) {
     let text = path.path.as_str();
     let pattern = Pattern::of(text).filter(|_| path.path_type != EXACT);

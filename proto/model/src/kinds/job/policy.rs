@@ -98,11 +98,11 @@ pub(super) fn failures(errors: &mut Errors, path: &str, spec: &JobSpec) {
     if restart_policy(spec) != "Never" {
         errors.add(
             &field,
-            "needs restartPolicy: Never: other pods do not fail, their containers are started again",
+            "needs restartPolicy: Never: otherwise containers are restarted and the pod does not fail",
         );
     }
     if !replaces_ended(spec) {
-        let message = "must be Failed with podFailurePolicy: how a pod fails is known only when it has ended";
+        let message = "must be Failed with podFailurePolicy: the policy can be evaluated only after a pod has terminated";
         errors.add(format!("{path}.podReplacementPolicy"), message);
     }
     if policy.rules.len() > RULES_MAX {
@@ -161,7 +161,7 @@ fn exit_codes(
         errors.add(&field, message);
     }
     if codes.operator == "In" && codes.values.contains(&0) {
-        errors.add(&field, "must not have 0, by which no pod fails");
+        errors.add(&field, "must not have 0, which is not a failure");
     }
     if codes.values.windows(2).any(|pair| pair[0] >= pair[1]) {
         errors.add(&field, "must be in ascending order, each once");

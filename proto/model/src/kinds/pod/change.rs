@@ -15,7 +15,7 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     if before.ephemeral_containers != after.ephemeral_containers {
         errors.add(
             "spec.ephemeralContainers",
-            "stay as they are; `ctl debug` adds others",
+            "cannot be changed or removed; add one with `ctl debug`",
         );
         allowed
             .ephemeral_containers
@@ -28,7 +28,7 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     {
         errors.add(
             "spec.tolerations",
-            "a pod can get more, and keeps those that it has as they are",
+            "existing tolerations of a pod cannot change; only additions are allowed",
         );
     }
     allowed.tolerations.clone_from(&after.tolerations);
@@ -37,7 +37,7 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     {
         errors.add(
             "spec.activeDeadlineSeconds",
-            format!("of a pod can only become less than it is, {old}"),
+            format!("of a pod can only be decreased from {old}"),
         );
     }
     allowed.active_deadline_seconds = after.active_deadline_seconds;
@@ -53,7 +53,7 @@ pub(super) fn check(errors: &mut Errors, before: &PodSpec, after: &PodSpec) {
     for path in paths {
         let is_size = |name: &&str| path.contains(".resources.") && path.ends_with(&format!(".{name}"));
         let message = match resize::RESOURCES.iter().any(is_size) {
-            true => "cannot change in a pod but by a resize: `ctl set resources pod/NAME`",
+            true => "cannot change in a pod except by a resize: `ctl set resources pod/NAME`",
             false => {
                 "cannot change in a pod, only images, tolerations and the deadline can: delete the pod and create it again"
             }

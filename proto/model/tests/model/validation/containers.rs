@@ -1,6 +1,6 @@
-//! The rules of containers.
+//! Test cases for container validation.
 
-/// The container's fields, and the one refusal (path below the container, start of the message).
+/// Each case has container fields and the only expected error: its path relative to the container, and the start of its message.
 pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
     (
         "ports: [{containerPort: 0}]",
@@ -15,7 +15,7 @@ pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
     (
         "ports: [{containerPort: 80, name: HTTP}]",
         "ports[0].name",
-        "`HTTP` is not a name of a port",
+        "`HTTP` is not a valid port name",
     ),
     (
         "ports: [{containerPort: 80, name: a}, {containerPort: 81, name: a}]",
@@ -45,7 +45,7 @@ pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
     (
         "env: [{name: A=B}]",
         "env[0].name",
-        "`A=B` is not a name of a variable",
+        "`A=B` is not a valid variable name",
     ),
     ("env: [{value: x}]", "env[0].name", "is required"),
     (
@@ -126,7 +126,7 @@ pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
     (
         "readinessProbe: {tcpSocket: {port: 1}, terminationGracePeriodSeconds: 2}",
         "readinessProbe.terminationGracePeriodSeconds",
-        "a readiness probe ends nothing",
+        "a readiness probe never terminates a container",
     ),
     (
         "readinessProbe: {httpGet: {port: web}}",
@@ -166,7 +166,7 @@ pub(crate) const CONTAINER: &[(&str, &str, &str)] = &[
     (
         "lifecycle: {preStop: {sleep: {seconds: 31}}}",
         "lifecycle.preStop.sleep.seconds",
-        "must be from 0 to the 30 s that the pod has to end, is 31",
+        "must be from 0 to the 30 s of the pod's grace period, is 31",
     ),
     (
         "readinessProbe: {exec: {}}",
