@@ -1,5 +1,5 @@
 //! Generates constants that describe the schema's messages, including their options from `options.proto`. Their types are in
-//! `src/schema/outline.rs`.
+//! `src/schema/message_info.rs`.
 
 use std::error::Error;
 use std::fmt::Write;
@@ -30,7 +30,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         writeln!(code, "{},", message(one, &all)?)?;
     }
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    Ok(std::fs::write(out.join("outline.rs"), format!("&[\n{code}]\n"))?)
+    Ok(std::fs::write(
+        out.join("message_info.rs"),
+        format!("&[\n{code}]\n"),
+    )?)
 }
 
 fn message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
@@ -51,7 +54,7 @@ fn message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
         let values: Vec<_> = values.split(',').collect();
         write!(
             nothing,
-            "Nothing {{ name: {name:?}, is_list: {is_list}, values: &{values:?} }},"
+            "NoOpValues {{ name: {name:?}, is_list: {is_list}, values: &{values:?} }},"
         )?;
     }
     let reserved: Vec<_> = message.reserved_names().collect();
@@ -65,8 +68,8 @@ fn message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
         is_true(options, "required") || option(options, "values").is_some()
     });
     Ok(format!(
-        "Outline {{ full_name: {full_name:?}, reserved: &{reserved:?}, nothing: &[{nothing}], is_whole: {is_whole}, is_union: {is_union}, \
-         has_levels: {has_levels}, has_rules: {has_rules}, fields: &[\n{fields}] }}"
+        "MessageInfo {{ full_name: {full_name:?}, reserved: &{reserved:?}, no_ops: &[{nothing}], is_atomic: {is_whole}, \
+         is_union: {is_union}, has_levels: {has_levels}, has_rules: {has_rules}, fields: &[\n{fields}] }}"
     ))
 }
 
@@ -83,7 +86,7 @@ fn field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
         Kind::Message(inner) => {
             let place = all.iter().position(|known| *known == inner);
             format!(
-                "Message(Place({}))",
+                "Message(MessageIndex({}))",
                 place.ok_or_else(|| format!("{} is of another schema", inner.full_name()))?
             )
         }
@@ -100,8 +103,8 @@ fn field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
     let oneof = field.containing_oneof().filter(|oneof| !oneof.is_synthetic());
     let oneof = oneof.and_then(|oneof| Some(oneof.fields().next()?.number()));
     Ok(format!(
-        "Field {{ name: {name:?}, number: {number}, holds: Type::{holds}, count: Count::{count}, oneof: {oneof:?}, \
-         has_presence: {has_presence}, facts: {} }}",
+        "Field {{ name: {name:?}, number: {number}, value_type: Type::{holds}, cardinality: Cardinality::{count}, oneof: {oneof:?}, \
+         has_presence: {has_presence}, options: {} }}",
         facts(field)?
     ))
 }
@@ -109,21 +112,21 @@ fn field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
 fn facts(field: &FieldDescriptor) -> Code {
     let options = field.options();
     let since = match option(&options, "since").and_then(Value::as_u32) {
-        None if field.parent_message().full_name() == OBJECT => "Some(NOBODY)".to_owned(),
+        None if field.parent_message().full_name() == OBJECT => "Some(UNSUPPORTED_LEVEL)".to_owned(),
         None if options.extensions().next().is_none() => return Ok("None".to_owned()),
         since => format!("{since:?}"),
     };
     let mut values = String::new();
     for word in words(&options, "values") {
         let (text, since) = word.split_once('@').unwrap_or((word, "0"));
-        write!(values, "Word {{ text: {text:?}, since: {since} }},")?;
+        write!(values, "AllowedValue {{ text: {text:?}, since: {since} }},")?;
     }
     let keys: Vec<_> = words(&options, "key").collect();
     let unsaid = option(&options, "unsaid").and_then(Value::as_str);
     let flags =
         ["set", "always", "required", "atomic"].map(|name| format!("{name}: {}", is_true(&options, name)));
     Ok(format!(
-        "Some(&Facts {{ since: {since}, keys: &{keys:?}, values: &[{values}], unsaid: {unsaid:?}, {} }})",
+        "Some(&FieldOptions {{ since: {since}, keys: &{keys:?}, values: &[{values}], implicit_value: {unsaid:?}, {} }})",
         flags.join(", ")
     ))
 }

@@ -5,7 +5,7 @@
 pub(crate) const NOBODY: u32 = u32::MAX;
 
 /// All messages, sorted by full name.
-static ALL: &[Outline] = include!(concat!(env!("OUT_DIR"), "/outline.rs"));
+static ALL: &[Outline] = include!(concat!(env!("OUT_DIR"), "/message_info.rs"));
 
 /// The description of a message.
 pub(crate) struct Outline {
