@@ -1,1 +1,65 @@
-//! The Common Expression Language (CEL).
+//! The Common Expression Language (CEL), as used by the validation rules of CustomResourceDefinitions (cel-spec, doc/langdef.md;
+//! Kubernetes, "Common Expression Language in Kubernetes").
+//!
+//! [`parse()`] turns source text into an [`Expression`], and [`evaluate()`] computes its [`Value`]. Unknown variables and functions are
+//! rejected during parsing, never during evaluation. Every step is charged to a [`Meter`] before it runs, which bounds the time and memory
+//! of any rule on any object.
+//!
+//! The crate is pure: it uses no I/O, clock or randomness. Its public modules contain the Kubernetes value formats that both the CEL
+//! libraries and the object model need.
+//!
+//! Deviation: Kubernetes also estimates the cost from the schema, and rejects rules that could be expensive. This crate limits only the
+//! actual cost.
+
+mod evaluate;
+pub mod format;
+mod library;
+mod meter;
+pub mod name;
+mod parse;
+pub mod pattern;
+pub mod quantity;
+pub mod text;
+pub mod time;
+mod token;
+mod tree;
+mod value;
+
+#[cfg(test)]
+mod tests;
+
+pub use evaluate::{DEPTH_MAX, evaluate};
+pub use library::{Function, Version, duration};
+pub use meter::Meter;
+pub use parse::parse;
+pub use tree::{Expression, Loop, Operator, Over};
+pub use value::{Key, List, Map, Type, Value};
+
+/// An evaluation error.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum Error {
+    /// The rule exceeded its cost limit. Unlike other errors, this one is not absorbed by a logical operator or a macro.
+    #[error("it exceeds the cost limit of {} steps", meter::RULE_STEPS_MAX)]
+    Dear,
+    #[error(
+        "the rules of this request take more than {} steps together",
+        meter::REQUEST_STEPS_MAX
+    )]
+    /// The request exceeded its cost limit. This error is not absorbed either, and no further rule is evaluated.
+    Spent,
+    /// Any other runtime error, such as a missing key or a division by zero.
+    #[error("{0}")]
+    Wrong(String),
+}
+
+type Outcome<T = Value> = Result<T, Error>;
+
+fn wrong<T>(message: impl Into<String>) -> Outcome<T> {
+    Err(Error::Wrong(message.into()))
+}
+
+/// Returns the error for an operator or function that has no overload for these arguments.
+fn unfit<T>(name: &str, values: &[Value]) -> Outcome<T> {
+    let types: Vec<&str> = values.iter().map(|value| value.of().name()).collect();
+    wrong(format!("no such overload: {name}({})", types.join(", ")))
+}

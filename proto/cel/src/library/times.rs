@@ -1,0 +1,131 @@
+//! Durations and timestamps. The parts of a timestamp are in UTC unless the call names a time zone.
+
+use super::{Listed, is_no};
+use crate::Value::{Duration, Int, Text, Timestamp};
+use crate::time;
+use crate::{Meter, Outcome, Type, Value, unfit, wrong};
+
+pub(super) const LISTED: Listed = &[
+    (Some(Type::Duration), "duration/1"),
+    (Some(Type::Timestamp), "timestamp/1"),
+    (
+        Some(Type::Int),
+        ".getHours/01 .getMinutes/01 .getSeconds/01 .getMilliseconds/01",
+    ),
+    (
+        Some(Type::Int),
+        ".getFullYear/01 .getMonth/01 .getDate/01 .getDayOfMonth/01 .getDayOfWeek/01 .getDayOfYear/01",
+    ),
+];
+
+/// One second in nanoseconds.
+pub(super) const SECOND: i128 = 1_000_000_000;
+/// The Unix seconds of the years 1 to 9999.
+const YEARS: std::ops::Range<i128> = -62_135_596_800..253_402_300_800;
+const UNITS: [(&str, i128); 8] = [
+    ("ns", 1),
+    ("us", 1_000),
+    ("µs", 1_000),
+    ("μs", 1_000),
+    ("ms", 1_000_000),
+    ("s", SECOND),
+    ("m", 60 * SECOND),
+    ("h", 3_600 * SECOND),
+];
+
+pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut Meter) -> Outcome {
+    match (name, arguments) {
+        ("duration", [value @ Duration(_)]) | ("timestamp", [value @ Timestamp(_)]) => Ok(value.clone()),
+        ("duration", [Text(text)]) => match duration(text) {
+            Some(nanos) => Ok(Duration(nanos)),
+            None => is_no("duration", text),
+        },
+        ("timestamp", [Int(seconds)]) => timestamp(i128::from(*seconds) * SECOND),
+        ("timestamp", [Text(text)]) => match time::parse(text) {
+            Some((seconds, nanos)) => timestamp(i128::from(seconds) * SECOND + i128::from(nanos)),
+            None => is_no("time", text),
+        },
+        ("getHours", [Duration(nanos)]) => Ok(Int(nanos / 3_600_000_000_000)),
+        ("getMinutes", [Duration(nanos)]) => Ok(Int(nanos / 60_000_000_000)),
+        ("getSeconds", [Duration(nanos)]) => Ok(Int(nanos / 1_000_000_000)),
+        // The total, as in Kubernetes. cel-spec specifies only the milliseconds within the second.
+        ("getMilliseconds", [Duration(nanos)]) => Ok(Int(nanos / 1_000_000)),
+        (_, [Timestamp(nanos)]) => {
+            part(name, *nanos).map_or_else(|| unfit(name, arguments), |it| Ok(Int(it)))
+        }
+        (_, [Timestamp(nanos), Text(zone)]) => {
+            let local = nanos + offset(zone, *nanos)? * SECOND;
+            part(name, local).map_or_else(|| unfit(name, arguments), |it| Ok(Int(it)))
+        }
+        _ => unfit(name, arguments),
+    }
+}
+
+/// Returns the seconds by which a zone, `Europe/Berlin` or `-02:30`, is ahead of UTC at a time (langdef.md, "Timezones").
+fn offset(zone: &str, nanos: i128) -> Outcome<i128> {
+    let Some((hours, minutes)) = zone.split_once(':') else {
+        let Ok(zone) = time::zone(zone) else {
+            return is_no("time zone", zone);
+        };
+        // jiff's range ends about a day before the year 10000.
+        let time =
+            jiff::Timestamp::from_second(nanos.div_euclid(SECOND) as i64).unwrap_or(jiff::Timestamp::MAX);
+        return Ok(zone.to_offset(time).seconds().into());
+    };
+    match (hours.parse::<i8>(), minutes.parse::<u8>()) {
+        (Ok(whole @ -23..=23), Ok(minutes @ 0..60)) => {
+            let sign = if hours.starts_with('-') { -1 } else { 1 };
+            Ok(i128::from(whole) * 3_600 + sign * i128::from(minutes) * 60)
+        }
+        _ => is_no("time zone", zone),
+    }
+}
+
+fn part(name: &str, nanos: i128) -> Option<i64> {
+    let (year, civil) = time::to_civil(nanos.div_euclid(SECOND) as i64);
+    Some(match name {
+        "getFullYear" => year,
+        "getMonth" => i64::from(civil.month()) - 1,
+        "getDate" => civil.day().into(),
+        "getDayOfMonth" => i64::from(civil.day()) - 1,
+        "getDayOfWeek" => civil.weekday().to_sunday_zero_offset().into(),
+        "getDayOfYear" => i64::from(civil.day_of_year()) - 1,
+        "getHours" => civil.hour().into(),
+        "getMinutes" => civil.minute().into(),
+        "getSeconds" => civil.second().into(),
+        "getMilliseconds" => nanos.rem_euclid(SECOND) as i64 / 1_000_000,
+        _ => return None,
+    })
+}
+
+pub(super) fn timestamp(nanos: i128) -> Outcome {
+    match YEARS.contains(&nanos.div_euclid(SECOND)) {
+        true => Ok(Timestamp(nanos)),
+        false => wrong("timestamp overflow"),
+    }
+}
+
+pub(super) fn written(nanos: i128) -> String {
+    time::format(nanos.div_euclid(SECOND) as i64, nanos.rem_euclid(SECOND) as i32)
+}
+
+/// Parses a duration such as `1h30m` into nanoseconds, as Go's `time.ParseDuration` does.
+pub fn duration(text: &str) -> Option<i64> {
+    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
+    if rest == "0" {
+        return Some(0);
+    }
+    let mut sum = 0_i128;
+    loop {
+        let (number, behind) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+        let (unit, nanos) = UNITS.into_iter().find(|(unit, _)| behind.starts_with(unit))?;
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let fraction = &fraction[..fraction.len().min(18)]; // further digits are below a nanosecond
+        let digits: i128 = [whole, fraction].concat().parse().ok()?;
+        sum = sum.checked_add(digits.checked_mul(nanos)? / 10_i128.pow(fraction.len() as u32))?;
+        rest = &behind[unit.len()..];
+        if rest.is_empty() {
+            return i64::try_from(if text.starts_with('-') { -sum } else { sum }).ok();
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! Realistic manifests: supported ones are parsed, defaulted, validated and written back unchanged; in the others, every unsupported field
+//! is reported.
+
+use crate::refusals::{check, pod};
+use model::custom::Definitions;
+use model::read::{Manifest, manifests};
+use model::{default, object, validate, write};
+
+fn read(name: &str, text: &str) -> Vec<Manifest> {
+    manifests(name, text.as_bytes()).unwrap_or_else(|refusals| panic!("{refusals}"))
+}
+
+const ACCEPTED: [(&str, &str); 12] = [
+    ("web.yaml", include_str!("manifests/web.yaml")),
+    ("hardened.yaml", include_str!("manifests/hardened.yaml")),
+    ("tools.yaml", include_str!("manifests/tools.yaml")),
+    ("list.json", include_str!("manifests/list.json")),
+    ("flow.yaml", include_str!("manifests/flow.yaml")),
+    ("anchors.yaml", include_str!("manifests/anchors.yaml")),
+    ("secrets.yaml", include_str!("manifests/secrets.yaml")),
+    ("services.yaml", include_str!("manifests/services.yaml")),
+    ("jobs.yaml", include_str!("manifests/jobs.yaml")),
+    ("daemons.yaml", include_str!("manifests/daemons.yaml")),
+    ("lifecycle.yaml", include_str!("manifests/lifecycle.yaml")),
+    ("exporter.yaml", include_str!("manifests/exporter.yaml")),
+];
+
+#[test]
+fn manifests_of_the_supported_fields_are_read_and_written_back_equal() {
+    for (name, text) in ACCEPTED {
+        for manifest in read(name, text) {
+            let yaml = write::yaml(&manifest.object);
+            let again = read("again.yaml", &yaml);
+            assert_eq!(again.len(), 1, "{name}\n{yaml}");
+            assert_eq!(again[0].object, manifest.object, "{name}\n{yaml}");
+
+            let mut defaulted = manifest.object.clone();
+            default::object(&mut defaulted);
+            assert_eq!(validate::object(&defaulted), [], "{name}");
+            let yaml = write::yaml(&defaulted);
+            assert_eq!(
+                read("defaulted.yaml", &yaml)[0].object,
+                defaulted,
+                "{name}\n{yaml}"
+            );
+            assert_eq!(validate::update(&defaulted, &defaulted), []);
+        }
+    }
+}
+
+#[test]
+fn every_field_that_is_not_listed_is_named_with_its_place() {
+    let text = include_str!("manifests/unsupported.yaml");
+    let refusals = manifests("unsupported.yaml", text.as_bytes()).expect_err("it has unsupported fields");
+    let refused: Vec<(u32, String)> = refusals
+        .refusals
+        .iter()
+        .map(|refusal| (refusal.line, refusal.to_string()))
+        .collect();
+    // A comment in the file marks each line that must be rejected.
+    let marked: Vec<u32> = (1_u32..)
+        .zip(text.lines())
+        .filter(|(_, line)| line.contains("# refused"))
+        .map(|(number, _)| number)
+        .collect();
+    let lines: Vec<u32> = refused.iter().map(|(line, _)| *line).collect();
+    assert_eq!(lines, marked, "{refusals}");
+    for (_, message) in refused {
+        assert!(message.contains("not supported yet"), "{message}");
+    }
+}
+
+#[test]
+fn advice_loses_nothing_that_was_asked_for() {
+    for (container, spec, path, message) in [
+        (
+            "",
+            ", volumes: [{name: v, projected: {sources: [{serviceAccountToken: {path: t, audience: 'a b'}}]}}]",
+            "volumes[0].projected.sources[0].serviceAccountToken.audience",
+            "must be a name or URL",
+        ),
+        (
+            "",
+            ", hostUsers: false, volumes: [{name: v, nfs: {server: a, path: /a}}]",
+            "volumes[0].nfs",
+            "cannot be used with hostUsers: false",
+        ),
+        (
+            "",
+            ", initContainers: [{name: d, image: i, restartPolicy: OnFailure}]",
+            "initContainers[0].restartPolicy",
+            "must be Always, is `OnFailure`",
+        ),
+        (
+            ", restartPolicy: Never",
+            "",
+            "containers[0].restartPolicy",
+            "not supported yet: set it in the pod's spec",
+        ),
+        (
+            ", lifecycle: {preStop: {tcpSocket: {port: 9000}}}",
+            "",
+            "containers[0].lifecycle.preStop.tcpSocket",
+            "not supported yet: write exec, httpGet or sleep",
+        ),
+        (
+            "",
+            ", resources: {limits: {cpu: 1}}",
+            "resources",
+            "not supported yet: write them in each container",
+        ),
+    ] {
+        check(&pod(container, spec), &format!("spec.{path}"), message);
+    }
+    check(
+        "{apiVersion: cert-manager.io/v1, kind: Certificate, metadata: {name: a}}\n",
+        "kind",
+        "unknown kind `Certificate`; take this object out to apply the rest",
+    );
+}
+
+#[test]
+fn what_could_change_nothing_here_is_taken() {
+    for (container, spec) in [
+        (
+            ", resizePolicy: [{resourceName: cpu, restartPolicy: NotRequired}]",
+            "",
+        ),
+        (", restartPolicy: Always", ""),
+        ("", ", hostNetwork: true, dnsPolicy: ClusterFirstWithHostNet"),
+        ("", ", os: {name: linux}"),
+        (", restartPolicy: Never", ", restartPolicy: Never"),
+    ] {
+        assert_eq!(read("f.yaml", &pod(container, spec)).len(), 1);
+    }
+}
+
+#[test]
+fn a_pod_that_kubernetes_made_is_taken() {
+    let stay = |key: &str| {
+        format!(
+            "{{effect: NoExecute, key: node.kubernetes.io/{key}, operator: Exists, tolerationSeconds: 300}}"
+        )
+    };
+    let stay = format!("tolerations: [{}, {}]", stay("not-ready"), stay("unreachable"));
+    let status = "{phase: Running, containerStatuses: [{name: c, resources: {requests: {cpu: 1}}, user: {linux: {uid: 0}}, volumeMounts: [{name: v, mountPath: /v, recursiveReadOnly: Disabled}]}]}";
+    let made = format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{containers: [{{name: c, image: i}}], {stay}}}, status: {status}}}\n"
+    );
+    assert_eq!(read("f.yaml", &made).len(), 1);
+    let token = "{serviceAccountToken: {expirationSeconds: 3607, path: token}}";
+    let ca = "{configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}}";
+    let namespace = "{downwardAPI: {items: [{path: namespace, fieldRef: {apiVersion: v1, fieldPath: metadata.namespace}}]}}";
+    let its_own = pod(
+        ", volumeMounts: [{name: kube-api-access-x7k2p, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}]",
+        &format!(
+            ", volumes: [{{name: kube-api-access-x7k2p, projected: {{defaultMode: 420, sources: [{token}, {ca}, {namespace}]}}}}]"
+        ),
+    );
+    let mut object = read("f.yaml", &its_own).remove(0).object;
+    default::object(&mut object);
+    assert_eq!(validate::object(&object), []);
+}
+
+#[test]
+fn output_has_kubernetes_order_and_zeros() {
+    let text = "apiVersion: v1\nkind: Pod\nstatus: {containerStatuses: [{name: c, state: {terminated: {exitCode: 0, startedAt: \"2026-01-31T10:00:00Z\"}}}]}\nspec: {containers: [{image: i, name: c}]}\nmetadata: {labels: {b: \"1\", a: \"on\"}, name: p}\n";
+    let manifest = &read("f.yaml", text)[0];
+    let expected = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\n  labels:\n    a: \"on\"\n    b: \"1\"\nspec:\n  containers:\n";
+    let yaml = write::yaml(&manifest.object);
+    assert!(yaml.starts_with(expected), "{yaml}");
+    let status = &write::json(&manifest.object)["status"]["containerStatuses"][0];
+    assert_eq!(status["restartCount"], 0);
+    assert_eq!(status["ready"], false);
+    assert_eq!(status["state"]["terminated"]["exitCode"], 0);
+    assert_eq!(status["state"]["terminated"]["startedAt"], "2026-01-31T10:00:00Z");
+}
+
+#[test]
+fn of_a_pod_only_images_may_change() {
+    let make = |image: &str, extra: &str| {
+        let text = format!(
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: p}}\nspec: {{containers: [{{name: c, image: {image}{extra}}}]}}\n"
+        );
+        let mut object = read("f.yaml", &text).remove(0).object;
+        default::object(&mut object);
+        object
+    };
+    let old = make("a:1", "");
+    assert_eq!(validate::update(&old, &make("a:2", "")), []);
+    // A defaulted pull policy follows the image, but an explicit one may not change.
+    assert_eq!(validate::update(&make("a", ""), &make("a:2", "")), []);
+    let errors = validate::update(&make("a", ""), &make("a:2", ", imagePullPolicy: Never"));
+    assert_eq!(errors.len(), 1);
+    assert_eq!(errors[0].path, "spec.containers[0].imagePullPolicy");
+    let errors = validate::update(&old, &make("a:2", ", args: [x]"));
+    assert_eq!(errors.len(), 1);
+    assert_eq!(errors[0].path, "spec.containers[0].args");
+    assert_eq!(object::key(&old).name, "p");
+}
+
+#[test]
+fn what_is_misspelled_in_an_object_that_would_be_taken_is_named_itself() {
+    for (spec, path, message) in [
+        (
+            "tolerations: [{key: a, operatro: Exists}]",
+            "tolerations[0].operatro",
+            "unknown field; did you mean `operator`?",
+        ),
+        (
+            "tolerations: [{key: a}, {key: b, operator: Exits}]",
+            "tolerations[1].operator",
+            "must be Equal or Exists, is `Exits`; did you mean `Exists`?",
+        ),
+        (
+            "os: {nmae: linux}",
+            "os.nmae",
+            "unknown field; did you mean `name`?",
+        ),
+        (
+            "dnsPolicy: ClusterFrist",
+            "dnsPolicy",
+            "must be ClusterFirst, ClusterFirstWithHostNet, Default or None, is `ClusterFrist`; did you mean `ClusterFirst`?",
+        ),
+    ] {
+        check(&pod("", &format!(", {spec}")), &format!("spec.{path}"), message);
+    }
+    let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec:\n  containers: [{name: a, image: b}]\n  tolerations:\n  - key: a\n    operatro: Exists\n";
+    let refused = manifests("f.yaml", text.as_bytes()).unwrap_err().to_string();
+    assert_eq!(
+        refused,
+        "f.yaml:8:5: spec.tolerations[0].operatro: unknown field; did you mean `operator`?"
+    );
+}
+
+#[test]
+fn objects_of_kinds_that_are_not_here_can_be_left_out() {
+    let text = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n---\n\
+        {apiVersion: example.com/v1, kind: Widget, metadata: {name: w}}\n---\n\
+        {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: v}}\n";
+    let (known, left_out) =
+        model::read::of_known_kinds("f.yaml", text.as_bytes(), &Definitions::default()).unwrap();
+    assert_eq!(known.len(), 1);
+    let said = left_out.to_string();
+    let lines: Vec<&str> = said.lines().collect();
+    assert_eq!(lines.len(), 2, "{said}");
+    assert!(
+        lines[0].starts_with("f.yaml:3:") && lines[0].contains("`Widget`"),
+        "{said}"
+    );
+    assert!(lines[1].starts_with("f.yaml:5:"), "{said}");
+    // Errors in the other objects are still reported.
+    let wrong = format!("{text}---\n{{apiVersion: v1, kind: Namespace, metadata: {{nam: a}}}}\n");
+    let refusals =
+        model::read::of_known_kinds("f.yaml", wrong.as_bytes(), &Definitions::default()).unwrap_err();
+    assert!(refusals.to_string().contains("metadata.nam"), "{refusals}");
+}
+
+/// Legacy storage settings from charts and from manifests for other provisioners.
+#[test]
+fn older_words_for_storage_mean_what_they_did() {
+    let text = "
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data, annotations: {volume.beta.kubernetes.io/storage-class: standard}}
+spec:
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: 1Gi}, limits: {storage: 1Gi}}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: fast}
+provisioner: k8s.io/minikube-hostpath
+parameters: {type: pd-ssd}
+";
+    let read = manifests("f.yaml", text.as_bytes()).unwrap();
+    let mut object = read[0].object.clone();
+    default::object(&mut object);
+    let claim: proto::v1::PersistentVolumeClaim = object::into(object).unwrap();
+    assert_eq!(
+        claim.spec.unwrap().storage_class_name.as_deref(),
+        Some("standard")
+    );
+    let others = text.replace("k8s.io/minikube-hostpath", "bulkhead.io/local");
+    let refusals = manifests("f.yaml", others.as_bytes()).unwrap_err();
+    assert!(
+        refusals
+            .to_string()
+            .contains("parameters: `type` is not a parameter of bulkhead.io/local"),
+        "{refusals}"
+    );
+}
+
+/// Helm charts render unset fields as null.
+#[test]
+fn a_field_with_nothing_but_empty_ones_is_empty_itself() {
+    let text = pod(
+        ", lifecycle: {preStop: null}",
+        ", affinity: {nodeAffinity: null, podAffinity: null, podAntiAffinity: }, dnsConfig: {options: []}",
+    );
+    let read = manifests("f.yaml", text.as_bytes()).unwrap().remove(0);
+    assert!(
+        read.empty.contains(&"spec.affinity".to_owned()),
+        "{:?}",
+        read.empty
+    );
+    assert_eq!(
+        model::merge::not_empty(&read.object, &read.empty),
+        Vec::<&str>::new()
+    );
+}
+
+#[test]
+fn a_class_that_is_there_may_be_brought_by_another_name_of_its_provisioner() {
+    let class = |provisioner: &str| {
+        let text = format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: local-path}}, \
+             provisioner: {provisioner}, volumeBindingMode: WaitForFirstConsumer}}"
+        );
+        let mut object = manifests("f.yaml", text.as_bytes()).unwrap().remove(0).object;
+        default::object(&mut object);
+        object
+    };
+    let own = class("bulkhead.io/local");
+    assert_eq!(validate::update(&own, &class("rancher.io/local-path")), []);
+    assert_eq!(
+        validate::update(&own, &class("kubernetes.io/no-provisioner")).len(),
+        1
+    );
+}

@@ -1,0 +1,234 @@
+//! Checks that each well-known label and annotation is handled as its table row specifies.
+
+use crate::refusals::{check, pod};
+use model::Kind;
+use model::kinds::ingress::support::{Support, classify};
+use model::read::manifests;
+use model::wellknown::{self, Here, INGRESSES, Of, Place, TABLE};
+
+const POD: Of = Of::Kind(Kind::Pod);
+
+/// Builds an object of the row's kind with this label or annotation.
+fn annotated(place: Place, of: Of, key: &str, value: &str) -> String {
+    let field = match place {
+        Place::Label => "labels",
+        _ => "annotations",
+    };
+    let meta = format!("metadata: {{name: kube-system, {field}: {{{key}: \"{value}\"}}}}");
+    let of = match of {
+        POD => return pod("", "").replace("metadata: {name: p}", &meta),
+        Of::Kind(kind) => kind,
+        Of::Any | Of::Absent(_) => Kind::ConfigMap,
+    };
+    let rest = match of {
+        Kind::StorageClass => ", provisioner: bulkhead.io/local",
+        Kind::PersistentVolumeClaim => {
+            ", spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}"
+        }
+        Kind::Service => ", spec: {ports: [{port: 80}]}",
+        Kind::Ingress => ", spec: {defaultBackend: {service: {name: s, port: {number: 80}}}}",
+        Kind::EndpointSlice => ", addressType: IPv4, endpoints: []",
+        Kind::IngressClass => ", spec: {controller: bulkhead.io/ingress}",
+        _ => "",
+    };
+    let (version, kind) = (of.api_version(), of.as_str());
+    format!("{{apiVersion: {version}, kind: {kind}, {meta}{rest}}}\n")
+}
+
+#[test]
+fn each_row_is_obeyed_taken_or_refused_by_name() {
+    for row in TABLE
+        .iter()
+        .chain(INGRESSES)
+        .filter(|row| row.place != Place::Taint)
+    {
+        let key = row.key.replace('*', "c");
+        let found = wellknown::find(row.place, row.of, &key).expect("each row is found");
+        assert_eq!(found.key, row.key, "a wildcard row shadows this row");
+        let field = if row.place == Place::Label {
+            "labels"
+        } else {
+            "annotations"
+        };
+        let (good, bad): (&[&str], Option<&str>) = match row.here {
+            Here::Refused(harmless, message) => (harmless, Some(message)),
+            Here::Obeyed(check) => {
+                let value = [
+                    "true",
+                    "1M",
+                    "1",
+                    "x",
+                    "container",
+                    "/",
+                    "HTTP",
+                    "baseline",
+                    "latest",
+                ]
+                .into_iter()
+                .find(|value| check(value).is_ok());
+                (
+                    &[value.expect("one of the sample values is valid")][..]
+                        .to_vec()
+                        .leak()[..],
+                    None,
+                )
+            }
+            Here::Says => (&["x"], None),
+        };
+        for value in good {
+            let text = annotated(row.place, row.of, &key, value);
+            assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
+        }
+        if let (Some(message), Of::Kind(Kind::Ingress)) = (bad, row.of) {
+            // Admission rejects it, and only for the built-in classes.
+            assert_eq!(classify(&key, "other"), Support::Unsupported(message.to_owned()));
+        } else if let Some(message) = bad {
+            let text = annotated(row.place, row.of, &key, "other");
+            check(&text, &format!("metadata.{field}[{key}]"), message);
+        }
+    }
+}
+
+#[test]
+fn what_an_absent_kind_carries_is_decided_when_it_comes() {
+    for row in TABLE {
+        if let Of::Absent(kind) = row.of {
+            let key = row.key;
+            assert_eq!(
+                Kind::named(kind),
+                None,
+                "the kind is supported now: decide how to handle {key}"
+            );
+        }
+    }
+}
+
+#[test]
+fn what_would_change_who_reaches_a_service_is_refused() {
+    const SERVICE: Of = Of::Kind(Kind::Service);
+    for (place, key, value, message) in [
+        (
+            Place::Annotation,
+            "service.beta.kubernetes.io/load-balancer-source-ranges",
+            "10.0.0.0/8",
+            "not supported: write spec.loadBalancerSourceRanges",
+        ),
+        (
+            Place::Annotation,
+            "service.kubernetes.io/topology-mode",
+            "Auto",
+            "not supported: write spec.trafficDistribution",
+        ),
+        (
+            Place::Label,
+            "service.kubernetes.io/service-proxy-name",
+            "other",
+            "not supported yet: each node serves the Service itself",
+        ),
+    ] {
+        let field = if place == Place::Label {
+            "labels"
+        } else {
+            "annotations"
+        };
+        let text = annotated(place, SERVICE, key, value);
+        check(&text, &format!("metadata.{field}[{key}]"), message);
+    }
+}
+
+#[test]
+fn what_real_manifests_carry_is_taken() {
+    for key in [
+        "prometheus.io/scrape",
+        "helm.sh/hook",
+        "meta.helm.sh/release-name",
+        "argocd.argoproj.io/sync-wave",
+        "kubectl.kubernetes.io/last-applied-configuration",
+        "deployment.kubernetes.io/revision",
+        "scheduler.alpha.kubernetes.io/critical-pod",
+        "cluster-autoscaler.kubernetes.io/safe-to-evict",
+        "checksum/config",
+    ] {
+        let text = annotated(Place::Annotation, POD, key, "true");
+        assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
+    }
+    for (key, value) in [
+        (
+            "container.apparmor.security.beta.kubernetes.io/c",
+            "runtime/default",
+        ),
+        ("seccomp.security.alpha.kubernetes.io/pod", "runtime/default"),
+    ] {
+        let text = annotated(Place::Annotation, POD, key, value);
+        assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
+    }
+}
+
+#[test]
+fn a_cost_is_a_number_as_kubernetes_writes_it() {
+    let cost = |value: &str| {
+        wellknown::deletion_cost(&[(wellknown::DELETION_COST.to_owned(), value.to_owned())].into())
+    };
+    for (value, number) in [
+        ("10", 10),
+        ("-2147483648", i32::MIN),
+        ("0", 0),
+        ("+10", 0),
+        ("010", 0),
+        ("high", 0),
+    ] {
+        assert_eq!(cost(value), number, "{value}");
+    }
+    for value in ["high", "+1", "01", "1.5", "2147483648"] {
+        check(
+            &annotated(Place::Annotation, POD, wellknown::DELETION_COST, value),
+            "metadata.annotations[controller.kubernetes.io/pod-deletion-cost]",
+            "must be a whole number from -2147483648 to 2147483647",
+        );
+    }
+}
+
+#[test]
+fn access_restrictions_of_common_ingress_controllers_are_unsupported() {
+    for (key, value) in [
+        ("alb.ingress.kubernetes.io/inbound-cidrs", "192.0.2.0/24"),
+        ("appgw.ingress.kubernetes.io/use-private-ip", "true"),
+        ("appprotect.f5.com/app-protect-enable", "True"),
+        ("haproxy-ingress.github.io/allowlist-source-range", "192.0.2.0/24"),
+        ("haproxy.router.openshift.io/ip_whitelist", "192.0.2.0/24"),
+        ("higress.io/auth-timeout", "5"),
+        ("ingress.cilium.io/loadbalancer-class", "internal"),
+        ("ingress.kubernetes.io/auth-type", "basic"),
+        ("ingress.kubernetes.io/whitelist-source-range", "192.0.2.0/24"),
+        ("ingress.pomerium.io/allow_public_unauthenticated_access", "false"),
+        ("k8s.apisix.apache.org/blocklist-source-range", "192.0.2.0/24"),
+        ("konghq.com/plugins", "key-auth"),
+        ("nginx.com/jwt-key", "key"),
+        ("nginx.ingress.kubernetes.io/auth-url", "https://sso.example.com"),
+        ("traefik.ingress.kubernetes.io/router.entrypoints", "internal"),
+        (
+            "traefik.ingress.kubernetes.io/router.middlewares",
+            "default-auth@kubernetescrd",
+        ),
+        ("zalando.org/skipper-filter", "basicAuth()"),
+    ] {
+        assert!(matches!(classify(key, value), Support::Unsupported(_)), "{key}");
+    }
+    for (key, value, support) in [
+        (
+            "cert-manager.io/cluster-issuer",
+            "acme",
+            Support::NeedsCertManager,
+        ),
+        ("external-dns.alpha.kubernetes.io/ttl", "60", Support::Accepted),
+        ("ingress.kubernetes.io/proxy-body-size", "0", Support::Ignored),
+        (
+            "ingress.kubernetes.io/whitelist-source-range",
+            "0.0.0.0/0",
+            Support::Accepted,
+        ),
+        ("meta.helm.sh/release-name", "shop", Support::Accepted),
+    ] {
+        assert_eq!(classify(key, value), support, "{key}");
+    }
+}
