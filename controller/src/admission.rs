@@ -1,12 +1,20 @@
 //! What an apply comes to: every reason against it, or one transaction. Pure: it looks at the state, and takes what is
 //! random from the request's own id, so that a retry anywhere comes to the same.
 
+pub(crate) mod access;
+pub(crate) mod authorization;
+mod certificate_warnings;
 mod custom;
+pub(crate) mod delete;
 mod item;
+pub(crate) mod keys;
 mod policy;
 mod prune;
+pub(crate) mod refusal;
+pub(crate) mod request;
 mod results;
 pub(crate) mod tenant;
+pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
 
@@ -22,9 +30,9 @@ use proto::state::v1::{
 use rpc::v1::{ApplyItem, ApplyResult, Prune, Refusal};
 use state::{OPERATIONS_MAX, State, level};
 
-use crate::api::status::{Reason, by_state, refusal};
 use item::{Admission, Admitted};
 pub(crate) use policy::Findings;
+use refusal::{Reason, by_state, refusal};
 pub(crate) use results::{made_suffix, made_uid, results};
 
 /// Reasons of the state itself that are looked for: each costs a trial of the whole transaction.

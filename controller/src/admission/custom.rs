@@ -9,7 +9,7 @@ use proto::v1::{Object, OwnerReference};
 use rpc::v1::{ApplyItem, Refusal};
 
 use super::item::{Admission, Admitted};
-use crate::api::status::{Reason, invalid};
+use super::refusal::{Reason, invalid};
 
 /// Returns the CRD version that an object is written in.
 fn version<'a>(definition: &'a Definition, object: &Object) -> Option<Version<'a>> {

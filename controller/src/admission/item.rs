@@ -25,8 +25,8 @@ use state::services::Services;
 use state::{State, rbac};
 
 use super::Asked;
+use super::refusal::{Reason, invalid, refusal};
 use super::results::{made_suffix, made_uid};
-use crate::api::status::{Reason, invalid, refusal};
 use carry_over::{bare, keep};
 
 /// Names that are tried for an object that leaves its name to the cluster.

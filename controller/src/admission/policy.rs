@@ -12,7 +12,7 @@ use state::pod_security::EXISTING_PODS_MAX;
 use state::{State, level};
 
 use super::item::Admitted;
-use crate::api::status::{Reason, invalid, refusal};
+use super::refusal::{Reason, invalid, refusal};
 
 /// The UDP port of the VXLAN tunnels between nodes (RFC 7348).
 const VXLAN_PORT: u16 = 4789;

@@ -14,7 +14,7 @@ use state::{OPERATIONS_MAX, State};
 
 use super::item::Admitted;
 use super::place;
-use crate::api::status::{Reason, refusal};
+use super::refusal::{Reason, refusal};
 
 /// Returns the objects to delete, or the reasons for rejecting the request.
 pub(super) fn unwanted(

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::made_uid;
 use super::policy::template;
-use crate::api::status::{Reason, refusal, refused};
+use super::refusal::{Reason, refusal, refused};
 
 /// The prefix of the priority classes that are reserved for the cluster's own pods.
 const SYSTEM_CLASSES: &str = "system-";

@@ -11,18 +11,17 @@ use model::{Kind, object};
 use proto::Message;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Applied, Transaction};
-use rpc::v1::{ApplyRequest, ApplyResponse, ApplyResult, Refusal, Warning};
+use rpc::v1::{ApplyRequest, ApplyResponse, ApplyResult, Refusal};
 use state::State;
-use state::advice::{self, Advice};
 use state::rbac::Who;
 use tonic::{Request, Status};
 
-use super::admit::{self, Asker, Call};
-use super::status::refused;
-use super::{
-    ATTEMPTS_MAX, By, Service, access, answered, attempt_id, blocking, contended, own_id, request_id,
-};
-use crate::admission::{self, Asked, Decision, Findings};
+use super::admit::{Asker, Call};
+use super::{ATTEMPTS_MAX, By, Service, answered, attempt_id, blocking, contended, own_id, request_id};
+use crate::admission::access;
+use crate::admission::refusal::refused;
+use crate::admission::warnings::advised;
+use crate::admission::{self, Asked, Decision, Findings, authorization};
 use crate::clock;
 
 /// Who applies, where nobody says: what people type.
@@ -112,7 +111,7 @@ impl Service {
         let Some(decision) = decision.filter(|decision| !decision.transaction.operations.is_empty()) else {
             return Ok(None);
         };
-        admit::check_apply(&state, who, request, &decision)?;
+        authorization::check_apply(&state, who, request, &decision)?;
         *findings = decision.findings;
         Ok(Some(decision.transaction))
     }
@@ -138,7 +137,7 @@ impl Service {
             blocking(move || decide(&state, &request, &id, false)).await?
         };
         let decision = decided.map_err(refused)?;
-        admit::check_apply(&state, who, request, &decision)?;
+        authorization::check_apply(&state, who, request, &decision)?;
         *findings = decision.findings;
         let revision = match request.dry_run {
             true => state.revision(),
@@ -185,25 +184,6 @@ fn answer(
     blocking(move || advised(&state, &who, results, revision))
         .boxed()
         .right_future()
-}
-
-fn advised(state: &State, who: &Who, results: Vec<ApplyResult>, revision: u64) -> ApplyResponse {
-    let applied = results.iter();
-    let applied = applied.map(|result| result.object.as_ref().filter(|_| result.outcome != "pruned"));
-    let applied: Vec<_> = applied.collect();
-    let warning = |advice: Advice| Warning {
-        item: u32::try_from(advice.item).unwrap_or(u32::MAX),
-        path: advice.path,
-        message: advice.message,
-    };
-    let warnings = advice::on(state, who, &applied).into_iter().map(warning);
-    let certificates = super::certificate_warnings::check(state, who, &applied);
-    let warnings = warnings.chain(certificates.into_iter().map(warning));
-    ApplyResponse {
-        warnings: warnings.collect(),
-        results,
-        revision,
-    }
 }
 
 fn decide(state: &State, request: &ApplyRequest, id: &str, unseen: bool) -> Result<Decision, Vec<Refusal>> {

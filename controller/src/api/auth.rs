@@ -18,8 +18,9 @@ use tonic::{Extensions, Request, Status};
 
 use super::admit::{Asker, Call};
 use super::delete::missing;
-use super::status::{Reason, by_state, refused, refused_one};
-use super::{By, Service, access};
+use super::{By, Service};
+use crate::admission::access;
+use crate::admission::refusal::{Reason, by_state, refused, refused_one};
 use crate::security::account_token::{self, Claims, NotIssued};
 use crate::security::ca::{self, ADMIN_LIFE, Subject};
 use crate::security::identity::{Authenticated, Identity};

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::status::{Reason, by_state, refused, refused_one};
 use super::{By, Service, blocking};
+use crate::admission::refusal::{Reason, by_state, refused, refused_one};
 use crate::backup_records;
 use crate::security::new_uuid;
 

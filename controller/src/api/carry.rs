@@ -17,10 +17,11 @@ use state::rbac::Who;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
+use super::Service;
 use super::admit::{self, Asker};
 use super::delete::missing;
-use super::status::{Reason, refused_one};
-use super::{Service, access};
+use crate::admission::access;
+use crate::admission::refusal::{Reason, refused_one};
 use crate::calls::Call;
 
 /// The client must send the first message of a stream within this time.

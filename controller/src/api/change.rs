@@ -15,8 +15,8 @@ use state::{REVISION_ANNOTATION, State, level};
 use tonic::Status;
 
 use super::delete::missing;
-use super::status::{Reason, refusal, refused, refused_one};
 use super::{ATTEMPTS_MAX, By, Service, attempt_id, contended, recall};
+use crate::admission::refusal::{Reason, refusal, refused, refused_one};
 use crate::security::new_uuid;
 
 /// The change that a call computed from the state.

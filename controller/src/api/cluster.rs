@@ -12,8 +12,8 @@ use rpc::v1::{
 use state::SCHEMA_LEVEL_MIN;
 use tonic::Status;
 
-use super::status::{Reason, by_state, refusal, refused};
 use super::{By, Service};
+use crate::admission::refusal::{Reason, by_state, refusal, refused};
 use crate::raft::{ChangeError, MemberId, MemberInfo};
 use crate::security::token::{self, LIFE_SECONDS, LIFE_SECONDS_MAX, Role, USES_MAX};
 use crate::security::{new_uuid, unix_now};

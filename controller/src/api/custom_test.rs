@@ -5,9 +5,9 @@ use model::read;
 use proto::state::v1::{RaiseLevel, command};
 use serde_json::{Value, json};
 
-use super::request::By;
 use super::rest_test::{Who, ask, with_roles};
 use super::service_test::One;
+use crate::admission::request::By;
 use crate::security::new_uuid;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";

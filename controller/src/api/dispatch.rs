@@ -21,9 +21,10 @@ use rpc::v1::{
 use state::SCHEMA_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Service;
 use super::admit::{Asker, Call};
-use super::request::By;
-use super::{Service, access};
+use crate::admission::access;
+use crate::admission::request::By;
 
 #[tonic::async_trait]
 impl Api for Service {

@@ -9,11 +9,12 @@ use rpc::v1::RecordEventRequest;
 use state::rbac;
 use tonic::{Request, Status};
 
+use super::Service;
 use super::admit::{Asker, Call};
 use super::delete::missing;
-use super::status::{Reason, invalid, refusal, refused, refused_one};
-use super::{Service, access};
+use crate::admission::access;
 use crate::admission::made_suffix;
+use crate::admission::refusal::{Reason, invalid, refusal, refused, refused_one};
 use crate::security::new_uuid;
 use crate::{clock, events};
 

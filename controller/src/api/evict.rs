@@ -10,8 +10,9 @@ use tonic::{Request, Status};
 
 use super::admit::{Asker, Call};
 use super::delete::missing;
-use super::status::{Reason, by_state, refused, refused_one};
-use super::{ATTEMPTS_MAX, By, Service, access, attempt_id, contended};
+use super::{ATTEMPTS_MAX, By, Service, attempt_id, contended};
+use crate::admission::access;
+use crate::admission::refusal::{Reason, by_state, refused, refused_one};
 use crate::security::new_uuid;
 
 impl Service {

@@ -15,8 +15,8 @@ use rpc::v1::{EvictRequest, EvictResponse};
 use state::SCHEMA_LEVEL;
 use tonic::{Code, Status};
 
-use super::request::By;
 use super::service_test::{One, by};
+use crate::admission::request::By;
 use crate::security::identity::ADMINS;
 use crate::security::new_uuid;
 

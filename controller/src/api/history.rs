@@ -12,13 +12,13 @@ use state::rbac::Who;
 use state::{State, level};
 use tonic::{Code, Request, Status};
 
-use super::access::{self, Need};
-use super::admit::{self, Asker, Call};
-use super::status::{Reason, refused, refused_one};
+use super::admit::{Asker, Call};
 use super::{
     ATTEMPTS_MAX, By, Service, answered, attempt_id, blocking, contended, own_id, recall, request_id,
 };
-use crate::admission::{self, Asked};
+use crate::admission::access::{self, Need};
+use crate::admission::refusal::{Reason, refused, refused_one};
+use crate::admission::{self, Asked, authorization};
 use crate::clock;
 
 /// Maximum number of changed paths reported for one change, about two lines of output.
@@ -85,7 +85,7 @@ impl Service {
             };
             let (decision, revision) = decided;
             // Authorize again, because the revision to restore may have changed meanwhile.
-            admit::check(&state, who, &needs(&state, &request)?)?;
+            authorization::check(&state, who, &needs(&state, &request)?)?;
             admission::tenant::check(&state, who, &decision.transaction, &[], &id)?;
             let result = decision.results.into_iter().next().unwrap_or_default();
             let answer = |object: Option<Object>| UndoResponse {

@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::Service;
 use super::carry::START_TIMEOUT;
-use super::status::{Reason, refusal, refused};
+use crate::admission::refusal::{Reason, refusal, refused};
 use crate::calls::Call;
 
 /// Maximum number of archive chunks queued for one node. The client is read only as fast as the slowest node accepts them.

@@ -6,8 +6,9 @@ use state::rbac::{self, Who};
 use tonic::Status;
 
 use super::bearer::Bearers;
-use super::status::{Reason, refused_one};
-use super::{access, admit, review};
+use super::review;
+use crate::admission::refusal::{Reason, refused_one};
+use crate::admission::{access, authorization};
 use crate::security::identity::Identity;
 
 const USER: &str = "impersonate-user";
@@ -89,7 +90,7 @@ pub(super) async fn act(
             *group != rbac::AUTHENTICATED && !own.as_ref().is_some_and(|own| own.contains(group))
         });
         let needs = access::impersonate(&wanted.name, &asked.cloned().collect::<Vec<_>>());
-        admit::check(&state, &real, &needs)?;
+        authorization::check(&state, &real, &needs)?;
     }
     let Who { name, groups } = wanted;
     Ok((Identity::User { name, groups }, Some(Real(real))))

@@ -1,6 +1,5 @@
 //! What clients call: `service Api` of `proto/schema/api.proto`, one file for each group of calls.
 
-pub(crate) mod access;
 pub(crate) mod admit;
 mod apply;
 mod auth;
@@ -8,7 +7,6 @@ pub(crate) mod authorize;
 mod backup;
 pub(crate) mod bearer;
 mod carry;
-mod certificate_warnings;
 mod change;
 mod cluster;
 mod cost;
@@ -23,12 +21,10 @@ mod images;
 mod impersonate;
 pub(crate) mod intake;
 mod made;
-mod named;
 #[cfg(test)]
 mod programs_test;
 mod read;
 mod recall;
-mod request;
 mod review;
 mod rotation;
 pub(crate) mod status;
@@ -49,6 +45,9 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::service::Routes;
 
+use crate::admission::keys::{key, kind, not_found};
+use crate::admission::refusal::{Reason, refused_one};
+use crate::admission::request::{ATTEMPTS_MAX, By, answered, attempt_id, own_id, request_id};
 use crate::audit::Audit;
 use crate::calls::Calls;
 use crate::clock;
@@ -59,15 +58,13 @@ use crate::security::authorities::Authorities;
 use crate::watch::{self as changes, Ring};
 use bearer::Bearers;
 use guard::Guard;
-use named::{key, kind, not_found};
 use read::Pages;
-use request::{By, answered, attempt_id, own_id, request_id};
 use status::{proposing, reading};
+
+pub(crate) use crate::admission::access;
 
 /// Largest answer: a page of a list, and one object more.
 const ANSWER_BYTES_MAX: usize = 24 << 20;
-/// How often a write is decided anew because what it was decided on changed meanwhile.
-const ATTEMPTS_MAX: u32 = 16;
 
 /// The service; clones are the same one.
 #[derive(Clone)]
@@ -164,8 +161,8 @@ impl Service {
 
 /// What it was decided on changed every time.
 fn contended(what: &str) -> Status {
-    status::refused_one(
-        status::Reason::Conflict,
+    refused_one(
+        Reason::Conflict,
         format!("{what} kept changing while this was being decided; try again"),
     )
 }

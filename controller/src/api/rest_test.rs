@@ -19,8 +19,8 @@ use tokio::sync::Notify;
 use tonic::body::Body;
 
 use super::evict_test;
-use super::request::By;
 use super::service_test::{One, by_admin};
+use crate::admission::request::By;
 use crate::rest;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;

@@ -9,8 +9,9 @@ use tonic::{Request, Status};
 
 use super::admit::{Asker, Call};
 use super::auth::seconds_since_1970;
-use super::status::{Reason, refused_one};
-use super::{Service, access, bearer};
+use super::{Service, bearer};
+use crate::admission::access;
+use crate::admission::refusal::{Reason, refused_one};
 use crate::security::identity::Identity;
 use crate::security::unix_now;
 

@@ -15,9 +15,9 @@ use state::SCHEMA_LEVEL;
 use state::rbac::Who;
 use tonic::{Code, Status};
 
-use super::request::{By, own_id};
 use super::service_test::{One, by, by_admin};
 use crate::admission::made_uid;
+use crate::admission::request::{By, own_id};
 use crate::security::identity::{ADMINS, Authenticated, Identity};
 use crate::security::new_uuid;
 

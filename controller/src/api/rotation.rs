@@ -9,9 +9,11 @@ use state::level::CHANGES_OF_THE_CA;
 use state::rotation::{FINISHED, ISSUING, SPREADING};
 use tonic::{Request, Status};
 
+use super::Service;
 use super::admit::{Asker, Call};
-use super::status::{Reason, proposing, refused_one};
-use super::{Service, access};
+use super::status::proposing;
+use crate::admission::access;
+use crate::admission::refusal::{Reason, refused_one};
 use crate::raft::ProposeError;
 use crate::security::authorities::id;
 use crate::security::ca::Authority;

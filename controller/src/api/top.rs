@@ -9,8 +9,9 @@ use tonic::{Request, Status};
 use super::admit::{Asker, Call};
 use super::delete::missing;
 use super::filter::Filter;
-use super::status::{Reason, refused_one};
-use super::{Service, access, blocking};
+use super::{Service, blocking};
+use crate::admission::access;
+use crate::admission::refusal::{Reason, refused_one};
 
 impl Service {
     pub(super) async fn answer_top(&self, request: Request<TopRequest>) -> Result<TopResponse, Status> {

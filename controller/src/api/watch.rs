@@ -17,12 +17,14 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status};
 
-use super::admit::{self, Asker, Call};
+use super::Service;
+use super::admit::{Asker, Call};
 use super::filter::Filter;
 use super::made::Made;
 use super::read::PAGES_LIFE;
 use super::watch_body::{Content, Events, Outlet, Queued};
-use super::{Service, access};
+use crate::admission::access;
+use crate::admission::authorization;
 use crate::watch::{Part, Ring, happened};
 
 /// Maximum number of changes or objects that one step examines.
@@ -105,7 +107,7 @@ impl Service {
                     "this controller was removed from the cluster: watch at another",
                 ));
             }
-            admit::check(&node.stale(), &who, &needed)
+            authorization::check(&node.stale(), &who, &needed)
         };
         let events = while_allowed(events, RIGHTS_INTERVAL, allowed);
         let Some(outlet) = outlet else {

@@ -5,7 +5,7 @@ use model::{object, validate};
 use proto::v1::{Namespace, Object};
 
 use super::{Admission, Admitted, bare};
-use crate::api::status::{Reason, invalid};
+use crate::admission::refusal::{Reason, invalid};
 
 /// Most objects whose finalizers one request removes. They are written in one transaction; the client can repeat the request.
 const RELEASED_MAX: usize = 500;

@@ -5,7 +5,7 @@ use model::object;
 use proto::v1::{Ingress, IngressStatus, Object, ObjectMeta};
 
 use super::{Admission, Admitted};
-use crate::api::status::{Reason, invalid};
+use crate::admission::refusal::{Reason, invalid};
 
 impl Admission<'_> {
     pub(super) fn ingress_status(&mut self, item: usize, given: &Object, live: &Object) -> Option<Admitted> {

@@ -7,9 +7,10 @@ use state::State;
 use state::rbac::Who;
 use tonic::Status;
 
-use super::ATTEMPTS_MAX;
 use crate::security::new_uuid;
 
+/// Maximum number of attempts for one write. An attempt fails if a concurrent write changes an object that admission read.
+pub(crate) const ATTEMPTS_MAX: u32 = 16;
 /// Maximum length of a client's request ID.
 const REQUEST_ID_BYTES_MAX: usize = 120;
 /// The length of its digest: 128 bits, like the uids derived from it.
@@ -21,13 +22,13 @@ const _: () = assert!(
 
 /// The user and the verb that the history records.
 #[derive(Clone, Debug)]
-pub(super) struct By {
-    pub(super) actor: String,
-    pub(super) verb: String,
+pub(crate) struct By {
+    pub(crate) actor: String,
+    pub(crate) verb: String,
 }
 
 impl By {
-    pub(super) fn new(who: &Who, verb: &str) -> Self {
+    pub(crate) fn new(who: &Who, verb: &str) -> Self {
         let mut actor = who.name.clone();
         actor.truncate(actor.floor_char_boundary(state::ACTOR_BYTES_MAX));
         Self {
@@ -39,7 +40,7 @@ impl By {
 
 /// Scopes a client's request ID to its user. So a user can neither receive another user's response nor block a write by taking its ID
 /// first. The result is empty if the client sent no ID.
-pub(super) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
+pub(crate) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
     match given.len() {
         0 => Ok(String::new()),
         1..=REQUEST_ID_BYTES_MAX => {
@@ -57,7 +58,7 @@ pub(super) fn own_id(who: &Who, given: &str) -> Result<String, Status> {
 }
 
 /// Returns the ID for a write: the result of [`own_id`], or a new one if that is empty.
-pub(super) fn request_id(own: &str) -> String {
+pub(crate) fn request_id(own: &str) -> String {
     match own {
         "" => new_uuid(),
         own => own.to_owned(),
@@ -65,7 +66,7 @@ pub(super) fn request_id(own: &str) -> String {
 }
 
 /// Each attempt needs its own ID, because the state also remembers rejections.
-pub(super) fn attempt_id(id: &str, attempt: u32) -> String {
+pub(crate) fn attempt_id(id: &str, attempt: u32) -> String {
     match attempt {
         0 => id.to_owned(),
         attempt => format!("{id}/{attempt}"),
@@ -73,7 +74,7 @@ pub(super) fn attempt_id(id: &str, attempt: u32) -> String {
 }
 
 /// Returns the reply to this request if any of its attempts was applied.
-pub(super) fn answered(state: &State, id: &str) -> Option<Applied> {
+pub(crate) fn answered(state: &State, id: &str) -> Option<Applied> {
     (0..ATTEMPTS_MAX).find_map(|attempt| match state.reply(&attempt_id(id, attempt))?.reply {
         Some(Reply::Applied(applied)) => Some(applied),
         _ => None,

@@ -42,8 +42,8 @@ use state::rbac::defaults::{self, OWN_GROUP};
 use state::rbac::{self, Access, Who};
 use tonic::Status;
 
-use super::answered;
-use crate::admission::made_uid;
+use super::request::answered;
+use super::{keys, made_uid};
 
 /// One authorization requirement of a call.
 #[derive(Clone, Debug, PartialEq)]
@@ -87,14 +87,14 @@ fn own(verb: &str, resource: &str, name: &str) -> Access {
     }
 }
 
-pub(super) fn object(verb: &str, key: Option<&Key>) -> Result<Vec<Need>, Status> {
-    let (kind, key) = super::key(key)?;
+pub(crate) fn object(verb: &str, key: Option<&Key>) -> Result<Vec<Need>, Status> {
+    let (kind, key) = keys::key(key)?;
     Ok(one(Access::to(verb, kind, &key.namespace, &key.name)))
 }
 
 /// The requirements of a list or a watch.
-pub(super) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Result<Vec<Need>, Status> {
-    let kind = super::kind(kind)?;
+pub(crate) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Result<Vec<Need>, Status> {
+    let kind = keys::kind(kind)?;
     // As in Kubernetes, selecting one object by name needs permission only for that object. An invalid selector is rejected later, with
     // its reason.
     let fields = Fields::parse(fields).unwrap_or_default();
@@ -107,7 +107,7 @@ pub(super) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Res
 }
 
 /// The requirements of an apply before its roles and bindings are merged. `request` is the request ID.
-pub(super) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
+pub(crate) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
     let all: Vec<&Object> = items.iter().filter_map(|item| item.object.as_ref()).collect();
     let mut needs = writes(items, request, state);
     for (item, given) in items.iter().enumerate() {
@@ -123,7 +123,7 @@ pub(super) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Ne
 
 /// The permission to write each object. A retry of the request that created an object counts as a create again, as long as the state
 /// remembers its reply.
-pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
+pub(crate) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
     let mut needs = Vec::with_capacity(items.len());
     for (item, given) in items.iter().enumerate() {
         let Some(object) = given.object.as_ref() else {
@@ -169,7 +169,7 @@ pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
 
 /// The permissions that the merged roles and bindings of an apply grant. A manifest may omit the role of a binding or the rules of a role,
 /// which then keep their stored values.
-pub(super) fn given(items: &[ApplyItem], operations: &[Operation], state: &State) -> Vec<Need> {
+pub(crate) fn given(items: &[ApplyItem], operations: &[Operation], state: &State) -> Vec<Need> {
     let written = operations.iter().filter_map(|operation| {
         let object = match operation.operation.as_ref()? {
             Op::Put(put) => put.object.as_ref()?,
@@ -267,7 +267,7 @@ fn given_by_role(role: &Object, rules: &[PolicyRule], live: Option<&Object>) -> 
 }
 
 /// Returns whether the call only renews Leases. Leader election does that every few seconds, which would flood the audit log.
-pub(super) fn renews(needs: &[Need]) -> bool {
+pub(crate) fn renews(needs: &[Need]) -> bool {
     let (group, resource) = (Kind::Lease.group(), Kind::Lease.plural());
     let mut needs = needs.iter().peekable();
     needs.peek().is_some()
@@ -280,16 +280,16 @@ pub(super) fn renews(needs: &[Need]) -> bool {
         })
 }
 
-pub(super) fn delete(request: &DeleteRequest) -> Vec<Need> {
+pub(crate) fn delete(request: &DeleteRequest) -> Vec<Need> {
     let targets = request.targets.iter().enumerate();
     let needs = targets.filter_map(|(item, target)| {
-        let (kind, key) = super::key(target.key.as_ref()).ok()?; // refused with its reason later
+        let (kind, key) = keys::key(target.key.as_ref()).ok()?; // refused with its reason later
         Some(right(item, Access::to("delete", kind, &key.namespace, &key.name)))
     });
     needs.collect()
 }
 
-pub(super) fn deletes<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<Need> {
+pub(crate) fn deletes<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<Need> {
     let needs = objects.filter_map(|object| {
         let kind = object::try_kind(object)?;
         let key = key_of(kind, object);
@@ -299,8 +299,8 @@ pub(super) fn deletes<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<Need
 }
 
 /// The permission to delete a pod also allows the weaker eviction.
-pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<Need>, Status> {
-    let (kind, key) = super::key(pod)?;
+pub(crate) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<Need>, Status> {
+    let (kind, key) = keys::key(pod)?;
     let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
     Ok(one(match rbac::allows(state, who, &to("delete")) {
         Some(_) => to("delete"),
@@ -309,7 +309,7 @@ pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<N
 }
 
 /// Kubernetes serves Events in two API groups, and a role names only the group that its client writes to.
-pub(super) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) -> Vec<Need> {
+pub(crate) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) -> Vec<Need> {
     let older = Access::to(verb, Kind::Event, &event.namespace, &event.name);
     let newer = Access {
         group: "events.k8s.io".to_owned(),
@@ -322,8 +322,8 @@ pub(super) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) ->
 }
 
 /// `kubectl scale` patches and autoscalers update. Both have the same effect, so either verb is sufficient.
-pub(super) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<Vec<Need>, Status> {
-    let (kind, key) = super::key(request.key.as_ref())?;
+pub(crate) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<Vec<Need>, Status> {
+    let (kind, key) = keys::key(request.key.as_ref())?;
     let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
     let change = match rbac::allows(state, who, &to("patch").part("scale")) {
         Some(_) => to("patch"),
@@ -332,13 +332,13 @@ pub(super) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<
     Ok(vec![right(0, to("get")), right(0, change.part("scale"))])
 }
 
-pub(super) fn set_schedulable(request: &SetSchedulableRequest) -> Vec<Need> {
+pub(crate) fn set_schedulable(request: &SetSchedulableRequest) -> Vec<Need> {
     let nodes = request.nodes.iter().enumerate();
     let needs = nodes.map(|(item, name)| right(item, Access::to("patch", Kind::Node, "", name)));
     needs.collect()
 }
 
-pub(super) fn rollback(request: &RollbackRequest) -> Result<Vec<Need>, Status> {
+pub(crate) fn rollback(request: &RollbackRequest) -> Result<Vec<Need>, Status> {
     object("patch", request.key.as_ref())
 }
 
@@ -356,10 +356,10 @@ fn pod(call: &open::Call, namespace: &str, name: &str) -> Access {
     }
 }
 
-pub(super) fn of_pod(call: &open::Call, reference: Option<&PodRef>) -> Result<Vec<Need>, Status> {
+pub(crate) fn of_pod(call: &open::Call, reference: Option<&PodRef>) -> Result<Vec<Need>, Status> {
     let reference = reference.ok_or_else(|| Status::invalid_argument("the call names no pod"))?;
     let key = object::key_of(Kind::Pod, &reference.namespace, &reference.name);
-    let (_, key) = super::key(Some(&key))?;
+    let (_, key) = keys::key(Some(&key))?;
     Ok(one(pod(call, &key.namespace, &key.name)))
 }
 
@@ -372,56 +372,56 @@ pub(crate) fn passed_on(state: &State, call: &open::Call, pod_uid: &str) -> Opti
     (key.kind == Kind::Pod.as_str()).then(|| pod(call, &key.namespace, &key.name))
 }
 
-pub(super) fn images(verb: &str) -> Vec<Need> {
+pub(crate) fn images(verb: &str) -> Vec<Need> {
     one(own(verb, "images", ""))
 }
 
-pub(super) fn create_token(request: &CreateTokenRequest) -> Vec<Need> {
+pub(crate) fn create_token(request: &CreateTokenRequest) -> Vec<Need> {
     one(own("create", "tokens", &request.role))
 }
 
-pub(super) fn tokens(verb: &str, id: &str) -> Vec<Need> {
+pub(crate) fn tokens(verb: &str, id: &str) -> Vec<Need> {
     one(own(verb, "tokens", id))
 }
 
-pub(super) fn account_token(request: &CreateServiceAccountTokenRequest) -> Result<Vec<Need>, Status> {
-    let (_, key) = super::key(Some(&account_key(request)))?;
+pub(crate) fn account_token(request: &CreateServiceAccountTokenRequest) -> Result<Vec<Need>, Status> {
+    let (_, key) = keys::key(Some(&account_key(request)))?;
     let account = Access::to("create", Kind::ServiceAccount, &key.namespace, &key.name);
     Ok(one(account.part("token")))
 }
 
 /// Returns the key of the ServiceAccount in a token request.
-pub(super) fn account_key(request: &CreateServiceAccountTokenRequest) -> Key {
+pub(crate) fn account_key(request: &CreateServiceAccountTokenRequest) -> Key {
     object::key_of(Kind::ServiceAccount, &request.namespace, &request.name)
 }
 
-pub(super) fn members(verb: &str, name: &str) -> Vec<Need> {
+pub(crate) fn members(verb: &str, name: &str) -> Vec<Need> {
     one(own(verb, "members", name))
 }
 
 /// The permission that only administrators have.
-pub(super) fn everything() -> Vec<Need> {
+pub(crate) fn everything() -> Vec<Need> {
     one(Access::everything())
 }
 
-pub(super) fn issue(request: &IssueCertificateRequest) -> Vec<Need> {
+pub(crate) fn issue(request: &IssueCertificateRequest) -> Vec<Need> {
     let mut needs = one(own("create", "certificates", &request.name));
     needs.extend(impersonate(&request.name, &request.groups));
     needs
 }
 
-pub(super) fn certificates(verb: &str, identity: &str) -> Vec<Need> {
+pub(crate) fn certificates(verb: &str, identity: &str) -> Vec<Need> {
     one(certificate(verb, identity))
 }
 
 /// A permission on the certificates of a user.
-pub(super) fn certificate(verb: &str, identity: &str) -> Access {
+pub(crate) fn certificate(verb: &str, identity: &str) -> Access {
     own(verb, "certificates", identity)
 }
 
 /// The requirements of an access review for this user and these groups; if both are empty, the review is about the caller. The caller needs
 /// Kubernetes' permission to create the review, or the permission to impersonate the subject.
-pub(super) fn review(
+pub(crate) fn review(
     state: &State,
     who: &Who,
     (user, groups): (&str, &[String]),
@@ -439,7 +439,7 @@ pub(super) fn review(
     }
 }
 
-pub(super) fn review_token() -> Vec<Need> {
+pub(crate) fn review_token() -> Vec<Need> {
     one(of_reviews("authentication.k8s.io", "tokenreviews", ""))
 }
 
@@ -454,7 +454,7 @@ fn of_reviews(group: &str, resource: &str, namespace: &str) -> Access {
 }
 
 /// As in Kubernetes, users and groups are resources whose only verb is `impersonate`.
-pub(super) fn impersonate(user: &str, groups: &[String]) -> Vec<Need> {
+pub(crate) fn impersonate(user: &str, groups: &[String]) -> Vec<Need> {
     let to = |resource: &str, namespace: &str, name: &str| {
         right(
             0,

@@ -5,7 +5,7 @@ use proto::state::v1::Key;
 use tonic::Status;
 
 /// Validates the key in a request, and fills in the default namespace.
-pub(super) fn key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
+pub(crate) fn key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
     let given = given.ok_or_else(|| Status::invalid_argument("the call names no object"))?;
     let kind = kind(&given.kind)?;
     if given.name.is_empty() {
@@ -18,12 +18,12 @@ pub(super) fn key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
     Ok((kind, object::key_of(kind, namespace, &given.name)))
 }
 
-pub(super) fn kind(text: &str) -> Result<Kind, Status> {
+pub(crate) fn kind(text: &str) -> Result<Kind, Status> {
     Kind::parse(text).map_err(|cause| Status::invalid_argument(cause.to_string()))
 }
 
 /// Returns the error message for a missing object.
-pub(super) fn not_found(kind: Kind, key: &Key) -> String {
+pub(crate) fn not_found(kind: Kind, key: &Key) -> String {
     let (kind_name, name) = (kind.singular(), &key.name);
     if kind.namespaced() {
         format!("{kind_name} {name} not found in namespace {}", key.namespace)

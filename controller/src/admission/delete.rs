@@ -1,0 +1,115 @@
+//! Admission of deletions: checks the preconditions of each target and builds one transaction.
+
+use std::collections::BTreeSet;
+
+use model::object;
+use proto::Timestamp;
+use proto::state::v1::command::Kind as Body;
+use proto::state::v1::command_reply::Reply;
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::precondition::Expect;
+use proto::state::v1::{Command, DeleteOp, Operation, Precondition, Transaction};
+use proto::v1::ObjectMeta;
+use rpc::v1::Refusal;
+use state::{OPERATIONS_MAX, State};
+
+use super::keys::{self, not_found};
+use super::refusal::{Reason, by_state, refusal};
+
+/// Returns the transaction, or all reasons for rejecting it. `version` is the required resourceVersion of the only target, or empty.
+pub(crate) fn decide(
+    state: &State,
+    targets: Vec<DeleteOp>,
+    version: &str,
+    now: Timestamp,
+) -> Result<Transaction, Vec<Refusal>> {
+    if targets.is_empty() || targets.len() > OPERATIONS_MAX {
+        let message = format!("name from 1 to {OPERATIONS_MAX} objects, not {}", targets.len());
+        return Err(vec![refusal(0, "", Reason::Invalid, message)]);
+    }
+    let mut refusals = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut operations = Vec::new();
+    let mut preconditions = Vec::new();
+    for (item, target) in targets.into_iter().enumerate() {
+        let (kind, key) = match keys::key(target.key.as_ref()) {
+            Ok(found) => found,
+            Err(status) => {
+                refusals.push(refusal(item, "", Reason::Invalid, status.message()));
+                continue;
+            }
+        };
+        if kind == model::Kind::Event {
+            refusals.push(refusal(item, "", Reason::Invalid, "events go by themselves"));
+            continue;
+        }
+        let Some(stored) = state.stored(&key) else {
+            refusals.push(refusal(item, "", Reason::NotFound, not_found(kind, &key)));
+            continue;
+        };
+        let object = stored.object();
+        let ObjectMeta {
+            uid,
+            resource_version,
+            ..
+        } = object::meta(&object);
+        if !target.uid.is_empty() && target.uid != *uid {
+            let message = format!(
+                "{} is another one now: its uid is {uid}",
+                object::display(&object)
+            );
+            refusals.push(refusal(item, "", Reason::Conflict, message));
+            continue;
+        }
+        if !version.is_empty() {
+            if version != resource_version {
+                let message = format!(
+                    "{} has changed: its resourceVersion is {resource_version}, not {version}; get it again",
+                    object::display(&object)
+                );
+                refusals.push(refusal(item, "", Reason::Conflict, message));
+                continue;
+            }
+            preconditions.push(Precondition {
+                key: Some(key.clone()),
+                expect: Some(Expect::ResourceVersion(version.to_owned())),
+            });
+        }
+        if !seen.insert((kind, key.namespace.clone(), key.name.clone())) {
+            continue; // once is enough
+        }
+        let operation = Operation {
+            operation: Some(Op::Delete(DeleteOp {
+                key: Some(key),
+                ..target
+            })),
+        };
+        // Each target is checked separately. Deleting one never removes another at once: the garbage collector deletes dependents later.
+        refusals.extend(refused_by_state(state, item, &operation, now));
+        operations.push(operation);
+    }
+    if !refusals.is_empty() {
+        return Err(refusals);
+    }
+    Ok(Transaction {
+        preconditions,
+        operations,
+        ..Transaction::default()
+    })
+}
+
+fn refused_by_state(state: &State, item: usize, operation: &Operation, now: Timestamp) -> Option<Refusal> {
+    let transaction = Transaction {
+        operations: vec![operation.clone()],
+        ..Transaction::default()
+    };
+    let outcome = state.clone().apply(&Command {
+        time: Some(now),
+        kind: Some(Body::Transaction(transaction)),
+        ..Command::default()
+    });
+    match outcome.reply.reply {
+        Some(Reply::Refused(refused)) => Some(by_state(item, &refused)),
+        _ => None,
+    }
+}
