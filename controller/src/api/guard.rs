@@ -1,4 +1,10 @@
-//! The guard in front of the gRPC API. It authenticates the caller, rejects unknown fields, and enforces the request limits.
+//! The request pipeline in front of the gRPC services.
+//!
+//! For the client API it runs these steps in order: authenticate the caller, check the caller's type, apply impersonation, receive and
+//! check the body, call the service, and limit unread responses. The `Node` and `Join` services authenticate their callers themselves,
+//! so only their request bodies are limited.
+
+mod body;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -7,7 +13,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::{Request, Response};
-use http_body_util::Full;
 use rpc::load::{self, Quota};
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -16,23 +21,33 @@ use tonic::{Code, Status};
 use tower::Service;
 
 use super::bearer::{self, Bearers, Cut, End};
-use super::intake::{Held, Intake, collect, streamed};
+use super::intake::{Held, Intake};
 use super::watch_body::{self, Outlet};
-use super::wire::{self, Input, MESSAGE_BYTES_MAX};
+use super::wire::{self, Input};
 use super::{authorize, cost, impersonate, read, unread};
 use crate::audit::{Audit, Entry};
 use crate::figures::Figures;
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
+use body::Checks;
 
 /// A service behind the guard.
 #[derive(Clone)]
 pub(crate) struct Guard<S> {
     inner: S,
-    /// One pointer, because the service is cloned several times for each call.
-    shared: Arc<Shared>,
+    /// Cheap to clone, because the service is cloned several times for each call.
+    policy: Policy,
 }
 
+#[derive(Clone)]
+enum Policy {
+    /// Every step of the pipeline.
+    ClientApi(Arc<Shared>),
+    /// Only the limits for request bodies. Even small messages add up over many streams.
+    BodyLimits { intake: Intake, unary_bytes_max: usize },
+}
+
+/// The dependencies and quotas that all calls of the client API share.
 struct Shared {
     bearers: Bearers,
     audit: Audit,
@@ -46,8 +61,20 @@ struct Shared {
 }
 
 impl<S> Guard<S> {
-    /// Rejected callers are recorded in `audit`.
-    pub(crate) fn new(inner: S, bearers: Bearers, audit: Audit, figures: Figures) -> Self {
+    /// Limits only the request bodies of a service that authenticates its callers itself.
+    pub(crate) fn new(inner: S, unary_bytes_max: usize) -> Self {
+        let intake = Intake::default();
+        Self {
+            inner,
+            policy: Policy::BodyLimits {
+                intake,
+                unary_bytes_max,
+            },
+        }
+    }
+
+    /// Runs the whole pipeline. Rejected callers are recorded in `audit`.
+    pub(crate) fn for_client_api(inner: S, bearers: Bearers, audit: Audit, figures: Figures) -> Self {
         let shared = Arc::new(Shared {
             bearers,
             audit,
@@ -57,7 +84,10 @@ impl<S> Guard<S> {
             work: Quota::new(load::USER_BYTES_MAX, load::ALL_BYTES_MAX),
             watches: watch_body::Limits::default(),
         });
-        Self { inner, shared }
+        Self {
+            inner,
+            policy: Policy::ClientApi(shared),
+        }
     }
 }
 
@@ -81,22 +111,48 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // Call the instance that `poll_ready` was called on.
         let next = self.inner.clone();
-        let inner = std::mem::replace(&mut self.inner, next);
-        let shared = self.shared.clone();
-        Box::pin(async move {
-            let (began, input) = (Instant::now(), wire::input(request.uri().path()));
-            let serving = Box::pin(serve(inner, request, input, shared.clone()));
-            let answer = match load::run::<cost::Threads, _>(serving).await {
-                Ok((Ok(answer), None)) => answer,
-                Ok((Ok(answer), Some(share))) => answer.map(|body| kube::hold_until_sent(body, share)),
-                Ok((Err(status), _)) | Err(status) => status.into_http(),
-            };
-            // An error response carries its status in the headers.
-            let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code());
-            let call = input.map_or("unknown", |input| input.call.as_str());
-            shared.figures.answered(call, code, began.elapsed());
-            Ok(answer)
-        })
+        let mut inner = std::mem::replace(&mut self.inner, next);
+        let input = wire::input(request.uri().path());
+        match self.policy.clone() {
+            Policy::ClientApi(shared) => Box::pin(async move {
+                let began = Instant::now();
+                let serving = Box::pin(serve(inner, request, input, shared.clone()));
+                let answer = match load::run::<cost::Threads, _>(serving).await {
+                    Ok((Ok(answer), None)) => answer,
+                    Ok((Ok(answer), Some(share))) => answer.map(|body| kube::hold_until_sent(body, share)),
+                    Ok((Err(status), _)) | Err(status) => status.into_http(),
+                };
+                // An error response carries its status in the headers.
+                let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code());
+                let call = input.map_or("unknown", |input| input.call.as_str());
+                shared.figures.answered(call, code, began.elapsed());
+                Ok(answer)
+            }),
+            Policy::BodyLimits {
+                intake,
+                unary_bytes_max,
+            } => {
+                let caller = request.extensions().get::<Caller>().map(name);
+                let held = intake.hold(caller.unwrap_or_default());
+                let is_streamed = input.is_some_and(|input| input.streamed);
+                Box::pin(async move {
+                    let (parts, body) = request.into_parts();
+                    match body::receive(
+                        body,
+                        Checks::SizeOnly {
+                            is_streamed,
+                            unary_bytes_max,
+                        },
+                        held,
+                    )
+                    .await
+                    {
+                        Ok((body, _charge)) => inner.call(Request::from_parts(parts, body)).await,
+                        Err(status) => Ok(status.into_http()),
+                    }
+                })
+            }
+        }
     }
 }
 
@@ -177,22 +233,15 @@ async fn admit(
     };
     let user = identity.to_string();
     load::identify(&user, &shared.work);
-    let mut held = shared.intake.hold(user);
+    let held = shared.intake.hold(user);
     parts.extensions.insert(identity);
     if let Some(real) = real {
         parts.extensions.insert(real);
     }
-    let (body, held) = if input.streamed {
-        let body = streamed(body, Some(input), held);
-        let body = match end() {
-            Some(end) => bearer::cut(body, end, Cut::Request),
-            None => body,
-        };
-        (body, None)
-    } else {
-        let body = whole(body, input, &mut held).await?;
-        (body, Some(held))
-    };
+    let (mut body, held) = body::receive(body, Checks::Strict(input), held).await?;
+    if let Some(end) = input.streamed.then(end).flatten() {
+        body = bearer::cut(body, end, Cut::Request);
+    }
     // A unary response is never cut off: the client would mistake a completed write for a rejected one.
     let end = input.answered_by_many.then(end).flatten();
     Ok((Request::from_parts(parts, body), end, held))
@@ -212,13 +261,12 @@ fn refused(path: &str, extensions: &http::Extensions, status: &Status) -> Entry 
     entry
 }
 
-/// Buffers and checks the body of a unary request.
-async fn whole(body: Body, input: &Input, held: &mut Held) -> Result<Body, Status> {
-    let bytes = collect(body, MESSAGE_BYTES_MAX, held).await?;
-    let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;
-    cost::reserve_for_body(input, &bytes, held).await?;
-    wire::check_all(input, &bytes)?;
-    Ok(Body::new(Full::new(bytes)))
+/// Anonymous callers are counted by address, so that one of them cannot block the others.
+fn name(caller: &Caller) -> String {
+    match &caller.authenticated.identity {
+        Identity::Anonymous => caller.address.ip().to_string(),
+        identity => identity.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -228,7 +276,7 @@ mod tests {
     use rpc::v1::WatchRequest;
 
     use super::*;
-    use crate::api::intake::REQUEST_TIMEOUT;
+    use crate::api::guard::body::REQUEST_TIMEOUT;
     use crate::api::service_test::One;
     use crate::security::ca::Subject;
     use crate::security::identity::ADMINS;

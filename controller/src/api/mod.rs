@@ -100,7 +100,7 @@ pub(crate) fn routes(
     let server = ApiServer::new(service)
         .max_decoding_message_size(wire::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(ANSWER_BYTES_MAX);
-    Routes::new(Guard::new(server, bearers, audit, figures))
+    Routes::new(Guard::for_client_api(server, bearers, audit, figures))
 }
 
 impl Service {

@@ -221,7 +221,7 @@ impl One {
         let server = ApiServer::new(self.service.clone()).max_decoding_message_size(wire::MESSAGE_BYTES_MAX);
         let bearers = Bearers::new(self.service.node.clone(), self.authorities.clone());
         let (audit, figures) = (self.service.audit.clone(), Figures::default());
-        Routes::new(Guard::new(server, bearers, audit, figures))
+        Routes::new(Guard::for_client_api(server, bearers, audit, figures))
     }
 
     /// Where the service is from now on, over TLS.

@@ -1,0 +1,151 @@
+//! Receives request bodies within the limits for their size and for buffered bytes.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
+use hyper::body::Frame;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::api::cost;
+use crate::api::intake::Held;
+use crate::api::wire::{self, Frames, Input, MESSAGE_BYTES_MAX, PREFIX_BYTES};
+
+/// A unary request must arrive completely within this time.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The checks for a request body.
+#[derive(Clone, Copy)]
+pub(super) enum Checks {
+    /// Limits the encoded and the decoded size, and rejects fields that this request type does not have.
+    Strict(&'static Input),
+    /// Only limits the size. Unknown fields pass, because an agent may be newer than this controller.
+    SizeOnly {
+        is_streamed: bool,
+        unary_bytes_max: usize,
+    },
+}
+
+/// Buffers and checks a unary body, or wraps a streamed body so that each message is checked on arrival. For a unary request it also
+/// returns the charge, which the caller keeps until the service has responded.
+pub(super) async fn receive(
+    body: Body,
+    checks: Checks,
+    mut held: Held,
+) -> Result<(Body, Option<Held>), Status> {
+    let bytes = match checks {
+        Checks::Strict(input) if input.streamed => return Ok((streamed(body, Some(input), held), None)),
+        Checks::SizeOnly {
+            is_streamed: true, ..
+        } => return Ok((streamed(body, None, held), None)),
+        Checks::Strict(input) => {
+            let bytes = collect(body, MESSAGE_BYTES_MAX, &mut held).await?;
+            let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;
+            cost::reserve_for_body(input, &bytes, &mut held).await?;
+            wire::check_all(input, &bytes)?;
+            bytes
+        }
+        Checks::SizeOnly { unary_bytes_max, .. } => {
+            let bytes = collect(body, unary_bytes_max, &mut held).await?;
+            bytes.ok_or_else(|| {
+                Status::out_of_range(format!("the request has more than {unary_bytes_max} bytes"))
+            })?
+        }
+    };
+    Ok((Body::new(Full::new(bytes)), Some(held)))
+}
+
+/// Buffers the body of a unary request. Returns none if it exceeds `bytes_max`.
+async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Result<Option<Bytes>, Status> {
+    let collecting = async {
+        let mut body = Limited::new(body, bytes_max + PREFIX_BYTES);
+        let mut bytes = BytesMut::new();
+        while let Some(frame) = body.frame().await {
+            let frame = match frame {
+                Ok(frame) => frame,
+                Err(cause) if cause.is::<LengthLimitError>() => return Ok(None),
+                Err(cause) => return Err(Status::from_error(cause)),
+            };
+            if let Ok(more) = frame.into_data() {
+                held.more(more.len())?;
+                bytes.extend_from_slice(&more);
+            }
+        }
+        Ok(Some(bytes.freeze()))
+    };
+    let collected = tokio::time::timeout(REQUEST_TIMEOUT, collecting).await;
+    let late = |_| Status::deadline_exceeded("the request did not come whole in time");
+    collected.map_err(late)?
+}
+
+/// Wraps the body of a streaming request. Each message is passed on when it is complete, and checked if `input` gives its type.
+fn streamed(body: Body, input: Option<&'static Input>, held: Held) -> Body {
+    struct Checked {
+        body: Body,
+        input: Option<&'static Input>,
+        frames: Frames,
+        held: Held,
+    }
+    let start = Some(Checked {
+        body,
+        input,
+        frames: Frames::default(),
+        held,
+    });
+    let data = |bytes: Bytes| Ok(Frame::data(bytes));
+    let checked = stream::unfold(start, move |checked| async move {
+        let mut checked = checked?;
+        loop {
+            let next = match checked.input {
+                Some(input) => checked.frames.next(input),
+                None => checked.frames.cut(),
+            };
+            match next {
+                Ok(Some(frame)) => {
+                    checked.held.less(frame.len());
+                    return Some((data(frame), Some(checked)));
+                }
+                Ok(None) => {}
+                Err(status) => return Some((Err(status), None)),
+            }
+            match checked.body.frame().await {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(bytes) => {
+                        if let Err(status) = checked.held.more(bytes.len()) {
+                            return Some((Err(status), None));
+                        }
+                        checked.frames.push(bytes);
+                    }
+                    Err(trailers) => return Some((Ok(trailers), Some(checked))),
+                },
+                Some(Err(status)) => return Some((Err(status), None)),
+                None => {
+                    // Pass on an incomplete message, so that the server reports it.
+                    let rest = checked.frames.rest();
+                    return (!rest.is_empty()).then(|| (data(rest), None));
+                }
+            }
+        }
+    });
+    Body::new(StreamBody::new(Box::pin(checked)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::intake::Intake;
+
+    #[tokio::test]
+    async fn a_stream_holds_what_is_no_whole_message_yet_until_it_ends() {
+        let intake = Intake::default();
+        // One message of three bytes, and the beginning of the next.
+        let sent = Bytes::from_static(&[0, 0, 0, 0, 3, 1, 2, 3, 0, 0]);
+        let mut body = streamed(Body::new(Full::new(sent)), None, intake.hold("n1".to_owned()));
+        let message = body.frame().await.unwrap().unwrap().into_data().unwrap();
+        assert_eq!((message.len(), intake.total_bytes()), (8, 2));
+        drop(body);
+        assert_eq!(intake.total_bytes(), 0);
+    }
+}
