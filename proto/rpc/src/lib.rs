@@ -1,6 +1,7 @@
 //! The gRPC services for clients, agents and members, generated for tonic from `../schema/{api,agent,raft,peer}.proto`. The crate also
 //! provides TLS channels and the text format of join tokens.
 
+pub mod apply_mode;
 mod codec;
 pub mod external_name;
 pub mod key_pair;
