@@ -2,6 +2,7 @@
 
 use http::{Method, Request, Response, StatusCode};
 use model::{object, patch};
+use rpc::apply_mode::ApplyMode;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
@@ -19,7 +20,7 @@ pub(crate) async fn write_status(
     hold: Held,
 ) -> Result<Response<Body>, Failure> {
     if request.method() == Method::PUT {
-        return put(call, target, body::read(request, hold).await?, "STATUS").await;
+        return put(call, target, body::read(request, hold).await?, ApplyMode::Status).await;
     }
     let change = Patch::read(request, hold).await?;
     let how = match change.how {
@@ -33,7 +34,7 @@ pub(crate) async fn write_status(
         let patched = patch::patched_json(shown::object(live), Some(target.kind), &change.value, how);
         let patched = patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
         let is_final = patched["metadata"]["resourceVersion"] != version || before == version;
-        match put(call, target, patched, "PATCH_STATUS").await {
+        match put(call, target, patched, ApplyMode::PatchStatus).await {
             Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => before = version,
             answer => return answer,
         }
@@ -42,7 +43,7 @@ pub(crate) async fn write_status(
 }
 
 /// Writes the status. As in Kubernetes, only the identity and the resourceVersion of the rest of the object are used.
-async fn put(call: &Call, target: &Target, whole: Value, mode: &str) -> Result<Response<Body>, Failure> {
+async fn put(call: &Call, target: &Target, whole: Value, mode: ApplyMode) -> Result<Response<Body>, Failure> {
     let said = whole["status"].clone();
     let whole = fit(target, whole)?;
     let meta = &whole["metadata"];

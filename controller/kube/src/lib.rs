@@ -44,6 +44,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use model::Kind;
 use model::custom::Definitions;
+use rpc::apply_mode::ApplyMode;
 use rpc::load::{self, BlockingPool, Share};
 use rpc::v1::WhoAmIRequest;
 use rpc::v1::api_client::ApiClient;
@@ -222,11 +223,11 @@ impl Door {
             }
             (&Method::POST, true) => write::create(call, target, body::read(request, hold).await?).await,
             (&Method::PUT, false) => {
-                write::replace(call, target, body::read(request, hold).await?, "REPLACE").await
+                write::replace(call, target, body::read(request, hold).await?, ApplyMode::Replace).await
             }
             (&Method::PATCH, false) => {
                 let patch = body::Patch::read(request, hold).await?;
-                write::patch(call, target, patch, "PATCH").await
+                write::patch(call, target, patch, ApplyMode::Patch).await
             }
             (&Method::DELETE, named) => {
                 let options = delete::Options::read(call, body::optional(request, hold).await?)?;

@@ -11,6 +11,7 @@ use hyper::body::Frame;
 use model::{Kind, object, patch};
 use proto::Timestamp;
 use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ReviewAccessRequest, ScaleRequest};
 use serde_json::{Value, json};
 use tonic::Code;
@@ -50,7 +51,7 @@ enum Does {
     Log,
     Exec,
     /// Changes the pod with this apply mode.
-    Change(&'static str),
+    Change(ApplyMode),
     Finalize,
     Attach,
     PortForward,
@@ -112,14 +113,14 @@ pub(crate) const PARTS: &[Part] = &[
         of: |kind| kind == Kind::Pod,
         shows: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Change("DEBUG"),
+        does: Does::Change(ApplyMode::Debug),
     },
     Part {
         name: "resize",
         of: |kind| kind == Kind::Pod,
         shows: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Change("RESIZE"),
+        does: Does::Change(ApplyMode::Resize),
     },
     Part {
         name: "attach",
@@ -221,8 +222,14 @@ pub(crate) async fn write(
         (Does::Finalize, &Method::PUT) => {
             // Defaulting would hide whether the client removed the finalizer `kubernetes`.
             let namespace = write::part(target, body::read(request, hold).await?)?.object;
-            let answer =
-                write::apply(call, target, write::item(namespace, "FINALIZE"), "", "finalize").await?;
+            let answer = write::apply(
+                call,
+                target,
+                write::item(namespace, ApplyMode::Finalize),
+                "",
+                "finalize",
+            )
+            .await?;
             write::written(call, target, answer, StatusCode::OK)
         }
         (Does::Scale, &Method::PUT | &Method::PATCH) => rescale(call, target, request, hold).await,

@@ -5,6 +5,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use model::read::Manifest;
 use model::{Kind, object, patch, read, write};
 use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, Warning};
 use serde_json::Value;
 use tonic::body::Body;
@@ -46,7 +47,7 @@ pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<
         },
         ..target.clone()
     };
-    let mut answer = apply(call, &target, item(object, "CREATE"), "", "create").await?;
+    let mut answer = apply(call, &target, item(object, ApplyMode::Create), "", "create").await?;
     answer.warnings.extend(warnings);
     written(call, &target, answer, StatusCode::CREATED)
 }
@@ -56,7 +57,7 @@ pub(crate) async fn replace(
     call: &Call,
     target: &Target,
     mut body: Value,
-    mode: &str,
+    mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
     let (object, warnings) = if target.kind == Kind::Service {
         amendment::read_back_service(&mut body);
@@ -75,7 +76,7 @@ pub(crate) async fn patch(
     call: &Call,
     target: &Target,
     patch: Patch,
-    mode: &str,
+    mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
     let how = match patch.how {
         How::Patch(how) => how,
@@ -159,10 +160,11 @@ async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response
         object: Some(object),
         // Fields of other managers cause a conflict unless `force` is set.
         mode: if call.query.flag("force")? {
-            "APPLY"
+            ApplyMode::Apply
         } else {
-            "AGREE"
+            ApplyMode::ApplyWithoutForce
         }
+        .as_str()
         .to_owned(),
         empty,
     };
@@ -293,10 +295,10 @@ fn bare(target: &Target, object: &mut Value) {
     }
 }
 
-pub(crate) fn item(object: Object, mode: &str) -> ApplyItem {
+pub(crate) fn item(object: Object, mode: ApplyMode) -> ApplyItem {
     ApplyItem {
         object: Some(object),
-        mode: mode.to_owned(),
+        mode: mode.as_str().to_owned(),
         ..ApplyItem::default()
     }
 }

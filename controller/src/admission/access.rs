@@ -33,6 +33,7 @@ use model::{Kind, default, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Key, Operation};
 use proto::v1::{Object, ObjectMeta, PolicyRule};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{
     ApplyItem, CreateServiceAccountTokenRequest, CreateTokenRequest, DeleteRequest, IssueCertificateRequest,
     PodRef, RollbackRequest, ScaleRequest, SetSchedulableRequest, open,
@@ -139,27 +140,29 @@ pub(crate) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
                 && answered(state, request).is_some()
         };
         let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
-        let subresource = match given.mode.as_str() {
-            "STATUS" => Some(to("update").part("status")),
-            "PATCH_STATUS" => Some(to("patch").part("status")),
-            "FINALIZE" => Some(to("update").part("finalize")),
+        // An unknown mode needs the permissions of an apply. Admission rejects it later.
+        let mode = ApplyMode::parse(&given.mode).unwrap_or(ApplyMode::Apply);
+        let subresource = match mode {
+            ApplyMode::Status => Some(to("update").part("status")),
+            ApplyMode::PatchStatus => Some(to("patch").part("status")),
+            ApplyMode::Finalize => Some(to("update").part("finalize")),
             _ => None,
         };
         if let Some(access) = subresource {
             needs.push(right(item, access));
             continue;
         }
-        let verb = match (given.mode.as_str(), state.contains(&key)) {
-            (_, false) | ("CREATE", _) => "create",
+        let verb = match (mode, state.contains(&key)) {
+            (_, false) | (ApplyMode::Create, _) => "create",
             (_, true) if made_before() => "create",
-            ("REPLACE", true) => "update",
+            (ApplyMode::Replace, true) => "update",
             (_, true) => "patch",
         };
         needs.push(right(
             item,
-            match given.mode.as_str() {
-                "DEBUG" => to(verb).part("ephemeralcontainers"),
-                "RESIZE" => to(verb).part("resize"),
+            match mode {
+                ApplyMode::Debug => to(verb).part("ephemeralcontainers"),
+                ApplyMode::Resize => to(verb).part("resize"),
                 _ => to(verb),
             },
         ));

@@ -20,6 +20,7 @@ use model::{Kind, default, dispute, name, object, same, validate};
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
 use proto::v1::{Namespace, Object, OwnerReference};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, Refusal};
 use state::services::Services;
 use state::{State, rbac};
@@ -35,29 +36,8 @@ const NAMES_MAX: u32 = 16;
 /// Fields of one item that may be mentioned as empty: what a manifest of the largest size says in earnest is below.
 const EMPTY_MAX: usize = 4096;
 
-/// The mode of an apply that takes nothing over from other managers.
-const AGREE: &str = "AGREE";
 /// Why a field is refused.
 const SET_BY_CLUSTER: &str = "is set by the cluster, which has another value: remove it";
-
-/// What may happen to an object that is there, or is not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
-    /// Created, or merged into what is there.
-    Apply,
-    /// Refused when it is there.
-    Create,
-    /// Refused when it is not there.
-    Replace,
-    /// The same, of a pod that gets ephemeral containers and nothing else.
-    Debug,
-    /// The same, of a pod that gets other amounts of cpu and memory and nothing else.
-    Resize,
-    /// Only its status, likewise.
-    Status,
-    /// Only the finalizers of a namespace.
-    Finalize,
-}
 
 /// An item that nothing speaks against.
 #[derive(Clone, Debug)]
@@ -143,21 +123,13 @@ impl<'a> Admission<'a> {
             self.refuse(item, "kind", Reason::Forbidden, message);
             return None;
         }
-        let mode = match given.mode.as_str() {
-            "" | "APPLY" | AGREE => Mode::Apply,
-            "CREATE" => Mode::Create,
-            "REPLACE" | "PATCH" => Mode::Replace,
-            "DEBUG" => Mode::Debug,
-            "RESIZE" => Mode::Resize,
-            "STATUS" | "PATCH_STATUS" => Mode::Status,
-            "FINALIZE" => Mode::Finalize,
-            other => {
-                let message = format!(
-                    "unknown mode `{other}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS, DEBUG, RESIZE or FINALIZE"
-                );
-                self.refuse(item, "", Reason::Invalid, message);
-                return None;
-            }
+        let Some(mode) = ApplyMode::parse(&given.mode) else {
+            let message = format!(
+                "unknown mode `{}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS, DEBUG, RESIZE or FINALIZE",
+                given.mode
+            );
+            self.refuse(item, "", Reason::Invalid, message);
+            return None;
         };
         self.type_meta(item, kind, &object);
 
@@ -172,22 +144,23 @@ impl<'a> Admission<'a> {
         } else {
             self.state.get(&key)
         };
-        if mode == Mode::Status {
+        if matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus) {
             return match (kind, &live) {
                 (Kind::Ingress, Some(live)) => self.ingress_status(item, &object, live),
                 _ => self.status(item, given, object, live),
             };
         }
-        if mode == Mode::Finalize {
+        if mode == ApplyMode::Finalize {
             return self.finalize(item, &object, live);
         }
         self.empty(item, given, &object);
         finalize::keep_finalizers(&mut object, None);
-        if let (AGREE, Some(live)) = (given.mode.as_str(), &live) {
+        if let (ApplyMode::ApplyWithoutForce, Some(live)) = (mode, &live) {
             self.disputes(item, &key, &object, live);
         }
         let gathers = rbac::aggregation_rule(&object).is_some();
-        let said = (mode == Mode::Apply).then(|| self.merge(&key, given, &mut object, live.as_ref()));
+        let said = matches!(mode, ApplyMode::Apply | ApplyMode::ApplyWithoutForce)
+            .then(|| self.merge(&key, given, &mut object, live.as_ref()));
         if let (Some(live), None) = (&live, &said) {
             keep(&mut object, live, self.undoes);
         }
@@ -430,7 +403,7 @@ impl<'a> Admission<'a> {
         }
     }
 
-    fn creation(&mut self, item: usize, kind: Kind, mode: Mode, object: &mut Object) {
+    fn creation(&mut self, item: usize, kind: Kind, mode: ApplyMode, object: &mut Object) {
         let what = object::display(object);
         if let Some(Any::Pod(pod)) = &object.object
             && pod
@@ -440,7 +413,10 @@ impl<'a> Admission<'a> {
         {
             self.refuse(item, "spec.ephemeralContainers", Reason::Forbidden, EPHEMERAL);
         }
-        if matches!(mode, Mode::Replace | Mode::Debug | Mode::Resize) {
+        if matches!(
+            mode,
+            ApplyMode::Replace | ApplyMode::Patch | ApplyMode::Debug | ApplyMode::Resize
+        ) {
             let message = format!("{what} does not exist, so it can't be replaced");
             self.refuse(item, "", Reason::NotFound, message);
         }
@@ -495,10 +471,10 @@ impl<'a> Admission<'a> {
         })
     }
 
-    fn update(&mut self, item: usize, mode: Mode, object: &mut Object, live: &Object, fresh: bool) {
+    fn update(&mut self, item: usize, mode: ApplyMode, object: &mut Object, live: &Object, fresh: bool) {
         let what = object::display(live);
         let going = object::meta(live).deletion_timestamp.is_some();
-        if mode == Mode::Create {
+        if mode == ApplyMode::Create {
             let message = if going {
                 format!("{what} exists already; it is being deleted")
             } else {
@@ -507,7 +483,7 @@ impl<'a> Admission<'a> {
             self.refuse(item, "metadata.name", Reason::AlreadyExists, message);
             return;
         }
-        let is_change = mode == Mode::Replace && !self.undoes;
+        let is_change = matches!(mode, ApplyMode::Replace | ApplyMode::Patch) && !self.undoes;
         if let Some(message) = going.then(|| going::refusal(object, live, is_change)).flatten() {
             self.refuse(item, "metadata.name", Reason::Conflict, message);
             return;
@@ -515,11 +491,11 @@ impl<'a> Admission<'a> {
         object::meta_mut(object).uid.clone_from(&object::meta(live).uid);
         if fresh {
             let errors: Vec<FieldError> = match mode {
-                Mode::Debug => match debug::with_more(self.state, live, object) {
+                ApplyMode::Debug => match debug::with_more(self.state, live, object) {
                     Ok(live) => validate::update(&live, object),
                     Err(error) => vec![error],
                 },
-                Mode::Resize => resize::refusals(self.state, live, object),
+                ApplyMode::Resize => resize::refusals(self.state, live, object),
                 _ => validate::update(live, object),
             };
             let errors = errors

@@ -11,6 +11,7 @@ use model::{Kind, object};
 use proto::Message;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Applied, Transaction};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyRequest, ApplyResponse, ApplyResult, Refusal};
 use state::State;
 use state::rbac::Who;
@@ -215,12 +216,15 @@ fn verb(request: &ApplyRequest) -> Result<String, Status> {
             "the verb has more than {VERB_BYTES_MAX} bytes, or others than lower case letters, digits, spaces and dashes"
         )));
     }
-    let mode = request.items.first().map_or("", |item| item.mode.as_str());
+    let mode = request
+        .items
+        .first()
+        .and_then(|item| ApplyMode::parse(&item.mode));
     Ok(match (given, mode) {
-        ("", "CREATE") => "create".to_owned(),
-        ("", "REPLACE") => "replace".to_owned(),
-        ("", "DEBUG") => "debug".to_owned(),
-        ("", "RESIZE") => "resize".to_owned(),
+        ("", Some(ApplyMode::Create)) => "create".to_owned(),
+        ("", Some(ApplyMode::Replace)) => "replace".to_owned(),
+        ("", Some(ApplyMode::Debug)) => "debug".to_owned(),
+        ("", Some(ApplyMode::Resize)) => "resize".to_owned(),
         ("", _) => "apply".to_owned(),
         (given, _) => given.to_owned(),
     })

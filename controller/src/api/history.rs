@@ -7,6 +7,7 @@ use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Key, LastApply, Past};
 use proto::v1::Object;
 use proto::v1::object::Object as Any;
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, HistoryEntry, HistoryRequest, HistoryResponse, UndoRequest, UndoResponse};
 use state::rbac::Who;
 use state::{State, level};
@@ -171,8 +172,8 @@ fn item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
     ApplyItem {
         object,
         mode: match live {
-            Some(_) => "REPLACE".to_owned(),
-            None => "CREATE".to_owned(),
+            Some(_) => ApplyMode::Replace.as_str().to_owned(),
+            None => ApplyMode::Create.as_str().to_owned(),
         },
         empty: Vec::new(),
     }

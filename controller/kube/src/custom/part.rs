@@ -3,6 +3,7 @@
 use http::{Method, Request, Response, StatusCode};
 use model::{custom, object, patch};
 use proto::v1::ObjectMeta;
+use rpc::apply_mode::ApplyMode;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
@@ -73,8 +74,8 @@ pub(crate) async fn write_status(
     hold: Held,
 ) -> Result<Response<Body>, Failure> {
     let mode = match *request.method() {
-        Method::PATCH => "PATCH_STATUS",
-        _ => "STATUS",
+        Method::PATCH => ApplyMode::PatchStatus,
+        _ => ApplyMode::Status,
     };
     let change = Change::read(request, hold).await?;
     let mut before = String::new();
@@ -189,7 +190,7 @@ pub(crate) async fn rescale(
         }
         *place = replicas.into();
         let (object, _) = custom.read(call, target, live)?;
-        match apply(call, target, item(object, "PATCH"), "", "scale").await {
+        match apply(call, target, item(object, ApplyMode::Patch), "", "scale").await {
             Err(failure) if failure.code() == StatusCode::CONFLICT && !is_named => {}
             answer => {
                 let object = answer?
