@@ -1,7 +1,8 @@
 //! The `status` subresource of an Ingress, which a third-party ingress controller writes.
 
 use http::{Method, Request, Response, StatusCode};
-use model::{object, patch};
+use model::patch;
+use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -10,8 +11,8 @@ use crate::body::{self, How, Patch};
 use crate::call::Call;
 use crate::failure::{self, Failure};
 use crate::place::Target;
-use crate::write::{ATTEMPTS_MAX, apply, fit, item, part_of, written};
-use crate::{Held, list, shown};
+use crate::write::{apply, fit, item, part_of, patch_with_retry, written};
+use crate::{Held, shown};
 
 pub(crate) async fn write_status(
     call: &Call,
@@ -20,30 +21,25 @@ pub(crate) async fn write_status(
     hold: Held,
 ) -> Result<Response<Body>, Failure> {
     if request.method() == Method::PUT {
-        return put(call, target, body::read(request, hold).await?, ApplyMode::Status).await;
+        let object = status_only(target, body::read(request, hold).await?)?;
+        let response = apply(call, target, item(object, ApplyMode::Status), "", "status").await?;
+        return written(call, target, response, StatusCode::OK);
     }
     let change = Patch::read(request, hold).await?;
     let how = match change.how {
         How::Patch(how) => how,
         How::Apply => patch::Patch::Merge, // nobody keeps books of who has said what of a status
     };
-    let mut before = String::new();
-    for _ in 0..ATTEMPTS_MAX {
-        let live = list::get(call, target, false).await?;
-        let version = object::meta(&live).resource_version.clone();
+    patch_with_retry(call, target, ApplyMode::PatchStatus, "status", |live| {
         let patched = patch::patched_json(shown::object(live), Some(target.kind), &change.value, how);
         let patched = patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
-        let is_final = patched["metadata"]["resourceVersion"] != version || before == version;
-        match put(call, target, patched, ApplyMode::PatchStatus).await {
-            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => before = version,
-            answer => return answer,
-        }
-    }
-    Err(target.subject().modified())
+        Ok((status_only(target, patched)?, Vec::new()))
+    })
+    .await
 }
 
-/// Writes the status. As in Kubernetes, only the identity and the resourceVersion of the rest of the object are used.
-async fn put(call: &Call, target: &Target, whole: Value, mode: ApplyMode) -> Result<Response<Body>, Failure> {
+/// Builds the object for a status write. As in Kubernetes, only the identity and the resourceVersion of the rest of the object are used.
+fn status_only(target: &Target, whole: Value) -> Result<Object, Failure> {
     let said = whole["status"].clone();
     let whole = fit(target, whole)?;
     let meta = &whole["metadata"];
@@ -53,13 +49,5 @@ async fn put(call: &Call, target: &Target, whole: Value, mode: ApplyMode) -> Res
             "name": target.name, "namespace": target.namespace, "uid": meta["uid"], "resourceVersion": meta["resourceVersion"],
         },
     });
-    let answer = apply(
-        call,
-        target,
-        item(part_of(target, &status)?.object, mode),
-        "",
-        "status",
-    )
-    .await?;
-    written(call, target, answer, StatusCode::OK)
+    Ok(part_of(target, &status)?.object)
 }

@@ -82,20 +82,38 @@ pub(crate) async fn patch(
         How::Patch(how) => how,
         How::Apply => return merge(call, target, patch.value).await,
     };
-    let mut before = String::new();
+    patch_with_retry(call, target, mode, "patch", |live| {
+        let (patched, adjusted) = patched(target, &live, &patch.value, how)?;
+        let (object, mut warnings) = given(call, target, patched, Some(&live))?;
+        warnings.extend(adjusted);
+        Ok((object, warnings))
+    })
+    .await
+}
+
+/// Reads the object, passes it to `patch`, and writes the result. Starts again if a concurrent write causes a conflict.
+///
+/// `patch` returns the object to write and the warnings for the client. `verb` is recorded in the object's history.
+pub(crate) async fn patch_with_retry(
+    call: &Call,
+    target: &Target,
+    mode: ApplyMode,
+    verb: &str,
+    patch: impl Fn(Object) -> Result<(Object, Vec<Warning>), Failure>,
+) -> Result<Response<Body>, Failure> {
+    let mut previous_version = String::new();
     for _ in 0..ATTEMPTS_MAX {
         let live = list::get(call, target, false).await?;
         let version = object::meta(&live).resource_version.clone();
-        let (patched, adjusted) = patched(target, &live, &patch.value, how)?;
-        let (object, warnings) = given(call, target, patched, Some(&live))?;
+        let (object, warnings) = patch(live)?;
         // Do not retry if the patch sets its own resourceVersion, or if the object is unchanged and the conflict has another cause.
-        let is_final = object::meta(&object).resource_version != version || before == version;
-        match apply(call, target, item(object, mode), "", "patch").await {
-            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => before = version,
-            answer => {
-                let mut answer = answer?;
-                answer.warnings.extend(warnings.into_iter().chain(adjusted));
-                return written(call, target, answer, StatusCode::OK);
+        let is_final = object::meta(&object).resource_version != version || previous_version == version;
+        match apply(call, target, item(object, mode), "", verb).await {
+            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => previous_version = version,
+            response => {
+                let mut response = response?;
+                response.warnings.extend(warnings);
+                return written(call, target, response, StatusCode::OK);
             }
         }
     }

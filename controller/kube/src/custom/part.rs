@@ -1,8 +1,8 @@
 //! The `status` and `scale` subresources of custom resources.
 
 use http::{Method, Request, Response, StatusCode};
-use model::{custom, object, patch};
-use proto::v1::ObjectMeta;
+use model::{custom, patch};
+use proto::v1::{Object, ObjectMeta};
 use rpc::apply_mode::ApplyMode;
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -12,7 +12,7 @@ use crate::body::{self, How, Patch};
 use crate::call::Call;
 use crate::failure::{self, Failure};
 use crate::place::Target;
-use crate::write::{ATTEMPTS_MAX, apply, fit, item, written};
+use crate::write::{ATTEMPTS_MAX, apply, fit, item, patch_with_retry, written};
 use crate::{Held, list, shown};
 
 /// The body of a PUT or PATCH.
@@ -73,41 +73,34 @@ pub(crate) async fn write_status(
     request: Request<Body>,
     hold: Held,
 ) -> Result<Response<Body>, Failure> {
-    let mode = match *request.method() {
-        Method::PATCH => ApplyMode::PatchStatus,
-        _ => ApplyMode::Status,
-    };
     let change = Change::read(request, hold).await?;
-    let mut before = String::new();
-    for _ in 0..ATTEMPTS_MAX {
-        let (live, version) = match &change {
-            Change::Whole(_) => (Value::Null, String::new()),
-            Change::Part(_) => {
-                let live = list::get(call, target, false).await?;
-                let version = object::meta(&live).resource_version.clone();
-                (custom.version().shown(&live), version)
-            }
-        };
-        let mut wanted = changed(custom, &live, &change)?;
-        let status = wanted.get_mut("status").map(Value::take);
-        let wanted = fit(target, wanted)?;
-        let text = |name: &str| wanted["metadata"][name].as_str().unwrap_or_default().to_owned();
-        let metadata = ObjectMeta {
-            name: target.name.clone(),
-            namespace: target.namespace.clone(),
-            uid: text("uid"),
-            resource_version: text("resourceVersion"),
-            ..ObjectMeta::default()
-        };
-        let is_final = metadata.resource_version != version || before == version;
-        let mut object = custom.version().written(metadata, Value::Null);
-        custom::set_status(&mut object, status.filter(|status| !status.is_null()));
-        match apply(call, target, item(object, mode), "", "status").await {
-            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => before = version,
-            answer => return written(call, target, answer?, StatusCode::OK),
-        }
+    if let Change::Whole(value) = change {
+        let object = status_only(target, custom, value)?;
+        let response = apply(call, target, item(object, ApplyMode::Status), "", "status").await?;
+        return written(call, target, response, StatusCode::OK);
     }
-    Err(target.subject().modified())
+    patch_with_retry(call, target, ApplyMode::PatchStatus, "status", |live| {
+        let patched = changed(custom, &custom.version().shown(&live), &change)?;
+        Ok((status_only(target, custom, patched)?, Vec::new()))
+    })
+    .await
+}
+
+/// Builds the object for a status write: the status, the identity and the resourceVersion of `whole`.
+fn status_only(target: &Target, custom: &Custom, mut whole: Value) -> Result<Object, Failure> {
+    let status = whole.get_mut("status").map(Value::take);
+    let whole = fit(target, whole)?;
+    let text = |name: &str| whole["metadata"][name].as_str().unwrap_or_default().to_owned();
+    let metadata = ObjectMeta {
+        name: target.name.clone(),
+        namespace: target.namespace.clone(),
+        uid: text("uid"),
+        resource_version: text("resourceVersion"),
+        ..ObjectMeta::default()
+    };
+    let mut object = custom.version().written(metadata, Value::Null);
+    custom::set_status(&mut object, status.filter(|status| !status.is_null()));
+    Ok(object)
 }
 
 /// Returns the value at a path such as `.spec.replicas`.
