@@ -1,161 +1,120 @@
-//! The server side of WebSocket framing (RFC 6455), without I/O.
+//! The server side of a WebSocket (RFC 6455), without I/O. This module adapts `tungstenite` to byte buffers.
+//!
+//! Decoding and encoding share no state, so the two directions of a connection can run in separate tasks.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, Read, Write};
+
+use tungstenite::Error;
+use tungstenite::protocol::frame::Frame;
+use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tungstenite::protocol::{CloseFrame, Role, WebSocketConfig, WebSocketContext};
 
 /// Maximum size of a message. Clients send their input in chunks of about 32 KiB.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Maximum payload of a control frame (section 5.5).
-const CONTROL_BYTES_MAX: usize = 125;
-/// The constant of the handshake response (section 1.3).
-const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-
-const CONTINUATION: u8 = 0;
-const TEXT: u8 = 1;
-const BINARY: u8 = 2;
-const CLOSE: u8 = 8;
-const PING: u8 = 9;
-const PONG: u8 = 10;
+/// The initial buffer of a decoder, which grows for larger frames. tungstenite's default would take 128 KiB for each connection.
+const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// A message from the client.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Message {
+    /// A binary or text message.
     Data(Vec<u8>),
     /// The payload must be echoed in a pong.
     Ping(Vec<u8>),
     Close,
 }
 
-/// A protocol violation by the client.
-#[derive(Debug, PartialEq)]
-pub(crate) struct Broken(pub(crate) &'static str);
-
 /// Computes `Sec-WebSocket-Accept` for a client's key.
-pub(crate) fn accept(key: &str) -> String {
-    let mut digest = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
-    digest.update(key.as_bytes());
-    digest.update(GUID.as_bytes());
-    STANDARD.encode(digest.finish())
+pub(crate) fn accept_key(key: &str) -> String {
+    tungstenite::handshake::derive_accept_key(key.as_bytes())
 }
 
-pub(crate) fn data(payload: &[u8]) -> Vec<u8> {
-    frame(BINARY, payload)
+pub(crate) fn encode_binary(payload: &[u8]) -> Vec<u8> {
+    encode(Frame::message(payload.to_vec(), OpCode::Data(Data::Binary), true))
 }
 
-pub(crate) fn pong(payload: &[u8]) -> Vec<u8> {
-    frame(PONG, payload)
+pub(crate) fn encode_pong(payload: Vec<u8>) -> Vec<u8> {
+    encode(Frame::pong(payload))
 }
 
 /// Encodes a normal closure.
-pub(crate) fn close() -> Vec<u8> {
-    frame(CLOSE, &1000_u16.to_be_bytes())
+pub(crate) fn encode_close() -> Vec<u8> {
+    encode(Frame::close(Some(CloseFrame {
+        code: CloseCode::Normal,
+        reason: "".into(),
+    })))
 }
 
-/// Encodes a final frame. Only clients mask their frames (section 5.1).
-fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::with_capacity(payload.len() + 10);
-    frame.push(0x80 | opcode);
-    match (u8::try_from(payload.len()), u16::try_from(payload.len())) {
-        (Ok(length @ ..126), _) => frame.push(length),
-        (_, Ok(length)) => {
-            frame.push(126);
-            frame.extend(length.to_be_bytes());
-        }
-        _ => {
-            frame.push(127);
-            frame.extend((payload.len() as u64).to_be_bytes());
-        }
-    }
-    frame.extend_from_slice(payload);
-    frame
+fn encode(frame: Frame) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(frame.len());
+    frame.format(&mut bytes).expect("writing to a Vec cannot fail");
+    bytes
 }
 
 /// Assembles messages from received bytes.
-#[derive(Debug, Default)]
 pub(crate) struct Reader {
-    bytes: Vec<u8>,
-    /// The fragments of an incomplete message.
-    begun: Option<Vec<u8>>,
+    context: WebSocketContext,
+    received: ReceiveBuffer,
+}
+
+impl Default for Reader {
+    fn default() -> Self {
+        let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BUFFER_BYTES)
+            .max_frame_size(Some(MESSAGE_BYTES_MAX))
+            .max_message_size(Some(MESSAGE_BYTES_MAX));
+        Self {
+            context: WebSocketContext::new(Role::Server, Some(config)),
+            received: ReceiveBuffer::default(),
+        }
+    }
 }
 
 impl Reader {
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
+        self.received.0.extend(bytes);
     }
 
-    /// Returns the next message if it is complete.
-    pub(crate) fn next(&mut self) -> Result<Option<Message>, Broken> {
-        while let Some((is_last, opcode, payload)) = self.frame()? {
-            let message = match (opcode, self.begun.take()) {
-                (CLOSE, _) => return Ok(Some(Message::Close)),
-                (PING | PONG, begun) => {
-                    self.begun = begun;
-                    if opcode == PING {
-                        return Ok(Some(Message::Ping(payload)));
-                    }
-                    continue;
+    /// Returns the next message if it is complete. An error is a protocol violation or a message above the size limit.
+    pub(crate) fn next(&mut self) -> Result<Option<Message>, Error> {
+        use tungstenite::Message as Decoded;
+        loop {
+            return Ok(Some(match self.context.read(&mut self.received) {
+                Ok(message @ (Decoded::Binary(_) | Decoded::Text(_))) => {
+                    Message::Data(message.into_data().into())
                 }
-                (TEXT | BINARY, None) => payload,
-                (CONTINUATION, Some(mut begun)) => {
-                    begun.extend(payload);
-                    begun
-                }
-                _ => return Err(Broken("a frame that does not follow from the one before")),
-            };
-            if message.len() > MESSAGE_BYTES_MAX {
-                return Err(Broken("a message that is too long"));
-            }
-            if is_last {
-                return Ok(Some(Message::Data(message)));
-            }
-            self.begun = Some(message);
+                Ok(Decoded::Ping(payload)) => Message::Ping(payload.into()),
+                Ok(Decoded::Close(_)) => Message::Close,
+                Ok(Decoded::Pong(_) | Decoded::Frame(_)) => continue,
+                Err(Error::Io(cause)) if cause.kind() == ErrorKind::WouldBlock => return Ok(None),
+                Err(cause) => return Err(cause),
+            }));
         }
-        Ok(None)
+    }
+}
+
+/// The received bytes, as the non-blocking stream that tungstenite reads.
+#[derive(Default)]
+struct ReceiveBuffer(VecDeque<u8>);
+
+impl Read for ReceiveBuffer {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.is_empty() {
+            true => Err(ErrorKind::WouldBlock.into()),
+            false => self.0.read(buffer),
+        }
+    }
+}
+
+/// Discards tungstenite's automatic replies. The caller of [`Reader::next`] sends each pong itself, under the connection's write lock.
+impl Write for ReceiveBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Ok(bytes.len())
     }
 
-    /// Returns the next complete frame: its FIN flag, its opcode and its payload.
-    fn frame(&mut self) -> Result<Option<(bool, u8, Vec<u8>)>, Broken> {
-        let [first, second, rest @ ..] = self.bytes.as_slice() else {
-            return Ok(None);
-        };
-        let (is_last, opcode) = (first & 0x80 != 0, first & 0x0f);
-        if first & 0x70 != 0 {
-            return Err(Broken("a frame of an extension that was not agreed on"));
-        }
-        if second & 0x80 == 0 {
-            return Err(Broken("a frame without a mask"));
-        }
-        let (length, rest) = match (second & 0x7f, rest) {
-            (126, [a, b, rest @ ..]) => (u64::from(u16::from_be_bytes([*a, *b])), rest),
-            (127, rest) => match rest.split_first_chunk::<8>() {
-                Some((length, rest)) => (u64::from_be_bytes(*length), rest),
-                None => return Ok(None),
-            },
-            (126, _) => return Ok(None),
-            (length, rest) => (u64::from(length), rest),
-        };
-        let is_control = opcode >= CLOSE;
-        let most = if is_control {
-            CONTROL_BYTES_MAX
-        } else {
-            MESSAGE_BYTES_MAX
-        };
-        let length = usize::try_from(length).unwrap_or(usize::MAX);
-        if length > most || is_control && !is_last {
-            return Err(Broken("a frame that is too long"));
-        }
-        let Some((mask, rest)) = rest.split_first_chunk::<4>() else {
-            return Ok(None);
-        };
-        let Some(masked) = rest.get(..length) else {
-            return Ok(None);
-        };
-        let payload = masked.iter().zip(mask.iter().cycle());
-        let payload: Vec<u8> = payload.map(|(byte, mask)| byte ^ mask).collect();
-        let left = rest.len() - length;
-        self.bytes.drain(..self.bytes.len() - left);
-        Ok(Some((is_last, opcode, payload)))
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -163,9 +122,16 @@ impl Reader {
 mod tests {
     use super::*;
 
+    const CONTINUATION: u8 = 0;
+    const TEXT: u8 = 1;
+    const BINARY: u8 = 2;
+    const CLOSE: u8 = 8;
+    const PING: u8 = 9;
+    const PONG: u8 = 10;
+
     /// Encodes a frame as a client does.
     fn masked(first: u8, payload: &[u8]) -> Vec<u8> {
-        let mut frame = frame(0, payload);
+        let mut frame = encode_binary(payload);
         let header = frame.len() - payload.len();
         frame[0] = first;
         frame[1] |= 0x80;
@@ -178,15 +144,19 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_the_specification_has_its_answer() {
-        assert_eq!(accept("dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    fn accept_key_matches_the_rfc_example() {
+        assert_eq!(
+            accept_key("dGhlIHNhbXBsZSBub25jZQ=="),
+            "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+        );
     }
 
     #[test]
-    fn messages_come_whole_however_they_are_cut() {
+    fn messages_are_reassembled_from_any_chunk_size() {
         let long = vec![7; 70_000];
         let sent = [
-            masked(0x80 | BINARY, b"\0ls"),
+            masked(0x80 | TEXT, b"\0ls"),
+            masked(0x80 | PONG, b"ignored"),
             masked(BINARY, b"ab"),
             masked(0x80 | PING, b"?"),
             masked(0x80 | CONTINUATION, b"cd"),
@@ -213,12 +183,30 @@ mod tests {
     }
 
     #[test]
-    fn what_no_client_should_send_ends_it() {
+    fn server_frames_are_final_and_unmasked() {
+        assert_eq!(encode_binary(b"\x01hi"), [0x80 | BINARY, 3, 1, b'h', b'i']);
+        assert_eq!(encode_pong(b"?".to_vec()), [0x80 | PONG, 1, b'?']);
+        assert_eq!(encode_close(), [0x80 | CLOSE, 2, 0x03, 0xe8]);
+    }
+
+    #[test]
+    fn message_size_is_limited_across_fragments() {
+        for (last_bytes, is_accepted) in [(1, true), (2, false)] {
+            let mut reader = Reader::default();
+            reader.push(&masked(BINARY, &vec![0; MESSAGE_BYTES_MAX - 1]));
+            reader.push(&masked(0x80 | CONTINUATION, &vec![0; last_bytes]));
+            assert_eq!(reader.next().is_ok_and(|message| message.is_some()), is_accepted);
+        }
+    }
+
+    #[test]
+    fn protocol_violations_are_rejected() {
         for bytes in [
-            frame(BINARY, b"no mask"),
+            encode_binary(b"no mask"),
             masked(0x80 | CONTINUATION, b"nothing before"),
             masked(0xc0 | BINARY, b"extension"),
-            masked(PING, b"in parts"),
+            masked(PING, b"fragmented"),
+            masked(0x80 | PING, &[0; 126]),
             vec![0x80 | BINARY, 0xff, 0, 0, 0, 1, 0, 0, 0, 0],
         ] {
             let mut reader = Reader::default();

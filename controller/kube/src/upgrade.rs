@@ -42,7 +42,7 @@ impl Agreed {
         let upgrade = header(UPGRADE).unwrap_or_default();
         let (accept, offers, known) = match header(SEC_WEBSOCKET_KEY) {
             Some(key) if upgrade.eq_ignore_ascii_case("websocket") => {
-                (Some(socket::accept(key)), SEC_WEBSOCKET_PROTOCOL, over_socket)
+                (Some(socket::accept_key(key)), SEC_WEBSOCKET_PROTOCOL, over_socket)
             }
             _ if upgrade.eq_ignore_ascii_case(SPDY) => (None, STREAM_PROTOCOL, over_spdy),
             _ => {
@@ -127,15 +127,15 @@ impl Incoming {
                 match messages.next() {
                     Ok(Some(Message::Data(data))) => return Some(data),
                     Ok(Some(Message::Ping(data))) => {
-                        if !self.outgoing.write(&socket::pong(&data)).await {
+                        if !self.outgoing.write(&socket::encode_pong(data)).await {
                             return None;
                         }
                         continue;
                     }
                     Ok(Some(Message::Close)) => return None,
                     Ok(None) => {}
-                    Err(broken) => {
-                        tracing::debug!(cause = broken.0, "a client broke its connection off");
+                    Err(cause) => {
+                        tracing::debug!(%cause, "closing a WebSocket after a protocol error");
                         return None;
                     }
                 }
@@ -162,14 +162,14 @@ impl Outgoing {
     /// Sends a message or a frame. Returns false if the client disconnected.
     pub(crate) async fn put(&self, bytes: &[u8]) -> bool {
         match self.is_socket {
-            true => self.write(&socket::data(bytes)).await,
+            true => self.write(&socket::encode_binary(bytes)).await,
             false => self.write(bytes).await,
         }
     }
 
     /// Sends a close frame if the transport is a WebSocket.
     pub(crate) async fn close(&self) -> bool {
-        !self.is_socket || self.write(&socket::close()).await
+        !self.is_socket || self.write(&socket::encode_close()).await
     }
 
     async fn write(&self, bytes: &[u8]) -> bool {
