@@ -1,5 +1,11 @@
-//! What an apply comes to: every reason against it, or one transaction. Pure: it looks at the state, and takes what is
-//! random from the request's own id, so that a retry anywhere comes to the same.
+//! The admission pipeline. It runs outside Raft, in the controller that received the request, and turns a write into either one transaction
+//! or the list of all reasons for rejecting it.
+//!
+//! `access` lists the permissions that a call needs, and `authorization` checks them. [`decide`] then merges, defaults and validates each
+//! object, tries the transaction on a copy of the state, and enforces Pod Security. The checks that need serialization, such as
+//! preconditions and quotas, run again when Raft applies the transaction.
+//!
+//! Admission does no I/O. It derives uids and generated names from the request ID, so a retry at any member gives the same result.
 
 pub(crate) mod access;
 pub(crate) mod authorization;
@@ -35,40 +41,40 @@ pub(crate) use policy::Findings;
 use refusal::{Reason, by_state, refusal};
 pub(crate) use results::{made_suffix, made_uid, results};
 
-/// Reasons of the state itself that are looked for: each costs a trial of the whole transaction.
+/// Maximum number of rejections by the state machine that one request reports. Finding each costs a dry run of the whole transaction.
 const TRIALS_MAX: usize = 16;
 
-/// What an apply comes to.
+/// The result of admitting an apply.
 #[derive(Clone, Debug)]
 pub(crate) struct Decision {
-    /// What is to be written; no operations when everything is as it should be.
+    /// The transaction to propose. It has no operations if nothing changes.
     pub(crate) transaction: Transaction,
-    /// The answer if it is written, or is not to be.
+    /// The outcome of each item, provided that the transaction is applied.
     pub(crate) results: Vec<ApplyResult>,
-    /// The revision after it.
+    /// The revision after the transaction.
     pub(crate) revision: u64,
-    /// The state if it is written; none where that was not tried.
+    /// The state after the transaction. None if the dry run was skipped.
     pub(crate) after: Option<State>,
     /// Warnings and audit annotations.
     pub(crate) findings: Findings,
 }
 
-/// What is asked for.
+/// The parts of an apply request that admission reads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked<'a> {
     pub(crate) items: &'a [ApplyItem],
-    /// The request's id.
+    /// The request ID.
     pub(crate) id: &'a str,
-    /// Who applies.
+    /// The field manager.
     pub(crate) manager: &'a str,
     pub(crate) prune: Option<&'a Prune>,
-    /// The items are earlier forms, of which the managers had said this.
+    /// Set for an undo: the items are earlier revisions, and these were the managers' last-applied configurations at that time.
     pub(crate) undo: Option<&'a [LastApply]>,
-    /// Only what is to be written is asked for: what it comes to is told by whoever writes it.
+    /// The caller needs only the transaction, because it builds the response from Raft's reply. The dry run may then be skipped.
     pub(crate) unseen: bool,
 }
 
-/// Decides on all items together, at a state that is up to date.
+/// Admits all items of a request together against `state`.
 pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result<Decision, Vec<Refusal>> {
     let items = asked.items;
     if items.is_empty() {
@@ -81,7 +87,7 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
     }
     if items.len() > OPERATIONS_MAX {
         let message = format!(
-            "{} objects are more than {OPERATIONS_MAX}; split them",
+            "the request has {} objects, the limit is {OPERATIONS_MAX}; split it",
             items.len()
         );
         return Err(vec![refusal(0, "", Reason::Invalid, message)]);
@@ -92,8 +98,8 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         admitted.extend(admission.item(index, item));
     }
     let (mut refusals, released) = (admission.refusals, admission.released);
-    // These first, wherever they stand: what is in a namespace needs it, a pod gets the number of its class when it is made, and an object
-    // is of a kind that is there.
+    // Order dependencies first: an object needs its namespace, a pod gets its priority from its PriorityClass at creation, and a custom
+    // resource needs its CRD.
     admitted.sort_by_key(|admitted| match object::kind(&admitted.object) {
         Kind::Namespace => 0,
         Kind::PriorityClass | Kind::CustomResourceDefinition => 1,
@@ -111,15 +117,16 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
         let needed = level::of_object(&one.object);
         if needed > state.level() {
             let message = format!(
-                "needs schema level {needed}, and not every controller knows more than {}: upgrade those that `ctl cluster members` shows with less",
+                "needs schema level {needed}, but the cluster is at level {}: upgrade the controllers with a lower level in `ctl cluster members`",
                 state.level()
             );
             refusals.push(refusal(one.item, "", Reason::Invalid, message));
         }
     }
-    // A new word of a manager is written in any case. Then the state itself is the trial: on a copy it takes as long as all else here.
+    // A changed last-applied configuration is always written. A single such item skips the dry run, which would double the cost of
+    // admission; the state machine checks the item when it applies the transaction.
     let is_sure = asked.unseen && refusals.is_empty() && admitted.len() == 1;
-    // The policy rules compare a namespace before and after the write, which needs the trial.
+    // The policy rules compare a namespace before and after the write, which needs the dry run.
     let is_direct = |one: &mut Admitted| one.said.is_some() && object::kind(&one.object) != Kind::Namespace;
     if let Some(one) = admitted.pop_if(|one| is_sure && is_direct(one)) {
         let findings = policy::review(state, state, std::slice::from_ref(&one), &mut refusals);
@@ -194,7 +201,7 @@ pub(crate) fn decide(state: &State, asked: &Asked<'_>, now: Timestamp) -> Result
 }
 
 impl Admitted {
-    /// What the decision rests on.
+    /// Returns the precondition that the stored object is still the one that admission read.
     fn as_decided(&self) -> Precondition {
         let expect = match &self.live {
             None => Expect::Absent(true),
@@ -245,7 +252,7 @@ impl Admitted {
     }
 }
 
-/// What became of the items on a copy of the state.
+/// The result of applying the items to a copy of the state.
 struct Trial {
     state: State,
     changed: BTreeSet<Place>,
@@ -257,7 +264,7 @@ fn place(key: &Key) -> Place {
     (key.kind.clone(), key.namespace.clone(), key.name.clone())
 }
 
-/// Tries the items on a copy of the state, and again without those that it refuses, so that each gets its reason.
+/// Applies the items to a copy of the state. After a rejection it repeats without the rejected item, so that each item gets its own reason.
 fn try_out(
     state: &State,
     admitted: &[Admitted],

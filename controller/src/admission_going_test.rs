@@ -1,4 +1,4 @@
-//! What an apply comes to of an object that is being deleted.
+//! Applies to terminating objects.
 
 use proto::state::v1::DeleteOp;
 
@@ -60,7 +60,7 @@ fn what_is_being_deleted_can_lose_finalizers_alone() {
         outcomes(&cluster.apply(&[kept(&["example.com/b"])], "r2")),
         ["configured"]
     );
-    // Left out by who had said it before.
+    // The manager that applied the finalizer now omits it.
     let items = [item(map("a", "", "1"))];
     let decision = cluster.decide(&items, "r3").unwrap();
     let written = cluster.tell(Body::Transaction(decision.transaction));

@@ -1,4 +1,4 @@
-//! What an apply makes of what is there, and what it prunes; one claim a test.
+//! Merging of manifests into stored objects, and pruning.
 
 use model::Kind;
 use proto::state::v1::Scale;
@@ -38,7 +38,7 @@ fn the_number_of_replicas_stays_where_a_manifest_leaves_it_out() {
         ["unchanged"]
     );
     assert_eq!(replicas(&cluster), Some(4));
-    // Mentioned, it is taken over; then left out, it is the default again.
+    // A manifest that sets the field takes ownership of it. Omitting it afterwards restores the default.
     cluster.apply(&[item(deployment(Some(3)))], "r3");
     assert_eq!(replicas(&cluster), Some(3));
     cluster.apply(&[item(deployment(None))], "r4");
@@ -145,7 +145,7 @@ fn prune_is_refused_without_a_set_and_for_what_is_outside_of_it() {
         refusals[0].message.clone()
     };
     assert!(refused("").contains("needs a label selector"));
-    assert!(refused("a in (").contains("is not one"));
+    assert!(refused("a in (").contains("is invalid"));
     assert!(refused("set=db").contains("does not have the labels"));
 }
 
@@ -166,7 +166,7 @@ fn finalizers_of_others_stay() {
         |manager: &str, names: &[&str], request: &str| apply(&mut cluster, manager, names, request);
     assert_eq!(told("one", &["x/a", "x/b"], "r1"), "x/a x/b");
     assert_eq!(told("two", &["x/b", "x/c"], "r2"), "x/a x/b x/c");
-    // Of the first alone, of both, of the second alone.
+    // `x/a` belongs only to the first manager, `x/b` to both, and `x/c` only to the second.
     assert_eq!(told("one", &["x/d"], "r3"), "x/b x/c x/d");
     assert_eq!(told("two", &[], "r4"), "x/d");
 }

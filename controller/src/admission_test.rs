@@ -1,4 +1,4 @@
-//! What an apply comes to, one claim a test.
+//! Admission of applies: outcomes, validation, modes and preconditions.
 
 use model::Kind;
 use proto::state::v1::{Applied, ClusterSettings, DeleteOp, NodeJoin, RaiseLevel};
@@ -69,7 +69,7 @@ impl Cluster {
         decide(&self.0, &asked, NOW)
     }
 
-    /// As the API does it.
+    /// Admits and applies the items, as the API does.
     pub(super) fn apply(&mut self, items: &[ApplyItem], request: &str) -> Vec<ApplyResult> {
         let decision = self.decide(items, request).unwrap();
         let written = if decision.transaction.operations.is_empty() {
@@ -212,7 +212,7 @@ fn what_was_got_is_applied_again_without_a_change() {
         (Kind::Deployment, "web"),
     ] {
         let whole = cluster.get(kind, name);
-        // As it is, and through YAML.
+        // Apply it both directly and after a round trip through YAML.
         let text = model::write::yaml(&whole);
         let read = model::read::manifests("a.yaml", text.as_bytes()).unwrap();
         for object in [whole.clone(), read[0].object.clone()] {
@@ -239,7 +239,7 @@ fn what_was_got_creates_it_again_where_it_is_not_there() {
     let made = cluster.get(Kind::Deployment, "copy");
     assert_ne!(object::meta(&made).uid, uid);
     assert!(!object::status_equal(&made, &copy), "the status is the cluster's");
-    // It is another one than what was read: nothing of it is changed by that.
+    // The created object has a new uid, so the exported manifest no longer applies to it.
     assert_eq!(
         cluster.refusals(&[item(copy)]),
         [told(0, "metadata.uid", "Conflict")]
@@ -279,7 +279,7 @@ fn a_namespace_of_the_same_request_is_there_wherever_it_stands() {
     assert_eq!(outcomes(&results), ["created", "created"]);
     assert_eq!(object::meta(results[0].object.as_ref().unwrap()).name, "a");
     assert_eq!(object::meta(results[1].object.as_ref().unwrap()).name, "new");
-    // Nothing new comes into one that goes.
+    // Nothing can be created in a terminating namespace.
     cluster.tell(Body::Transaction(Transaction {
         operations: vec![Operation {
             operation: Some(Op::Delete(DeleteOp {
@@ -367,7 +367,7 @@ fn fields_of_the_cluster_are_refused_with_other_values() {
         cluster.refusals(&[item(other)]),
         [told(0, "metadata.uid", "Conflict")]
     );
-    // A status that says nothing is none.
+    // An empty status is ignored.
     let mut empty = pod("p", "hello:1");
     if let Some(Any::Pod(pod)) = &mut empty.object {
         pod.status = Some(PodStatus::default());
@@ -534,7 +534,7 @@ fn a_retry_is_answered_as_the_first_was() {
         ["created", "configured", "unchanged", "created"]
     );
     assert_eq!(first, decision.results, "as it was decided");
-    // Something else happened meanwhile; the answer is the one that was kept.
+    // A retry after another write still gets the stored reply.
     cluster.apply(&[item(map("new", "", "3"))], "r2");
     assert_eq!(results(&cluster.0, &items, "r1", written), first);
 }

@@ -131,7 +131,7 @@ impl Rest {
                     let cause = crate::chain(&cause);
                     tracing::error!(
                         cause,
-                        "no kubectl at this controller before it has its port; trying again"
+                        "cannot bind the Kubernetes API port, so kubectl cannot use this controller; retrying"
                     );
                 }
                 Err(_) => {}
@@ -159,11 +159,11 @@ impl Rest {
                         let answering = answer(connection, door.clone(), self.api.clone(), stopped.clone());
                         connections.spawn(answering);
                     }
-                    Some(Err(cause)) => tracing::debug!(%cause, "a connection was not taken"),
-                    None => return Err(RunError::Part("the listener of Kubernetes' API has ended".to_owned())),
+                    Some(Err(cause)) => tracing::debug!(%cause, "cannot accept a connection"),
+                    None => return Err(RunError::Part("the Kubernetes API listener stopped".to_owned())),
                 },
                 Some(ended) = connections.join_next() => if let Err(cause) = ended {
-                    tracing::error!(%cause, "a connection of Kubernetes' API ended badly");
+                    tracing::error!(%cause, "a Kubernetes API connection task failed");
                 },
             }
         }
@@ -214,7 +214,7 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
         }
     };
     if let Err(cause) = served {
-        tracing::debug!(%cause, "a connection of Kubernetes' API ended");
+        tracing::debug!(%cause, "a Kubernetes API connection closed with an error");
     }
 }
 

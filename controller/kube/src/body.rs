@@ -62,7 +62,7 @@ impl Patch {
             "application/apply-patch+yaml" => How::Apply,
             other => {
                 return Err(failure::media_type(format!(
-                    "`{other}` is no kind of patch that is known here"
+                    "unsupported patch content type `{other}`"
                 )));
             }
         };
@@ -106,14 +106,14 @@ pub(crate) async fn optional(request: Request<Body>, hold: Held) -> Result<Optio
         "application/vnd.kubernetes.protobuf" => Format::Protobuf,
         other => {
             return Err(failure::media_type(format!(
-                "a body is application/json, application/yaml or application/vnd.kubernetes.protobuf, not `{other}`"
+                "the content type must be application/json, application/yaml or application/vnd.kubernetes.protobuf, not `{other}`"
             )));
         }
     };
     let value = parse(body, format, 0).await?;
     match value.is_object() {
         true => Ok(Some(value)),
-        false => Err(failure::bad("the body is no object")),
+        false => Err(failure::bad("the body is not an object")),
     }
 }
 
@@ -128,7 +128,7 @@ async fn collect(mut body: Body, mut hold: Held) -> Result<Collected, Failure> {
     let collecting = async {
         let mut bytes = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|cause| failure::bad(format!("the body broke off: {cause}")))?;
+            let frame = frame.map_err(|cause| failure::bad(format!("cannot read the body: {cause}")))?;
             let Ok(more) = frame.into_data() else { continue };
             if bytes.len() + more.len() > BYTES_MAX {
                 return Err(failure::too_large(format!(
@@ -146,7 +146,7 @@ async fn collect(mut body: Body, mut hold: Held) -> Result<Collected, Failure> {
         Failure::new(
             StatusCode::REQUEST_TIMEOUT,
             "Timeout",
-            "the body did not come whole in time",
+            "timed out receiving the body",
         )
     };
     let bytes = collected.map_err(late)??;
@@ -191,12 +191,13 @@ fn check(size: JsonSize) -> Result<(), Failure> {
 }
 
 fn json(bytes: &[u8]) -> Result<Value, Failure> {
-    serde_json::from_slice(bytes).map_err(|cause| failure::bad(format!("the body is no JSON: {cause}")))
+    serde_json::from_slice(bytes)
+        .map_err(|cause| failure::bad(format!("the body is not valid JSON: {cause}")))
 }
 
 fn yaml(bytes: &[u8]) -> Result<Value, Failure> {
-    let text =
-        std::str::from_utf8(bytes).map_err(|cause| failure::bad(format!("the body is no text: {cause}")))?;
+    let text = std::str::from_utf8(bytes)
+        .map_err(|cause| failure::bad(format!("the body is not valid UTF-8: {cause}")))?;
     // Both limits count the expansion of aliases too.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
@@ -205,7 +206,7 @@ fn yaml(bytes: &[u8]) -> Result<Value, Failure> {
         },
     };
     let value = serde_saphyr::from_str_with_options(text, options);
-    value.map_err(|cause| failure::bad(format!("the body is no YAML: {cause}")))
+    value.map_err(|cause| failure::bad(format!("the body is not valid YAML: {cause}")))
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ pub(crate) fn place(definitions: &Definitions, path: &str) -> Option<Place> {
 impl Custom {
     pub(crate) fn version(&self) -> Version<'_> {
         let version = self.definition.version(&self.version);
-        version.expect("a target is made for a version that is there, and keeps its definition")
+        version.expect("the version was found in this definition when the path was resolved")
     }
 
     pub(crate) fn kind(&self) -> &str {

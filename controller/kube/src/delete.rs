@@ -66,7 +66,7 @@ impl Options {
             Some(Ok(seconds @ 0..)) => Some(seconds),
             Some(_) => {
                 return Err(failure::invalid(
-                    "gracePeriodSeconds must be a number of seconds from 0 on",
+                    "gracePeriodSeconds must be a non-negative number of seconds",
                 ));
             }
         };
@@ -206,7 +206,7 @@ pub(crate) async fn delete(call: &Call, target: &Target, options: &Options) -> R
 pub(crate) async fn evict(call: &Call, target: &Target, options: &Options) -> Result<(), Failure> {
     if !options.resource_version.is_empty() {
         return Err(failure::bad(
-            "an eviction can name the uid of its pod in `preconditions`, and no resourceVersion",
+            "the `preconditions` of an eviction support only uid, not resourceVersion",
         ));
     }
     let request = EvictRequest {
@@ -231,7 +231,7 @@ pub(crate) async fn evict(call: &Call, target: &Target, options: &Options) -> Re
 /// one page it is a `Status`, so that the request never holds more than one page.
 pub(crate) async fn many(call: &Call, target: &Target, options: &Options) -> Result<Response<Body>, Failure> {
     if target.kind.namespaced() && target.namespace.is_empty() {
-        return Err(failure::method(&http::Method::DELETE)); // as in Kubernetes: of one namespace at a time
+        return Err(failure::method(&http::Method::DELETE)); // as in Kubernetes, the path must name a namespace
     }
     let limit = call.query.number("limit")?.unwrap_or_default();
     let mut request = ListRequest {

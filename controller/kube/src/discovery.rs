@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(
             sets["verbs"],
             json!(["get", "list", "watch"]),
-            "the cluster makes them"
+            "only the cluster writes ReplicaSets"
         );
     }
 

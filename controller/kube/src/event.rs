@@ -73,7 +73,7 @@ async fn record(
             // An Event has no lists, so both patch types have the same effect.
             if !matches!(how, How::Patch(patch::Patch::Merge | patch::Patch::Strategic)) {
                 return Err(failure::media_type(
-                    "an event is patched by merge-patch+json or strategic-merge-patch+json",
+                    "a patch of an Event must be merge-patch+json or strategic-merge-patch+json",
                 ));
             }
             translate(&mut value);

@@ -76,7 +76,7 @@ pub(crate) async fn begin(
         input: Some(Input::Start(start)),
     };
     if sender.send(first).await.is_err() {
-        return Err(failure::bad("the call ended before it began"));
+        return Err(failure::bad("the exec was closed before it started"));
     }
     // Start the call before the upgrade, while an error can still be returned as an HTTP response.
     let answer = call.api().exec(call.ask(ReceiverStream::new(receiver))).await;
@@ -88,7 +88,7 @@ pub(crate) async fn begin(
     tokio::spawn(async move {
         let upgraded = match upgraded.await {
             Ok(upgraded) => upgraded,
-            Err(cause) => return tracing::debug!(%cause, "a client went before its exec began"),
+            Err(cause) => return tracing::debug!(%cause, "a client disconnected before its exec started"),
         };
         let (mut incoming, outgoing) = agreed.split(upgraded);
         let speech = match agreed.is_socket() {
@@ -158,7 +158,7 @@ async fn gather(incoming: &mut Incoming, outgoing: &Outgoing, wanted: Wanted) ->
                 continue;
             }
             Err(broken) => {
-                tracing::debug!(cause = broken.0, "a client broke off its exec");
+                tracing::debug!(cause = broken.0, "closing an exec after a SPDY protocol error");
                 return None;
             }
         };
@@ -197,7 +197,7 @@ async fn converse(
 ) {
     let mut receiving = pin!(receive(incoming, heard, &outgoing, inputs));
     let status = tokio::select! {
-        () = &mut receiving => return, // the client has gone, and the command ends with its call
+        () = &mut receiving => return, // the client disconnected; dropping the call terminates the command
         status = send(outputs, &outgoing, said) => status,
     };
     let Some(status) = status else { return };
@@ -238,7 +238,7 @@ async fn send(mut outputs: Streaming<ExecOutput>, outgoing: &Outgoing, said: Sai
     loop {
         let output = match outputs.message().await {
             Ok(Some(ExecOutput { output })) => output,
-            Ok(None) => return Some(failed("the node did not say how the command ended")),
+            Ok(None) => return Some(failed("the node did not report the command's exit status")),
             Err(status) => return Some(Failure::from(status).status()),
         };
         let is_heard = match output {
@@ -277,7 +277,9 @@ async fn receive(
                     continue;
                 }
                 Ok(None) => incoming.next().await,
-                Err(broken) => return tracing::debug!(cause = broken.0, "a client broke off its exec"),
+                Err(broken) => {
+                    return tracing::debug!(cause = broken.0, "closing an exec after a SPDY protocol error");
+                }
             },
             Heard::Messages => incoming.next().await,
         };

@@ -68,7 +68,7 @@ pub(crate) async fn begin(
     tokio::spawn(async move {
         match upgraded.await {
             Ok(upgraded) => serve(&agreed, upgraded, call, pod, ports).await,
-            Err(cause) => tracing::debug!(%cause, "a client went before its port-forward began"),
+            Err(cause) => tracing::debug!(%cause, "a client disconnected before its port-forward started"),
         }
     });
     Ok(response)
@@ -80,16 +80,18 @@ fn ports(query: &Query) -> Result<Vec<u16>, Failure> {
     let ports = words.map(|word| match word.parse() {
         Ok(port @ 1..) => Ok(port),
         _ => Err(failure::bad(format!(
-            "ports: `{word}` is no port from 1 to 65535"
+            "ports: `{word}` is not a port from 1 to 65535"
         ))),
     });
     let ports: Vec<u16> = ports.collect::<Result<_, _>>()?;
     match ports.len() {
         0 => Err(failure::bad(
-            "ports is required: which ports of the pod are meant",
+            "ports is required: specify the pod's ports to forward",
         )),
         1..=PORTS_MAX => Ok(ports),
-        more => Err(failure::bad(format!("ports: {more} are more than {PORTS_MAX}"))),
+        more => Err(failure::bad(format!(
+            "ports: the request has {more} ports, the limit is {PORTS_MAX}"
+        ))),
     }
 }
 
@@ -108,7 +110,7 @@ async fn serve(agreed: &Agreed, upgraded: Upgraded, call: Arc<Call>, pod: PodRef
         call,
         pod,
         outgoing,
-        connections: JoinSet::new(), // they end with this one
+        connections: JoinSet::new(), // dropping the set aborts the connections
         inputs: HashMap::new(),
     };
     match agreed.protocol {
@@ -162,7 +164,7 @@ impl Ends {
 struct Sender {
     /// None after the client has closed its side.
     data: Option<mpsc::Sender<Vec<u8>>>,
-    #[expect(dead_code, reason = "whoever holds the other half hears when it is dropped")]
+    #[expect(dead_code, reason = "dropping it notifies the receiver")]
     wanted: oneshot::Sender<()>,
 }
 
@@ -206,7 +208,7 @@ impl Forwarding {
             && !data.is_empty()
             && inputs.send(data).await.is_err()
         {
-            sender.data = None; // the connection is over, and the rest is for nobody
+            sender.data = None; // the connection is closed, so further data is discarded
         }
         if ended {
             sender.data = None;
@@ -237,7 +239,7 @@ impl Forwarding {
                     coming.set(next(incoming));
                 }
                 ended = self.connections.join_next() => if ended.is_none() {
-                    break; // none is left
+                    break; // all connections are closed
                 },
             }
         }
@@ -263,7 +265,10 @@ impl Forwarding {
                     None => return,
                 },
                 Err(broken) => {
-                    return tracing::debug!(cause = broken.0, "a client broke off its port-forward");
+                    return tracing::debug!(
+                        cause = broken.0,
+                        "closing a port-forward after a SPDY protocol error"
+                    );
                 }
             };
             let answer = match frame {
@@ -293,7 +298,7 @@ impl Forwarding {
                     continue;
                 }
                 Frame::Ping(id) => spdy::pong(id),
-                Frame::GoAway => continue, // what is open goes on
+                Frame::GoAway => continue, // open connections continue
             };
             if !self.outgoing.put(&answer).await {
                 return;
@@ -353,7 +358,7 @@ impl Opened {
                 self.0.insert(id.to_owned(), half);
                 return Some(None);
             }
-            _ => return None, // one too many, or twice the same
+            _ => return None, // over the limit, or a duplicate stream type
         };
         Some(Some(pair))
     }

@@ -28,7 +28,7 @@ pub(crate) async fn write_status(
     let change = Patch::read(request, hold).await?;
     let how = match change.how {
         How::Patch(how) => how,
-        How::Apply => patch::Patch::Merge, // nobody keeps books of who has said what of a status
+        How::Apply => patch::Patch::Merge, // field ownership is not tracked for a status
     };
     patch_with_retry(call, target, ApplyMode::PatchStatus, "status", |live| {
         let patched = patch::patched_json(shown::object(live), Some(target.kind), &change.value, how);

@@ -80,7 +80,7 @@ impl Wanted {
             Self::NotOlder(_) => Ok(()),
             Self::Exactly(wanted) if wanted == revision => Ok(()),
             Self::Exactly(wanted) => Err(failure::expired(format!(
-                "the objects of resourceVersion {wanted} are no longer kept, only those of {revision}"
+                "the objects of resourceVersion {wanted} have expired; the current resourceVersion is {revision}"
             ))),
         }
     }

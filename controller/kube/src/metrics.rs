@@ -84,7 +84,7 @@ pub(crate) async fn answer(call: &Call, asked: &Measurements) -> Result<Response
     let mut items: Vec<Value> = items.collect();
     let is_table = matches!(call.form, Form::Table(_));
     if !name.is_empty() && items.is_empty() {
-        let message = format!("nothing was measured of {} {name:?} yet", kind.plural());
+        let message = format!("no metrics are available yet for {} {name:?}", kind.plural());
         return Err(Failure::new(StatusCode::NOT_FOUND, "NotFound", message));
     }
     let answer = match (is_table, name.is_empty()) {

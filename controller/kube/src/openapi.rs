@@ -107,7 +107,7 @@ pub(crate) fn gather(name: &str, explained: &Explained, schemas: &mut BTreeMap<S
     if schemas.contains_key(name) {
         return;
     }
-    schemas.insert(name.to_owned(), Value::Null); // one that leads to itself ends here
+    schemas.insert(name.to_owned(), Value::Null); // a placeholder that stops recursion
     let mut properties = Map::new();
     let mut required = Vec::new();
     for field in explained.fields() {

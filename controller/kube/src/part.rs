@@ -210,7 +210,7 @@ pub(crate) async fn write(
             ingress::write_status(call, target, request, hold).await
         }
         (Does::Status, &Method::PUT | &Method::PATCH) => Err(failure::forbidden(format!(
-            "the status of a {} is the cluster's, and nobody else writes it",
+            "only the cluster may write the status of a {}",
             target.kind
         ))),
         (Does::Change(mode), &Method::PATCH) => {
@@ -340,7 +340,7 @@ async fn rescale(
     };
     let How::Patch(how) = change.how else {
         return Err(failure::media_type(
-            "a scale is patched by merge-patch+json or json-patch+json",
+            "a patch of a Scale must be merge-patch+json or json-patch+json",
         ));
     };
     let live = list::get(call, target, false).await?;
@@ -358,7 +358,7 @@ async fn rescale(
     }
     let number = |scale: &Value| {
         let replicas = match &scale["spec"]["replicas"] {
-            Value::Null => Some(0), // as typed clients leave a zero out
+            Value::Null => Some(0), // typed clients omit a zero
             value => value.as_i64(),
         };
         replicas.and_then(|replicas| i32::try_from(replicas).ok())
@@ -432,7 +432,7 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     let first = tokio::select! {
         biased;
         first = chunks.message() => first.map_err(|status| match status.code() {
-            Code::NotFound => failure::bad(status.message()), // the pod is there
+            Code::NotFound => failure::bad(status.message()), // the pod exists, so 404 would mislead
             _ => status.into(),
         })?,
         () = tokio::time::sleep(SILENCE_MAX), if follows => None,
@@ -468,7 +468,7 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
     let text = |name: &str| bound[name].as_str().unwrap_or_default().to_owned();
     if bound.is_object() && text("kind") != "Pod" {
         return Err(failure::invalid(
-            "spec.boundObjectRef.kind: a token is bound to a Pod, or to nothing",
+            "spec.boundObjectRef.kind: a token can be bound only to a Pod",
         ));
     }
     let ask = CreateServiceAccountTokenRequest {
@@ -481,7 +481,7 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
         audiences: audiences.clone(),
     };
     if call.dry_run(std::iter::empty())? {
-        return Err(failure::bad("a token is given or not: there is no dry run of it"));
+        return Err(failure::bad("a TokenRequest does not support dryRun"));
     }
     let answer = call.api().create_service_account_token(call.ask(ask)).await;
     let answer = answer

@@ -25,14 +25,14 @@ const DEPTH_MAX: usize = 64;
 /// Converts a protobuf body to JSON.
 pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
     let rest = body.strip_prefix(MAGIC);
-    let rest = rest
-        .ok_or_else(|| failure::bad("the body is no protobuf of Kubernetes: it begins with other bytes"))?;
+    let rest =
+        rest.ok_or_else(|| failure::bad("the body is not Kubernetes protobuf: the magic prefix is missing"))?;
     let (mut type_meta, mut raw) = (&[][..], &[][..]);
     for field in Fields(rest) {
         match field? {
             (1, Wire::Bytes(bytes)) => type_meta = bytes,
             (2, Wire::Bytes(bytes)) => raw = bytes,
-            _ => {} // how the object is coded: as it is
+            _ => {} // the content encoding and content type are ignored
         }
     }
     let (mut api_version, mut kind) = (String::new(), String::new());
@@ -54,7 +54,7 @@ pub(crate) fn object(body: &[u8]) -> Result<Value, Failure> {
     let message = format!("{package}.{kind}");
     if numbers(&message).is_none() {
         return Err(failure::media_type(format!(
-            "the numbers of {api_version} {kind} are not known here: send it as JSON"
+            "protobuf is not supported for {api_version} {kind}: send it as JSON"
         )));
     }
     let schema = Kind::from_manifest(&api_version, &kind).ok();
@@ -100,7 +100,7 @@ fn read(
     nodes: &mut usize,
 ) -> Result<(), Failure> {
     if depth > DEPTH_MAX {
-        return Err(failure::bad("the body has too many messages within each other"));
+        return Err(failure::bad("the body's messages are nested too deeply"));
     }
     let known = numbers(message);
     for field in Fields(bytes) {
@@ -119,7 +119,7 @@ fn read(
                 let item = value(of, wire, below.as_ref(), depth, nodes)?.unwrap_or_default();
                 match object.entry(name).or_insert_with(|| Value::Array(Vec::new())) {
                     Value::Array(items) => items.push(item),
-                    _ => return Err(failure::bad(format!("{message}.{name} is no list"))),
+                    _ => return Err(failure::bad(format!("{message}.{name} is not a list"))),
                 }
             }
             ("map", Wire::Bytes(entry)) => {
@@ -127,7 +127,7 @@ fn read(
                 let (key, item) = pair(of, entry, depth, nodes)?;
                 match object.entry(name).or_insert_with(|| Value::Object(Map::new())) {
                     Value::Object(entries) => drop(entries.insert(key, item)),
-                    _ => return Err(failure::bad(format!("{message}.{name} is no map"))),
+                    _ => return Err(failure::bad(format!("{message}.{name} is not a map"))),
                 }
             }
             (of, wire) => {
@@ -206,7 +206,7 @@ fn value(
         }
         (of, _) => {
             return Err(failure::bad(format!(
-                "the body has something else where {of} should be"
+                "the body has the wrong wire type for a field of type {of}"
             )));
         }
     }))
@@ -247,7 +247,7 @@ fn is_zero(value: &Value) -> bool {
 fn text(bytes: &[u8]) -> Result<String, Failure> {
     let text = std::str::from_utf8(bytes);
     text.map(str::to_owned)
-        .map_err(|_| failure::bad("the body has a text that is no UTF-8"))
+        .map_err(|_| failure::bad("the body has a string that is not valid UTF-8"))
 }
 
 /// The value of an encoded field.
@@ -304,9 +304,9 @@ impl<'a> Iterator for Fields<'a> {
         }
         let field = self.field();
         if field.is_none() {
-            self.0 = &[]; // nothing behind it can be told apart
+            self.0 = &[]; // parsing cannot resume after an invalid field
         }
-        Some(field.ok_or_else(|| failure::bad("the body is damaged protobuf")))
+        Some(field.ok_or_else(|| failure::bad("the body is not valid protobuf")))
     }
 }
 

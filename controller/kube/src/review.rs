@@ -118,7 +118,7 @@ const PATHS: [&str; 10] = [
 /// Returns the token audiences in the spec of a request.
 pub(crate) fn audiences(spec: &Value) -> Result<Vec<String>, Failure> {
     let said: Result<Option<Vec<String>>, _> = serde_json::from_value(spec["audiences"].clone());
-    let said = said.map_err(|_| failure::invalid("spec.audiences: must be a list of texts"))?;
+    let said = said.map_err(|_| failure::invalid("spec.audiences: must be a list of strings"))?;
     Ok(said.unwrap_or_default())
 }
 
@@ -195,7 +195,7 @@ async fn access(call: &Call, spec: &Value, (user, groups): (&str, Vec<String>)) 
         *group == text("group") && resources.contains(&text("resource").as_str())
     };
     if own && text("verb") == "create" && text("subresource").is_empty() && FOR_ALL.iter().any(for_all) {
-        return Ok(json!({ "allowed": true, "reason": "everybody may ask that" }));
+        return Ok(json!({ "allowed": true, "reason": "every authenticated user may create this review" }));
     }
     let resource = match (text("resource"), text("subresource")) {
         (resource, part) if part.is_empty() => resource,
@@ -218,7 +218,9 @@ async fn of_path(call: &Call, asked: &Value, user: &str, groups: Vec<String>) ->
     let text = |name: &str| asked[name].as_str().unwrap_or_default();
     let (verb, path) = (text("verb"), text("path"));
     if matches!(verb, "get" | "head") && is_among(path, PATHS) {
-        return Ok(json!({ "allowed": true, "reason": "it tells of the API itself" }));
+        return Ok(
+            json!({ "allowed": true, "reason": "every authenticated user may read discovery and health paths" }),
+        );
     }
     let request = ReviewRulesRequest {
         namespace: String::new(),
@@ -256,7 +258,7 @@ async fn rules(call: &Call, spec: &Value) -> Result<Value, Failure> {
     let namespace = spec["namespace"].as_str().unwrap_or_default();
     if namespace.is_empty() {
         return Err(failure::bad(
-            "spec.namespace is required: rules hold in a namespace",
+            "spec.namespace is required: rules are evaluated for one namespace",
         ));
     }
     let request = ReviewRulesRequest {

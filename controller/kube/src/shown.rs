@@ -183,13 +183,13 @@ impl Form {
 /// Serializes a list or a table up to the opening bracket of its items.
 fn before_items(list: &Value, items: &str) -> String {
     let mut text = list.to_string();
-    text.pop(); // the brace, behind which nothing could stand
+    text.pop(); // remove the closing brace
     text.push_str(&format!(",\"{items}\":["));
     text
 }
 
 pub(crate) fn append(value: &Value, text: &mut Vec<u8>) {
-    serde_json::to_writer(text, value).expect("memory takes any tree of JSON values");
+    serde_json::to_writer(text, value).expect("serializing a JSON value to a Vec cannot fail");
 }
 
 pub(crate) fn metadata(object: &Value) -> Value {

@@ -144,10 +144,10 @@ impl Reader {
                 continue;
             }
             if [a, b] != CONTROL || head[2] != 0 {
-                return Err(Broken("a frame of another version"));
+                return Err(Broken("unsupported SPDY version"));
             }
             if length > CONTROL_BYTES_MAX {
-                return Err(Broken("a frame that is too long"));
+                return Err(Broken("control frame too large"));
             }
             let Some(body) = rest.get(..length) else {
                 return Ok(None);
@@ -163,8 +163,8 @@ impl Reader {
                 PING => body.first_chunk().map(|id| Frame::Ping(*id)),
                 GOAWAY => Some(Frame::GoAway),
                 // All headers share one compression context, so a header block cannot be skipped. No supported client sends these frames.
-                SYN_REPLY | 8 => return Err(Broken("headers of a stream that has begun")),
-                _ => None, // SETTINGS, WINDOW_UPDATE, and what may come later
+                SYN_REPLY | 8 => return Err(Broken("unexpected headers for an open stream")),
+                _ => None, // SETTINGS, WINDOW_UPDATE and unknown types are ignored
             };
             self.bytes.drain(..HEAD_BYTES + length);
             if frame.is_some() {
@@ -181,7 +181,7 @@ fn number(bytes: &[u8]) -> Result<u32, Broken> {
         .map(|bytes| u32::from_be_bytes(*bytes) & 0x7fff_ffff);
     number
         .filter(|number| *number > 0)
-        .ok_or(Broken("a frame of no stream"))
+        .ok_or(Broken("missing or zero stream ID"))
 }
 
 /// Decompresses the headers of a connection, which form one zlib stream (RFC 1950).
@@ -199,7 +199,7 @@ impl Headers {
         let head = [&[0][..], &length.to_le_bytes(), &(!length).to_le_bytes()].concat();
         let mut nowhere = Vec::with_capacity(2 * known.len());
         let taken = unpack.decompress_vec(&[head, known].concat(), &mut nowhere, FlushDecompress::Sync);
-        assert!(taken.is_ok(), "a block that is not packed can be read");
+        assert!(taken.is_ok(), "an uncompressed deflate block is always valid");
         Self { unpack, begun: false }
     }
 
@@ -209,7 +209,7 @@ impl Headers {
             let has_dictionary = packed.get(1).is_some_and(|flags| flags & 0x20 != 0);
             packed = packed
                 .get(if has_dictionary { 6 } else { 2 }..)
-                .ok_or(Broken("headers that are cut"))?;
+                .ok_or(Broken("truncated headers"))?;
             self.begun = true;
         }
         let mut plain = Vec::with_capacity(HEADER_BYTES_MAX);
@@ -219,9 +219,9 @@ impl Headers {
             .decompress_vec(packed, &mut plain, FlushDecompress::Sync);
         let taken = self.unpack.total_in() - before;
         if unpacked.is_err() || taken != packed.len() as u64 || plain.len() == HEADER_BYTES_MAX {
-            return Err(Broken("headers that can't be unpacked, or are too many"));
+            return Err(Broken("headers are too large or cannot be decompressed"));
         }
-        pairs(&plain).ok_or(Broken("headers that are cut"))
+        pairs(&plain).ok_or(Broken("truncated headers"))
     }
 }
 

@@ -1,3 +1,5 @@
+//! Tests of SPDY framing and header compression.
+
 use super::*;
 
 /// Adler-32 (RFC 1950, section 8.2).
@@ -9,7 +11,7 @@ fn sum(bytes: &[u8]) -> u32 {
     b << 16 | a
 }
 
-/// As a client opens a stream, with headers that are not packed.
+/// Encodes a SYN_STREAM frame as a client does, with uncompressed headers.
 fn open(stream: u32, first: bool, headers: &[(&str, &str)], flags: u8) -> Vec<u8> {
     let mut plain = (headers.len() as u32).to_be_bytes().to_vec();
     for text in headers.iter().flat_map(|(name, value)| [name, value]) {
@@ -48,12 +50,12 @@ fn both_sides_know_the_same_texts() {
     assert_eq!((known.len(), sum(&known)), (1423, 0xe3c6_a7c2));
 }
 
-/// The first frame of `kubectl exec`, as Go's zlib packs it: its headers are found among the known texts.
+/// Compresses headers as Go's zlib does for `kubectl exec`, with references into the dictionary.
 #[test]
 fn packed_headers_lean_on_what_is_known_and_on_those_before() {
     let mut pack = flate2::Compress::new(flate2::Compression::best(), false);
     let known = known();
-    // What is known before is in the packer's memory once it has been packed; its own output is thrown away.
+    // Load the dictionary into the compressor's window by compressing it and discarding the output.
     let mut nowhere = Vec::with_capacity(8192);
     pack.compress_vec(&known, &mut nowhere, flate2::FlushCompress::Sync)
         .unwrap();
@@ -67,7 +69,7 @@ fn packed_headers_lean_on_what_is_known_and_on_those_before() {
         let mut packed = Vec::with_capacity(8192);
         pack.compress_vec(&plain, &mut packed, flate2::FlushCompress::Sync)
             .unwrap();
-        assert!(packed.len() < plain.len(), "it leans on something");
+        assert!(packed.len() < plain.len(), "the dictionary is used");
         let head: &[u8] = if stream == 1 {
             &[0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2]
         } else {
@@ -136,7 +138,7 @@ fn frames_come_whole_however_they_are_cut() {
                 if let Frame::Data { stream, data, ended } = frame
                     && *stream == wanted
                 {
-                    assert!(!said.1, "nothing comes behind the end");
+                    assert!(!said.1, "no data follows FIN");
                     said.0.extend_from_slice(data);
                     said.1 = *ended;
                 }
@@ -180,7 +182,7 @@ fn what_no_client_should_send_ends_it() {
     }
 }
 
-/// What Go's reader makes of our replies: a count of no headers, each time at once.
+/// Go's reader must be able to decompress each reply on its own, to a header count of zero.
 #[test]
 fn replies_have_no_headers() {
     let mut replies = Replies::default();

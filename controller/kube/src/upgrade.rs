@@ -47,7 +47,7 @@ impl Agreed {
             _ if upgrade.eq_ignore_ascii_case(SPDY) => (None, STREAM_PROTOCOL, over_spdy),
             _ => {
                 return Err(failure::bad(format!(
-                    "{what} is spoken over WebSocket or SPDY: the request has no upgrade to either"
+                    "{what} needs an upgrade to WebSocket or SPDY, and the request has none"
                 )));
             }
         };
@@ -60,7 +60,7 @@ impl Agreed {
         let protocol = protocol.ok_or_else(|| {
             let known = known.join(" or ");
             failure::bad(format!(
-                "{what} is spoken as {known} here, and the client does not offer that"
+                "{what} needs the subprotocol {known}, which the client does not offer"
             ))
         })?;
         Ok(Self { protocol, accept })

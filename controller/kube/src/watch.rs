@@ -50,7 +50,7 @@ pub(crate) fn by_query(uri: &Uri) -> Option<Uri> {
     if one.matches('&').count() > 1
         || (!one.is_empty() && !Query::parse(query).text("fieldSelector").is_empty())
     {
-        return None; // no name, or one of two selectors would be lost
+        return None; // the name is invalid, or one of two field selectors would be lost
     }
     format!("{version}/{all}?watch=true{one}&{query}").parse().ok()
 }

@@ -36,7 +36,7 @@ const WARNING_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<Response<Body>, Failure> {
     if target.kind.namespaced() && target.namespace.is_empty() {
-        return Err(failure::method(&Method::POST)); // the path of all namespaces is for reading
+        return Err(failure::method(&Method::POST)); // the path for all namespaces is read-only
     }
     let (object, warnings) = given(call, target, body, None)?;
     let name = &object::meta(&object).name;
@@ -161,7 +161,7 @@ async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response
     let manager = call.query.text("fieldManager");
     if manager.is_empty() {
         return Err(failure::bad(
-            "fieldManager is required: it says whose apply this is",
+            "fieldManager is required: it identifies the owner of the applied fields",
         ));
     }
     let (object, empty, warnings) = match &target.custom {
@@ -257,7 +257,7 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
         None => target.kind.api_version().to_owned(),
     };
     let Value::Object(fields) = &mut body else {
-        return Err(failure::bad("the body is no object"));
+        return Err(failure::bad("the body is not an object"));
     };
     for (name, own) in [
         ("apiVersion", api_version.as_str()),
@@ -269,7 +269,7 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
             Some(given) if name == "apiVersion" && shown::kinds(given).any(|known| known == target.kind) => {}
             Some(given) => {
                 return Err(failure::bad(format!(
-                    "the {name} of the body is {given}, and the path leads to {own}"
+                    "the {name} of the body is {given}, but the path requires {own}"
                 )));
             }
         }
@@ -359,7 +359,7 @@ pub(crate) fn written(
 ) -> Result<Response<Body>, Failure> {
     let mut results = answer.results.into_iter();
     let object = results.next().and_then(|result| result.object);
-    let object = object.ok_or_else(|| Status::new(Code::Internal, "the answer has no object"))?;
+    let object = object.ok_or_else(|| Status::new(Code::Internal, "the API response has no object"))?;
     let mut response = shown::response(code, "application/json", target.shown(call, object));
     for warning in answer.warnings.into_iter().take(WARNINGS_MAX) {
         let text = match warning.path.as_str() {

@@ -1,32 +1,32 @@
-//! What each call needs of whoever makes it, in the words of roles.
+//! The RBAC permissions that each API call requires.
 //!
-//! | call | needs |
+//! | call | required permissions |
 //! |---|---|
-//! | Apply | create, patch (update in mode REPLACE) of each object, in mode DEBUG patch of `pods/ephemeralcontainers`, in mode RESIZE of `pods/resize`, in mode FINALIZE update of `namespaces/finalize`, delete of what is pruned; for roles and bindings also to hold what they give |
-//! | Undo | get, and what an Apply of the earlier form needs |
-//! | Get, Why, History | get |
-//! | List, Watch | list, watch; of Secrets get too, since their values are shown |
-//! | Top | list of the pods or nodes |
-//! | Delete | delete of each object |
-//! | Evict | create of `pods/eviction`, or delete of the pod |
-//! | RecordEvent | create or patch of `events`, of either group; and to be a service account |
-//! | Scale | get of the object, update or patch of its `scale` |
-//! | SetSchedulable, Rollback | patch |
-//! | Logs, Describe | get of `pods/log` |
-//! | Exec | create of `pods/exec`, or of `pods/attach` |
-//! | Inspect | get of the pod |
-//! | ImportImage, ListImages | create, list of `images.bulkhead.io` |
-//! | CreateToken, ListTokens, RevokeToken | create (the name is the role), list, delete of `tokens.bulkhead.io` |
-//! | CreateServiceAccountToken | create of `serviceaccounts/token` |
-//! | Members, RemoveMember | list, delete of `members.bulkhead.io` |
-//! | Backup, Restore | everything: one shows all Secrets, the other brings all roles |
-//! | IssueCertificate | create of `certificates.bulkhead.io`, impersonate of the user and each group |
-//! | RenewCertificate | nothing, as long as the end stays; for a later one renew of `certificates.bulkhead.io` |
-//! | RotateCa | everything: whoever holds the CA's key is the cluster |
-//! | RevokeCertificates, ListRevocations | delete (the name is the identity), list of `certificates.bulkhead.io` |
-//! | ReviewAccess, ReviewRules | nothing of oneself; of others create of `subjectaccessreviews`, or impersonate of the user and each group |
-//! | ReviewToken | create of `tokenreviews` |
-//! | Version, WhoAmI | nothing |
+//! | Apply | `create` or `patch` on each object (`update` in mode REPLACE); `patch` on `pods/ephemeralcontainers` in mode DEBUG and on `pods/resize` in mode RESIZE; `update` on `namespaces/finalize` in mode FINALIZE; `delete` on pruned objects; for roles and bindings, every permission that they grant |
+//! | Undo | `get`, and the permissions for applying the earlier revision |
+//! | Get, Why, History | `get` |
+//! | List, Watch | `list`, `watch`; for Secrets also `get`, because the response contains their values |
+//! | Top | `list` on pods or nodes |
+//! | Delete | `delete` on each object |
+//! | Evict | `create` on `pods/eviction`, or `delete` on the pod |
+//! | RecordEvent | `create` or `patch` on `events` in either API group; the caller must be a ServiceAccount |
+//! | Scale | `get` on the object, and `update` or `patch` on its `scale` |
+//! | SetSchedulable, Rollback | `patch` |
+//! | Logs, Describe | `get` on `pods/log` |
+//! | Exec | `create` on `pods/exec` or `pods/attach` |
+//! | Inspect | `get` on the pod |
+//! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
+//! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
+//! | CreateServiceAccountToken | `create` on `serviceaccounts/token` |
+//! | Members, RemoveMember | `list`, `delete` on `members.bulkhead.io` |
+//! | Backup, Restore | all permissions, because a backup exposes all Secrets and a restore replaces all roles |
+//! | IssueCertificate | `create` on `certificates.bulkhead.io`, and `impersonate` on the user and each group |
+//! | RenewCertificate | none if the expiry stays the same; `renew` on `certificates.bulkhead.io` to extend it |
+//! | RotateCa | all permissions, because the CA's key controls the whole cluster |
+//! | RevokeCertificates, ListRevocations | `delete` (the resource name is the identity), `list` on `certificates.bulkhead.io` |
+//! | ReviewAccess, ReviewRules | none for the caller itself; otherwise `create` on `subjectaccessreviews`, or `impersonate` on the user and each group |
+//! | ReviewToken | `create` on `tokenreviews` |
+//! | Version, WhoAmI | none |
 
 use model::selector::Fields;
 use model::{Kind, default, object};
@@ -131,7 +131,7 @@ pub(crate) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
             continue;
         };
         let Some(kind) = object::try_kind(object) else {
-            continue; // refused with its reason later
+            continue; // admission rejects an object without a kind
         };
         let key = key_of(kind, object);
         let made_before = || {
@@ -221,7 +221,7 @@ fn give(with: &[&Object], state: &State, kind: Kind, key: &Key, object: &Object)
             or: Access::to("escalate", kind, &key.namespace, &key.name),
         });
     }
-    let (role, subjects) = rbac::binding(&object)?; // without a role: refused with its reason later
+    let (role, subjects) = rbac::binding(&object)?; // validation rejects a binding without a role
     let before = live.as_ref().and_then(rbac::binding);
     let same_role = |other: &proto::v1::RoleRef| other.kind == role.kind && other.name == role.name;
     if before.is_some_and(|(other, before)| same_role(other) && before == subjects) {
@@ -254,7 +254,7 @@ fn given_by_role(role: &Object, rules: &[PolicyRule], live: Option<&Object>) -> 
     let before = live.and_then(rbac::rules);
     let gathers = rbac::aggregation_rule(role);
     if gathers.is_some() && live.and_then(rbac::aggregation_rule) != gathers {
-        return Some(defaults::everything()); // as in Kubernetes: it can gather anything
+        return Some(defaults::everything()); // as in Kubernetes: aggregation can add any rule
     }
     // The rules in the manifest of an aggregated role are not written.
     let rules: &[PolicyRule] = if gathers.is_some() { &[] } else { rules };
@@ -286,7 +286,7 @@ pub(crate) fn renews(needs: &[Need]) -> bool {
 pub(crate) fn delete(request: &DeleteRequest) -> Vec<Need> {
     let targets = request.targets.iter().enumerate();
     let needs = targets.filter_map(|(item, target)| {
-        let (kind, key) = keys::key(target.key.as_ref()).ok()?; // refused with its reason later
+        let (kind, key) = keys::key(target.key.as_ref()).ok()?; // admission rejects an invalid key
         Some(right(item, Access::to("delete", kind, &key.namespace, &key.name)))
     });
     needs.collect()
@@ -360,7 +360,8 @@ fn pod(call: &open::Call, namespace: &str, name: &str) -> Access {
 }
 
 pub(crate) fn of_pod(call: &open::Call, reference: Option<&PodRef>) -> Result<Vec<Need>, Status> {
-    let reference = reference.ok_or_else(|| Status::invalid_argument("the call names no pod"))?;
+    let reference =
+        reference.ok_or_else(|| Status::invalid_argument("the request does not specify a pod"))?;
     let key = object::key_of(Kind::Pod, &reference.namespace, &reference.name);
     let (_, key) = keys::key(Some(&key))?;
     Ok(one(pod(call, &key.namespace, &key.name)))

@@ -9,8 +9,8 @@ use super::access::{self, Need, What};
 use super::refusal::{Reason, refusal, refused};
 use super::{Decision, tenant};
 
-/// What an apply comes to, at the very state on which it was decided: what it prunes it deletes, and what it gives is known
-/// only now that it is merged into what is there.
+/// Authorizes an admitted apply against the state that admission read. The pruned objects, and the permissions that merged roles and
+/// bindings grant, are known only after admission.
 pub(crate) fn check_apply(
     state: &State,
     who: &Who,
@@ -25,10 +25,10 @@ pub(crate) fn check_apply(
         .iter()
         .filter(|result| result.outcome == "pruned");
     let mut needs = access::deletes(pruned.filter_map(|result| result.object.as_ref()));
-    // A refusal names its object, and these were found by their labels, in any namespace.
+    // Pruned objects are selected by label in any namespace. A refusal that named one would reveal an object that the user may not read.
     if needs.iter().any(|need| is_hidden(state, who, need)) {
         let message = format!(
-            "user {} may not delete all that would be pruned, nor see all of it",
+            "user {} may neither delete nor read some of the objects that would be pruned",
             who.name
         );
         return Err(refused(vec![refusal(0, "", Reason::Forbidden, message)]));
@@ -49,7 +49,7 @@ pub(crate) fn check_apply(
     )
 }
 
-/// Whether somebody may neither do this to an object nor know that it is there.
+/// Returns whether the user has neither this permission nor the permission to read the object.
 fn is_hidden(state: &State, who: &Who, need: &Need) -> bool {
     let What::Right(access) = &need.what else {
         return false;
@@ -61,7 +61,7 @@ fn is_hidden(state: &State, who: &Who, need: &Need) -> bool {
     rbac::allows(state, who, access).is_none() && rbac::allows(state, who, &get).is_none()
 }
 
-/// Every reason against what whoever asks for it needs.
+/// Fails with all unmet requirements. Administrators always pass.
 pub(crate) fn check(state: &State, who: &Who, needs: &[Need]) -> Result<(), Status> {
     if who.is_admin() {
         return Ok(());
@@ -72,7 +72,7 @@ pub(crate) fn check(state: &State, who: &Who, needs: &[Need]) -> Result<(), Stat
     }
 }
 
-/// Every reason against a call.
+/// Returns one refusal for each requirement that the user does not meet.
 pub(crate) fn refusals(state: &State, who: &Who, needs: &[Need]) -> Vec<Refusal> {
     let reasons = needs.iter().filter_map(|need| {
         let message = match &need.what {
@@ -85,10 +85,13 @@ pub(crate) fn refusals(state: &State, who: &Who, needs: &[Need]) -> Vec<Refusal>
                     return None;
                 }
                 let missing = match rules {
-                    None => "the role does not exist, so nobody knows what it gives".to_owned(),
+                    None => "the role does not exist, so the permissions that it would grant are unknown"
+                        .to_owned(),
                     Some(rules) => match rbac::holds(state, who, namespace, rules) {
                         Ok(()) => return None,
-                        Err(missing) => format!("it gives what they do not have: {missing}"),
+                        Err(missing) => {
+                            format!("it grants permissions that the user does not hold: {missing}")
+                        }
                     },
                 };
                 format!("{}, and {missing}", may_not(who, or))
@@ -99,12 +102,12 @@ pub(crate) fn refusals(state: &State, who: &Who, needs: &[Need]) -> Vec<Refusal>
     reasons.collect()
 }
 
-/// How a missing right is spoken of.
+/// Formats the message for a missing permission.
 pub(crate) fn may_not(who: &Who, access: &rbac::Access) -> String {
     format!("user {} may not {access}", who.name)
 }
 
-/// For calls that another member passes on: the same decision once more.
+/// Authorizes a call again after another member forwarded it.
 pub(crate) fn check_again(state: &State, who: &Who, access: &rbac::Access) -> Result<(), Status> {
     match rbac::allows(state, who, access) {
         Some(_) => Ok(()),

@@ -45,7 +45,7 @@ impl Admission<'_> {
         others: &[Object],
     ) {
         let Some(definition) = self.definition(given) else {
-            return; // refused with its reason later
+            return; // the missing CRD is reported later
         };
         let bodies = (
             custom::body(live),
@@ -86,12 +86,12 @@ impl Admission<'_> {
     pub(super) fn custom(&mut self, item: usize, object: &mut Object, live: Option<&Object>) {
         let Some(definition) = self.definition(object) else {
             let name = custom::split(&object::meta(object).name).0.to_owned();
-            let message = format!("there is no CustomResourceDefinition {name} for it");
+            let message = format!("CustomResourceDefinition {name} does not exist or is not established");
             return self.refuse(item, "metadata.name", Reason::Invalid, message);
         };
         let Some(version) = version(&definition, object) else {
             let message = format!(
-                "{} is no version of {}",
+                "{} is not a served version of {}",
                 custom::version_of(object),
                 definition.name()
             );
@@ -171,10 +171,7 @@ impl Admission<'_> {
             .as_deref()
             .and_then(|definition| version(definition, &object));
         let Some(version) = version.filter(Version::has_status) else {
-            let message = format!(
-                "the status of {} is not written by itself",
-                object::display(&object)
-            );
+            let message = format!("{} has no writable status subresource", object::display(&object));
             self.refuse(item, "status", Reason::Forbidden, message);
             return None;
         };

@@ -24,7 +24,10 @@ pub(crate) fn decide(
     now: Timestamp,
 ) -> Result<Transaction, Vec<Refusal>> {
     if targets.is_empty() || targets.len() > OPERATIONS_MAX {
-        let message = format!("name from 1 to {OPERATIONS_MAX} objects, not {}", targets.len());
+        let message = format!(
+            "a deletion must have from 1 to {OPERATIONS_MAX} targets, has {}",
+            targets.len()
+        );
         return Err(vec![refusal(0, "", Reason::Invalid, message)]);
     }
     let mut refusals = Vec::new();
@@ -40,7 +43,12 @@ pub(crate) fn decide(
             }
         };
         if kind == model::Kind::Event {
-            refusals.push(refusal(item, "", Reason::Invalid, "events go by themselves"));
+            refusals.push(refusal(
+                item,
+                "",
+                Reason::Invalid,
+                "Events cannot be deleted; they expire automatically",
+            ));
             continue;
         }
         let Some(stored) = state.stored(&key) else {
@@ -54,10 +62,7 @@ pub(crate) fn decide(
             ..
         } = object::meta(&object);
         if !target.uid.is_empty() && target.uid != *uid {
-            let message = format!(
-                "{} is another one now: its uid is {uid}",
-                object::display(&object)
-            );
+            let message = format!("{} was recreated: its uid is now {uid}", object::display(&object));
             refusals.push(refusal(item, "", Reason::Conflict, message));
             continue;
         }
@@ -76,7 +81,7 @@ pub(crate) fn decide(
             });
         }
         if !seen.insert((kind, key.namespace.clone(), key.name.clone())) {
-            continue; // once is enough
+            continue; // a duplicate target is deleted once
         }
         let operation = Operation {
             operation: Some(Op::Delete(DeleteOp {

@@ -1,4 +1,4 @@
-//! One item of an apply, against the state and its neighbours.
+//! Admits one item of an apply: merges, defaults and validates it against the state and the other items of the request.
 
 mod addresses;
 mod carry_over;
@@ -30,47 +30,48 @@ use super::refusal::{Reason, invalid, refusal};
 use super::results::{made_suffix, made_uid};
 use carry_over::{bare, keep};
 
-/// Names that are tried for an object that leaves its name to the cluster.
+/// Maximum number of attempts to find a free name for `generateName`.
 const NAMES_MAX: u32 = 16;
 
-/// Fields of one item that may be mentioned as empty: what a manifest of the largest size says in earnest is below.
+/// Maximum number of explicitly empty fields in one item. A realistic manifest of the maximum size has fewer.
 const EMPTY_MAX: usize = 4096;
 
-/// Why a field is refused.
-const SET_BY_CLUSTER: &str = "is set by the cluster, which has another value: remove it";
+/// The error for a server-set field with a different value.
+const SET_BY_CLUSTER: &str =
+    "is set by the cluster and differs from the stored value; remove it from the manifest";
 
-/// An item that nothing speaks against.
+/// An item that passed admission.
 #[derive(Clone, Debug)]
 pub(super) struct Admitted {
-    /// Its place in the request.
+    /// The index of the item in the request.
     pub(super) item: usize,
-    /// As it is to be put.
+    /// The object to store.
     pub(super) object: Object,
-    /// As it is.
+    /// The currently stored object, if any.
     pub(super) live: Option<Object>,
-    /// What is to be remembered of an apply, when it is not known already.
+    /// The manager's new last-applied configuration. None if it is unchanged, or if the write is not an apply.
     pub(super) said: Option<Object>,
-    /// Only the status is to be put.
+    /// The write changes only the status.
     pub(super) is_status: bool,
 }
 
-/// The look at all items of one request.
+/// The state of admission across all items of one request.
 pub(super) struct Admission<'a> {
     state: &'a State,
     request: &'a str,
-    /// Who applies.
+    /// The field manager.
     manager: &'a str,
-    /// It brings earlier forms back, whole.
+    /// The request is an undo, which restores complete earlier revisions.
     undoes: bool,
-    /// Names of namespaces that this request makes.
+    /// The names of the namespaces in this request.
     namespaces: BTreeSet<String>,
-    /// What Services have, those of the items so far included.
+    /// The allocated cluster IPs and node ports, including those of the items admitted so far.
     services: Services,
-    /// Kinds that programs have brought along, those of this request included.
+    /// The CRDs, including those in this request.
     pub(super) definitions: Definitions,
-    /// What their rules have cost so far.
+    /// The cost of the CEL rules evaluated so far.
     pub(super) meter: Meter,
-    /// Keys of the items so far, with their places.
+    /// The keys of the items admitted so far, each with its index in the request.
     taken: BTreeMap<(Kind, String, String), usize>,
     pub(super) refusals: Vec<Refusal>,
     /// Objects that lose their finalizers because their namespace is finalized.
@@ -99,7 +100,7 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// None: there are reasons against it now.
+    /// Admits one item. Returns none if it added refusals.
     pub(super) fn item(&mut self, item: usize, given: &ApplyItem) -> Option<Admitted> {
         let before = self.refusals.len();
         let admitted = self.look(item, given);
@@ -116,7 +117,7 @@ impl<'a> Admission<'a> {
             .clone()
             .and_then(|object| Some((object::try_kind(&object)?, object)))
         else {
-            self.refuse(item, "", Reason::Invalid, "an object without a kind");
+            self.refuse(item, "", Reason::Invalid, "the object has no kind");
             return None;
         };
         if let Some(message) = kind.refusal() {
@@ -167,7 +168,7 @@ impl<'a> Admission<'a> {
         if let Some(Any::ClusterRole(role)) = &mut object.object
             && gathers
         {
-            // Those of others, as they were when it was read. The state sets them at each write, as Kubernetes does.
+            // The request contains aggregated rules as the client read them. The state recomputes them on each write, as Kubernetes does.
             role.rules.clear();
         }
         finalize::keep_finalizers(&mut object, live.as_ref());
@@ -205,20 +206,23 @@ impl<'a> Admission<'a> {
         })
     }
 
-    /// Every field that is mentioned as empty has to be one, and not to be there.
+    /// Checks that each path listed as explicitly empty names a field that is not set.
     fn empty(&mut self, item: usize, given: &ApplyItem, object: &Object) {
         if given.empty.len() > EMPTY_MAX {
-            let message = format!("{} empty fields are more than {EMPTY_MAX}", given.empty.len());
+            let message = format!(
+                "the object has {} explicitly empty fields, the limit is {EMPTY_MAX}",
+                given.empty.len()
+            );
             self.refuse(item, "", Reason::Invalid, message);
             return;
         }
         for path in merge::not_empty(object, &given.empty) {
-            let message = "is mentioned as empty, but is set or no field";
+            let message = "is listed as empty, but it has a value or is not a field";
             self.refuse(item, path, Reason::Invalid, message);
         }
     }
 
-    /// Merges what is given into what is there; what is to be remembered of it, unless that is known.
+    /// Merges the manifest into the stored object. Returns the new last-applied configuration if it changed.
     fn merge(
         &self,
         key: &Key,
@@ -249,7 +253,7 @@ impl<'a> Admission<'a> {
         (before.as_ref() != Some(&now)).then_some(now)
     }
 
-    /// What others have applied is theirs, unless whoever applies something else takes it over.
+    /// Rejects changes to fields that another field manager owns. A forced apply skips this check.
     fn disputes(&mut self, item: usize, key: &Key, object: &Object, live: &Object) {
         let mut wanted = object.clone();
         default::string_data(&mut wanted);
@@ -263,13 +267,13 @@ impl<'a> Admission<'a> {
                 paths.extend(self.disputed(live, &wanted, &said));
             }
             for path in paths {
-                let message = format!("conflict with {manager:?}, whose last apply says something else");
+                let message = format!("conflict with {manager:?}, which applied a different value");
                 self.refuse(item, &path, Reason::Conflict, message);
             }
         }
     }
 
-    /// What the object says that it is has to be what it is.
+    /// Checks that `apiVersion` and `kind` match the type of the object.
     fn type_meta(&mut self, item: usize, kind: Kind, object: &Object) {
         let (api_version, said) = object::type_meta(object);
         if !api_version.is_empty() && api_version != kind.api_version() {
@@ -286,9 +290,8 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Fields that the cluster sets are taken only when they say what it would say, or of an object that is not there: what
-    /// was read of one that is gone, or is in another namespace, can be created as it was read. Whether the object is the one
-    /// that whoever sends it has seen.
+    /// Rejects server-set fields that differ from those of the stored object. On creation they are ignored, so a client can recreate an
+    /// exported object unchanged, also in another namespace. Returns false if the uid or resourceVersion precondition fails.
     fn server_set(&mut self, item: usize, object: &Object, live: Option<&Object>) -> bool {
         let Some(live) = live else {
             return true;
@@ -332,14 +335,14 @@ impl<'a> Admission<'a> {
         true
     }
 
-    /// Whether an object is the one, in the form, that whoever sends it has seen.
+    /// Checks the uid and resourceVersion in the request against the stored object, and records a conflict if either differs.
     pub(super) fn is_seen(&mut self, item: usize, object: &Object, live: &Object) -> bool {
         let given = object::meta(object);
         let there = object::meta(live);
         let what = object::display(object);
         if !given.uid.is_empty() && given.uid != there.uid {
             let message = format!(
-                "{what} is another one now, with uid {}; to change that one, remove uid and resourceVersion",
+                "{what} was recreated with uid {}; to change the new object, remove uid and resourceVersion from the manifest",
                 there.uid
             );
             self.refuse(item, "metadata.uid", Reason::Conflict, message);
@@ -356,7 +359,7 @@ impl<'a> Admission<'a> {
         true
     }
 
-    /// Whoever gives rules to a role, and does not know that it gathers them from others, is told that they would not hold.
+    /// Rejects explicit rules for an aggregated ClusterRole, because aggregation would silently overwrite them.
     fn gathered(&mut self, item: usize, object: &Object, live: &Object) {
         let rules = rbac::rules(object).unwrap_or_default();
         if rbac::aggregation_rule(object).is_some() && !rules.is_empty() && rbac::rules(live) != Some(rules) {
@@ -364,7 +367,7 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Owners have to be there: the cluster removes what belongs to nobody.
+    /// Checks that the owners exist, because the garbage collector deletes an object whose owners are missing.
     fn owners(&mut self, item: usize, object: &Object, live: Option<&Object>) {
         let given = &object::meta(object).owner_references;
         if live.is_some_and(|live| object::meta(live).owner_references == *given) {
@@ -386,7 +389,7 @@ impl<'a> Admission<'a> {
 
     fn wrong_owner(&self, owner: &OwnerReference, namespace: &str) -> Option<String> {
         if owner.uid.is_empty() {
-            return None; // validation says it
+            return None; // validation reports the missing uid
         }
         let what = format!("{} {}", owner.kind, owner.name);
         match self.state.key_by_uid(&owner.uid) {
@@ -421,7 +424,9 @@ impl<'a> Admission<'a> {
             self.refuse(item, "", Reason::NotFound, message);
         }
         if kind == Kind::Node {
-            let message = format!("{what} does not exist; nodes come by joining: see `ctl token create`");
+            let message = format!(
+                "{what} does not exist; a Node is created when its machine joins the cluster: see `ctl token create`"
+            );
             self.refuse(item, "metadata.name", Reason::Forbidden, message);
         }
         if kind.namespaced() {
@@ -434,7 +439,7 @@ impl<'a> Admission<'a> {
             match self.free_name(item, kind, &meta.namespace, &meta.generate_name) {
                 Some(name) => meta.name = name,
                 None => {
-                    let message = "no free name was found; try again".to_owned();
+                    let message = "cannot generate an unused name; try again".to_owned();
                     self.refuse(item, "metadata.generateName", Reason::AlreadyExists, message);
                 }
             }
@@ -451,7 +456,7 @@ impl<'a> Admission<'a> {
                 self.refuse(item, path, Reason::Forbidden, message);
             }
             None if !self.namespaces.contains(namespace) => {
-                // Made anew it would begin without history.
+                // A recreated namespace would lose its history, so an undo suggests restoring it.
                 let verb = if self.undoes { "undo" } else { "create" };
                 let message =
                     format!("namespace {namespace} does not exist; `ctl {verb} namespace {namespace}`");
@@ -505,7 +510,7 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// One object has one form in one transaction.
+    /// Rejects an object that occurs twice in the request.
     fn once(&mut self, item: usize, kind: Kind, object: &Object) {
         let meta = object::meta(object);
         if meta.name.is_empty() {
@@ -519,7 +524,7 @@ impl<'a> Admission<'a> {
     }
 }
 
-/// Kinds that programs have brought along, or bring with these objects.
+/// Returns the stored CRDs together with those among `items`.
 fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
     let mut definitions = state.definitions().clone();
     let objects = items.iter().filter_map(|item| item.object.as_ref());

@@ -6,10 +6,12 @@ use tonic::Status;
 
 /// Validates the key in a request, and fills in the default namespace.
 pub(crate) fn key(given: Option<&Key>) -> Result<(Kind, Key), Status> {
-    let given = given.ok_or_else(|| Status::invalid_argument("the call names no object"))?;
+    let given = given.ok_or_else(|| Status::invalid_argument("the request does not specify an object"))?;
     let kind = kind(&given.kind)?;
     if given.name.is_empty() {
-        return Err(Status::invalid_argument(format!("the call names no {kind}")));
+        return Err(Status::invalid_argument(format!(
+            "the request does not specify the name of the {kind}"
+        )));
     }
     let namespace = match given.namespace.as_str() {
         "" => default::NAMESPACE,

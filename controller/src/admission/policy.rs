@@ -16,13 +16,13 @@ use super::refusal::{Reason, invalid, refusal};
 
 /// The UDP port of the VXLAN tunnels between nodes (RFC 7348).
 const VXLAN_PORT: u16 = 4789;
-/// Most warnings and most audit violations of one request. Each can have several KiB.
+/// Maximum number of warnings, and of audit violations, for one request. Each can have several KiB.
 const FINDINGS_MAX: usize = 100;
 
 /// Results of admission that do not reject the request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Findings {
-    /// For the client.
+    /// Warnings for the client.
     pub(crate) warnings: Vec<Warning>,
     /// Violations of the `audit` level, for the audit log.
     pub(crate) audit_violations: Vec<String>,

@@ -25,11 +25,11 @@ pub(super) fn unwanted(
 ) -> Result<Vec<Object>, Vec<Refusal>> {
     let invalid = |message: String| vec![refusal(0, "", Reason::Invalid, message)];
     if prune.label_selector.trim().is_empty() {
-        let message = "prune needs a label selector, which says what belongs to the set";
+        let message = "prune needs a label selector that selects the objects of the set";
         return Err(invalid(message.to_owned()));
     }
     let labels = Labels::parse(&prune.label_selector)
-        .map_err(|cause| invalid(format!("the label selector is not one: {cause}")))?;
+        .map_err(|cause| invalid(format!("the label selector is invalid: {cause}")))?;
     let outside = admitted
         .iter()
         .filter(|one| !labels.matches(&object::meta(&one.object).labels));
@@ -78,7 +78,7 @@ pub(super) fn unwanted(
     }
     if unwanted.len() + admitted.len() > OPERATIONS_MAX {
         let message = format!(
-            "{} objects would be pruned, more than one transaction takes; delete them with `ctl delete -l`",
+            "{} objects would be pruned, which exceeds the limit of one transaction; delete them with `ctl delete -l`",
             unwanted.len()
         );
         return Err(invalid(message));

@@ -17,7 +17,7 @@ const REQUEST_ID_BYTES_MAX: usize = 120;
 const OWN_ID_BYTES: usize = 16;
 const _: () = assert!(
     2 * OWN_ID_BYTES + 8 <= state::REQUEST_ID_BYTES_MAX,
-    "the number of the attempt fits behind it"
+    "the attempt number fits after the digest"
 );
 
 /// The user and the verb that the history records.

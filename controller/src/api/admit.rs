@@ -1,4 +1,4 @@
-//! Lets a call in as far as roles allow it, and notes what came of it.
+//! Wraps each API call in authorization and audit logging. `crate::admission` makes the authorization decisions.
 
 use std::net::SocketAddr;
 
@@ -19,17 +19,17 @@ use crate::security::listen::Caller;
 
 pub(crate) use crate::admission::authorization::check_again;
 
-/// Who makes a call, and from where.
+/// The caller of an API call and its address.
 #[derive(Clone, Debug)]
 pub(super) struct Asker {
     pub(super) who: Who,
     pub(super) address: Option<SocketAddr>,
-    /// Who really makes the call, where it is somebody else.
+    /// The authenticated user, if the call impersonates `who`.
     real: Option<Who>,
 }
 
 impl Asker {
-    /// From what the guard and the listener put there.
+    /// Reads the caller from the request extensions that the guard and the listener set.
     pub(super) fn of(extensions: &Extensions) -> Result<Self, Status> {
         match extensions.get::<Identity>() {
             Some(Identity::User { name, groups }) => Ok(Self {
@@ -37,32 +37,32 @@ impl Asker {
                 address: extensions.get::<Caller>().map(|caller| caller.address),
                 real: extensions.get::<Real>().map(|Real(who)| who.clone()),
             }),
-            _ => Err(Status::unauthenticated("the call has no user")),
+            _ => Err(Status::unauthenticated("the request has no authenticated user")),
         }
     }
 }
 
-/// A call that was let in.
+/// An authorized call, with its pending audit entry.
 pub(super) struct Admitted {
     pub(super) who: Who,
     audit: Audit,
     entry: Entry,
 }
 
-/// Which calls are noted when they are carried out; a refusal always is.
+/// Decides whether an allowed call is audited. A denied call is always audited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Reads,
-    /// It changes something, or enters a container.
+    /// The call changes something or enters a container, so it is audited.
     Writes,
 }
 
-/// What a call is to the audit log.
+/// The description of a call in the audit log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call<'a> {
     pub(super) name: &'static str,
     pub(super) effect: Effect,
-    /// Of the client; empty: none.
+    /// The client's request ID, or empty.
     pub(super) request_id: &'a str,
 }
 
@@ -89,7 +89,7 @@ impl Admitted {
         self.entry.pod_security_violations = violations;
     }
 
-    /// Notes how it ended.
+    /// Records the outcome in the audit log if the call is audited, and returns the result unchanged.
     pub(super) async fn done<T>(mut self, result: Result<T, Status>) -> Result<T, Status> {
         if self.entry.noted {
             self.entry.outcome = Some(match &result {
@@ -103,19 +103,19 @@ impl Admitted {
 }
 
 impl Service {
-    /// Decides whether a call may be made, on what every member has acknowledged.
+    /// Authorizes a call against a state that includes every acknowledged write.
     pub(super) async fn admit(
         &self,
         call: Call<'_>,
         asker: Asker,
         needs: impl FnOnce(&State) -> Result<Vec<Need>, Status>,
     ) -> Result<Admitted, Status> {
-        // Administrators need no role; their calls look at the state by themselves.
+        // Administrators need no role, so the linearizable read is left to the handler.
         if asker.who.is_admin() {
             let needs = needs(&self.node.stale())?;
             return Ok(self.let_in(call, asker, &needs));
         }
-        // Boxed: each call would hold the room for it for as long as it takes.
+        // Boxed, because otherwise every call's future would include the memory for this branch.
         Box::pin(async {
             let state = self.state().await?;
             let needs = needs(&state)?;
@@ -124,7 +124,7 @@ impl Service {
         .await
     }
 
-    /// As [`Self::admit`], on what this member has: for calls that are made while nobody leads.
+    /// Like [`Self::admit`], against this member's possibly stale state, for calls that must work without a leader.
     pub(super) async fn admit_without_leader(
         &self,
         call: Call<'_>,
@@ -155,13 +155,13 @@ impl Service {
         Err(refused(refusals))
     }
 
-    /// The call as it goes on where nothing speaks against it.
+    /// Prepares the audit entry of a call.
     fn let_in(&self, call: Call<'_>, asker: Asker, needs: &[Need]) -> Admitted {
         let Asker { who, address, real } = asker;
         let by = real.as_ref().unwrap_or(&who);
         let mut entry = Entry::new(call.name, &by.name, &by.groups, address);
         call.request_id.clone_into(&mut entry.request_id);
-        // What is done in another's name is noted also where it only reads.
+        // An impersonated call is audited even if it only reads.
         entry.noted = (call.effect == Effect::Writes && !access::renews(needs)) || real.is_some();
         if real.is_some() {
             entry.acts_as(&who.name, &who.groups);
@@ -171,8 +171,8 @@ impl Service {
         Admitted { who, audit, entry }
     }
 
-    /// The answer to an apply, without the values of Secrets that whoever made it may not read: a Secret may have more keys
-    /// than were written.
+    /// Removes from an apply response the values of Secrets that the caller may not read. A Secret can have more keys than the caller
+    /// wrote.
     pub(super) fn without_unreadable(&self, who: &Who, mut answer: ApplyResponse) -> ApplyResponse {
         if who.is_admin() {
             return answer;
@@ -198,6 +198,6 @@ impl Service {
 fn touched(need: &Need) -> Option<Touched> {
     match &need.what {
         What::Right(access) => Some(Touched::of(access)),
-        What::Give { .. } => None, // the same object again
+        What::Give { .. } => None, // another requirement already names this object
     }
 }

@@ -1,7 +1,7 @@
-//! Apply: all objects of a request in one transaction, written only if what it was decided on still holds.
+//! The `Apply` call. It writes all objects of a request in one transaction, on the condition that they did not change since admission.
 //!
-//! The first look is at what this member has: whatever is newer elsewhere shows when it is proposed. An answer that writes
-//! nothing is given only after a look at everything that was acknowledged.
+//! The first attempt reads this member's possibly stale state; the preconditions detect newer writes. A response that writes nothing is
+//! always based on a linearizable read.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use crate::admission::warnings::advised;
 use crate::admission::{self, Asked, Decision, Findings, authorization};
 use crate::clock;
 
-/// Who applies, where nobody says: what people type.
+/// The default field manager.
 pub(super) const MANAGER: &str = "ctl";
-/// Longest word for what is done: as `rollout restart`, with room.
+/// Maximum length of the verb in the history, such as `rollout restart`.
 const VERB_BYTES_MAX: usize = 64;
-/// Items of fewer bytes are decided on in place: it takes less time than a change of threads.
+/// Requests up to this size are admitted on the serving thread, which is faster than switching threads.
 const IN_PLACE_BYTES_MAX: usize = 16 << 10;
-/// So many objects are looked at in place.
+/// Warnings for up to this many objects are computed on the serving thread.
 const IN_PLACE_MAX: usize = 100;
 
 impl Service {
@@ -59,7 +59,7 @@ impl Service {
         admitted.done(answer).await
     }
 
-    /// `findings` receives those of the last attempt.
+    /// `findings` receives the warnings and audit violations of the last attempt.
     async fn do_apply(
         &self,
         mut request: ApplyRequest,
@@ -76,7 +76,7 @@ impl Service {
             let early = (attempt == 0).then(|| self.decide_at_once(&request, &id, who, findings));
             let transaction = match early.transpose()?.flatten() {
                 Some(transaction) => transaction,
-                // Boxed, as all that few calls need: each would hold the room for it while it waits.
+                // Boxed, because few calls take this path and every waiting call would otherwise reserve its memory.
                 None => match Box::pin(self.decide_anew(&request, &id, who, findings)).await? {
                     Next::Write(transaction) => transaction,
                     Next::Answer(answer) => return Ok(answer),
@@ -87,15 +87,15 @@ impl Service {
                 .await?
             {
                 Ok(applied) => return answer_with(self.node.stale(), &request, &id, who, applied).await,
-                // Something came between: the next look tells whether it matters.
-                Err(refusal) => tracing::debug!(attempt, ?refusal, "an apply is decided anew"),
+                // A concurrent write interfered. The next attempt shows whether it matters.
+                Err(refusal) => tracing::debug!(attempt, ?refusal, "retrying an apply after a conflict"),
             }
         }
         Err(contended("an object"))
     }
 
-    /// What a small request is to write, by what this member has. None where anything speaks against it here, which may be over
-    /// elsewhere, or where nothing is to be written.
+    /// The fast path: admits a small request against this member's state. Returns none if admission rejects it, since the state may be
+    /// stale, or if there is nothing to write.
     fn decide_at_once(
         &self,
         request: &ApplyRequest,
@@ -103,7 +103,7 @@ impl Service {
         who: &Who,
         findings: &mut Findings,
     ) -> Result<Option<Transaction>, Status> {
-        // What is pruned is found by looking at everything.
+        // Pruning scans all objects, so it is too expensive for the fast path.
         if request.dry_run || request.prune.is_some() || !is_small(request) {
             return Ok(None);
         }
@@ -117,7 +117,7 @@ impl Service {
         Ok(Some(decision.transaction))
     }
 
-    /// By everything that was acknowledged.
+    /// The slow path: admits a request after a linearizable read.
     async fn decide_anew(
         &self,
         request: &Arc<ApplyRequest>,
@@ -152,13 +152,13 @@ impl Service {
     }
 }
 
-/// What follows from a look at the state.
+/// The next step after admission.
 enum Next {
     Write(Transaction),
     Answer(ApplyResponse),
 }
 
-/// To a request that was written.
+/// Builds the response to a request whose transaction was applied.
 fn answer_with(
     state: State,
     request: &ApplyRequest,
@@ -171,7 +171,7 @@ fn answer_with(
     answer(state, who, results, revision)
 }
 
-/// With what is to be said of the objects as they are in `state`.
+/// Builds the response, with warnings about the objects as they are in `state`.
 fn answer(
     state: State,
     who: &Who,
@@ -199,21 +199,21 @@ fn decide(state: &State, request: &ApplyRequest, id: &str, unseen: bool) -> Resu
     admission::decide(state, &asked, clock::timestamp(clock::now_ms()))
 }
 
-/// Whether it is decided on in place.
+/// Returns whether the request is cheap enough to admit on the serving thread.
 fn is_small(request: &ApplyRequest) -> bool {
     let bytes: usize = request.items.iter().map(Message::encoded_len).sum();
-    // What the rules of a program's own kind take does not go by the size of an object.
+    // The cost of a CRD's validation rules does not depend on the size of the object.
     let objects = request.items.iter().filter_map(|item| item.object.as_ref());
     bytes <= IN_PLACE_BYTES_MAX && !objects.filter_map(object::try_kind).any(Kind::is_custom)
 }
 
-/// What the history calls it.
+/// Returns the verb that the history records for this request.
 fn verb(request: &ApplyRequest) -> Result<String, Status> {
     let given = request.verb.as_str();
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, ' ' | '-');
     if given.len() > VERB_BYTES_MAX || !given.chars().all(plain) {
         return Err(Status::invalid_argument(format!(
-            "the verb has more than {VERB_BYTES_MAX} bytes, or others than lower case letters, digits, spaces and dashes"
+            "the verb must have at most {VERB_BYTES_MAX} bytes and contain only lower-case letters, digits, spaces and dashes"
         )));
     }
     let mode = request

@@ -50,16 +50,22 @@ impl Service {
         };
         if !(LIFE_SECONDS_MIN..=LIFE_SECONDS_MAX).contains(&seconds) {
             let message = format!(
-                "a certificate lasts from {LIFE_SECONDS_MIN} s to {LIFE_SECONDS_MAX} s (a year); {seconds} s were asked for"
+                "the certificate lifetime must be from {LIFE_SECONDS_MIN} s to {LIFE_SECONDS_MAX} s (a year), is {seconds} s"
             );
             return Err(refused_one(Reason::Invalid, message));
         }
         if request.groups.len() > GROUPS_MAX {
-            let message = format!("{} groups are more than {GROUPS_MAX}", request.groups.len());
+            let message = format!(
+                "the request has {} groups, the limit is {GROUPS_MAX}",
+                request.groups.len()
+            );
             return Err(refused_one(Reason::Invalid, message));
         }
         if request.groups.iter().any(|group| group == rbac::ADMINS) && !who.is_admin() {
-            let message = format!("only a member of {} makes others", rbac::ADMINS);
+            let message = format!(
+                "only a member of {} may issue certificates for that group",
+                rbac::ADMINS
+            );
             return Err(refused_one(Reason::Forbidden, message));
         }
         let subject = Subject::User {
@@ -130,7 +136,7 @@ impl Service {
             ..
         }) = shown.filter(|shown| !shown.issuer.is_empty())
         else {
-            let message = "only who shows a certificate is given another; for a token: ctl create token";
+            let message = "renewal needs a client certificate; to get a new token, use `ctl create token`";
             return Err(refused_one(Reason::Invalid, message.to_owned()));
         };
         let state = self.state().await?;
@@ -163,7 +169,7 @@ impl Service {
         let (least, most) = (account_token::LIFE_SECONDS_MIN, account_token::LIFE_SECONDS_MAX);
         if !(least..=most).contains(&seconds) {
             let message =
-                format!("a token lasts from {least} s to {most} s (a day); {seconds} s were asked for");
+                format!("the token lifetime must be from {least} s to {most} s (a day), is {seconds} s");
             return Err(refused_one(Reason::Invalid, message));
         }
         let (asked, most) = (&request.audiences, model::audience::COUNT_MAX);
@@ -231,8 +237,8 @@ impl Service {
         };
         if !known {
             let message = format!(
-                "`{identity}` is neither a user nor system:node:NAME nor system:serviceaccount:NAMESPACE:NAME; what a \
-                 controller has ends with `ctl cluster remove`"
+                "`{identity}` is neither a user nor system:node:NAME nor system:serviceaccount:NAMESPACE:NAME; to revoke a \
+                 controller's certificate, use `ctl cluster remove`"
             );
             return Err(refused_one(Reason::Invalid, message));
         }

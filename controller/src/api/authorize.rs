@@ -115,7 +115,7 @@ pub(crate) fn callers(path: &str) -> Option<Callers> {
 /// Returns the caller's identity if it may make this call. `extensions` are those of the HTTP request.
 pub(crate) fn check(path: &str, extensions: &Extensions) -> Result<Identity, Status> {
     let Some(callers) = callers(path) else {
-        return Err(Status::unimplemented(format!("there is no call {path}")));
+        return Err(Status::unimplemented(format!("unknown method {path}")));
     };
     let identity = identity_in(extensions)?;
     allow(path, callers, &identity)?;
@@ -129,7 +129,7 @@ fn allow(path: &str, callers: Callers, identity: &Identity) -> Result<(), Status
     let call = path.rsplit('/').next().unwrap_or(path);
     if *identity == Identity::Anonymous {
         return Err(Status::unauthenticated(format!(
-            "{call} takes a client certificate of this cluster or a bearer token, and none was shown"
+            "{call} needs a client certificate of this cluster or a bearer token, and the request has neither"
         )));
     }
     Err(Status::permission_denied(format!(
@@ -152,7 +152,7 @@ mod tests {
         for service in pool.services() {
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
-                assert!(callers(&path).is_some(), "nobody decided who may call {path}");
+                assert!(callers(&path).is_some(), "TABLE has no entry for {path}");
                 count += 1;
             }
         }

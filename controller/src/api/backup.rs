@@ -38,7 +38,7 @@ impl Service {
     pub(super) async fn do_backup(&self) -> Result<BoxStream<'static, Result<BackupPart, Status>>, Status> {
         let place = self.backups.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{BACKUPS_MAX} backups are being read from this controller; try again when one has ended"
+                "{BACKUPS_MAX} backups are already running on this controller; try again when one has finished"
             ))
         })?;
         let state = self.state().await?.for_backup();
@@ -52,14 +52,14 @@ impl Service {
             let sent = tokio::select! {
                 biased;
                 _ = stopped.wait_for(|stopped| *stopped) => {
-                    Err(Status::unavailable("this controller is stopping: begin the backup again at another"))
+                    Err(Status::unavailable("this controller is stopping: repeat the backup at another controller"))
                 }
                 sent = tokio::time::timeout(WHOLE_TIMEOUT, send(start, state, &parts, STALL_TIMEOUT)) => {
-                    sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("the backup was not read whole in time")))
+                    sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out before the client read the whole backup")))
                 }
             };
             if let Err(status) = sent {
-                tracing::warn!(%status, "a backup was not read to its end");
+                tracing::warn!(%status, "a backup did not complete");
                 // If the buffer is full, the client detects the failure by the missing `end`.
                 drop(parts.try_send(Err(status)));
             }
@@ -75,14 +75,14 @@ impl Service {
     ) -> Result<RestoreResponse, Status> {
         let Some(Part::Start(start)) = next(&mut input).await? else {
             return Err(Status::invalid_argument(
-                "the first message of a restore is `start`",
+                "the first message of a restore must be `start`",
             ));
         };
         // An early check, before the client sends much data. Each part is checked again when it is applied.
         let state = self.state().await?;
         if start.schema_level > state.level() {
             return Err(Status::failed_precondition(format!(
-                "the backup needs schema level {}, not every controller knows more than {}: upgrade the controllers first",
+                "the backup needs schema level {}, but the cluster is at level {}: upgrade the controllers first",
                 start.schema_level,
                 state.level()
             )));
@@ -95,7 +95,7 @@ impl Service {
             id,
             cluster = start.cluster_id,
             revision = start.revision,
-            "a restore begins"
+            "starting a restore"
         );
         if let Err(status) = self.restore_parts(&id, &start, &mut input, by).await {
             let abandon = Restore {
@@ -105,7 +105,7 @@ impl Service {
             };
             // Leftover parts are dropped after ten minutes, or by the next restore.
             if let Err(cause) = self.propose_part(abandon, by).await {
-                tracing::warn!(id, %cause, "what a restore had put aside was not dropped");
+                tracing::warn!(id, %cause, "cannot discard the staged parts of a failed restore");
             }
             return Err(status);
         }
@@ -146,11 +146,19 @@ impl Service {
                     return self.propose_part(restore(Vec::new(), true), by).await;
                 }
                 Some(Part::End(BackupEnd { parts })) => {
-                    let message = format!("{part} parts of the backup came, and {parts} were to come");
+                    let message = format!("received {part} parts of the backup, expected {parts}");
                     return Err(Status::invalid_argument(message));
                 }
-                Some(Part::Start(_)) => return Err(Status::invalid_argument("a restore begins once")),
-                None => return Err(Status::aborted("the backup was not sent to its end")),
+                Some(Part::Start(_)) => {
+                    return Err(Status::invalid_argument(
+                        "a restore must have only one `start` message",
+                    ));
+                }
+                None => {
+                    return Err(Status::aborted(
+                        "the client closed the stream before the end of the backup",
+                    ));
+                }
             }
             part += 1;
         }
@@ -175,14 +183,14 @@ impl Service {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(refusal)) => return Err(refused(vec![by_state(0, &refusal)])),
                 Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
-                    tracing::info!(%status, "a restore waits for its end");
+                    tracing::info!(%status, "waiting for the last step of a restore");
                 }
                 Err(status) => return Err(status),
             }
             tokio::select! {
                 biased;
                 _ = stopped.wait_for(|stopped| *stopped) => {
-                    return Err(Status::unavailable("this controller is stopping, and the restore may still be carried out"));
+                    return Err(Status::unavailable("this controller is stopping, and the restore may still complete"));
                 }
                 () = tokio::time::sleep(SWITCH_PAUSE) => {}
             }
@@ -193,10 +201,11 @@ impl Service {
 /// Returns the next message, or `None` at the end of the stream. Fails if the client stalls.
 async fn next(input: &mut Streaming<BackupPart>) -> Result<Option<Part>, Status> {
     let message = tokio::time::timeout(STALL_TIMEOUT, input.message()).await;
-    let message = message.map_err(|_| Status::deadline_exceeded("no part of the backup came in time"))??;
+    let message = message
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the next part of the backup"))??;
     match message {
         Some(BackupPart { part: Some(part) }) => Ok(Some(part)),
-        Some(BackupPart { part: None }) => Err(Status::invalid_argument("an empty part of a backup")),
+        Some(BackupPart { part: None }) => Err(Status::invalid_argument("the backup contains an empty part")),
         None => Ok(None),
     }
 }
@@ -209,7 +218,9 @@ async fn send(start: BackupStart, state: State, parts: &Parts, stall: Duration) 
         let part = Ok(BackupPart { part: Some(part) });
         match parts.send_timeout(part, stall).await {
             Ok(()) => Ok(()),
-            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(Status::cancelled("the reader has left")),
+            Err(mpsc::error::SendTimeoutError::Closed(_)) => {
+                Err(Status::cancelled("the client disconnected"))
+            }
             Err(mpsc::error::SendTimeoutError::Timeout(_)) => {
                 Err(Status::deadline_exceeded("the backup was read too slowly"))
             }

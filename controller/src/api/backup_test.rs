@@ -1,4 +1,4 @@
-//! A backup of one member's cluster, and its way into another's.
+//! Backs up one single-member cluster and restores the backup into another.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::backup::BACKUPS_MAX;
 use super::service_test::{One, by_admin};
 use crate::security::ca::Subject;
 
-/// Longer than anything here takes on a busy machine.
+/// A timeout that is generous even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn named(name: &str) -> Option<ObjectMeta> {
@@ -46,7 +46,7 @@ async fn apply(one: &One, objects: Vec<Object>) {
     one.service.apply(by_admin(request)).await.unwrap();
 }
 
-/// With a Secret and more than one part has room for.
+/// Starts a member with a Secret and enough data for several backup parts.
 async fn filled() -> One {
     let one = One::new().await;
     let secret = object::from(Secret {
@@ -131,7 +131,8 @@ async fn a_backup_of_one_cluster_is_the_state_of_another_afterwards() {
         panic!("{secret:?}")
     };
     assert_eq!(secret.data["password"], b"zq9-hidden-zq9");
-    // Neither a watch of before nor one that saw the old cluster's last change is shown anything wrong.
+    // Watches expire instead of returning wrong events: one opened before the restore, and one that resumes from the old cluster's
+    // revision.
     let ended = tokio::time::timeout(PATIENCE, watch.next())
         .await
         .unwrap()
@@ -148,7 +149,7 @@ async fn a_backup_of_one_cluster_is_the_state_of_another_afterwards() {
         .unwrap()
         .unwrap();
     assert_eq!(ended.unwrap_err().code(), Code::OutOfRange);
-    // And it is no longer empty.
+    // A second restore fails, because the cluster is no longer empty.
     let again = restore(&new, backup(&old).await).await.unwrap_err();
     assert_eq!(again.code(), Code::Aborted);
     assert!(again.message().contains("not empty"), "{}", again.message());
@@ -183,7 +184,7 @@ async fn a_restore_that_breaks_off_leaves_nothing_and_can_be_made_again() {
             Code::InvalidArgument,
         ),
         (
-            "with a part missing that nobody counts",
+            "with a part missing and a matching count",
             [&parts[..2], &parts[3..count - 1], &[end(count as u64 - 3)]].concat(),
             Code::InvalidArgument,
         ),
@@ -221,7 +222,7 @@ async fn few_backups_are_read_at_a_time() {
         .unwrap();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     drop(open.pop());
-    // Its place is free once its task has found out.
+    // The slot is released when the backup task notices the disconnect.
     let freed = async {
         while one.service.backup(by_admin(BackupRequest {})).await.is_err() {
             tokio::task::yield_now().await;
@@ -229,5 +230,5 @@ async fn few_backups_are_read_at_a_time() {
     };
     tokio::time::timeout(PATIENCE, freed)
         .await
-        .expect("the place of one that has left is free");
+        .expect("the slot of a disconnected client is released");
 }

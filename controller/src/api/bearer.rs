@@ -73,7 +73,7 @@ impl Bearers {
         let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
         if caller.authenticated.identity != Identity::Anonymous {
             return Err(Status::unauthenticated(format!(
-                "the connection has the certificate of {} and the call has a bearer token: show one of them",
+                "the connection has the certificate of {} and the request has a bearer token: send only one of them",
                 caller.authenticated.identity
             )));
         }
@@ -122,7 +122,9 @@ fn take_token(headers: &mut HeaderMap<HeaderValue>) -> Result<Option<Vec<u8>>, S
         return Ok(None);
     };
     if more.is_some() {
-        return Err(Status::unauthenticated("the call has two authorizations"));
+        return Err(Status::unauthenticated(
+            "the request has more than one authorization header",
+        ));
     }
     let value = value.as_bytes();
     let token = match value.split_at_checked(SCHEME.len()) {
@@ -150,7 +152,7 @@ impl Bearer {
                 tokio::select! {
                     biased;
                     changed = applied.changed() => if changed.is_err() {
-                        return std::future::pending().await; // this member stops
+                        return std::future::pending().await; // this member is stopping
                     },
                     () = tokio::time::sleep_until(expires) => continue,
                 }

@@ -64,7 +64,7 @@ fn place(pod: &Pod, container: &str) -> Result<Place, Status> {
             Some(message) => format!(": {message}"),
         };
         return Err(Status::failed_precondition(format!(
-            "pod {0} is on no node yet{because}; `ctl why pod/{0}` tells more",
+            "pod {0} is not scheduled yet{because}; run `ctl why pod/{0}` for details",
             meta.name
         )));
     }
@@ -78,7 +78,8 @@ fn place(pod: &Pod, container: &str) -> Result<Place, Status> {
 
 impl Service {
     async fn place(&self, reference: Option<&PodRef>) -> Result<Place, Status> {
-        let reference = reference.ok_or_else(|| Status::invalid_argument("the call names no pod"))?;
+        let reference =
+            reference.ok_or_else(|| Status::invalid_argument("the request does not specify a pod"))?;
         let (_, key) = super::key(Some(&object::key_of(
             Kind::Pod,
             &reference.namespace,
@@ -97,7 +98,7 @@ impl Service {
     ) -> Result<BoxStream<'static, Result<LogChunk, Status>>, Status> {
         if request.tail_lines < -1 {
             return Err(Status::invalid_argument(
-                "tailLines is -1 for all, or a number of lines",
+                "tailLines must be a number of lines, or -1 for all",
             ));
         }
         let place = self.place(request.pod.as_ref()).await?;
@@ -111,7 +112,7 @@ impl Service {
             .open(who, &place.node, open::Call::Logs(request), &place.uid)
             .await?;
         let Call { down, up } = call;
-        drop(down); // nothing more follows
+        drop(down); // the call has no further input
         let chunks = stream::unfold(Some(up), |up| async move {
             let mut up = up?;
             match up.recv().await? {
@@ -162,10 +163,10 @@ impl Service {
             Ok(Some(Ok(CarryUp { frame: None }))) => Err(unexpected(&CarryUp::default())),
             Ok(Some(Err(status))) => Err(status),
             Ok(None) => Err(Status::unavailable(format!(
-                "node {node} ended the call without an answer"
+                "node {node} closed the call without a response"
             ))),
             Err(_) => Err(Status::unavailable(format!(
-                "node {node} did not answer within {} s",
+                "node {node} did not respond within {} s",
                 ANSWER_TIMEOUT.as_secs()
             ))),
         }
@@ -177,16 +178,17 @@ impl Service {
         mut input: Streaming<ExecInput>,
     ) -> Result<BoxStream<'static, Result<ExecOutput, Status>>, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, input.message()).await;
-        let first =
-            first.map_err(|_| Status::deadline_exceeded("the call did not say what to run in time"))??;
+        let first = first.map_err(|_| {
+            Status::deadline_exceeded("timed out waiting for the `start` message of the exec")
+        })??;
         let Some(Input::Start(start)) = first.and_then(|first| first.input) else {
             return Err(Status::invalid_argument(
-                "the first message of an exec is `start`",
+                "the first message of an exec must be `start`",
             ));
         };
         if start.command.is_empty() != start.attach {
             return Err(Status::invalid_argument(
-                "a call names a command, or attaches to the container's own",
+                "an exec must specify either a command or `attach`",
             ));
         }
         let needs = access::of_pod(&open::Call::Exec(start.clone()), start.pod.as_ref())?;
@@ -198,7 +200,9 @@ impl Service {
         let input = input.map(|message| match message? {
             ExecInput {
                 input: Some(Input::Start(_)),
-            } => Err(Status::invalid_argument("an exec is started once")),
+            } => Err(Status::invalid_argument(
+                "an exec must have only one `start` message",
+            )),
             message => Ok(carry_down::Frame::Exec(message)),
         });
         let output = both_ways(input.boxed(), call).map(|frame| match frame? {
@@ -215,15 +219,16 @@ impl Service {
     ) -> Result<BoxStream<'static, Result<PortForwardOutput, Status>>, Status> {
         use port_forward_input::Input;
         let first = tokio::time::timeout(START_TIMEOUT, input.message()).await;
-        let first =
-            first.map_err(|_| Status::deadline_exceeded("the call did not name a port in time"))??;
+        let first = first.map_err(|_| {
+            Status::deadline_exceeded("timed out waiting for the `start` message of the port-forward")
+        })??;
         let Some(Input::Start(start)) = first.and_then(|first| first.input) else {
             return Err(Status::invalid_argument(
-                "the first message of a port-forward is `start`",
+                "the first message of a port-forward must be `start`",
             ));
         };
         if start.port > u16::MAX.into() {
-            return Err(Status::invalid_argument("a port is a number up to 65535"));
+            return Err(Status::invalid_argument("the port must be at most 65535"));
         }
         let asks_only = start.port == 0;
         let (pod, start) = (start.pod.clone(), open::Call::PortForward(start));
@@ -246,7 +251,9 @@ impl Service {
         let input = input.map(|message| match message? {
             PortForwardInput {
                 input: Some(Input::Start(_)),
-            } => Err(Status::invalid_argument("a port-forward is started once")),
+            } => Err(Status::invalid_argument(
+                "a port-forward must have only one `start` message",
+            )),
             message => Ok(carry_down::Frame::PortForward(message)),
         });
         let output = both_ways(input.boxed(), call).map(|frame| match frame? {
@@ -307,7 +314,7 @@ impl Outputs {
                 },
                 broken = broken => match broken {
                     Ok(status) => return Some((Err(status), None)),
-                    Err(_) => output.breaks = None, // the input ended well
+                    Err(_) => output.breaks = None, // the input ended normally
                 },
             }
         }
@@ -337,7 +344,7 @@ async fn feed(
             Some(Err(status)) => status,
         };
         if broken.send(failed).is_err() {
-            tracing::trace!("the client has left");
+            tracing::trace!("the client disconnected");
         }
         // Wait, so that the node sees a cancellation and not a normal end of the input.
         down.closed().await;
@@ -349,9 +356,9 @@ async fn feed(
 pub(super) fn unexpected(frame: &CarryUp) -> Status {
     tracing::warn!(
         empty = frame.frame.is_none(),
-        "a node answered with a frame of another call"
+        "a node sent a frame of the wrong type"
     );
-    Status::internal("the node's answer is none to this call")
+    Status::internal("the node sent a response of the wrong type")
 }
 
 #[cfg(test)]
@@ -439,7 +446,7 @@ mod tests {
         let (broken, breaks) = oneshot::channel();
         send.send(frame(Output::Stdout(b"hi".to_vec()))).await.unwrap();
         send.send(frame(Output::End(ExecEnd::default()))).await.unwrap();
-        drop(broken); // its input ended
+        drop(broken); // the client's input ended
         let output = Outputs {
             up,
             breaks: Some(breaks),

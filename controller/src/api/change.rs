@@ -45,7 +45,9 @@ impl Service {
             let body = Body::Transaction(change.transaction);
             match self.propose(by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => return Ok((applied.objects, applied.revision)),
-                Err(refusal) => tracing::debug!(attempt, ?refusal, what, "a change is decided anew"),
+                Err(refusal) => {
+                    tracing::debug!(attempt, ?refusal, what, "retrying a change after a conflict")
+                }
             }
         }
         Err(contended(what))
@@ -61,7 +63,7 @@ impl Service {
             .change(&format!("{} {}", key.kind, key.name), by, decide)
             .await?;
         let object = objects.into_iter().next();
-        object.ok_or_else(|| Status::internal("the state gave no object"))
+        object.ok_or_else(|| Status::internal("the state machine's reply has no object"))
     }
 
     pub(super) async fn do_scale(&self, request: &ScaleRequest, by: &By) -> Result<Object, Status> {
@@ -80,7 +82,10 @@ impl Service {
         who: &Who,
     ) -> Result<ApplyResponse, Status> {
         if request.nodes.is_empty() || request.nodes.len() > state::OPERATIONS_MAX {
-            return Err(refused_one(Reason::Invalid, "name the nodes"));
+            return Err(refused_one(
+                Reason::Invalid,
+                "the request specifies no nodes, or too many",
+            ));
         }
         let decide = |state: &State| set_schedulable(state, &request.nodes, request.unschedulable);
         let by = By::new(
@@ -146,7 +151,7 @@ fn scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> Result
     };
     let Some(replicas) = object::pods(&mut object).and_then(|pods| pods.replicas.copied()) else {
         let message = format!(
-            "{} has no replicas: only a {} has",
+            "{} cannot be scaled: only a {} has replicas",
             object::display(&object),
             Kind::those(Kind::has_replicas)
         );

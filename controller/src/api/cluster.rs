@@ -40,12 +40,12 @@ fn wanted(request: &CreateTokenRequest) -> Result<Wanted, Status> {
     if life_seconds > LIFE_SECONDS_MAX {
         refuse(
             "ttlSeconds",
-            format!("a token lasts at most {LIFE_SECONDS_MAX} s, a week; {life_seconds} were asked for"),
+            format!("must be at most {LIFE_SECONDS_MAX} s (a week), is {life_seconds} s"),
         );
     }
     let uses = request.uses.max(1);
     if uses > USES_MAX {
-        refuse("uses", format!("at most {USES_MAX}, {uses} were asked for"));
+        refuse("uses", format!("must be at most {USES_MAX}, is {uses}"));
     }
     if !request.name.is_empty()
         && let Err(message) = name::dns1123_subdomain(&request.name)
@@ -108,7 +108,7 @@ impl Service {
         by: &By,
     ) -> Result<RevokeTokenResponse, Status> {
         if request.id.is_empty() {
-            return Err(Status::invalid_argument("the call names no token"));
+            return Err(Status::invalid_argument("the request does not specify a token"));
         }
         self.change_token(by, Change::Revoke(request.id)).await?;
         Ok(RevokeTokenResponse {})
@@ -162,8 +162,8 @@ impl Service {
             let (there, all) = (answers.iter().flatten().count(), answers.len());
             if all > 0 && there * 2 <= all {
                 return Err(Status::failed_precondition(format!(
-                    "without {name} there are {all} controllers that vote, and {there} of them answer: too few to decide \
-                     anything. Bring another one back first, or use --force"
+                    "without {name}, only {there} of the {all} voting controllers respond, which is not a \
+                     quorum. Bring another controller back first, or use --force"
                 )));
             }
         }

@@ -1,4 +1,4 @@
-//! Kinds that programs bring along, through Kubernetes' REST API: as an operator and its users see them.
+//! CRDs and custom resources through the Kubernetes API, from the view of an operator and its users.
 
 use kube::Door;
 use model::read;
@@ -13,7 +13,7 @@ use crate::security::new_uuid;
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
 
-/// As controller-gen writes them, with something of each part.
+/// A CRD in the style of controller-gen that uses each supported feature.
 const WIDGETS_DEFINITION: &str = r#"{
     "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
     "metadata": { "name": "widgets.example.com", "annotations": { "controller-gen.kubebuilder.io/version": "v0.17.0" } },
@@ -147,7 +147,7 @@ async fn an_object_is_what_its_schema_says() {
     assert_eq!(
         made["spec"],
         json!({ "color": "red", "port": "http", "size": 3, "values": { "any": [1] } }),
-        "defaults come, unknown fields go"
+        "defaults are added and unknown fields are pruned"
     );
     assert_eq!(
         (&made["kind"], &made["metadata"]["name"]),
@@ -205,7 +205,7 @@ async fn a_program_and_its_users_write_beside_each_other() {
         (&made["metadata"]["generation"], made.get("status")),
         (&json!(1), None)
     );
-    // The program writes the status, and nothing else by that path.
+    // The operator writes the status subresource, which ignores changes to the spec.
     let mut seen = made.clone();
     seen["status"] =
         json!({ "size": 2, "selector": "a=b", "conditions": [{ "type": "Ready", "status": "False" }] });
@@ -216,10 +216,13 @@ async fn a_program_and_its_users_write_beside_each_other() {
         (200, &json!(3), &json!(2)),
         "{noted}"
     );
-    assert_eq!(noted["metadata"]["generation"], 1, "nobody wants anything else");
+    assert_eq!(
+        noted["metadata"]["generation"], 1,
+        "a status write keeps the generation"
+    );
     let (code, stale) = ask("PUT", "/a/status", made.clone()).await;
     assert_eq!((code, &stale["reason"]), (409, &json!("Conflict")));
-    // Users write the rest, and not the status.
+    // Users write the main resource, which ignores changes to the status.
     let mut wanted = noted.clone();
     (wanted["spec"]["size"], wanted["status"]) = (5.into(), json!({}));
     let (code, changed) = ask("PUT", "/a", wanted).await;
@@ -257,7 +260,7 @@ async fn a_program_and_its_users_write_beside_each_other() {
     let (code, scaled) = ask("PATCH", "/a/scale", json!({ "spec": { "replicas": 7 } })).await;
     assert_eq!((code, &scaled["spec"]["replicas"]), (200, &json!(7)), "{scaled}");
 
-    // What it is to do before the object goes it does first.
+    // The operator's finalizer delays the deletion.
     let (code, going) = ask("DELETE", "/a", Value::Null).await;
     assert_eq!(
         (code, going["metadata"]["deletionTimestamp"].is_string()),
@@ -297,7 +300,7 @@ async fn managers_apply_their_parts() {
         (409, &json!("spec.size")),
         "{refused}"
     );
-    // What it no longer says goes, and what another one says stays.
+    // Fields that the manager now omits are removed. Fields of other managers stay.
     let (code, less) = apply("ann", json!({ "size": 3 })).await;
     assert_eq!(
         (code, &less["spec"]["parts"]),
@@ -432,7 +435,7 @@ async fn what_is_not_carried_out_is_refused_by_name() {
     assert!(group.contains("spec.group"), "{group}");
 }
 
-/// An older member would take objects that break them.
+/// An older member would accept objects that violate the rules.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rules_are_taken_once_every_member_knows_them() {
     let one = One::new().await;

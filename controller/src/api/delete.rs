@@ -42,7 +42,7 @@ impl Service {
         let now = clock::timestamp(clock::now_ms());
         let (targets, version) = (request.targets, request.resource_version);
         if !version.is_empty() && targets.len() != 1 {
-            let message = "a resourceVersion is that of one object: name one, or none of these";
+            let message = "a resourceVersion precondition needs exactly one target";
             return Err(refused_one(Reason::Invalid, message));
         }
         let decided = {

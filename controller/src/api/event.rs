@@ -47,7 +47,7 @@ impl Service {
         let event = match (account, request.patch.as_str()) {
             (None, _) => Err(refused_one(
                 Reason::Forbidden,
-                "an Event is made by the cluster itself, or by a program with a service account, and can't be applied",
+                "only the cluster and ServiceAccounts may record an Event; it can't be applied",
             )),
             (Some(_), "") => self.new_event(event),
             (Some(_), patch) => self.patched_event(&event, patch),
@@ -89,7 +89,7 @@ impl Service {
         let live = live.ok_or_else(|| missing(Kind::Event, &key))?;
         if self.events.is_the_clusters(&key.namespace, &key.name) {
             let message = format!(
-                "{} is the cluster's, and nobody else changes it",
+                "{} was recorded by the cluster and cannot be changed",
                 object::display(&live)
             );
             return Err(refused_one(Reason::Forbidden, message));
@@ -106,7 +106,7 @@ impl Service {
         let same = read
             .map(|read| read.object)
             .filter(|event| object::key(event) == key);
-        let mut event = same.ok_or_else(|| wrong(&"changes which object it is"))?;
+        let mut event = same.ok_or_else(|| wrong(&"must not change the kind, namespace or name"))?;
         let (meta, before) = (object::meta_mut(&mut event), object::meta(&live));
         if !meta.resource_version.is_empty() && meta.resource_version != before.resource_version {
             return Err(refused_one(
@@ -134,7 +134,7 @@ impl Service {
                 0,
                 path,
                 Reason::Invalid,
-                "is not supported: an event goes after an hour",
+                "is not supported: an Event expires after an hour",
             ));
         }
         let (key, made) = (object::key(&object), meta.creation_timestamp);

@@ -35,7 +35,7 @@ impl Service {
     async fn do_evict(&self, evict: &Evict, dry_run: bool, by: &By) -> Result<EvictResponse, Status> {
         let (kind, key) = super::key(evict.pod.as_ref())?;
         if kind != model::Kind::Pod {
-            return Err(refused_one(Reason::Invalid, "only pods are evicted"));
+            return Err(refused_one(Reason::Invalid, "only pods can be evicted"));
         }
         let evict = &Evict {
             pod: Some(key.clone()),
@@ -49,7 +49,7 @@ impl Service {
             };
             let uid = &object::meta(&pod).uid;
             if !evict.uid.is_empty() && evict.uid != *uid {
-                let message = format!("{} is another one now: its uid is {uid}", object::display(&pod));
+                let message = format!("{} was recreated: its uid is now {uid}", object::display(&pod));
                 return Err(refused_one(Reason::NotFound, message));
             }
             if let Some(kept) = state.kept(&key) {
@@ -73,7 +73,7 @@ impl Service {
                 Ok(_) => return Ok(EvictResponse::default()),
                 // A concurrent eviction used up the budget. The next attempt reports which budget.
                 Err(refusal) if refusal.reason == Reason::Conflict.as_str() => {
-                    tracing::debug!(attempt, ?refusal, "an eviction is decided anew");
+                    tracing::debug!(attempt, ?refusal, "retrying an eviction after a conflict");
                 }
                 Err(refusal) => return Err(refused(vec![by_state(0, &refusal)])),
             }

@@ -1,4 +1,4 @@
-//! Evictions through the service: who may ask for them, and what they are told.
+//! The `Evict` call: permissions, PodDisruptionBudgets and errors.
 
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
@@ -53,7 +53,7 @@ async fn carry_out(one: &One, operations: Vec<Op>) {
     write(one, command::Kind::Transaction(transaction)).await;
 }
 
-/// A member at the newest level with a pod `web` that is ready.
+/// Starts a member at the newest schema level with a ready pod `web`.
 pub(super) async fn serving() -> One {
     let one = One::new().await;
     let node = Node {
@@ -95,7 +95,7 @@ pub(super) async fn serving() -> One {
         ..Default::default()
     };
     write(&one, command::Kind::Status(batch)).await;
-    // Last: from then on only nodes that are heard are given pods.
+    // Raise the level last, because at the newest level pods bind only to nodes that send heartbeats.
     write(
         &one,
         command::Kind::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }),
@@ -104,7 +104,7 @@ pub(super) async fn serving() -> One {
     one
 }
 
-/// Gives ann one right in the namespace.
+/// Grants the user `ann` one permission in the namespace.
 async fn give(one: &One, verb: &str, resource: &str) {
     let role = object::from(Role {
         metadata: meta("emptier"),
@@ -133,7 +133,7 @@ async fn give(one: &One, verb: &str, resource: &str) {
     carry_out(one, vec![put(role), put(binding)]).await;
 }
 
-/// Keeps a pod in the namespace.
+/// Creates a PodDisruptionBudget with `minAvailable: 1`.
 pub(super) async fn keep_one(one: &One) {
     let budget = PodDisruptionBudget {
         metadata: meta("all"),

@@ -26,7 +26,7 @@ impl Filter {
     pub(super) fn parse(kind: &str, namespace: &str, labels: &str, fields: &str) -> Result<Self, Status> {
         let kind = super::kind(kind)?;
         let wrong = |what: &str, cause: &dyn std::fmt::Display| {
-            Status::invalid_argument(format!("the {what} selector is not one: {cause}"))
+            Status::invalid_argument(format!("the {what} selector is invalid: {cause}"))
         };
         for (what, text, limit) in [
             ("label", labels, LABEL_TERMS_MAX),

@@ -222,7 +222,7 @@ async fn admit(
         audit.record_stranger(refused(path, request.extensions(), status));
     })?;
     let Some(input) = input else {
-        return Err(Status::unimplemented(format!("there is no call {path}")));
+        return Err(Status::unimplemented(format!("unknown method {path}")));
     };
     let (mut parts, body) = request.into_parts();
     let caller = parts.extensions.get::<Caller>();

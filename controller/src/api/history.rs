@@ -75,7 +75,7 @@ impl Service {
             if let Some(applied) = answered(&state, &id) {
                 let object = applied.objects.into_iter().next();
                 return Ok(UndoResponse {
-                    revision: 0, // it was told with the first answer
+                    revision: 0, // only the first response contains it
                     outcome: "configured".to_owned(),
                     object: object.map(without_values),
                 });
@@ -100,7 +100,7 @@ impl Service {
             let body = Body::Transaction(decision.transaction);
             match self.propose(&by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => return Ok(answer(applied.objects.into_iter().next())),
-                Err(refusal) => tracing::debug!(attempt, ?refusal, "an undo is decided anew"),
+                Err(refusal) => tracing::debug!(attempt, ?refusal, "retrying an undo after a conflict"),
             }
         }
         Err(contended("the object"))
@@ -208,7 +208,7 @@ fn meant(state: &State, request: &UndoRequest) -> Result<Key, Status> {
 
 fn no_change(revision: u64) -> Status {
     let message = format!(
-        "no change with revision {revision} is known that you may undo: `ctl history KIND/NAME` shows those that are known"
+        "the history has no change with revision {revision} that you may undo: `ctl history KIND/NAME` lists the recorded changes"
     );
     refused_one(Reason::NotFound, message)
 }
@@ -221,7 +221,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
     let Some(last) = past.last() else {
         return Err(refused_one(
             Reason::NotFound,
-            format!("nobody has changed {shown} as far as is known"),
+            format!("the history has no changes of {shown}"),
         ));
     };
     if request.to_revision != 0 {
@@ -229,7 +229,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
         let found = found.ok_or_else(|| unknown(state, &key, request.to_revision))?;
         if found.object.is_none() {
             let message = format!(
-                "{shown} was deleted at revision {}: name one before",
+                "{shown} was deleted at revision {}: specify an earlier revision",
                 found.revision
             );
             return Err(refused_one(Reason::Invalid, message));
@@ -241,7 +241,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
             return Err(unknown(state, &key, request.revision));
         }
         let message = format!(
-            "{shown} was changed again at revision {}: undo that first, or go back to what it was with `ctl undo {shown} --to-revision N`",
+            "{shown} was changed again at revision {}: undo that first, or restore an earlier revision with `ctl undo {shown} --to-revision N`",
             last.revision
         );
         return Err(refused_one(Reason::Conflict, message));
@@ -255,7 +255,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
         Some(before) if !last.created && before.object.is_some() => Ok(before.clone()),
         _ => {
             let message = format!(
-                "what {shown} was before revision {} is not known; `ctl delete {shown}` removes it",
+                "the history has no revision of {shown} before {}; `ctl delete {shown}` removes it",
                 last.revision
             );
             Err(refused_one(Reason::NotFound, message))
@@ -270,8 +270,8 @@ fn unknown(state: &State, key: &Key, revision: u64) -> Status {
         .map(|past| past.revision.to_string())
         .collect();
     let known = match known.is_empty() {
-        true => "none is known".to_owned(),
-        false => format!("known are {}", known.join(", ")),
+        true => "its history is empty".to_owned(),
+        false => format!("the recorded revisions are {}", known.join(", ")),
     };
     let shown = shown(key);
     refused_one(

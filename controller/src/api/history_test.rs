@@ -1,4 +1,4 @@
-//! What an undo goes back to, one claim a test.
+//! The revision that an undo restores, and the information that the history reveals.
 
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, Put, Transaction};
@@ -32,7 +32,7 @@ impl Cluster {
         Self(state)
     }
 
-    /// The revision after it.
+    /// Applies one operation and returns the new revision.
     fn write(&mut self, actor: &str, operation: Op) -> u64 {
         let transaction = Transaction {
             operations: vec![Operation {
@@ -215,7 +215,7 @@ async fn a_revision_alone_tells_nobody_what_is_not_theirs() {
             (unknown.code(), unknown.message(), unknown.details())
         );
     }
-    // It is noted what she tried.
+    // The audit log still records the denied access.
     let audit = one.directory().join("audit/audit.log");
     let noted = "user ann may not get secrets db";
     while !std::fs::read_to_string(&audit).unwrap().contains(noted) {

@@ -69,11 +69,12 @@ impl Service {
         mut input: Streaming<ImportInput>,
     ) -> Result<BoxStream<'static, Result<ImportProgress, Status>>, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, input.message()).await;
-        let first = first
-            .map_err(|_| Status::deadline_exceeded("the call did not say what it imports in time"))??;
+        let first = first.map_err(|_| {
+            Status::deadline_exceeded("timed out waiting for the `start` message of the import")
+        })??;
         let Some(Input::Start(start)) = first.and_then(|first| first.input) else {
             return Err(Status::invalid_argument(
-                "the first message of an import is `start`",
+                "the first message of an import must be `start`",
             ));
         };
         let nodes = chosen(&self.state().await?, &start.nodes)?;
@@ -136,7 +137,7 @@ impl Service {
                 });
                 match self.ask(who, &node, question, "").await {
                     Ok(Up::Images(images)) => NodeImages { node, ..images },
-                    Ok(_) => error(&node, "the node's answer is none to this call"),
+                    Ok(_) => error(&node, "the node sent a response of the wrong type"),
                     Err(status) => error(&node, status.message()),
                 }
             }
@@ -174,7 +175,7 @@ fn chosen(state: &State, named: &[String]) -> Result<BTreeSet<String>, Status> {
             .collect();
         if ready.is_empty() {
             return Err(Status::failed_precondition(
-                "no node is ready to take an image; `ctl get nodes` shows them",
+                "no node is ready to import an image; check `ctl get nodes`",
             ));
         }
         return Ok(ready);
@@ -225,17 +226,19 @@ async fn distribute(
             })) => {
                 give(&mut nodes, || Piece::Data(data.clone())).await;
                 if nodes.is_empty() {
-                    return; // each has said why
+                    return; // each node has reported its error
                 }
                 continue;
             }
-            Ok(Some(_)) => Status::invalid_argument("after `start` an import has data only"),
+            Ok(Some(_)) => {
+                Status::invalid_argument("after `start`, an import must contain only data messages")
+            }
             Ok(None) => return give(&mut nodes, || Piece::Whole).await,
             Err(status) => status,
         };
         // The nodes discard an archive that ends without `Whole`.
         if steps.send(Err(failed)).await.is_err() {
-            tracing::trace!("the client has left");
+            tracing::trace!("the client disconnected");
         }
         return;
     }
@@ -284,7 +287,7 @@ async fn one_node(
                         deadline = Instant::now() + patience.silence;
                     }
                 }
-                Some(Ok(_)) => break Some("the node's answer is none to this call".to_owned()),
+                Some(Ok(_)) => break Some("the node sent a response of the wrong type".to_owned()),
                 Some(Err(status)) => break Some(status.message().to_owned()),
                 None => break Some("the node ended the call".to_owned()),
             },
@@ -306,7 +309,7 @@ async fn one_node(
                 None => break None,
             },
             () = sleep_until(deadline) => {
-                let what = if waiting.is_some() { "took no more of the archive" } else { "said nothing" };
+                let what = if waiting.is_some() { "accepted no data" } else { "reported no progress" };
                 break Some(format!("the node {what} for too long"));
             }
         }
@@ -320,7 +323,7 @@ async fn one_node(
     if let Some(down) = down
         && tokio::time::timeout(CANCEL_TIMEOUT, down.closed()).await.is_err()
     {
-        tracing::warn!(node, "an import that was given up was not ended in time");
+        tracing::warn!(node, "a node did not close a cancelled import in time");
     }
 }
 
@@ -437,6 +440,6 @@ mod tests {
         }
         let told = progress.recv().await.unwrap().unwrap();
         assert_eq!(told.state, "failed");
-        assert!(told.message.contains("took no more"), "{}", told.message);
+        assert!(told.message.contains("accepted no data"), "{}", told.message);
     }
 }

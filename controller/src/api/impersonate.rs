@@ -38,21 +38,20 @@ fn wanted(headers: &HeaderMap<HeaderValue>) -> Result<Option<Who>, Status> {
     };
     let mut names = headers.keys().map(|name| name.as_str());
     if let Some(name) = names.find(|name| name.starts_with(PREFIX) && ![USER, GROUP].contains(name)) {
-        let message = format!("{name}: users have a name and groups here, and nothing else to act with");
+        let message = format!("{name}: only users and groups can be impersonated");
         return Err(refused_one(Reason::Forbidden, message));
     }
     let (Ok(users), Ok(groups)) = (texts(USER), texts(GROUP)) else {
-        return refuse("the name of whoever is impersonated is no plain text".to_owned());
+        return refuse("impersonation headers must be ASCII".to_owned());
     };
     match users.as_slice() {
         [] if groups.is_empty() => Ok(None),
         [user] if !user.is_empty() && groups.len() <= GROUPS_MAX => Ok(Some(review::acting(user, &groups))),
-        [_] if groups.len() > GROUPS_MAX => {
-            refuse(format!("{} groups are more than {GROUPS_MAX}", groups.len()))
-        }
-        _ => refuse(format!(
-            "{USER} names one user, also where groups are impersonated"
+        [_] if groups.len() > GROUPS_MAX => refuse(format!(
+            "the request has {} groups, the limit is {GROUPS_MAX}",
+            groups.len()
         )),
+        _ => refuse(format!("impersonation needs exactly one non-empty {USER} header")),
     }
 }
 
@@ -68,20 +67,23 @@ pub(super) async fn act(
     };
     let forbidden = |message: String| Err(refused_one(Reason::Forbidden, message));
     let Identity::User { name, groups } = &identity else {
-        return forbidden(format!("{identity} acts as nobody else"));
+        return forbidden(format!("{identity} may not impersonate users"));
     };
     let real = Who::authenticated(name, groups);
     if path.ends_with(OWN) {
-        return forbidden("a certificate is renewed by whoever it is of".to_owned());
+        return forbidden("a certificate cannot be renewed with impersonation".to_owned());
     }
     if wanted.name == NOBODY {
         return forbidden(format!(
-            "{NOBODY} may ask for nothing but the version and whether this is ready"
+            "{NOBODY} may read only the version and the health endpoints"
         ));
     }
     if !real.is_admin() {
         if wanted.is_admin() {
-            return forbidden(format!("only a member of {} acts as another", rbac::ADMINS));
+            return forbidden(format!(
+                "only a member of {} may impersonate that group",
+                rbac::ADMINS
+            ));
         }
         let state = bearers.state().await?;
         // No permission is needed for the group of all authenticated users, or for a ServiceAccount's own groups.

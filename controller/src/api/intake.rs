@@ -60,13 +60,13 @@ impl Held {
         let of_one = taken.callers.get(&self.caller).copied().unwrap_or_default();
         if of_one + bytes > BYTES_OF_ONE_MAX {
             return Err(Status::resource_exhausted(
-                "this caller has too many large requests under way; try again when some are answered",
+                "this caller has too many large requests in progress; try again when some have finished",
             ));
         }
         if taken.all + bytes > BYTES_MAX && of_one + bytes > BYTES_OF_ONE_SURE {
             // The caller is not at fault and the condition is brief, so use a status that clients retry.
             return Err(Status::unavailable(
-                "this controller has too many large requests under way; try again later",
+                "this controller has too many large requests in progress; try again later",
             ));
         }
         taken.all += bytes;

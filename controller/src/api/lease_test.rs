@@ -1,4 +1,4 @@
-//! Leases through Kubernetes' REST API, as client-go and kube-rs elect a leader with them.
+//! Leader election with Leases through the Kubernetes API, as client-go and kube-rs do it.
 
 use http::StatusCode;
 use proto::state::v1::Key;
@@ -9,7 +9,7 @@ use super::service_test::One;
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
-/// As client-go writes it: with every field, also where it is zero.
+/// Builds a Lease as client-go sends it, including fields with zero values.
 fn lease(holder: &str, renewed: &str, transitions: i32) -> Value {
     json!({
         "metadata": { "name": "operator", "creationTimestamp": null },
@@ -30,7 +30,7 @@ async fn of_two_programs_that_take_a_lease_one_leads() {
         } else {
             body.to_string()
         };
-        // The role `edit` is what operators have in their namespace.
+        // Operators typically have the role `edit` in their namespace.
         let (code, answer) = ask(
             &door,
             Who::Edit.identity(),
@@ -51,7 +51,7 @@ async fn of_two_programs_that_take_a_lease_one_leads() {
     assert_eq!(made["spec"], first["spec"], "zeros and microseconds are kept");
     assert_eq!(ask("POST", "", first).await.0, StatusCode::CONFLICT);
 
-    // Both have read it, and both write.
+    // Two candidates have read the same version, and both try to acquire the Lease.
     let taken = |holder: &str| {
         let mut taken = lease(holder, "2026-01-31T10:00:20.000000Z", 1);
         taken["metadata"] = made["metadata"].clone();
@@ -70,7 +70,7 @@ async fn of_two_programs_that_take_a_lease_one_leads() {
     let (_, there) = ask("GET", "/operator", Value::Null).await;
     assert_eq!(there["spec"]["holderIdentity"], "b");
 
-    // Given back, as a leader does that ends.
+    // A leader releases the Lease when it exits.
     let mut released = there.clone();
     released["spec"]["holderIdentity"] = "".into();
     released["spec"]["leaseDurationSeconds"] = 1.into();

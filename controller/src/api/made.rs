@@ -106,7 +106,7 @@ impl Made {
         let unseen = &changes[..unseen];
         if unseen.iter().any(changes_a_service) {
             return Err(Status::out_of_range(
-                "a Service is another one meanwhile: list again",
+                "a Service changed after the requested revision: list again",
             ));
         }
         let state = self.service.node.stale();

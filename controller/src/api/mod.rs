@@ -1,4 +1,7 @@
-//! What clients call: `service Api` of `proto/schema/api.proto`, one file for each group of calls.
+//! The gRPC API for clients: `service Api` of `proto/schema/api.proto`.
+//!
+//! A request passes `guard`, which authenticates and limits it. `dispatch` authorizes it and calls its handler. Writes pass
+//! `crate::admission` before they are proposed to Raft.
 
 pub(crate) mod admit;
 mod apply;
@@ -63,29 +66,29 @@ use status::{proposing, reading};
 
 pub(crate) use crate::admission::access;
 
-/// Largest answer: a page of a list, and one object more.
+/// Maximum size of a response: one page of a list plus one object.
 const ANSWER_BYTES_MAX: usize = 24 << 20;
 
-/// The service; clones are the same one.
+/// The implementation of the API. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Service {
     node: Node,
     events: Events,
     calls: Calls,
-    /// Recent changes of the state.
+    /// Recent changes of the state, for watches.
     ring: Ring,
-    /// Lists that are being read in pages.
+    /// The snapshots of paginated lists.
     pages: Pages,
-    /// Sign for people; the hash of one is part of every join token.
+    /// The CAs that sign user certificates. Every join token contains the hash of one.
     authorities: Authorities,
     audit: Audit,
-    /// A place for each backup that may be read at a time.
+    /// One permit for each concurrent backup.
     backups: Arc<Semaphore>,
     /// True when this member stops.
     stopped: tokio::sync::watch::Receiver<bool>,
 }
 
-/// The API behind its guard. Begins to follow what this member applies.
+/// Builds the API behind its guard, and starts to collect this member's changes for watches.
 pub(crate) fn routes(
     node: Node,
     events: Events,
@@ -113,7 +116,7 @@ impl Service {
         stopped: tokio::sync::watch::Receiver<bool>,
     ) -> Self {
         let ring = Ring::new(0);
-        // The changes first: what is in both is taken once.
+        // Subscribe to the changes before reading the applied state, so that none is missed. Duplicates are dropped.
         let following = node.changes();
         tokio::spawn(changes::feed(ring.clone(), node.applied(), following));
         Self {
@@ -129,12 +132,12 @@ impl Service {
         }
     }
 
-    /// The state, with everything that was acknowledged anywhere.
+    /// Performs a linearizable read: the state includes every acknowledged write.
     async fn state(&self) -> Result<State, Status> {
         self.node.read().await.map_err(reading)
     }
 
-    /// Writes; the inner result is the state's own.
+    /// Proposes a command to Raft. The inner result is the state machine's reply.
     fn propose(
         &self,
         by: &By,
@@ -154,24 +157,24 @@ impl Service {
             .map(|told| match told.map_err(proposing)?.reply {
                 Some(Reply::Applied(applied)) => Ok(Ok(applied)),
                 Some(Reply::Refused(refused)) => Ok(Err(refused)),
-                None => Err(Status::internal("the state gave no answer")),
+                None => Err(Status::internal("the state machine returned no reply")),
             })
     }
 }
 
-/// What it was decided on changed every time.
+/// The error for a write whose preconditions failed on every attempt.
 fn contended(what: &str) -> Status {
     refused_one(
         Reason::Conflict,
-        format!("{what} kept changing while this was being decided; try again"),
+        format!("{what} kept changing during this request; try again"),
     )
 }
 
-/// Work that takes the processor for a while, off the threads that serve connections.
+/// Runs CPU-intensive work on the blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     crate::blocking(work)
         .await
-        .map_err(|cause| Status::internal(format!("a call's work ended badly: {cause}")))
+        .map_err(|cause| Status::internal(format!("a background task of the request failed: {cause}")))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What programs write beside their own kinds, by Kubernetes' REST API: events, where their Ingresses are reached, changes of what others made.
+//! Writes that operators make to built-in kinds through the Kubernetes API: Events, Ingress status, and updates of existing objects.
 
 use kube::Door;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ const EVENTS: &str = "/api/v1/namespaces/default/events";
 const NEWER: &str = "/apis/events.k8s.io/v1/namespaces/default/events";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
 
-/// An account whose role has one rule.
+/// Returns the identity of a ServiceAccount that is bound to a role with one rule.
 async fn program(door: &Door, name: &str, group: &str, resource: &str, verbs: &[&str]) -> Identity {
     let rule = json!({ "apiGroups": [group], "resources": [resource], "verbs": verbs });
     let role = json!({ "metadata": { "name": name }, "rules": [rule] });
@@ -30,7 +30,7 @@ async fn program(door: &Door, name: &str, group: &str, resource: &str, verbs: &[
     }
 }
 
-/// As client-go's recorder writes it.
+/// Builds an Event as client-go's recorder sends it.
 fn event() -> Value {
     json!({
         "metadata": { "name": "web.17a", "namespace": "default", "creationTimestamp": null },
@@ -61,7 +61,7 @@ async fn a_program_records_events_that_it_may_not_read() {
     assert_eq!(
         send("PATCH", "/web.17a", &again).await.0,
         404,
-        "upon which it is created"
+        "the Event does not exist yet"
     );
     let (code, made) = send("POST", "", &event()).await;
     assert_eq!(code, 201, "{made}");
@@ -115,7 +115,7 @@ async fn the_newer_group_writes_the_same_events() {
         "eventTime": "2026-01-31T10:00:00.123456Z", "reportingController": "example.com/operator", "reportingInstance": "a",
         "action": "Sync", "reason": "Synced", "note": "all is well", "type": "Normal",
         "regarding": { "kind": "Widget", "namespace": "default", "name": "web" },
-        // As protobuf has what is not said.
+        // Protobuf clients send zero values for unset fields.
         "deprecatedSource": { "component": "", "host": "" }, "deprecatedCount": 0,
     });
     let (code, made) = ask(&door, operator.clone(), "POST", NEWER, &event.to_string()).await;
@@ -130,7 +130,7 @@ async fn the_newer_group_writes_the_same_events() {
     ] {
         assert_eq!(made[field], event[field], "{made}");
     }
-    // kube-rs sends all of it again.
+    // kube-rs sends the whole Event as the patch.
     event["series"] = json!({ "count": 3, "lastObservedTime": "2026-01-31T10:05:00.000000Z" });
     let (code, said) = ask(
         &door,
@@ -329,7 +329,7 @@ async fn a_pod_gets_more_tolerations_and_an_earlier_deadline() {
         let (got, said) = patch("a", spec.clone()).await;
         assert_eq!(got, code, "{spec}: {said}");
     }
-    // Who may only resize a pod neither ends it nor lets it onto other nodes.
+    // The `resize` subresource can change neither the deadline nor the tolerations.
     for spec in [
         json!({ "activeDeadlineSeconds": 1 }),
         json!({ "tolerations": of(&["gpu"]) }),

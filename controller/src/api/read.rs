@@ -39,11 +39,11 @@ const PAGES_MAX: usize = 32;
 pub(super) const PAGES_LIFE: Duration = Duration::from_secs(120);
 
 tokio::task_local! {
-    /// The turn of the current call's scan.
+    /// The permit that limits concurrent scans, if the current call holds one.
     static TURN: Cell<Option<Share>>;
 }
 
-/// Runs a call and keeps the turn of its scan until `call` completes. So pages cannot pile up while they wait to be encoded and counted.
+/// Runs a call and keeps its scan permit until `call` completes, so that pages cannot pile up while they wait to be encoded and counted.
 pub(super) fn keeping_turn<F: Future>(call: F) -> impl Future<Output = F::Output> {
     TURN.scope(Cell::new(None), call)
 }
@@ -134,16 +134,16 @@ impl Default for Pages {
 }
 
 impl Pages {
-    /// Runs a scan of many objects on the blocking thread pool when it is the current user's turn.
+    /// Runs a scan of many objects on the blocking thread pool, once the current user gets a scan permit.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         scan: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let turn = self.turns.acquire_in_time(&load::user(), 1).await?;
-        // The scan continues if the client disconnects, so it holds the turn.
+        // The scan continues if the client disconnects, so it holds the permit.
         let (result, turn) = blocking(move || (scan(), turn)).await?;
         if TURN.try_with(|held| held.set(Some(turn))).is_err() {
-            tracing::trace!("the turn of a scan ends before its response is encoded");
+            tracing::trace!("releasing a scan permit before the response is encoded");
         }
         Ok(result)
     }
@@ -204,7 +204,7 @@ impl Service {
             (self.source(filter.kind, request.stale).await?, None)
         } else {
             let (revision, after) = gone_on(&request.r#continue, filter.kind)
-                .ok_or_else(|| Status::invalid_argument("`continue` is none that a list gave"))?;
+                .ok_or_else(|| Status::invalid_argument("the `continue` token is invalid"))?;
             (self.same_source(filter.kind, revision)?, Some(after))
         };
         let limit = match request.limit {
@@ -238,7 +238,7 @@ impl Service {
         let (kind, key) = super::key(request.key.as_ref())?;
         if kind == Kind::Event {
             return Err(Status::invalid_argument(
-                "an event is as it is: ask about its object",
+                "an Event has no diagnosis: specify the object that it is about",
             ));
         }
         let state = self.read(request.stale).await?;
@@ -297,7 +297,7 @@ impl Service {
             return Ok(Source::State(Box::new(state), Arc::default()));
         }
         Err(Status::out_of_range(format!(
-            "the list at revision {revision} is no longer kept here: list again"
+            "the list at revision {revision} has expired on this controller: list again"
         )))
     }
 }

@@ -1,4 +1,4 @@
-//! What an undo leaves for the next apply, one claim a test.
+//! An undo restores the last-applied configurations, so that the next apply merges correctly.
 
 use model::{Kind, read};
 use proptest::prelude::*;
@@ -44,7 +44,7 @@ impl Cluster {
         Self::of_level(state::SCHEMA_LEVEL)
     }
 
-    /// The last version's cluster, whose members are upgraded now.
+    /// Raises the schema level, as after an upgrade of all members.
     fn upgraded(&mut self) {
         let level = state::SCHEMA_LEVEL;
         self.tell("", Body::RaiseLevel(RaiseLevel { level }));
@@ -77,7 +77,7 @@ impl Cluster {
     }
 
     fn apply_as(&mut self, manager: &str, yaml: &str, prune: Option<&Prune>) -> Vec<String> {
-        let manifests = read::manifests("test.yaml", yaml.as_bytes()).expect("the manifest is one");
+        let manifests = read::manifests("test.yaml", yaml.as_bytes()).expect("the manifest is valid");
         let items: Vec<ApplyItem> = manifests
             .into_iter()
             .map(|manifest| ApplyItem {
@@ -132,7 +132,7 @@ impl Cluster {
         self.tell("rollout undo", Body::Transaction(change.transaction));
     }
 
-    /// What the leader's loop does of it.
+    /// Runs the leader's reconcilers.
     fn settle(&mut self) {
         for _ in 0..5 {
             for batch in Board::of(&self.state).plan(&self.state, 2_000) {
@@ -141,7 +141,7 @@ impl Cluster {
         }
     }
 
-    /// Without what the cluster sets.
+    /// Returns the object as YAML, without server-set fields.
     fn form(&self, key: &Key) -> String {
         let mut object = self.state.get(key).expect("it is there");
         object::clear_status(&mut object);
@@ -163,7 +163,7 @@ fn deployment(spec: &str, pod: &str, container: &str) -> String {
     )
 }
 
-/// More than the other one says: of the host, another container, where it runs.
+/// Returns a manifest with more fields than [`less`]: host networking, a node selector and a second container.
 fn more() -> String {
     deployment(
         "  replicas: 3\n",
@@ -179,7 +179,7 @@ fn less() -> String {
 #[test]
 fn after_any_undo_the_last_apply_again_leaves_only_what_it_says() {
     let ways: [fn(&mut Cluster); 2] = [Cluster::rollout_undo, |cluster| cluster.undo(&web())];
-    // What the last version has written, too: there nobody noted what was said.
+    // Level 6 covers history from an older version, which did not record last-applied configurations.
     for level in [state::SCHEMA_LEVEL, 6] {
         for way in ways {
             let mut cluster = Cluster::of_level(level);
@@ -421,8 +421,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever manifest comes next, the last one again or another: it finds what it would have found without the change that was
-    /// taken back.
+    /// After an undo, any next manifest gives the same result as if the undone change had never happened.
     #[test]
     fn an_undo_leaves_nothing_of_what_it_takes_back(
         steps in prop::collection::vec(step(), 0..5),

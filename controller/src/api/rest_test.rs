@@ -1,4 +1,4 @@
-//! Kubernetes' REST API over a real member of one: who may do what by which path, and what a client sees of a write.
+//! The Kubernetes API on a single-member cluster: authorization of every path, and the results of writes.
 
 use std::sync::Arc;
 
@@ -26,11 +26,11 @@ use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
 use crate::security::new_uuid;
 
-/// Who may, each with those behind it.
+/// The test users, in ascending order of permissions.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 pub(super) enum Who {
     Stranger,
-    /// With a certificate and no role.
+    /// Authenticated, but bound to no role.
     Guest,
     View,
     Edit,
@@ -84,7 +84,8 @@ const MAP: &str = r#"{"kind":"ConfigMap","metadata":{"name":"there"},"data":{"a"
 const ABOUT_ANN: &str = r#"{"spec":{"user":"ann","resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
 const OWN: &str = r#"{"spec":{"resourceAttributes":{"verb":"get","resource":"pods"}}}"#;
 
-/// Paths that lead to no objects of a kind, and those of one kind for all where a body has to be right first.
+/// Method, path, body and least privileged user of requests that are not generated for each kind: paths without a kind, and writes that
+/// need a valid body, for which ConfigMap stands in.
 pub(super) const PLACES: &[(&str, &str, &str, Who)] = &[
     ("GET", "/version", "", Who::Stranger),
     ("GET", "/healthz", "", Who::Stranger),
@@ -167,7 +168,7 @@ pub(super) const PLACES: &[(&str, &str, &str, Who)] = &[
 
 const POD: &str = r#"{"spec":{"containers":[{"name":"main","image":"hello:1"}]}}"#;
 
-/// Parts of objects: how they are asked for, and who may.
+/// Path, method, body and least privileged user of each subresource.
 const PARTS: &[(&str, &str, &str, Who)] = &[
     ("status", "GET", "", Who::View),
     ("scale", "GET", "", Who::View),
@@ -231,7 +232,7 @@ async fn ask_with(
     let answer = door.answer(request).await;
     let code = answer.status().as_u16();
     if path.contains("watch=") {
-        return (code, Value::Null); // it does not end
+        return (code, Value::Null); // the body of a watch never ends
     }
     let bytes = answer.into_body().collect().await.unwrap().to_bytes();
     (code, serde_json::from_slice(&bytes).unwrap_or_default())
@@ -300,7 +301,7 @@ async fn every_path_has_a_rule_and_is_for_those_whom_it_names() {
         paths.push(("GET", format!("{all}?watch=true"), "", about.read_by.into()));
         paths.push(("GET", format!("{all}/gone"), "", about.read_by.into()));
         paths.push(("DELETE", format!("{all}/gone"), "", about.written_by.into()));
-        // What discovery tells is all that there is.
+        // Discovery lists every subresource.
         let (_, told) = ask(
             &door,
             Who::Guest.identity(),
@@ -317,7 +318,7 @@ async fn every_path_has_a_rule_and_is_for_those_whom_it_names() {
             let mut rules = PARTS.iter();
             let rule = rules.find(|(asked, ..)| asked.split('?').next() == Some(part));
             let (asked, method, body, least) =
-                rule.unwrap_or_else(|| panic!("nobody decided who may use {name}"));
+                rule.unwrap_or_else(|| panic!("no expected permission for {name}"));
             let least = match part {
                 "status" => about.read_by.into(),
                 _ => *least,
@@ -378,13 +379,13 @@ async fn a_client_sees_what_it_writes() {
 
     let (code, patched) = ask("PATCH", "/a", json!({ "data": { "k": null, "n": "2" } })).await;
     assert_eq!((code, &patched["data"]), (200, &json!({ "n": "2" })));
-    // Whoever has read it before the patch is told that it has changed since.
+    // An update based on the version before the patch is a conflict.
     let (code, stale) = ask("PUT", "/a", made.clone()).await;
     assert_eq!((code, &stale["reason"]), (409, &json!("Conflict")));
     assert_eq!(
         ask("PUT", "/a", map("3")).await.0,
         200,
-        "without a version it is any"
+        "an update without a resourceVersion is unconditional"
     );
 
     let (_, list) = ask("GET", "?labelSelector=l%3D1&limit=500", Value::Null).await;
@@ -405,7 +406,7 @@ async fn a_client_sees_what_it_writes() {
     assert_eq!(ask("DELETE", "/a", Value::Null).await.0, 404);
 }
 
-/// `kubectl drain` tries again at this code, and at no other.
+/// `kubectl drain` retries only after status 429.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eviction_asks_budgets() {
     let one = evict_test::serving().await;
@@ -427,7 +428,7 @@ async fn an_eviction_asks_budgets() {
     assert_eq!((code, evict().await.0), (200, 201));
 }
 
-/// Two managers of one object, as `kubectl apply --server-side` and helm 4 are.
+/// Two field managers write one object, like `kubectl apply --server-side` and Helm 4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_apply_takes_nothing_over_but_by_force() {
     let one = One::new().await;
@@ -437,7 +438,11 @@ async fn an_apply_takes_nothing_over_but_by_force() {
         let body = json!({ "data": { "k": value } }).to_string();
         ask(&door, Who::ClusterAdmin.identity(), "PATCH", &path, &body).await
     };
-    assert_eq!(apply("fieldManager=", "1").await.0, 400, "nobody applies it");
+    assert_eq!(
+        apply("fieldManager=", "1").await.0,
+        400,
+        "the field manager is empty"
+    );
     assert_eq!(apply("fieldManager=kubectl", "1").await.0, 201);
     assert_eq!(apply("fieldManager=kubectl", "2").await.0, 200);
     let (code, refused) = apply("fieldManager=helm&force=false", "3").await;
@@ -451,7 +456,7 @@ async fn an_apply_takes_nothing_over_but_by_force() {
     assert_eq!((code, &taken["data"]["k"]), (200, &json!("3")));
 }
 
-/// `kubectl --as`: the rights are those of the other, and whoever has no right to it acts as nobody else.
+/// `kubectl --as` uses only the impersonated user's permissions, and needs the `impersonate` permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_acts_as_somebody_else_has_their_rights_alone() {
     let one = One::new().await;
@@ -479,14 +484,14 @@ async fn who_acts_as_somebody_else_has_their_rights_alone() {
         ("impersonate-group", state::rbac::ADMINS),
     ];
     assert_eq!(read(root(), &in_admins, secrets).await, 200);
-    // A cluster-admin may impersonate anybody, but for those who can't be kept from anything.
+    // A cluster-admin may impersonate any user except the administrators' group, which bypasses RBAC.
     assert_eq!(read(Who::ClusterAdmin.identity(), &as_view, maps).await, 200);
     assert_eq!(read(Who::ClusterAdmin.identity(), &in_admins, maps).await, 403);
     assert_eq!(
         read(Who::View.identity(), &[("impersonate-user", "edit")], secrets).await,
         403
     );
-    // As in Kubernetes, who edits a namespace acts for its accounts, which have no rights here.
+    // As in Kubernetes, `edit` may impersonate the namespace's ServiceAccounts. They have no permissions in this test.
     let account = [("impersonate-user", "system:serviceaccount:default:default")];
     let whoami = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
     let (code, said) = ask_with(&door, Who::Edit.identity(), &account, "POST", whoami, "{}").await;
@@ -497,7 +502,7 @@ async fn who_acts_as_somebody_else_has_their_rights_alone() {
     assert_eq!(read(root(), &[("impersonate-uid", "1")], maps).await, 403);
     assert_eq!(read(root(), &[("impersonate-group", "a")], maps).await, 400);
 
-    // Both are in the audit log, also of what was only read.
+    // The audit log records both users, even for a read.
     let path = one.directory().join("audit/audit.log");
     let noted = loop {
         let text = std::fs::read_to_string(&path).unwrap();

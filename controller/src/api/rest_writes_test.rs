@@ -1,5 +1,5 @@
-//! Who may write what by Kubernetes' REST API: each verb of each resource that discovery names, by each role. What it names and nobody
-//! has a rule for fails.
+//! Authorization of writes through the Kubernetes API: each role tries each verb of each resource in discovery. A resource without an
+//! expectation fails the test.
 
 use kube::Door;
 use model::{Kind, read, write};
@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use super::evict_test;
 use super::rest_test::{ALL, PLACES, Who, ask, with_roles};
 
-/// A body has to be right before anybody is asked whether it may be written.
+/// Valid bodies are needed, because parsing precedes authorization.
 const EXAMPLES: &str = include_str!("../../../tests/clients/kinds.yaml");
 
-/// Each resource, with the version of its group.
+/// Returns each resource in discovery with its group version.
 async fn discovered(door: &Door) -> Vec<(String, Value)> {
     let get = async |path: &str| ask(door, Who::Guest.identity(), "GET", path, "").await.1;
     let groups = get("/apis").await;
@@ -74,7 +74,7 @@ async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
                 |path: &str| path.starts_with(&root(&version)) && path.ends_with(&format!("/{name}"));
             assert!(
                 PLACES.iter().any(|(_, path, ..)| is_its(path)),
-                "nobody decided who may use {name}"
+                "no expected permission for {name}"
             );
             continue;
         };
@@ -86,15 +86,15 @@ async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
             .filter_map(Value::as_str)
         {
             let ways: &[(&str, &str)] = match (verb, part) {
-                ("get" | "list" | "watch", _) => &[], // as parts that are created, in `rest_test`
-                (_, "/status") if kind == Kind::Ingress => &[], // by its class, in `programs_test`
+                ("get" | "list" | "watch", _) => &[], // `rest_test` covers reads and created subresources
+                (_, "/status") if kind == Kind::Ingress => &[], // depends on the class; see `programs_test`
                 ("create", "") => &[("POST", "")],
                 ("create", _) => &[],
                 ("update", _) => &[("PUT", "")],
                 ("patch", "") => &[("PATCH", ""), ("PATCH", "&fieldManager=test")],
                 ("patch", _) => &[("PATCH", "")],
                 ("delete" | "deletecollection", "") => &[("DELETE", "")],
-                _ => panic!("nobody decided who may {verb} {name}"),
+                _ => panic!("no expected permission to {verb} {name}"),
             };
             for (method, query) in ways {
                 let example = example.unwrap_or_else(|| panic!("kinds.yaml has no {kind}"));

@@ -119,7 +119,7 @@ impl Service {
             }
         };
         let Identity::User { name, groups } = claims.authenticated().identity else {
-            return Err(Status::internal("a token is of nobody"));
+            return Err(Status::internal("the token does not identify a user"));
         };
         let who = Who::authenticated(name, &groups);
         audiences.retain(|name| claims.is_for(&state, name));

@@ -1,4 +1,4 @@
-//! What roles let users do through the service, over a real member of one; and what is noted of it.
+//! RBAC and audit logging of the gRPC API on a single-member cluster.
 
 use model::object;
 use proto::state::v1::operation::Operation as Op;
@@ -33,7 +33,7 @@ fn texts(words: &str) -> Vec<String> {
     words.split(',').map(str::to_owned).collect()
 }
 
-/// A Role of one rule over the group of v1 (or, as `rbac:`, that of roles).
+/// Builds a Role with one rule for the core group, or for the RBAC group if `resources` starts with `rbac:`.
 fn role(name: &str, resources: &str, verbs: &str) -> Object {
     let (group, resources) = match resources.strip_prefix("rbac:") {
         Some(resources) => (model::default::RBAC_GROUP, resources),
@@ -123,7 +123,7 @@ async fn refused(one: &One, user: &str, objects: Vec<Object>) -> String {
     status.message().to_owned()
 }
 
-/// The lines so far, once there are that many.
+/// Waits for at least `count` audit entries and returns all of them.
 async fn audited(one: &One, count: usize) -> Vec<serde_json::Value> {
     let path = one.directory().join("audit/audit.log");
     loop {
@@ -150,7 +150,7 @@ async fn a_user_does_what_a_role_allows_and_is_told_what_is_missing() {
     let maps = role("maps", "configmaps", "create");
     as_admin(&one, vec![maps, binding("ann", "maps", "ann")]).await;
     let create = request("r1", vec![config("a")]);
-    // Its retry needs no other right.
+    // A retry of the create does not need the `patch` permission.
     let first = one
         .service
         .apply(by("ann", &[], create.clone()))
@@ -164,13 +164,13 @@ async fn a_user_does_what_a_role_allows_and_is_told_what_is_missing() {
         .unwrap()
         .into_inner();
     assert_eq!(first, again);
-    // All or nothing.
+    // One denied object rejects the whole request.
     let message = refused(&one, "ann", vec![config("b"), secret("s", "k", "v")]).await;
     assert!(message.contains("create secrets s"), "{message}");
     let message = refused(&one, "ann", vec![config("a")]).await;
     assert!(message.contains("patch configmaps a"), "{message}");
 
-    // Nor is it a retry once the first answer is forgotten: the object still has the request's uid.
+    // Once the stored reply has expired, the request is no longer a retry, although the object has the uid derived from its ID.
     let mut forgotten = config("c");
     let id = own_id(&Who::authenticated("ann", &[]), "r2").unwrap();
     object::meta_mut(&mut forgotten).uid = made_uid(&id, 0);
@@ -207,17 +207,17 @@ async fn nobody_gives_rights_that_they_do_not_hold() {
     assert!(message.contains("get secrets"), "{message}");
     let message = refused(&one, "ann", vec![binding("mine", "secrets", "ann")]).await;
     assert!(message.contains("bind roles"), "{message}");
-    // What is not there could become anything.
+    // A missing role could later be created with any rules.
     let message = refused(&one, "ann", vec![binding("mine", "later", "ann")]).await;
     assert!(message.contains("does not exist"), "{message}");
-    // A role that is in the same request counts as it will be, not as it is.
+    // A role in the same request counts with its new rules.
     let both = vec![role("read", "secrets", "get"), binding("more", "read", "bob")];
     assert!(refused(&one, "ann", both).await.contains("get secrets"));
 
-    // What one holds one may give, also in one request.
+    // Users may grant permissions that they hold, also with the role and the binding in one request.
     let both = vec![role("mine", "pods", "get"), binding("mine", "mine", "bob")];
     apply(&one, "ann", &[], both).await.unwrap();
-    // Nothing new is given by what stays as it is.
+    // An unchanged binding grants nothing new.
     as_admin(&one, vec![binding("theirs", "secrets", "bob")]).await;
     apply(&one, "ann", &[], vec![binding("theirs", "secrets", "bob")])
         .await
@@ -254,7 +254,7 @@ async fn what_a_manifest_leaves_out_is_given_all_the_same() {
         vec![object::from(to_her)],
         vec![silent, binding("mine", "strong", "ann")],
     ] {
-        // What another manager said stays.
+        // Another manager's fields survive the merge.
         let request = ApplyRequest {
             manager: "hers".to_owned(),
             ..request("", objects)
@@ -265,7 +265,7 @@ async fn what_a_manifest_leaves_out_is_given_all_the_same() {
     }
 }
 
-/// A ClusterRole that gives its rules to whoever selects the label `to-all`, with an aggregationRule of that if it `gathers`.
+/// Builds a ClusterRole. `labelled` gives it the label `to-all`, and `gathers` gives it an aggregationRule that selects that label.
 fn cluster_role(name: &str, rules: Vec<PolicyRule>, labelled: bool, gathers: bool) -> Object {
     let labels = [("to-all".to_owned(), "true".to_owned())];
     let selector = LabelSelector {
@@ -322,7 +322,7 @@ async fn nobody_gathers_rights_that_they_do_not_hold() {
         ],
     )
     .await;
-    // The label gives what the role holds, whether the manifest says its rules or leaves them as they are.
+    // Adding the label grants the role's rules through aggregation, whether or not the manifest repeats them.
     for rules in [secrets, Vec::new()] {
         let message = refused(&one, "ann", vec![cluster_role("strong", rules, true, false)]).await;
         assert!(message.contains("get secrets"), "{message}");
@@ -332,7 +332,7 @@ async fn nobody_gathers_rights_that_they_do_not_hold() {
     let hers = cluster_role("hers", of("pods", "get"), true, false);
     apply(&one, "ann", &[], vec![hers]).await.unwrap();
 
-    // Its rules are nobody's to write: they are passed over where it is said that it gathers them.
+    // The rules in a manifest are ignored if the same manifest has an aggregationRule.
     for name in ["all", "copy"] {
         let own = cluster_role(name, of("pods", "*"), false, true);
         let answer = apply(&one, "root", &[ADMINS], vec![own]).await.unwrap();
@@ -381,7 +381,7 @@ async fn writes_and_refusals_are_noted_without_values() {
     let one = One::new().await;
     as_admin(&one, vec![secret("db", "password", "hunter2-hunter2")]).await;
     refused(&one, "ann", vec![secret("db", "password", "hunter3-hunter3")]).await;
-    // A value in a refusal of what is in the object.
+    // A validation error must not leak the value either.
     let mut wrong = secret("bad", "..", "hunter4-hunter4");
     object::meta_mut(&mut wrong).name = "Bad Name".to_owned();
     apply(&one, "root", &[ADMINS], vec![wrong]).await.unwrap_err();
@@ -460,7 +460,7 @@ async fn a_certificate_says_what_was_asked_and_only_administrators_make_administ
         );
     }
 
-    // Somebody with every right by a role, and not of the group.
+    // This user has all permissions through a role, but is not in the administrators' group.
     let everything = |kind: &str| -> Object {
         let text = match kind {
             "role" => {
@@ -479,7 +479,7 @@ async fn a_certificate_says_what_was_asked_and_only_administrators_make_administ
     issue(&one, "boss", &[], "friend", &["devs"]).await.unwrap();
     let status = issue(&one, "boss", &[], "friend", &[ADMINS]).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
-    // And who may make certificates makes only those of whom they may be.
+    // A user without the permission cannot issue certificates, even for their own name.
     let status = issue(&one, "ann", &[], "ann", &[]).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
     assert!(

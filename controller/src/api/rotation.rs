@@ -76,8 +76,8 @@ impl Service {
         let settings = settings.ok_or_else(|| Status::unavailable("the cluster is still being set up"))?;
         let failed = |cause: &dyn std::error::Error| {
             let cause = crate::chain(cause);
-            tracing::error!(cause, "no new CA was made");
-            Status::internal(format!("this controller cannot make a new CA: {cause}"))
+            tracing::error!(cause, "cannot create a new CA");
+            Status::internal(format!("this controller cannot create a new CA: {cause}"))
         };
         let new =
             Authority::generate_next(&settings.cluster_id, unix_now()).map_err(|cause| failed(&cause))?;
@@ -94,19 +94,21 @@ impl Service {
     async fn finish_rotation(&self, force: bool, issuer: &str) -> Result<(), Status> {
         let state = self.state().await?;
         let Some(rotation) = state.ca_rotation() else {
-            let message = "no change of the CA is under way; `ctl auth rotate-ca` begins one";
+            let message = "no CA rotation is in progress; start one with `ctl auth rotate-ca`";
             return Err(refused_one(Reason::Conflict, message.to_owned()));
         };
         if rotation.phase == FINISHED {
-            return Ok(()); // asked for once more
+            return Ok(()); // a repeated request
         }
         let progress = self.progress_of_rotation(&state);
         if progress.members.is_empty() && rotation.phase == SPREADING {
-            return Err(Status::unavailable("the new CA is about to sign; try again"));
+            return Err(Status::unavailable(
+                "the new CA is not issuing certificates yet; try again",
+            ));
         }
         if !progress.members.is_empty() {
             let message = format!(
-                "not every controller has the key of the new CA yet: start {}, or take it out with `ctl cluster remove`",
+                "not every controller has the key of the new CA yet: start {}, or remove it with `ctl cluster remove`",
                 listed(&progress.members)
             );
             return Err(refused_one(Reason::Conflict, message));
@@ -114,12 +116,13 @@ impl Service {
         let new = self.authorities.get(&rotation.ca).ok_or_else(behind)?;
         // The caller would lose access, and there may be no other administrator.
         if !issuer.is_empty() && issuer != new.name() {
-            let message = "your own certificate is of the CA that is to be retired: renew it first with `ctl auth renew`";
+            let message =
+                "your own certificate was issued by the old CA: renew it first with `ctl auth renew`";
             return Err(refused_one(Reason::Conflict, message.to_owned()));
         }
         if !progress.nodes.is_empty() && !force {
             let message = format!(
-                "nodes still show a certificate of the old CA: {}. They renew it within a minute, those of an older \
+                "nodes still use a certificate of the old CA: {}. They renew it within a minute, those of an older \
                  version within half a day; with --force they have to join again",
                 listed(&progress.nodes)
             );
@@ -164,7 +167,7 @@ impl Service {
 }
 
 fn behind() -> Status {
-    Status::unavailable("this controller is behind the change of the CA; try again")
+    Status::unavailable("this controller has not caught up with the CA rotation; try again")
 }
 
 fn listed(names: &[String]) -> String {

@@ -1,4 +1,4 @@
-//! The service over a real member of one: its log on disk, its state, its watches.
+//! The gRPC API on a real single-member cluster with its Raft log on disk. Other API tests use this fixture too.
 
 use std::time::Duration;
 
@@ -37,10 +37,10 @@ use crate::store::Disk;
 use crate::store::os::OsDir;
 use seal::{Key, Keys};
 
-/// Longer than anything here takes on a busy machine.
+/// A timeout that is generous even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A call as the guard hands it on.
+/// Builds a request with the identity that the guard would set.
 pub(super) fn by<T>(name: &str, groups: &[&str], message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Identity::User {
@@ -64,7 +64,7 @@ pub(super) struct One {
 }
 
 impl One {
-    /// Where it keeps everything.
+    /// Returns the member's data directory.
     pub(super) fn directory(&self) -> &std::path::Path {
         self.tmp.path()
     }
@@ -124,7 +124,7 @@ impl One {
         }
     }
 
-    /// The same, which has agreed on all that this version knows.
+    /// Starts a member at the newest schema level.
     pub(super) async fn newest() -> Self {
         let one = Self::new().await;
         let by = By {
@@ -207,7 +207,7 @@ impl One {
         ApiClient::new(self.channel(subject).await)
     }
 
-    /// Over TLS, with a certificate of this subject or none.
+    /// Connects over TLS, with a client certificate for `subject` if one is given.
     pub(super) async fn channel(&self, subject: Option<Subject>) -> Channel {
         let issued = subject.map(|subject| self.authority.issue(&subject, unix_now()).unwrap());
         let identity = issued
@@ -216,7 +216,7 @@ impl One {
         rpc::tls::channel(&[self.serve().await], self.authority.certificate(), identity).unwrap()
     }
 
-    /// The service behind its guard.
+    /// Returns the service behind its guard.
     pub(super) fn routes(&self) -> Routes {
         let server = ApiServer::new(self.service.clone()).max_decoding_message_size(wire::MESSAGE_BYTES_MAX);
         let bearers = Bearers::new(self.service.node.clone(), self.authorities.clone());
@@ -224,7 +224,7 @@ impl One {
         Routes::new(Guard::for_client_api(server, bearers, audit, figures))
     }
 
-    /// Where the service is from now on, over TLS.
+    /// Serves the API over TLS and returns its address.
     async fn serve(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -261,7 +261,7 @@ fn outcomes(answer: &ApplyResponse) -> Vec<&str> {
 pub(super) async fn next(stream: &mut BoxStream<'static, Result<WatchEvent, Status>>) -> (String, String) {
     let event = tokio::time::timeout(PATIENCE, stream.next())
         .await
-        .expect("something is shown");
+        .expect("an event arrives");
     let event = event.unwrap().unwrap();
     let name = event.object.map(|object| object::meta(&object).name.clone());
     (event.r#type, name.unwrap_or_default())
@@ -287,7 +287,7 @@ async fn what_is_applied_is_got_listed_watched_and_deleted() {
     assert_eq!(object::meta(&got).namespace, "default");
     assert!(!object::meta(&got).uid.is_empty());
 
-    // From the revision of a list on, by label.
+    // Watch with a label selector from the revision of a list.
     let listed = one.list(0, "").await.unwrap();
     assert_eq!((listed.items.len(), listed.revision), (2, answer.revision));
     let mut red = one.watch(listed.revision, "colour=red").await;
@@ -360,7 +360,7 @@ async fn an_object_that_has_changed_is_not_deleted_by_who_has_seen_the_old_one()
     assert_eq!(one.get("a").await.unwrap_err().code(), Code::NotFound);
 }
 
-/// What it has itself may be out of date: only what is written rests on it.
+/// A member's own state may be stale, so only a write, which has preconditions, may rely on it.
 #[tokio::test]
 async fn an_apply_that_writes_nothing_is_not_answered_from_what_one_member_has() {
     let one = One::new().await;
@@ -543,7 +543,7 @@ async fn who_has_a_new_certificate_is_not_held_to_the_connection_of_its_old_one(
         let waited = tokio::time::timeout(PATIENCE, answered).await;
         waited.unwrap_or_else(|_| panic!("never answered {code:?}"));
     };
-    until(Code::PermissionDenied).await; // known as a node, which has no business here
+    until(Code::PermissionDenied).await; // authenticated as a node, which may not call the API
     until(Code::Unauthenticated).await;
     live.replace(&one.authority.issue(&node, unix_now()).unwrap())
         .unwrap();

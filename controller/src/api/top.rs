@@ -30,7 +30,7 @@ impl Service {
         let filter = Filter::parse(&request.kind, &request.namespace, &request.label_selector, fields)?;
         let kind = filter.kind;
         if !matches!(kind, Kind::Pod | Kind::Node) {
-            let message = format!("only pods and nodes are measured, not a {kind}");
+            let message = format!("only pods and nodes have resource metrics, not a {kind}");
             return Err(refused_one(Reason::Invalid, message));
         }
         let state = self.state().await?;

@@ -36,7 +36,7 @@ pub(super) async fn counted(
     dismissed: Arc<Notify>,
 ) -> Result<Response<Body>, Status> {
     if answer.headers().contains_key(Status::GRPC_STATUS) {
-        return Ok(answer); // a refusal, which has no body
+        return Ok(answer); // an error response has no body
     }
     let (mut parts, body) = answer.into_parts();
     let whole = body.collect().await?;
@@ -60,10 +60,8 @@ pub(super) async fn counted(
 
 fn refusal(full: Status) -> Status {
     let message = match full.code() {
-        Code::ResourceExhausted => {
-            "this caller has too many large answers that it has not read; try again when it has"
-        }
-        _ => "this controller has too many large answers that nobody has read; try again later",
+        Code::ResourceExhausted => "this caller has too many large unread responses; read them and try again",
+        _ => "this controller has too many large unread responses; try again later",
     };
     Status::new(full.code(), message)
 }
@@ -107,12 +105,12 @@ mod tests {
             .split_off(large.len() - 1);
         drop((parts, body));
         assert_eq!(ask("ann").await.unwrap_err().code(), Code::ResourceExhausted);
-        ask("bob").await.expect("another's is taken");
+        ask("bob").await.expect("another caller has its own limit");
         drop(last);
         let (parts, _) = ask("ann").await.unwrap().into_parts();
         assert_eq!(ask("ann").await.unwrap_err().code(), Code::ResourceExhausted);
         drop(parts);
-        ask("ann").await.expect("all is let go");
+        ask("ann").await.expect("the charge is released");
     }
 
     #[tokio::test(start_paused = true)]

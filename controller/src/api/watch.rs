@@ -104,7 +104,7 @@ impl Service {
             // A removed member receives no more changes, so the client would wait forever.
             if !node.members().iter().any(|info| info.id == node.id()) {
                 return Err(Status::unavailable(
-                    "this controller was removed from the cluster: watch at another",
+                    "this controller was removed from the cluster: watch at another controller",
                 ));
             }
             authorization::check(&node.stale(), &who, &needed)
@@ -175,7 +175,7 @@ impl Service {
         // The error is sent in the stream like every other expiry, so clients need only one code path to relist.
         if events && revision > ring.head() {
             let foreign = Status::out_of_range(format!(
-                "revision {revision} of events is another member's: list again"
+                "revision {revision} of Events belongs to another controller: list again"
             ));
             return Ok(stream::iter([Err(foreign)]).boxed());
         }
@@ -213,7 +213,7 @@ fn expired(cause: crate::watch::TooOld) -> Status {
 }
 
 fn stopping() -> Status {
-    Status::unavailable("this controller is stopping: watch at another")
+    Status::unavailable("this controller is stopping: watch at another controller")
 }
 
 /// Returns the next event and the remaining watch, which is none after the last event.
@@ -286,7 +286,7 @@ impl Watching {
             Some(Listing::State { state, after, kept }) => {
                 let Some(whole) = state.upgrade() else {
                     return Err(Status::out_of_range(
-                        "what there was at the beginning was not read in time: list again",
+                        "the client did not read the initial events in time: list again",
                     ));
                 };
                 for (count, stored) in (1..).zip(whole.select(self.filter.scope(), after.as_ref())) {
@@ -406,7 +406,7 @@ mod tests {
         };
         let told = tokio::select! {
             told = step(Some(watch)) => told.unwrap().0.unwrap().into_event(),
-            () = others => panic!("it says nothing"),
+            () = others => panic!("no bookmark was sent"),
         };
         assert_eq!((told.r#type.as_str(), told.revision), ("BOOKMARK", 13));
     }

@@ -1,7 +1,7 @@
 //! Encodes the events of a watch, and limits the memory of events that the client has not read.
 //!
-//! A watch queues references to objects. An object is copied only when there is room for its event, and the event occupies that room
-//! until the server has sent its last byte. tonic's encoder is not used, because its buffer keeps the size of the largest event for as
+//! A watch queues references to objects. An object is copied only after memory is reserved for its event, and the reservation lasts until
+//! the server has sent the event's last byte. tonic's encoder is not used, because its buffer keeps the size of the largest event for as
 //! long as the watch is open.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -80,7 +80,7 @@ pub(super) struct Backlog {
     _watch: Share,
 }
 
-/// The room that one unsent event occupies.
+/// The memory reserved for one unsent event.
 struct Room {
     _window: OwnedSemaphorePermit,
     /// For a large event: the task that holds its share of the quota.
@@ -171,7 +171,8 @@ impl Outlet {
 }
 
 impl Backlog {
-    /// Returns the body of the gRPC response. No frame contains parts of two messages, and the last frame of each message holds its room.
+    /// Returns the body of the gRPC response. No frame contains parts of two messages, and the last frame of each message holds its
+    /// reservation.
     pub(super) fn into_body(self, events: Events) -> Body {
         let frames = stream::unfold(Some((self, events, false)), |watch| async move {
             let (backlog, mut events, is_queue_empty) = watch?;
@@ -198,7 +199,7 @@ impl Backlog {
         permit.expect("the semaphore is never closed")
     }
 
-    /// Waits for the room of an event. An event that is larger than the window waits until it is the only unread one.
+    /// Reserves the memory for an event. An event that is larger than the window waits until it is the only unread one.
     async fn room(&self, bytes: usize) -> Room {
         let small = u32::try_from(bytes).ok().filter(|bytes| *bytes <= WINDOW_BYTES);
         let window = self.window(small.unwrap_or(WINDOW_BYTES)).await;

@@ -110,7 +110,7 @@ pub(crate) fn check(input: &Input, bytes: &[u8]) -> Result<(), Status> {
         )));
     }
     let descriptor = POOL.get_message_by_name(&input.message);
-    let descriptor = &descriptor.expect("the name is of the same descriptors");
+    let descriptor = &descriptor.expect("the message name comes from the same descriptor pool");
     let message = DynamicMessage::decode(descriptor.clone(), bytes)
         .map_err(|cause| Status::invalid_argument(format!("not a valid {}: {cause}", descriptor.name())))?;
     let mut unknown = model::unknown::of(&message);
@@ -193,7 +193,7 @@ impl Frames {
 /// The error for a message above the size limit.
 pub(crate) fn too_large(bytes: usize) -> Status {
     Status::invalid_argument(format!(
-        "a message of {bytes} bytes is more than {MESSAGE_BYTES_MAX}; split it"
+        "the message has {bytes} bytes, the limit is {MESSAGE_BYTES_MAX}; split it"
     ))
 }
 

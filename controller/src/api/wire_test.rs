@@ -1,4 +1,4 @@
-//! What a client of a newer schema sends.
+//! Requests with unknown fields, as a client with a newer schema sends them.
 
 use bytes::{Buf, BufMut};
 use http::uri::PathAndQuery;
@@ -9,7 +9,7 @@ use tonic::{Code, Request, Status};
 use super::service_test::One;
 use crate::security::ca::Subject;
 
-/// Messages as bytes, as a client of a newer schema may send them.
+/// A codec that passes messages as raw bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct Raw;
 

@@ -168,11 +168,11 @@ pub(crate) async fn rescale(
             return Err(target.subject().modified());
         }
         let replicas = match &wanted["spec"]["replicas"] {
-            Value::Null => 0, // as typed clients leave a zero out
+            Value::Null => 0, // typed clients omit a zero
             value => value
                 .as_i64()
                 .filter(|replicas| *replicas >= 0)
-                .ok_or_else(|| failure::invalid("spec.replicas: must be a number from 0 on"))?,
+                .ok_or_else(|| failure::invalid("spec.replicas: must be a non-negative integer"))?,
         };
         let mut place = &mut live;
         for step in path.trim_start_matches('.').split('.') {
@@ -191,7 +191,7 @@ pub(crate) async fn rescale(
                     .into_iter()
                     .next()
                     .and_then(|result| result.object);
-                let object = object.ok_or_else(|| failure::conflict("the object is gone"))?;
+                let object = object.ok_or_else(|| failure::conflict("the object was deleted"))?;
                 let scale = scale(custom, &custom.version().shown(&object));
                 return Ok(shown::json(StatusCode::OK, &scale));
             }

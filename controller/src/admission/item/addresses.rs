@@ -1,5 +1,6 @@
-//! What the cluster chooses for a Service that does not say it: an address and node ports. They are written with the Service, so
-//! that it keeps them; where somebody else gets one first, the state refuses the write, and the call looks again.
+//! Allocates the cluster IP and node ports of a Service that does not specify them.
+//!
+//! The values are stored in the Service. If a concurrent write takes one first, the state rejects the transaction and admission runs again.
 
 use model::kinds::service::follow;
 use model::{default, name, object};
@@ -9,7 +10,7 @@ use rpc::v1::ApplyItem;
 use state::State;
 use state::services::{Services, Taken};
 
-/// What Services have, with all that this request asks for by name: none of it is chosen for another item.
+/// Returns the existing allocations plus every value that this request specifies, so that none of them is allocated to another item.
 pub(super) fn taken(state: &State, items: &[ApplyItem]) -> Services {
     let mut services = state.services().clone();
     let objects = items.iter().filter_map(|item| item.object.as_ref());
@@ -23,7 +24,8 @@ pub(super) fn taken(state: &State, items: &[ApplyItem]) -> Services {
     services
 }
 
-/// Fills in what a Service had, and chooses the rest; what speaks against what it asks for. `random` says where to look first.
+/// Keeps the Service's existing allocations, allocates the missing ones, and returns the conflicts of explicitly requested values. `random`
+/// selects where the search for free values starts.
 pub(super) fn fill(
     services: &mut Services,
     state: &State,

@@ -21,7 +21,7 @@ pub(super) fn refusal(state: &State, live: &Object, wanted: &Object) -> Option<F
     quotas.find(goes_by_it).map(|quota| FieldError {
         path: "spec.activeDeadlineSeconds".to_owned(),
         message: format!(
-            "cannot be set afterwards, as {} counts pods by it: delete the pod and create it again",
+            "cannot be added to an existing pod, because it changes the pod's scope in {}: delete the pod and create it again",
             object::display(&quota)
         ),
     })

@@ -20,19 +20,21 @@ pub(super) fn with_more(state: &State, live: &Object, wanted: &Object) -> Result
     if let Some(path) = super::part::beside(there, pod) {
         return refuse(
             path,
-            "this adds ephemeral containers, and changes nothing else".to_owned(),
+            "cannot be changed through the ephemeralcontainers subresource".to_owned(),
         );
     }
     let of = |pod: &Pod| pod.spec.clone().unwrap_or_default();
     let (before, after) = (of(there), of(pod));
     let (old, new) = (&before.ephemeral_containers, &after.ephemeral_containers);
     if !new.starts_with(old) {
-        let message = "those that are there stay as they are; add others behind them".to_owned();
+        let message =
+            "existing ephemeral containers cannot be changed or removed; append new ones at the end"
+                .to_owned();
         return refuse("spec.ephemeralContainers", message);
     }
     let phase = there.status.as_ref().map_or("", |status| status.phase.as_str());
     if before.node_name.is_empty() || matches!(phase, "Succeeded" | "Failed") {
-        let message = format!("{} does not run", object::display(live));
+        let message = format!("{} is not running", object::display(live));
         return refuse("spec.ephemeralContainers", message);
     }
     let node = state.get(&object::key_of(model::Kind::Node, "", &before.node_name));
@@ -42,7 +44,7 @@ pub(super) fn with_more(state: &State, live: &Object, wanted: &Object) -> Result
         .map_or(0, level::of_node);
     if knows < level::EPHEMERAL_CONTAINERS {
         let message = format!(
-            "the agent of node {} is of an earlier version and would not start them: upgrade it first",
+            "the agent of node {} is too old to start ephemeral containers: upgrade it first",
             before.node_name
         );
         return refuse("spec.ephemeralContainers", message);

@@ -7,11 +7,11 @@ use proto::v1::{Namespace, Object};
 use super::{Admission, Admitted, bare};
 use crate::admission::refusal::{Reason, invalid};
 
-/// Most objects whose finalizers one request removes. They are written in one transaction; the client can repeat the request.
+/// Maximum number of objects whose finalizers one request removes. They are written in one transaction; the client can repeat the request.
 const RELEASED_MAX: usize = 500;
 
 impl Admission<'_> {
-    /// Takes `spec.finalizers` and removals from `metadata.finalizers`. Labels are not taken: they set the Pod Security level.
+    /// Applies `spec.finalizers` and removals from `metadata.finalizers`. Labels are ignored, because they set the Pod Security level.
     pub(super) fn finalize(&mut self, item: usize, given: &Object, live: Option<Object>) -> Option<Admitted> {
         let Some(wanted) = object::of::<Namespace>(given) else {
             self.refuse(item, "kind", Reason::Invalid, "only a namespace can be finalized");

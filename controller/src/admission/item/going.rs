@@ -11,10 +11,10 @@ pub(super) fn refusal(new: &Object, live: &Object, is_change: bool) -> Option<St
     }
     let what = object::display(live);
     Some(match object::meta(live).finalizers.as_slice() {
-        [] => format!("{what} is being deleted; apply it again once it is gone"),
+        [] => format!("{what} is being deleted; apply it again after the deletion has finished"),
         kept => format!(
-            "{what} is being deleted and waits for {}; until it is gone, all that can be done is to take one of these out of \
-             metadata.finalizers, or to patch its labels, annotations and owners",
+            "{what} is being deleted and waits for {}; you can only remove entries from \
+             metadata.finalizers, or patch its labels, annotations and owners",
             kept.join(", ")
         ),
     })

@@ -1,4 +1,4 @@
-//! The status of an Ingress that the nodes do not serve: whoever does says there where it is reached.
+//! Status writes for an Ingress of a third-party class, whose controller publishes the load balancer addresses there.
 
 use model::kinds::ingress::check_addresses;
 use model::object;
@@ -12,7 +12,7 @@ impl Admission<'_> {
         let (new, old) = (object::of::<Ingress>(given)?, object::of::<Ingress>(live)?);
         if self.state.has_built_in_class(old) {
             let message = format!(
-                "the nodes serve {}, so its status is the cluster's",
+                "the built-in ingress controller serves {}, so only the cluster writes its status",
                 object::display(live)
             );
             self.refuse(item, "status", Reason::Forbidden, message);
@@ -27,7 +27,7 @@ impl Admission<'_> {
                     .and_then(|status| status.load_balancer)
                     .unwrap_or_default(),
             ),
-            // Kubernetes' has none: these stay the cluster's.
+            // Conditions are a Bulkhead extension that only the cluster writes.
             conditions: old.status.clone().unwrap_or_default().conditions,
         };
         let there = object::meta(live);

@@ -14,12 +14,12 @@ pub(super) fn refusals(state: &State, live: &Object, wanted: &Object) -> Vec<Fie
         }]
     };
     let (Some(there), Some(pod)) = (object::of::<Pod>(live), object::of::<Pod>(wanted)) else {
-        return refuse("kind", "only pods are resized");
+        return refuse("kind", "only pods can be resized");
     };
     if !state.resizes() {
         return refuse(
             "spec",
-            "a controller is of an earlier version, which resizes no pods: upgrade it first",
+            "a controller is too old to resize pods: upgrade all controllers first",
         );
     }
     let none = PodSpec::default();
@@ -35,10 +35,7 @@ pub(super) fn refusals(state: &State, live: &Object, wanted: &Object) -> Vec<Fie
         Err(errors) => return errors,
     };
     match super::part::beside(there, pod) {
-        Some(path) => refuse(
-            path,
-            "a resize changes cpu and memory of containers, and nothing else",
-        ),
+        Some(path) => refuse(path, "a resize can change only the CPU and memory of containers"),
         None => validate::update(&resized, wanted),
     }
 }

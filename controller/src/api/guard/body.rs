@@ -76,7 +76,7 @@ async fn collect(body: Body, bytes_max: usize, held: &mut Held) -> Result<Option
         Ok(Some(bytes.freeze()))
     };
     let collected = tokio::time::timeout(REQUEST_TIMEOUT, collecting).await;
-    let late = |_| Status::deadline_exceeded("the request did not come whole in time");
+    let late = |_| Status::deadline_exceeded("timed out receiving the request");
     collected.map_err(late)?
 }
 
