@@ -192,7 +192,7 @@ async fn answer(connection: Connection, door: Door, api: Channel, stopped: watch
         .http1()
         .timer(TokioTimer::new())
         .max_buf_size(HEAD_BYTES_MAX)
-        // Otherwise hyper copies each response, and drops the buffer that `api/unread.rs` accounts for.
+        // Otherwise hyper copies each response, and drops the buffer that the guard accounts for.
         .writev(true)
         .header_read_timeout(IDLE_TIMEOUT);
     server

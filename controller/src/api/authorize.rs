@@ -1,4 +1,4 @@
-//! The type of caller that each call of each service accepts. `access.rs` has the RBAC requirements for users.
+//! The type of caller that each call of each service accepts. `crate::admission::access` has the RBAC requirements for users.
 
 use http::Extensions;
 use tonic::Status;

@@ -86,8 +86,8 @@ async fn every_write_that_discovery_names_is_for_those_whom_its_kind_names() {
             .filter_map(Value::as_str)
         {
             let ways: &[(&str, &str)] = match (verb, part) {
-                ("get" | "list" | "watch", _) => &[], // `rest_test` covers reads and created subresources
-                (_, "/status") if kind == Kind::Ingress => &[], // depends on the class; see `programs_test`
+                ("get" | "list" | "watch", _) => &[], // the test of all paths covers these
+                (_, "/status") if kind == Kind::Ingress => &[], // depends on the class and has its own test
                 ("create", "") => &[("POST", "")],
                 ("create", _) => &[],
                 ("update", _) => &[("PUT", "")],
