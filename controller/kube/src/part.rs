@@ -11,6 +11,7 @@ use hyper::body::Frame;
 use model::{Kind, object, patch};
 use proto::Timestamp;
 use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ReviewAccessRequest, ScaleRequest};
 use serde_json::{Value, json};
 use tonic::Code;
@@ -50,7 +51,7 @@ enum Does {
     Log,
     Exec,
     /// Changes the pod with this apply mode.
-    Change(&'static str),
+    Change(ApplyMode),
     Finalize,
     Attach,
     PortForward,
@@ -112,14 +113,14 @@ pub(crate) const PARTS: &[Part] = &[
         of: |kind| kind == Kind::Pod,
         shows: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Change("DEBUG"),
+        does: Does::Change(ApplyMode::Debug),
     },
     Part {
         name: "resize",
         of: |kind| kind == Kind::Pod,
         shows: None,
         verbs: &["get", "patch", "update"],
-        does: Does::Change("RESIZE"),
+        does: Does::Change(ApplyMode::Resize),
     },
     Part {
         name: "attach",
@@ -209,7 +210,7 @@ pub(crate) async fn write(
             ingress::write_status(call, target, request, hold).await
         }
         (Does::Status, &Method::PUT | &Method::PATCH) => Err(failure::forbidden(format!(
-            "the status of a {} is the cluster's, and nobody else writes it",
+            "only the cluster may write the status of a {}",
             target.kind
         ))),
         (Does::Change(mode), &Method::PATCH) => {
@@ -221,8 +222,14 @@ pub(crate) async fn write(
         (Does::Finalize, &Method::PUT) => {
             // Defaulting would hide whether the client removed the finalizer `kubernetes`.
             let namespace = write::part(target, body::read(request, hold).await?)?.object;
-            let answer =
-                write::apply(call, target, write::item(namespace, "FINALIZE"), "", "finalize").await?;
+            let answer = write::apply(
+                call,
+                target,
+                write::item(namespace, ApplyMode::Finalize),
+                "",
+                "finalize",
+            )
+            .await?;
             write::written(call, target, answer, StatusCode::OK)
         }
         (Does::Scale, &Method::PUT | &Method::PATCH) => rescale(call, target, request, hold).await,
@@ -333,7 +340,7 @@ async fn rescale(
     };
     let How::Patch(how) = change.how else {
         return Err(failure::media_type(
-            "a scale is patched by merge-patch+json or json-patch+json",
+            "a patch of a Scale must be merge-patch+json or json-patch+json",
         ));
     };
     let live = list::get(call, target, false).await?;
@@ -351,7 +358,7 @@ async fn rescale(
     }
     let number = |scale: &Value| {
         let replicas = match &scale["spec"]["replicas"] {
-            Value::Null => Some(0), // as typed clients leave a zero out
+            Value::Null => Some(0), // typed clients omit a zero
             value => value.as_i64(),
         };
         replicas.and_then(|replicas| i32::try_from(replicas).ok())
@@ -425,7 +432,7 @@ async fn log(call: &Call, target: &Target) -> Result<Response<Body>, Failure> {
     let first = tokio::select! {
         biased;
         first = chunks.message() => first.map_err(|status| match status.code() {
-            Code::NotFound => failure::bad(status.message()), // the pod is there
+            Code::NotFound => failure::bad(status.message()), // the pod exists, so 404 would mislead
             _ => status.into(),
         })?,
         () = tokio::time::sleep(SILENCE_MAX), if follows => None,
@@ -461,7 +468,7 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
     let text = |name: &str| bound[name].as_str().unwrap_or_default().to_owned();
     if bound.is_object() && text("kind") != "Pod" {
         return Err(failure::invalid(
-            "spec.boundObjectRef.kind: a token is bound to a Pod, or to nothing",
+            "spec.boundObjectRef.kind: a token can be bound only to a Pod",
         ));
     }
     let ask = CreateServiceAccountTokenRequest {
@@ -474,7 +481,7 @@ async fn token(call: &Call, target: &Target, request: &Value) -> Result<Response
         audiences: audiences.clone(),
     };
     if call.dry_run(std::iter::empty())? {
-        return Err(failure::bad("a token is given or not: there is no dry run of it"));
+        return Err(failure::bad("a TokenRequest does not support dryRun"));
     }
     let answer = call.api().create_service_account_token(call.ask(ask)).await;
     let answer = answer

@@ -5,6 +5,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use model::read::Manifest;
 use model::{Kind, object, patch, read, write};
 use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, Warning};
 use serde_json::Value;
 use tonic::body::Body;
@@ -35,7 +36,7 @@ const WARNING_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<Response<Body>, Failure> {
     if target.kind.namespaced() && target.namespace.is_empty() {
-        return Err(failure::method(&Method::POST)); // the path of all namespaces is for reading
+        return Err(failure::method(&Method::POST)); // the path for all namespaces is read-only
     }
     let (object, warnings) = given(call, target, body, None)?;
     let name = &object::meta(&object).name;
@@ -46,7 +47,7 @@ pub(crate) async fn create(call: &Call, target: &Target, body: Value) -> Result<
         },
         ..target.clone()
     };
-    let mut answer = apply(call, &target, item(object, "CREATE"), "", "create").await?;
+    let mut answer = apply(call, &target, item(object, ApplyMode::Create), "", "create").await?;
     answer.warnings.extend(warnings);
     written(call, &target, answer, StatusCode::CREATED)
 }
@@ -56,7 +57,7 @@ pub(crate) async fn replace(
     call: &Call,
     target: &Target,
     mut body: Value,
-    mode: &str,
+    mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
     let (object, warnings) = if target.kind == Kind::Service {
         amendment::read_back_service(&mut body);
@@ -75,26 +76,44 @@ pub(crate) async fn patch(
     call: &Call,
     target: &Target,
     patch: Patch,
-    mode: &str,
+    mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
     let how = match patch.how {
         How::Patch(how) => how,
         How::Apply => return merge(call, target, patch.value).await,
     };
-    let mut before = String::new();
+    patch_with_retry(call, target, mode, "patch", |live| {
+        let (patched, adjusted) = patched(target, &live, &patch.value, how)?;
+        let (object, mut warnings) = given(call, target, patched, Some(&live))?;
+        warnings.extend(adjusted);
+        Ok((object, warnings))
+    })
+    .await
+}
+
+/// Reads the object, passes it to `patch`, and writes the result. Starts again if a concurrent write causes a conflict.
+///
+/// `patch` returns the object to write and the warnings for the client. `verb` is recorded in the object's history.
+pub(crate) async fn patch_with_retry(
+    call: &Call,
+    target: &Target,
+    mode: ApplyMode,
+    verb: &str,
+    patch: impl Fn(Object) -> Result<(Object, Vec<Warning>), Failure>,
+) -> Result<Response<Body>, Failure> {
+    let mut previous_version = String::new();
     for _ in 0..ATTEMPTS_MAX {
         let live = list::get(call, target, false).await?;
         let version = object::meta(&live).resource_version.clone();
-        let (patched, adjusted) = patched(target, &live, &patch.value, how)?;
-        let (object, warnings) = given(call, target, patched, Some(&live))?;
+        let (object, warnings) = patch(live)?;
         // Do not retry if the patch sets its own resourceVersion, or if the object is unchanged and the conflict has another cause.
-        let is_final = object::meta(&object).resource_version != version || before == version;
-        match apply(call, target, item(object, mode), "", "patch").await {
-            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => before = version,
-            answer => {
-                let mut answer = answer?;
-                answer.warnings.extend(warnings.into_iter().chain(adjusted));
-                return written(call, target, answer, StatusCode::OK);
+        let is_final = object::meta(&object).resource_version != version || previous_version == version;
+        match apply(call, target, item(object, mode), "", verb).await {
+            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_final => previous_version = version,
+            response => {
+                let mut response = response?;
+                response.warnings.extend(warnings);
+                return written(call, target, response, StatusCode::OK);
             }
         }
     }
@@ -142,7 +161,7 @@ async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response
     let manager = call.query.text("fieldManager");
     if manager.is_empty() {
         return Err(failure::bad(
-            "fieldManager is required: it says whose apply this is",
+            "fieldManager is required: it identifies the owner of the applied fields",
         ));
     }
     let (object, empty, warnings) = match &target.custom {
@@ -159,10 +178,11 @@ async fn merge(call: &Call, target: &Target, manifest: Value) -> Result<Response
         object: Some(object),
         // Fields of other managers cause a conflict unless `force` is set.
         mode: if call.query.flag("force")? {
-            "APPLY"
+            ApplyMode::Apply
         } else {
-            "AGREE"
+            ApplyMode::ApplyWithoutForce
         }
+        .as_str()
         .to_owned(),
         empty,
     };
@@ -237,7 +257,7 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
         None => target.kind.api_version().to_owned(),
     };
     let Value::Object(fields) = &mut body else {
-        return Err(failure::bad("the body is no object"));
+        return Err(failure::bad("the body is not an object"));
     };
     for (name, own) in [
         ("apiVersion", api_version.as_str()),
@@ -249,7 +269,7 @@ pub(crate) fn fit(target: &Target, mut body: Value) -> Result<Value, Failure> {
             Some(given) if name == "apiVersion" && shown::kinds(given).any(|known| known == target.kind) => {}
             Some(given) => {
                 return Err(failure::bad(format!(
-                    "the {name} of the body is {given}, and the path leads to {own}"
+                    "the {name} of the body is {given}, but the path requires {own}"
                 )));
             }
         }
@@ -293,10 +313,10 @@ fn bare(target: &Target, object: &mut Value) {
     }
 }
 
-pub(crate) fn item(object: Object, mode: &str) -> ApplyItem {
+pub(crate) fn item(object: Object, mode: ApplyMode) -> ApplyItem {
     ApplyItem {
         object: Some(object),
-        mode: mode.to_owned(),
+        mode: mode.as_str().to_owned(),
         ..ApplyItem::default()
     }
 }
@@ -339,7 +359,7 @@ pub(crate) fn written(
 ) -> Result<Response<Body>, Failure> {
     let mut results = answer.results.into_iter();
     let object = results.next().and_then(|result| result.object);
-    let object = object.ok_or_else(|| Status::new(Code::Internal, "the answer has no object"))?;
+    let object = object.ok_or_else(|| Status::new(Code::Internal, "the API response has no object"))?;
     let mut response = shown::response(code, "application/json", target.shown(call, object));
     for warning in answer.warnings.into_iter().take(WARNINGS_MAX) {
         let text = match warning.path.as_str() {

@@ -9,11 +9,12 @@ use rpc::v1::RecordEventRequest;
 use state::rbac;
 use tonic::{Request, Status};
 
+use super::Service;
 use super::admit::{Asker, Call};
 use super::delete::missing;
-use super::status::{Reason, invalid, refusal, refused, refused_one};
-use super::{Service, access};
+use crate::admission::access;
 use crate::admission::made_suffix;
+use crate::admission::refusal::{Reason, invalid, refusal, refused, refused_one};
 use crate::security::new_uuid;
 use crate::{clock, events};
 
@@ -46,7 +47,7 @@ impl Service {
         let event = match (account, request.patch.as_str()) {
             (None, _) => Err(refused_one(
                 Reason::Forbidden,
-                "an Event is made by the cluster itself, or by a program with a service account, and can't be applied",
+                "only the cluster and ServiceAccounts may record an Event; it can't be applied",
             )),
             (Some(_), "") => self.new_event(event),
             (Some(_), patch) => self.patched_event(&event, patch),
@@ -88,7 +89,7 @@ impl Service {
         let live = live.ok_or_else(|| missing(Kind::Event, &key))?;
         if self.events.is_the_clusters(&key.namespace, &key.name) {
             let message = format!(
-                "{} is the cluster's, and nobody else changes it",
+                "{} was recorded by the cluster and cannot be changed",
                 object::display(&live)
             );
             return Err(refused_one(Reason::Forbidden, message));
@@ -105,7 +106,7 @@ impl Service {
         let same = read
             .map(|read| read.object)
             .filter(|event| object::key(event) == key);
-        let mut event = same.ok_or_else(|| wrong(&"changes which object it is"))?;
+        let mut event = same.ok_or_else(|| wrong(&"must not change the kind, namespace or name"))?;
         let (meta, before) = (object::meta_mut(&mut event), object::meta(&live));
         if !meta.resource_version.is_empty() && meta.resource_version != before.resource_version {
             return Err(refused_one(
@@ -133,7 +134,7 @@ impl Service {
                 0,
                 path,
                 Reason::Invalid,
-                "is not supported: an event goes after an hour",
+                "is not supported: an Event expires after an hour",
             ));
         }
         let (key, made) = (object::key(&object), meta.creation_timestamp);

@@ -7,18 +7,19 @@ use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Key, LastApply, Past};
 use proto::v1::Object;
 use proto::v1::object::Object as Any;
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, HistoryEntry, HistoryRequest, HistoryResponse, UndoRequest, UndoResponse};
 use state::rbac::Who;
 use state::{State, level};
 use tonic::{Code, Request, Status};
 
-use super::access::{self, Need};
-use super::admit::{self, Asker, Call};
-use super::status::{Reason, refused, refused_one};
+use super::admit::{Asker, Call};
 use super::{
     ATTEMPTS_MAX, By, Service, answered, attempt_id, blocking, contended, own_id, recall, request_id,
 };
-use crate::admission::{self, Asked};
+use crate::admission::access::{self, Need};
+use crate::admission::refusal::{Reason, refused, refused_one};
+use crate::admission::{self, Asked, authorization};
 use crate::clock;
 
 /// Maximum number of changed paths reported for one change, about two lines of output.
@@ -74,7 +75,7 @@ impl Service {
             if let Some(applied) = answered(&state, &id) {
                 let object = applied.objects.into_iter().next();
                 return Ok(UndoResponse {
-                    revision: 0, // it was told with the first answer
+                    revision: 0, // only the first response contains it
                     outcome: "configured".to_owned(),
                     object: object.map(without_values),
                 });
@@ -85,7 +86,7 @@ impl Service {
             };
             let (decision, revision) = decided;
             // Authorize again, because the revision to restore may have changed meanwhile.
-            admit::check(&state, who, &needs(&state, &request)?)?;
+            authorization::check(&state, who, &needs(&state, &request)?)?;
             admission::tenant::check(&state, who, &decision.transaction, &[], &id)?;
             let result = decision.results.into_iter().next().unwrap_or_default();
             let answer = |object: Option<Object>| UndoResponse {
@@ -99,7 +100,7 @@ impl Service {
             let body = Body::Transaction(decision.transaction);
             match self.propose(&by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => return Ok(answer(applied.objects.into_iter().next())),
-                Err(refusal) => tracing::debug!(attempt, ?refusal, "an undo is decided anew"),
+                Err(refusal) => tracing::debug!(attempt, ?refusal, "retrying an undo after a conflict"),
             }
         }
         Err(contended("the object"))
@@ -171,8 +172,8 @@ fn item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
     ApplyItem {
         object,
         mode: match live {
-            Some(_) => "REPLACE".to_owned(),
-            None => "CREATE".to_owned(),
+            Some(_) => ApplyMode::Replace.as_str().to_owned(),
+            None => ApplyMode::Create.as_str().to_owned(),
         },
         empty: Vec::new(),
     }
@@ -207,7 +208,7 @@ fn meant(state: &State, request: &UndoRequest) -> Result<Key, Status> {
 
 fn no_change(revision: u64) -> Status {
     let message = format!(
-        "no change with revision {revision} is known that you may undo: `ctl history KIND/NAME` shows those that are known"
+        "the history has no change with revision {revision} that you may undo: `ctl history KIND/NAME` lists the recorded changes"
     );
     refused_one(Reason::NotFound, message)
 }
@@ -220,7 +221,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
     let Some(last) = past.last() else {
         return Err(refused_one(
             Reason::NotFound,
-            format!("nobody has changed {shown} as far as is known"),
+            format!("the history has no changes of {shown}"),
         ));
     };
     if request.to_revision != 0 {
@@ -228,7 +229,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
         let found = found.ok_or_else(|| unknown(state, &key, request.to_revision))?;
         if found.object.is_none() {
             let message = format!(
-                "{shown} was deleted at revision {}: name one before",
+                "{shown} was deleted at revision {}: specify an earlier revision",
                 found.revision
             );
             return Err(refused_one(Reason::Invalid, message));
@@ -240,7 +241,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
             return Err(unknown(state, &key, request.revision));
         }
         let message = format!(
-            "{shown} was changed again at revision {}: undo that first, or go back to what it was with `ctl undo {shown} --to-revision N`",
+            "{shown} was changed again at revision {}: undo that first, or restore an earlier revision with `ctl undo {shown} --to-revision N`",
             last.revision
         );
         return Err(refused_one(Reason::Conflict, message));
@@ -254,7 +255,7 @@ fn wanted(state: &State, request: &UndoRequest) -> Result<Past, Status> {
         Some(before) if !last.created && before.object.is_some() => Ok(before.clone()),
         _ => {
             let message = format!(
-                "what {shown} was before revision {} is not known; `ctl delete {shown}` removes it",
+                "the history has no revision of {shown} before {}; `ctl delete {shown}` removes it",
                 last.revision
             );
             Err(refused_one(Reason::NotFound, message))
@@ -269,8 +270,8 @@ fn unknown(state: &State, key: &Key, revision: u64) -> Status {
         .map(|past| past.revision.to_string())
         .collect();
     let known = match known.is_empty() {
-        true => "none is known".to_owned(),
-        false => format!("known are {}", known.join(", ")),
+        true => "its history is empty".to_owned(),
+        false => format!("the recorded revisions are {}", known.join(", ")),
     };
     let shown = shown(key);
     refused_one(

@@ -1,6 +1,8 @@
-//! What clients call: `service Api` of `proto/schema/api.proto`, one file for each group of calls.
+//! The gRPC API for clients: `service Api` of `proto/schema/api.proto`.
+//!
+//! A request passes `guard`, which authenticates and limits it. `dispatch` authorizes it and calls its handler. Writes pass
+//! `crate::admission` before they are proposed to Raft.
 
-pub(crate) mod access;
 pub(crate) mod admit;
 mod apply;
 mod auth;
@@ -8,7 +10,6 @@ pub(crate) mod authorize;
 mod backup;
 pub(crate) mod bearer;
 mod carry;
-mod certificate_warnings;
 mod change;
 mod cluster;
 mod cost;
@@ -23,12 +24,10 @@ mod images;
 mod impersonate;
 pub(crate) mod intake;
 mod made;
-mod named;
 #[cfg(test)]
 mod programs_test;
 mod read;
 mod recall;
-mod request;
 mod review;
 mod rotation;
 pub(crate) mod status;
@@ -49,6 +48,9 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::service::Routes;
 
+use crate::admission::keys::{key, kind, not_found};
+use crate::admission::refusal::{Reason, refused_one};
+use crate::admission::request::{ATTEMPTS_MAX, By, answered, attempt_id, own_id, request_id};
 use crate::audit::Audit;
 use crate::calls::Calls;
 use crate::clock;
@@ -59,36 +61,34 @@ use crate::security::authorities::Authorities;
 use crate::watch::{self as changes, Ring};
 use bearer::Bearers;
 use guard::Guard;
-use named::{key, kind, not_found};
 use read::Pages;
-use request::{By, answered, attempt_id, own_id, request_id};
 use status::{proposing, reading};
 
-/// Largest answer: a page of a list, and one object more.
-const ANSWER_BYTES_MAX: usize = 24 << 20;
-/// How often a write is decided anew because what it was decided on changed meanwhile.
-const ATTEMPTS_MAX: u32 = 16;
+pub(crate) use crate::admission::access;
 
-/// The service; clones are the same one.
+/// Maximum size of a response: one page of a list plus one object.
+const ANSWER_BYTES_MAX: usize = 24 << 20;
+
+/// The implementation of the API. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Service {
     node: Node,
     events: Events,
     calls: Calls,
-    /// Recent changes of the state.
+    /// Recent changes of the state, for watches.
     ring: Ring,
-    /// Lists that are being read in pages.
+    /// The snapshots of paginated lists.
     pages: Pages,
-    /// Sign for people; the hash of one is part of every join token.
+    /// The CAs that sign user certificates. Every join token contains the hash of one.
     authorities: Authorities,
     audit: Audit,
-    /// A place for each backup that may be read at a time.
+    /// One permit for each concurrent backup.
     backups: Arc<Semaphore>,
     /// True when this member stops.
     stopped: tokio::sync::watch::Receiver<bool>,
 }
 
-/// The API behind its guard. Begins to follow what this member applies.
+/// Builds the API behind its guard, and starts to collect this member's changes for watches.
 pub(crate) fn routes(
     node: Node,
     events: Events,
@@ -103,7 +103,7 @@ pub(crate) fn routes(
     let server = ApiServer::new(service)
         .max_decoding_message_size(wire::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(ANSWER_BYTES_MAX);
-    Routes::new(Guard::new(server, bearers, audit, figures))
+    Routes::new(Guard::for_client_api(server, bearers, audit, figures))
 }
 
 impl Service {
@@ -116,7 +116,7 @@ impl Service {
         stopped: tokio::sync::watch::Receiver<bool>,
     ) -> Self {
         let ring = Ring::new(0);
-        // The changes first: what is in both is taken once.
+        // Subscribe to the changes before reading the applied state, so that none is missed. Duplicates are dropped.
         let following = node.changes();
         tokio::spawn(changes::feed(ring.clone(), node.applied(), following));
         Self {
@@ -132,12 +132,12 @@ impl Service {
         }
     }
 
-    /// The state, with everything that was acknowledged anywhere.
+    /// Performs a linearizable read: the state includes every acknowledged write.
     async fn state(&self) -> Result<State, Status> {
         self.node.read().await.map_err(reading)
     }
 
-    /// Writes; the inner result is the state's own.
+    /// Proposes a command to Raft. The inner result is the state machine's reply.
     fn propose(
         &self,
         by: &By,
@@ -157,24 +157,24 @@ impl Service {
             .map(|told| match told.map_err(proposing)?.reply {
                 Some(Reply::Applied(applied)) => Ok(Ok(applied)),
                 Some(Reply::Refused(refused)) => Ok(Err(refused)),
-                None => Err(Status::internal("the state gave no answer")),
+                None => Err(Status::internal("the state machine returned no reply")),
             })
     }
 }
 
-/// What it was decided on changed every time.
+/// The error for a write whose preconditions failed on every attempt.
 fn contended(what: &str) -> Status {
-    status::refused_one(
-        status::Reason::Conflict,
-        format!("{what} kept changing while this was being decided; try again"),
+    refused_one(
+        Reason::Conflict,
+        format!("{what} kept changing during this request; try again"),
     )
 }
 
-/// Work that takes the processor for a while, off the threads that serve connections.
+/// Runs CPU-intensive work on the blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     crate::blocking(work)
         .await
-        .map_err(|cause| Status::internal(format!("a call's work ended badly: {cause}")))
+        .map_err(|cause| Status::internal(format!("a background task of the request failed: {cause}")))
 }
 
 #[cfg(test)]

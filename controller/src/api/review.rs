@@ -9,8 +9,9 @@ use tonic::{Request, Status};
 
 use super::admit::{Asker, Call};
 use super::auth::seconds_since_1970;
-use super::status::{Reason, refused_one};
-use super::{Service, access, bearer};
+use super::{Service, bearer};
+use crate::admission::access;
+use crate::admission::refusal::{Reason, refused_one};
 use crate::security::identity::Identity;
 use crate::security::unix_now;
 
@@ -118,7 +119,7 @@ impl Service {
             }
         };
         let Identity::User { name, groups } = claims.authenticated().identity else {
-            return Err(Status::internal("a token is of nobody"));
+            return Err(Status::internal("the token does not identify a user"));
         };
         let who = Who::authenticated(name, &groups);
         audiences.retain(|name| claims.is_for(&state, name));

@@ -9,8 +9,9 @@ use tonic::{Request, Status};
 use super::admit::{Asker, Call};
 use super::delete::missing;
 use super::filter::Filter;
-use super::status::{Reason, refused_one};
-use super::{Service, access, blocking};
+use super::{Service, blocking};
+use crate::admission::access;
+use crate::admission::refusal::{Reason, refused_one};
 
 impl Service {
     pub(super) async fn answer_top(&self, request: Request<TopRequest>) -> Result<TopResponse, Status> {
@@ -29,7 +30,7 @@ impl Service {
         let filter = Filter::parse(&request.kind, &request.namespace, &request.label_selector, fields)?;
         let kind = filter.kind;
         if !matches!(kind, Kind::Pod | Kind::Node) {
-            let message = format!("only pods and nodes are measured, not a {kind}");
+            let message = format!("only pods and nodes have resource metrics, not a {kind}");
             return Err(refused_one(Reason::Invalid, message));
         }
         let state = self.state().await?;

@@ -1,38 +1,39 @@
-//! What each call needs of whoever makes it, in the words of roles.
+//! The RBAC permissions that each API call requires.
 //!
-//! | call | needs |
+//! | call | required permissions |
 //! |---|---|
-//! | Apply | create, patch (update in mode REPLACE) of each object, in mode DEBUG patch of `pods/ephemeralcontainers`, in mode RESIZE of `pods/resize`, in mode FINALIZE update of `namespaces/finalize`, delete of what is pruned; for roles and bindings also to hold what they give |
-//! | Undo | get, and what an Apply of the earlier form needs |
-//! | Get, Why, History | get |
-//! | List, Watch | list, watch; of Secrets get too, since their values are shown |
-//! | Top | list of the pods or nodes |
-//! | Delete | delete of each object |
-//! | Evict | create of `pods/eviction`, or delete of the pod |
-//! | RecordEvent | create or patch of `events`, of either group; and to be a service account |
-//! | Scale | get of the object, update or patch of its `scale` |
-//! | SetSchedulable, Rollback | patch |
-//! | Logs, Describe | get of `pods/log` |
-//! | Exec | create of `pods/exec`, or of `pods/attach` |
-//! | Inspect | get of the pod |
-//! | ImportImage, ListImages | create, list of `images.bulkhead.io` |
-//! | CreateToken, ListTokens, RevokeToken | create (the name is the role), list, delete of `tokens.bulkhead.io` |
-//! | CreateServiceAccountToken | create of `serviceaccounts/token` |
-//! | Members, RemoveMember | list, delete of `members.bulkhead.io` |
-//! | Backup, Restore | everything: one shows all Secrets, the other brings all roles |
-//! | IssueCertificate | create of `certificates.bulkhead.io`, impersonate of the user and each group |
-//! | RenewCertificate | nothing, as long as the end stays; for a later one renew of `certificates.bulkhead.io` |
-//! | RotateCa | everything: whoever holds the CA's key is the cluster |
-//! | RevokeCertificates, ListRevocations | delete (the name is the identity), list of `certificates.bulkhead.io` |
-//! | ReviewAccess, ReviewRules | nothing of oneself; of others create of `subjectaccessreviews`, or impersonate of the user and each group |
-//! | ReviewToken | create of `tokenreviews` |
-//! | Version, WhoAmI | nothing |
+//! | Apply | `create` or `patch` on each object (`update` in mode REPLACE); `patch` on `pods/ephemeralcontainers` in mode DEBUG and on `pods/resize` in mode RESIZE; `update` on `namespaces/finalize` in mode FINALIZE; `delete` on pruned objects; for roles and bindings, every permission that they grant |
+//! | Undo | `get`, and the permissions for applying the earlier revision |
+//! | Get, Why, History | `get` |
+//! | List, Watch | `list`, `watch`; for Secrets also `get`, because the response contains their values |
+//! | Top | `list` on pods or nodes |
+//! | Delete | `delete` on each object |
+//! | Evict | `create` on `pods/eviction`, or `delete` on the pod |
+//! | RecordEvent | `create` or `patch` on `events` in either API group; the caller must be a ServiceAccount |
+//! | Scale | `get` on the object, and `update` or `patch` on its `scale` |
+//! | SetSchedulable, Rollback | `patch` |
+//! | Logs, Describe | `get` on `pods/log` |
+//! | Exec | `create` on `pods/exec` or `pods/attach` |
+//! | Inspect | `get` on the pod |
+//! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
+//! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
+//! | CreateServiceAccountToken | `create` on `serviceaccounts/token` |
+//! | Members, RemoveMember | `list`, `delete` on `members.bulkhead.io` |
+//! | Backup, Restore | all permissions, because a backup exposes all Secrets and a restore replaces all roles |
+//! | IssueCertificate | `create` on `certificates.bulkhead.io`, and `impersonate` on the user and each group |
+//! | RenewCertificate | none if the expiry stays the same; `renew` on `certificates.bulkhead.io` to extend it |
+//! | RotateCa | all permissions, because the CA's key controls the whole cluster |
+//! | RevokeCertificates, ListRevocations | `delete` (the resource name is the identity), `list` on `certificates.bulkhead.io` |
+//! | ReviewAccess, ReviewRules | none for the caller itself; otherwise `create` on `subjectaccessreviews`, or `impersonate` on the user and each group |
+//! | ReviewToken | `create` on `tokenreviews` |
+//! | Version, WhoAmI | none |
 
 use model::selector::Fields;
 use model::{Kind, default, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Key, Operation};
 use proto::v1::{Object, ObjectMeta, PolicyRule};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{
     ApplyItem, CreateServiceAccountTokenRequest, CreateTokenRequest, DeleteRequest, IssueCertificateRequest,
     PodRef, RollbackRequest, ScaleRequest, SetSchedulableRequest, open,
@@ -42,8 +43,8 @@ use state::rbac::defaults::{self, OWN_GROUP};
 use state::rbac::{self, Access, Who};
 use tonic::Status;
 
-use super::answered;
-use crate::admission::made_uid;
+use super::request::answered;
+use super::{keys, made_uid};
 
 /// One authorization requirement of a call.
 #[derive(Clone, Debug, PartialEq)]
@@ -87,14 +88,14 @@ fn own(verb: &str, resource: &str, name: &str) -> Access {
     }
 }
 
-pub(super) fn object(verb: &str, key: Option<&Key>) -> Result<Vec<Need>, Status> {
-    let (kind, key) = super::key(key)?;
+pub(crate) fn object(verb: &str, key: Option<&Key>) -> Result<Vec<Need>, Status> {
+    let (kind, key) = keys::key(key)?;
     Ok(one(Access::to(verb, kind, &key.namespace, &key.name)))
 }
 
 /// The requirements of a list or a watch.
-pub(super) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Result<Vec<Need>, Status> {
-    let kind = super::kind(kind)?;
+pub(crate) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Result<Vec<Need>, Status> {
+    let kind = keys::kind(kind)?;
     // As in Kubernetes, selecting one object by name needs permission only for that object. An invalid selector is rejected later, with
     // its reason.
     let fields = Fields::parse(fields).unwrap_or_default();
@@ -107,7 +108,7 @@ pub(super) fn many(verb: &str, kind: &str, namespace: &str, fields: &str) -> Res
 }
 
 /// The requirements of an apply before its roles and bindings are merged. `request` is the request ID.
-pub(super) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
+pub(crate) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
     let all: Vec<&Object> = items.iter().filter_map(|item| item.object.as_ref()).collect();
     let mut needs = writes(items, request, state);
     for (item, given) in items.iter().enumerate() {
@@ -123,14 +124,14 @@ pub(super) fn apply(items: &[ApplyItem], request: &str, state: &State) -> Vec<Ne
 
 /// The permission to write each object. A retry of the request that created an object counts as a create again, as long as the state
 /// remembers its reply.
-pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
+pub(crate) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<Need> {
     let mut needs = Vec::with_capacity(items.len());
     for (item, given) in items.iter().enumerate() {
         let Some(object) = given.object.as_ref() else {
             continue;
         };
         let Some(kind) = object::try_kind(object) else {
-            continue; // refused with its reason later
+            continue; // admission rejects an object without a kind
         };
         let key = key_of(kind, object);
         let made_before = || {
@@ -139,27 +140,29 @@ pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
                 && answered(state, request).is_some()
         };
         let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
-        let subresource = match given.mode.as_str() {
-            "STATUS" => Some(to("update").part("status")),
-            "PATCH_STATUS" => Some(to("patch").part("status")),
-            "FINALIZE" => Some(to("update").part("finalize")),
+        // An unknown mode needs the permissions of an apply. Admission rejects it later.
+        let mode = ApplyMode::parse(&given.mode).unwrap_or(ApplyMode::Apply);
+        let subresource = match mode {
+            ApplyMode::Status => Some(to("update").part("status")),
+            ApplyMode::PatchStatus => Some(to("patch").part("status")),
+            ApplyMode::Finalize => Some(to("update").part("finalize")),
             _ => None,
         };
         if let Some(access) = subresource {
             needs.push(right(item, access));
             continue;
         }
-        let verb = match (given.mode.as_str(), state.contains(&key)) {
-            (_, false) | ("CREATE", _) => "create",
+        let verb = match (mode, state.contains(&key)) {
+            (_, false) | (ApplyMode::Create, _) => "create",
             (_, true) if made_before() => "create",
-            ("REPLACE", true) => "update",
+            (ApplyMode::Replace, true) => "update",
             (_, true) => "patch",
         };
         needs.push(right(
             item,
-            match given.mode.as_str() {
-                "DEBUG" => to(verb).part("ephemeralcontainers"),
-                "RESIZE" => to(verb).part("resize"),
+            match mode {
+                ApplyMode::Debug => to(verb).part("ephemeralcontainers"),
+                ApplyMode::Resize => to(verb).part("resize"),
                 _ => to(verb),
             },
         ));
@@ -169,7 +172,7 @@ pub(super) fn writes(items: &[ApplyItem], request: &str, state: &State) -> Vec<N
 
 /// The permissions that the merged roles and bindings of an apply grant. A manifest may omit the role of a binding or the rules of a role,
 /// which then keep their stored values.
-pub(super) fn given(items: &[ApplyItem], operations: &[Operation], state: &State) -> Vec<Need> {
+pub(crate) fn given(items: &[ApplyItem], operations: &[Operation], state: &State) -> Vec<Need> {
     let written = operations.iter().filter_map(|operation| {
         let object = match operation.operation.as_ref()? {
             Op::Put(put) => put.object.as_ref()?,
@@ -218,7 +221,7 @@ fn give(with: &[&Object], state: &State, kind: Kind, key: &Key, object: &Object)
             or: Access::to("escalate", kind, &key.namespace, &key.name),
         });
     }
-    let (role, subjects) = rbac::binding(&object)?; // without a role: refused with its reason later
+    let (role, subjects) = rbac::binding(&object)?; // validation rejects a binding without a role
     let before = live.as_ref().and_then(rbac::binding);
     let same_role = |other: &proto::v1::RoleRef| other.kind == role.kind && other.name == role.name;
     if before.is_some_and(|(other, before)| same_role(other) && before == subjects) {
@@ -251,7 +254,7 @@ fn given_by_role(role: &Object, rules: &[PolicyRule], live: Option<&Object>) -> 
     let before = live.and_then(rbac::rules);
     let gathers = rbac::aggregation_rule(role);
     if gathers.is_some() && live.and_then(rbac::aggregation_rule) != gathers {
-        return Some(defaults::everything()); // as in Kubernetes: it can gather anything
+        return Some(defaults::everything()); // as in Kubernetes: aggregation can add any rule
     }
     // The rules in the manifest of an aggregated role are not written.
     let rules: &[PolicyRule] = if gathers.is_some() { &[] } else { rules };
@@ -267,7 +270,7 @@ fn given_by_role(role: &Object, rules: &[PolicyRule], live: Option<&Object>) -> 
 }
 
 /// Returns whether the call only renews Leases. Leader election does that every few seconds, which would flood the audit log.
-pub(super) fn renews(needs: &[Need]) -> bool {
+pub(crate) fn renews(needs: &[Need]) -> bool {
     let (group, resource) = (Kind::Lease.group(), Kind::Lease.plural());
     let mut needs = needs.iter().peekable();
     needs.peek().is_some()
@@ -280,16 +283,16 @@ pub(super) fn renews(needs: &[Need]) -> bool {
         })
 }
 
-pub(super) fn delete(request: &DeleteRequest) -> Vec<Need> {
+pub(crate) fn delete(request: &DeleteRequest) -> Vec<Need> {
     let targets = request.targets.iter().enumerate();
     let needs = targets.filter_map(|(item, target)| {
-        let (kind, key) = super::key(target.key.as_ref()).ok()?; // refused with its reason later
+        let (kind, key) = keys::key(target.key.as_ref()).ok()?; // admission rejects an invalid key
         Some(right(item, Access::to("delete", kind, &key.namespace, &key.name)))
     });
     needs.collect()
 }
 
-pub(super) fn deletes<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<Need> {
+pub(crate) fn deletes<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<Need> {
     let needs = objects.filter_map(|object| {
         let kind = object::try_kind(object)?;
         let key = key_of(kind, object);
@@ -299,8 +302,8 @@ pub(super) fn deletes<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<Need
 }
 
 /// The permission to delete a pod also allows the weaker eviction.
-pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<Need>, Status> {
-    let (kind, key) = super::key(pod)?;
+pub(crate) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<Need>, Status> {
+    let (kind, key) = keys::key(pod)?;
     let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
     Ok(one(match rbac::allows(state, who, &to("delete")) {
         Some(_) => to("delete"),
@@ -309,7 +312,7 @@ pub(super) fn evict(state: &State, who: &Who, pod: Option<&Key>) -> Result<Vec<N
 }
 
 /// Kubernetes serves Events in two API groups, and a role names only the group that its client writes to.
-pub(super) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) -> Vec<Need> {
+pub(crate) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) -> Vec<Need> {
     let older = Access::to(verb, Kind::Event, &event.namespace, &event.name);
     let newer = Access {
         group: "events.k8s.io".to_owned(),
@@ -322,8 +325,8 @@ pub(super) fn event(state: &State, who: &Who, verb: &str, event: &ObjectMeta) ->
 }
 
 /// `kubectl scale` patches and autoscalers update. Both have the same effect, so either verb is sufficient.
-pub(super) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<Vec<Need>, Status> {
-    let (kind, key) = super::key(request.key.as_ref())?;
+pub(crate) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<Vec<Need>, Status> {
+    let (kind, key) = keys::key(request.key.as_ref())?;
     let to = |verb| Access::to(verb, kind, &key.namespace, &key.name);
     let change = match rbac::allows(state, who, &to("patch").part("scale")) {
         Some(_) => to("patch"),
@@ -332,13 +335,13 @@ pub(super) fn scale(state: &State, who: &Who, request: &ScaleRequest) -> Result<
     Ok(vec![right(0, to("get")), right(0, change.part("scale"))])
 }
 
-pub(super) fn set_schedulable(request: &SetSchedulableRequest) -> Vec<Need> {
+pub(crate) fn set_schedulable(request: &SetSchedulableRequest) -> Vec<Need> {
     let nodes = request.nodes.iter().enumerate();
     let needs = nodes.map(|(item, name)| right(item, Access::to("patch", Kind::Node, "", name)));
     needs.collect()
 }
 
-pub(super) fn rollback(request: &RollbackRequest) -> Result<Vec<Need>, Status> {
+pub(crate) fn rollback(request: &RollbackRequest) -> Result<Vec<Need>, Status> {
     object("patch", request.key.as_ref())
 }
 
@@ -356,10 +359,11 @@ fn pod(call: &open::Call, namespace: &str, name: &str) -> Access {
     }
 }
 
-pub(super) fn of_pod(call: &open::Call, reference: Option<&PodRef>) -> Result<Vec<Need>, Status> {
-    let reference = reference.ok_or_else(|| Status::invalid_argument("the call names no pod"))?;
+pub(crate) fn of_pod(call: &open::Call, reference: Option<&PodRef>) -> Result<Vec<Need>, Status> {
+    let reference =
+        reference.ok_or_else(|| Status::invalid_argument("the request does not specify a pod"))?;
     let key = object::key_of(Kind::Pod, &reference.namespace, &reference.name);
-    let (_, key) = super::key(Some(&key))?;
+    let (_, key) = keys::key(Some(&key))?;
     Ok(one(pod(call, &key.namespace, &key.name)))
 }
 
@@ -372,56 +376,56 @@ pub(crate) fn passed_on(state: &State, call: &open::Call, pod_uid: &str) -> Opti
     (key.kind == Kind::Pod.as_str()).then(|| pod(call, &key.namespace, &key.name))
 }
 
-pub(super) fn images(verb: &str) -> Vec<Need> {
+pub(crate) fn images(verb: &str) -> Vec<Need> {
     one(own(verb, "images", ""))
 }
 
-pub(super) fn create_token(request: &CreateTokenRequest) -> Vec<Need> {
+pub(crate) fn create_token(request: &CreateTokenRequest) -> Vec<Need> {
     one(own("create", "tokens", &request.role))
 }
 
-pub(super) fn tokens(verb: &str, id: &str) -> Vec<Need> {
+pub(crate) fn tokens(verb: &str, id: &str) -> Vec<Need> {
     one(own(verb, "tokens", id))
 }
 
-pub(super) fn account_token(request: &CreateServiceAccountTokenRequest) -> Result<Vec<Need>, Status> {
-    let (_, key) = super::key(Some(&account_key(request)))?;
+pub(crate) fn account_token(request: &CreateServiceAccountTokenRequest) -> Result<Vec<Need>, Status> {
+    let (_, key) = keys::key(Some(&account_key(request)))?;
     let account = Access::to("create", Kind::ServiceAccount, &key.namespace, &key.name);
     Ok(one(account.part("token")))
 }
 
 /// Returns the key of the ServiceAccount in a token request.
-pub(super) fn account_key(request: &CreateServiceAccountTokenRequest) -> Key {
+pub(crate) fn account_key(request: &CreateServiceAccountTokenRequest) -> Key {
     object::key_of(Kind::ServiceAccount, &request.namespace, &request.name)
 }
 
-pub(super) fn members(verb: &str, name: &str) -> Vec<Need> {
+pub(crate) fn members(verb: &str, name: &str) -> Vec<Need> {
     one(own(verb, "members", name))
 }
 
 /// The permission that only administrators have.
-pub(super) fn everything() -> Vec<Need> {
+pub(crate) fn everything() -> Vec<Need> {
     one(Access::everything())
 }
 
-pub(super) fn issue(request: &IssueCertificateRequest) -> Vec<Need> {
+pub(crate) fn issue(request: &IssueCertificateRequest) -> Vec<Need> {
     let mut needs = one(own("create", "certificates", &request.name));
     needs.extend(impersonate(&request.name, &request.groups));
     needs
 }
 
-pub(super) fn certificates(verb: &str, identity: &str) -> Vec<Need> {
+pub(crate) fn certificates(verb: &str, identity: &str) -> Vec<Need> {
     one(certificate(verb, identity))
 }
 
 /// A permission on the certificates of a user.
-pub(super) fn certificate(verb: &str, identity: &str) -> Access {
+pub(crate) fn certificate(verb: &str, identity: &str) -> Access {
     own(verb, "certificates", identity)
 }
 
 /// The requirements of an access review for this user and these groups; if both are empty, the review is about the caller. The caller needs
 /// Kubernetes' permission to create the review, or the permission to impersonate the subject.
-pub(super) fn review(
+pub(crate) fn review(
     state: &State,
     who: &Who,
     (user, groups): (&str, &[String]),
@@ -439,7 +443,7 @@ pub(super) fn review(
     }
 }
 
-pub(super) fn review_token() -> Vec<Need> {
+pub(crate) fn review_token() -> Vec<Need> {
     one(of_reviews("authentication.k8s.io", "tokenreviews", ""))
 }
 
@@ -454,7 +458,7 @@ fn of_reviews(group: &str, resource: &str, namespace: &str) -> Access {
 }
 
 /// As in Kubernetes, users and groups are resources whose only verb is `impersonate`.
-pub(super) fn impersonate(user: &str, groups: &[String]) -> Vec<Need> {
+pub(crate) fn impersonate(user: &str, groups: &[String]) -> Vec<Need> {
     let to = |resource: &str, namespace: &str, name: &str| {
         right(
             0,
