@@ -30,7 +30,3 @@ pub mod sandbox;
 pub mod seccomp;
 pub mod signal;
 pub mod spec;
-
-#[cfg(test)]
-#[path = "../oci/tests/skip/mod.rs"]
-mod skip;

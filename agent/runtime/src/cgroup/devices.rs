@@ -229,7 +229,7 @@ mod tests {
         match sys::bpf::load_device_program(&program) {
             Ok(_) => {}
             Err(error) if error.raw_os_error() == Some(nix::libc::EPERM) => {
-                crate::skip::skip(
+                skip::skip(
                     "last_rule_that_fits_decides",
                     "no right to load eBPF programs here",
                 );

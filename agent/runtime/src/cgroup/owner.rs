@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn files_that_are_missing_are_no_error_and_others_stay() {
         if !nix::unistd::geteuid().is_root() {
-            return crate::skip::skip("files_that_are_missing_are_no_error_and_others_stay", "not root");
+            return skip::skip("files_that_are_missing_are_no_error_and_others_stay", "not root");
         }
         assert_eq!(
             files(None),

@@ -305,7 +305,7 @@ mod tests {
                 _ => by_paths(&layers, &upper, &work, None),
             };
             if tree.as_ref().is_err_and(older_kernel) && way == "descriptors" {
-                crate::skip::skip(
+                skip::skip(
                     "both_ways_of_making_an_overlay_show_the_layers",
                     "one of them: the kernel takes no descriptors for layers",
                 );

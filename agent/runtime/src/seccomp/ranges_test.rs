@@ -1,4 +1,4 @@
-#[path = "../../oci/tests/filter/mod.rs"]
+#[path = "../../oci/tests/oci/support/filter.rs"]
 mod filter;
 
 use proptest::prelude::*;

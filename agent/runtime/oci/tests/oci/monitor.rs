@@ -1,0 +1,4 @@
+//! Tests of the pod monitor process.
+
+mod hold;
+mod requests;
