@@ -8,8 +8,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::support::bundle;
-use crate::support::bundle::Bundle;
+use crate::support::bundle::{self, Bundle};
 
 fn started(name: &str) -> Bundle {
     let bundle = Bundle::new(name, "exec sleep 1000");

@@ -4,8 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::support::bundle;
-use crate::support::bundle::Bundle;
+use crate::support::bundle::{self, Bundle};
 
 /// Returns a host hook that records its state, environment and namespaces in the bundle directory.
 fn tells(bundle: &Bundle, point: &str) -> Value {

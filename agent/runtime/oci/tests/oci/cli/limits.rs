@@ -9,8 +9,7 @@ use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value, json};
 use skip::skip;
 
-use crate::support::bundle;
-use crate::support::bundle::Bundle;
+use crate::support::bundle::{self, Bundle};
 
 fn layout() -> Layout {
     Layout::detect().unwrap()

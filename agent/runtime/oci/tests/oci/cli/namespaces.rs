@@ -7,8 +7,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::support::bundle;
-use crate::support::bundle::Bundle;
+use crate::support::bundle::{self, Bundle};
 
 fn namespace(config: &mut Value, namespace: Value) {
     let list = config["linux"]["namespaces"].as_array_mut().unwrap();

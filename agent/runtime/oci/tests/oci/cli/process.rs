@@ -6,8 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::support::bundle;
-use crate::support::bundle::Bundle;
+use crate::support::bundle::{self, Bundle};
 
 /// Allowlists that predate openat2, faccessat2 and close_range are still in use. Without no_new_privs, loading a filter needs
 /// CAP_SYS_ADMIN, which this process lacks.

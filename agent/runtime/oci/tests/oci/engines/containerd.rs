@@ -8,8 +8,7 @@ use std::process::{Output, Stdio};
 use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value, json};
 
-use crate::support::engine;
-use crate::support::engine::{Daemon, GLUTTON, SERVICE, grpc, mask, outcome, runtime, wait_for};
+use crate::support::engine::{self, Daemon, GLUTTON, SERVICE, grpc, mask, outcome, runtime, wait_for};
 
 const IMAGE: &str = "docker.io/library/hello:1";
 

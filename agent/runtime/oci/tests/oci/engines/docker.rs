@@ -6,8 +6,7 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 
-use crate::support::engine;
-use crate::support::engine::{Daemon, GLUTTON, SERVICE, mask, outcome, runtime, wait_for};
+use crate::support::engine::{self, Daemon, GLUTTON, SERVICE, mask, outcome, runtime, wait_for};
 
 /// Debian's client. Another one may come first in PATH.
 const CLIENT: &str = "/usr/bin/docker";

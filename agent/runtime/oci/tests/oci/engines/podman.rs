@@ -10,8 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::engine;
-use crate::support::engine::{SERVICE, mask, outcome, runtime, wait_for};
+use crate::support::engine::{self, SERVICE, mask, outcome, runtime, wait_for};
 
 struct Podman {
     temp: TempDir,

@@ -8,8 +8,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::engine;
-use crate::support::engine::{Daemon, SERVICE, runtime, wait_for};
+use crate::support::engine::{self, Daemon, SERVICE, runtime, wait_for};
 
 /// A UID that no other user or test has.
 const USER: u32 = 64_901;

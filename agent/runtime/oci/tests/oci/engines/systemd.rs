@@ -15,8 +15,7 @@ use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value as Json, json};
 
 use crate::support::bundle::Bundle;
-use crate::support::engine;
-use crate::support::engine::Daemon;
+use crate::support::engine::{self, Daemon};
 
 const BUS: &str = "<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen>\
     <auth>EXTERNAL</auth><policy context=\"default\"><allow user=\"*\"/><allow own=\"*\"/>\

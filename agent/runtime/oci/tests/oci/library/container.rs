@@ -14,7 +14,7 @@ use runtime::spec::{ContainerSpec, PidShare};
 use runtime::{capability, inspect};
 use serde_json::json;
 
-use crate::support::sandbox::{Ground, RANGE};
+use crate::support::sandbox::{Ground, RANGE, finish};
 
 #[test]
 fn pod_container_runs_in_its_own_namespaces_with_mapped_ids() {
@@ -505,7 +505,7 @@ fn further_processes_join_everything() {
     ]);
     let seccomp = spec.config.linux().as_ref().unwrap().seccomp().as_ref();
     let running = exec(ExecTarget::of(&init), &process, seccomp, &cgroup, stdio, &options).unwrap();
-    let (code, output) = crate::support::sandbox::finish(&running, read);
+    let (code, output) = finish(&running, read);
     assert_eq!(code, 7, "{output}");
     assert_eq!(output, "NoNewPrivs:\t1\nSeccomp:\t2\n4\n0\n");
     process.set_args(Some(vec!["nonsense".into()]));

@@ -12,7 +12,7 @@ use runtime::sandbox::Sandbox;
 use runtime::spec::{Rootfs, WRITABLE};
 use serde_json::json;
 
-use crate::support::sandbox::Ground;
+use crate::support::sandbox::{Ground, finish};
 
 #[test]
 fn created_container_waits_for_its_release() {
@@ -56,10 +56,7 @@ fn created_container_waits_for_its_release() {
     );
     container::release(&fifo).unwrap();
     assert!(matches!(container::release(&fifo), Err(ReleaseError::Gone)));
-    assert_eq!(
-        crate::support::sandbox::finish(&created.running, read),
-        (0, "started\n".to_owned())
-    );
+    assert_eq!(finish(&created.running, read), (0, "started\n".to_owned()));
     // A failing hook terminates the container and leaves nothing behind.
     let mut refuse = |_| Err("the hook says no".to_owned());
     let stdio = Stdio::null().unwrap();

@@ -10,8 +10,7 @@ use runtime::seccomp::{default_profile, prepare};
 use serde_json::json;
 use sys::seccomp::Instruction;
 
-use crate::support::filter;
-use crate::support::filter::{Data, I386, X86_64, number, run};
+use crate::support::filter::{self, Data, I386, X86_64, number, run};
 use crate::support::sandbox::Ground;
 
 const X32_BIT: u32 = 0x4000_0000;

@@ -1,6 +1,5 @@
 //! Tests held starts with a real monitor. Needs root, busybox (static), and permission to create cgroups.
 
-#[expect(dead_code, reason = "monitor.rs uses the rest")]
 use std::fs;
 use std::time::Duration;
 
@@ -9,8 +8,7 @@ use runtime::monitor::client::Client;
 use runtime::monitor::protocol::{Reply, Request};
 use runtime::spec::ContainerSpec;
 
-use crate::support::pod;
-use crate::support::pod::Pod;
+use crate::support::pod::{self, Pod};
 
 const SCRIPT: &str = "echo ran; sleep 1000";
 

@@ -8,8 +8,7 @@ use runtime::monitor::client::ClientError;
 use runtime::monitor::frame::Stream;
 use runtime::monitor::protocol::{Request, TerminalSize};
 
-use crate::support::pod;
-use crate::support::pod::{Pod, stderr_of, stdout_of};
+use crate::support::pod::{self, Pod, stderr_of, stdout_of};
 
 const LONG: Duration = Duration::from_secs(20);
 

@@ -24,21 +24,21 @@ use tempfile::TempDir;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A pod with its monitor.
-pub(super) struct Pod {
+pub(crate) struct Pod {
     temp: TempDir,
     directory: PathBuf,
-    pub(super) spec: SandboxSpec,
+    pub(crate) spec: SandboxSpec,
     child: RefCell<Child>,
     top: PathBuf,
 }
 
 impl Pod {
-    pub(super) fn start(name: &str) -> Pod {
+    pub(crate) fn start(name: &str) -> Pod {
         Self::start_with(name, None)
     }
 
     /// Starts a fenced pod.
-    pub(super) fn fenced(name: &str, grace_ms: u64) -> Pod {
+    pub(crate) fn fenced(name: &str, grace_ms: u64) -> Pod {
         Self::start_with(name, Some(FenceSpec { grace_ms }))
     }
 
@@ -107,28 +107,28 @@ impl Pod {
         }
     }
 
-    pub(super) fn directory(&self) -> &Path {
+    pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    pub(super) fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         Client::connect(self.directory()).unwrap()
     }
 
-    pub(super) fn raw(&self) -> UnixStream {
+    pub(crate) fn raw(&self) -> UnixStream {
         UnixStream::connect(self.directory().join("monitor.sock")).unwrap()
     }
 
-    pub(super) fn monitor_pid(&self) -> u32 {
+    pub(crate) fn monitor_pid(&self) -> u32 {
         self.child.borrow().id()
     }
 
-    pub(super) fn monitor_log(&self) -> String {
+    pub(crate) fn monitor_log(&self) -> String {
         fs::read_to_string(self.directory().join("monitor.log")).unwrap_or_default()
     }
 
     /// A container that runs a shell script.
-    pub(super) fn container(&self, id: &str, script: &str) -> ContainerSpec {
+    pub(crate) fn container(&self, id: &str, script: &str) -> ContainerSpec {
         let base = self.temp.path().join("containers").join(id);
         for directory in ["upper", "work", "log"] {
             fs::create_dir_all(base.join(directory)).unwrap();
@@ -162,12 +162,12 @@ impl Pod {
         }
     }
 
-    pub(super) fn log(&self, id: &str) -> PathBuf {
+    pub(crate) fn log(&self, id: &str) -> PathBuf {
         self.temp.path().join("containers").join(id).join("log/0.log")
     }
 
     #[track_caller]
-    pub(super) fn wait_until(&self, what: &str, condition: impl Fn() -> bool) {
+    pub(crate) fn wait_until(&self, what: &str, condition: impl Fn() -> bool) {
         let begin = Instant::now();
         while !condition() {
             assert!(
@@ -179,13 +179,13 @@ impl Pod {
         }
     }
 
-    pub(super) fn wait_log(&self, id: &str, text: &str) {
+    pub(crate) fn wait_log(&self, id: &str, text: &str) {
         self.wait_until(text, || {
             fs::read_to_string(self.log(id)).is_ok_and(|log| log.contains(text))
         });
     }
 
-    pub(super) fn wait_exit(&self, id: &str) -> Exit {
+    pub(crate) fn wait_exit(&self, id: &str) -> Exit {
         let mut client = self.client();
         let begin = Instant::now();
         let mut seen = None;
@@ -213,12 +213,12 @@ impl Pod {
         Cgroup::open(&Layout::detect().unwrap(), &self.spec.cgroup.path).unwrap()
     }
 
-    pub(super) fn cgroup_exists(&self) -> bool {
+    pub(crate) fn cgroup_exists(&self) -> bool {
         self.cgroup().exists()
     }
 
     /// Returns the names of the pod's child cgroups.
-    pub(super) fn cgroup_children(&self) -> Vec<String> {
+    pub(crate) fn cgroup_children(&self) -> Vec<String> {
         let mut names: Vec<String> = self
             .cgroup()
             .directories()
@@ -234,7 +234,7 @@ impl Pod {
     }
 
     /// Whether a process of this pod's users has `text` in its command line.
-    pub(super) fn finds_process(&self, text: &str) -> bool {
+    pub(crate) fn finds_process(&self, text: &str) -> bool {
         use std::os::unix::fs::MetadataExt;
         let users = self.spec.users.unwrap();
         let range = users.start..users.start + users.count;
@@ -261,26 +261,26 @@ impl Pod {
             .sum()
     }
 
-    pub(super) fn monitor_rss_kib(&self) -> u64 {
+    pub(crate) fn monitor_rss_kib(&self) -> u64 {
         self.monitor_field("status", "VmRSS")
     }
 
     /// Returns the monitor's private dirty memory, in KiB.
-    pub(super) fn monitor_private_kib(&self) -> u64 {
+    pub(crate) fn monitor_private_kib(&self) -> u64 {
         self.monitor_field("smaps_rollup", "Private_Dirty")
     }
 
-    pub(super) fn kill_monitor(&self) {
+    pub(crate) fn kill_monitor(&self) {
         self.child.borrow_mut().kill().unwrap();
         self.child.borrow_mut().wait().unwrap();
     }
 
-    pub(super) fn monitor_exit(&self) -> Option<i32> {
+    pub(crate) fn monitor_exit(&self) -> Option<i32> {
         self.child.borrow_mut().wait().unwrap().code()
     }
 
     /// Shuts down normally and asserts that nothing remains.
-    pub(super) fn shutdown(self) {
+    pub(crate) fn shutdown(self) {
         self.client().shutdown().unwrap();
         assert_eq!(self.monitor_exit(), Some(0), "{}", self.monitor_log());
         assert!(!self.cgroup_exists());
@@ -307,13 +307,13 @@ impl Drop for Pod {
     }
 }
 
-pub(super) fn set_args(spec: &mut ContainerSpec, args: &[&str]) {
+pub(crate) fn set_args(spec: &mut ContainerSpec, args: &[&str]) {
     let mut process = spec.config.process().clone().unwrap();
     process.set_args(Some(args.iter().map(|arg| (*arg).to_owned()).collect()));
     spec.config.set_process(Some(process));
 }
 
-pub(super) fn limit_memory(spec: &mut ContainerSpec, bytes: i64) {
+pub(crate) fn limit_memory(spec: &mut ContainerSpec, bytes: i64) {
     let mut linux = spec.config.linux().clone().unwrap();
     let mut resources = linux.resources().clone().unwrap_or_default();
     let mut memory = resources.memory().unwrap_or_default();
@@ -324,7 +324,7 @@ pub(super) fn limit_memory(spec: &mut ContainerSpec, bytes: i64) {
 }
 
 /// Every frame up to the exit.
-pub(super) fn all(session: &mut Session) -> Vec<Stream> {
+pub(crate) fn all(session: &mut Session) -> Vec<Stream> {
     let mut frames = Vec::new();
     loop {
         let frame = session.receive().unwrap();
@@ -336,14 +336,14 @@ pub(super) fn all(session: &mut Session) -> Vec<Stream> {
     }
 }
 
-pub(super) fn ended(frames: &[Stream]) -> Ended {
+pub(crate) fn ended(frames: &[Stream]) -> Ended {
     match frames.last() {
         Some(Stream::Exit(ended)) => ended.clone(),
         other => panic!("the last frame is {other:?}"),
     }
 }
 
-pub(super) fn stdout_of(frames: &[Stream]) -> String {
+pub(crate) fn stdout_of(frames: &[Stream]) -> String {
     text_of(frames, |frame| {
         if let Stream::Stdout(bytes) = frame {
             bytes
@@ -353,7 +353,7 @@ pub(super) fn stdout_of(frames: &[Stream]) -> String {
     })
 }
 
-pub(super) fn stderr_of(frames: &[Stream]) -> String {
+pub(crate) fn stderr_of(frames: &[Stream]) -> String {
     text_of(frames, |frame| {
         if let Stream::Stderr(bytes) = frame {
             bytes

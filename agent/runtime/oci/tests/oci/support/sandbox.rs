@@ -30,7 +30,6 @@ pub(crate) struct Ground {
     pub(crate) temp: tempfile::TempDir,
     pub(crate) layout: Layout,
     pub(crate) parent: Cgroup,
-    pub(crate) name: String,
 }
 
 impl Ground {
@@ -49,12 +48,7 @@ impl Ground {
         let temp = tempfile::tempdir().unwrap();
         // The pod's mapped root user must be able to traverse this directory.
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let ground = Ground {
-            temp,
-            layout,
-            parent,
-            name,
-        };
+        let ground = Ground { temp, layout, parent };
         busybox(&ground.layer());
         ground
     }
