@@ -1,35 +1,28 @@
-//! The default profile: a list of what is allowed. What the kernel knows to be dangerous answers EPERM, all else, newer
-//! calls included, ENOSYS, upon which programs fall back.
+//! The default seccomp profile, an allow-list. Known dangerous system calls return EPERM. All others, including newer ones,
+//! return ENOSYS, which makes programs use a fallback.
 
 use oci_spec::runtime::{
     Arch, Capability, LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompArgBuilder,
     LinuxSeccompOperator, LinuxSyscall,
 };
 
-use super::calls::{ALLOWED, BY_CAPABILITY, Group, REFUSED};
+use super::calls::{ALLOWED, BY_CAPABILITY, DENIED, Group};
 
-/// Tells this version's default profile from those of others: a hash of its sources, so that nobody can forget to change it.
-pub const DEFAULT_EDITION: u64 =
-    fnv(concat!(include_str!("profile.rs"), include_str!("calls.rs")).as_bytes());
+/// Identifies the rules of [`default_profile`]. A monitor reports it to the agent, which sends its own profile explicitly if the
+/// values differ. It is also part of the filter cache's key.
+///
+/// Any change to the rules needs a value that no release has used; a test enforces that.
+pub const DEFAULT_EDITION: u64 = 0xf43e_eb4e_720d_97df;
 
-/// FNV-1a, which a compiler can work out.
-const fn fnv(mut bytes: &[u8]) -> u64 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    while let [first, rest @ ..] = bytes {
-        (hash, bytes) = ((hash ^ *first as u64).wrapping_mul(0x100_0000_01b3), rest);
-    }
-    hash
-}
-
-/// Domains of personality(2) that programs use: Linux, Linux 32 bit, both without address randomisation, and the query.
+/// Allowed personality(2) arguments: PER_LINUX and PER_LINUX32, each also with UNAME26, and the value that only reads.
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x20000, 0x20008, 0xffff_ffff];
 
-/// Socket families: unix, IPv4, IPv6, netlink, packet (which takes NET_RAW besides). The others are kernel code that
-/// hardly any program needs (AF_ALG and AF_VSOCK among them). `socketcall`, which hides the family in memory, is refused.
-const FAMILIES: [u64; 5] = [1, 2, 10, 16, 17];
+/// Allowed socket families: Unix, IPv4, IPv6, netlink and packet (which also needs CAP_NET_RAW). Few programs need the others,
+/// such as AF_ALG and AF_VSOCK. `socketcall` is denied, because it passes the family in memory, which a filter cannot read.
+const SOCKET_FAMILIES: [u64; 5] = [1, 2, 10, 16, 17];
 
 /// CLONE_NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET.
-const NAMESPACES: [u64; 7] = [
+const NAMESPACE_FLAGS: [u64; 7] = [
     0x2_0000,
     0x200_0000,
     0x400_0000,
@@ -39,9 +32,9 @@ const NAMESPACES: [u64; 7] = [
     0x4000_0000,
 ];
 
-/// ARM's own calls (arch/arm/include/uapi/asm/unistd.h): no 32-bit program comes to its `main` without the first, and
-/// what makes code as it runs needs the second. The others are calls of all with their arguments in another order.
-const ARM: [&str; 6] = [
+/// ARM-specific system calls (arch/arm/include/uapi/asm/unistd.h). Every 32-bit program needs `set_tls` at startup, and JIT
+/// compilers need `cacheflush`. The last three are variants of generic system calls with a different argument order.
+const ARM_SYSCALLS: [&str; 6] = [
     "set_tls",
     "cacheflush",
     "breakpoint",
@@ -67,7 +60,7 @@ fn rule(
     rule
 }
 
-fn argument(value: u64, value_two: Option<u64>, op: LinuxSeccompOperator) -> LinuxSeccompArg {
+fn first_argument(value: u64, value_two: Option<u64>, op: LinuxSeccompOperator) -> LinuxSeccompArg {
     let argument = LinuxSeccompArgBuilder::default()
         .index(0usize)
         .value(value)
@@ -79,13 +72,13 @@ fn argument(value: u64, value_two: Option<u64>, op: LinuxSeccompOperator) -> Lin
     argument.build().expect("every field has a default")
 }
 
-fn names(groups: &[Group]) -> impl Iterator<Item = &'static str> {
+fn syscall_names(groups: &[Group]) -> impl Iterator<Item = &'static str> {
     groups.iter().flat_map(|(_, names)| names.split_whitespace())
 }
 
-/// The default profile for a container with these capabilities.
+/// Builds the default profile for a container with these capabilities.
 pub fn default_profile(capabilities: &[Capability]) -> LinuxSeccomp {
-    let mut allowed: Vec<&str> = names(&ALLOWED).collect();
+    let mut allowed: Vec<&str> = syscall_names(&ALLOWED).collect();
     for (capability, names) in BY_CAPABILITY {
         if capabilities.contains(&capability) {
             allowed.extend(names.split_whitespace());
@@ -93,7 +86,7 @@ pub fn default_profile(capabilities: &[Capability]) -> LinuxSeccomp {
     }
     allowed.sort_unstable();
     allowed.dedup();
-    let refused = names(&REFUSED)
+    let denied = syscall_names(&DENIED)
         .filter(|name| allowed.binary_search(name).is_err())
         .map(str::to_owned)
         .collect();
@@ -104,7 +97,7 @@ pub fn default_profile(capabilities: &[Capability]) -> LinuxSeccomp {
             None,
             vec![],
         ),
-        rule(refused, LinuxSeccompAction::ScmpActErrno, Some(EPERM), vec![]),
+        rule(denied, LinuxSeccompAction::ScmpActErrno, Some(EPERM), vec![]),
     ];
     let allow = LinuxSeccompAction::ScmpActAllow;
     let equal = LinuxSeccompOperator::ScmpCmpEq;
@@ -113,30 +106,30 @@ pub fn default_profile(capabilities: &[Capability]) -> LinuxSeccomp {
             vec!["personality".into()],
             allow,
             None,
-            vec![argument(persona, None, equal)],
+            vec![first_argument(persona, None, equal)],
         ));
     }
-    for family in FAMILIES {
+    for family in SOCKET_FAMILIES {
         rules.push(rule(
             vec!["socket".into()],
             allow,
             None,
-            vec![argument(family, None, equal)],
+            vec![first_argument(family, None, equal)],
         ));
     }
     if cfg!(target_arch = "aarch64") {
-        rules.push(rule(ARM.map(str::to_owned).into(), allow, None, vec![]));
+        rules.push(rule(ARM_SYSCALLS.map(str::to_owned).into(), allow, None, vec![]));
     }
     if !allowed.contains(&"clone") {
         let masked = LinuxSeccompOperator::ScmpCmpMaskedEq;
-        let all = NAMESPACES.iter().sum();
+        let all = NAMESPACE_FLAGS.iter().sum();
         rules.push(rule(
             vec!["clone".into()],
             allow,
             None,
-            vec![argument(all, Some(0), masked)],
+            vec![first_argument(all, Some(0), masked)],
         ));
-        // clone3 hides its flags in memory: not listed, so ENOSYS, upon which the C library takes clone.
+        // A filter cannot read the flags of clone3, so it stays unlisted. It returns ENOSYS, and libc falls back to clone.
     }
     let mut profile = LinuxSeccomp::default();
     profile
@@ -148,7 +141,7 @@ pub fn default_profile(capabilities: &[Capability]) -> LinuxSeccomp {
     profile
 }
 
-/// The native architecture and those whose programs its kernel runs too: a filter for one alone would let the others by.
+/// Returns the native architecture and the compatibility ABIs that its kernel also runs, so that the rules cover all of them.
 fn architectures() -> Vec<Arch> {
     if cfg!(target_arch = "x86_64") {
         vec![Arch::ScmpArchX86_64, Arch::ScmpArchX86, Arch::ScmpArchX32]
@@ -156,5 +149,69 @@ fn architectures() -> Vec<Arch> {
         vec![Arch::ScmpArchAarch64, Arch::ScmpArchArm]
     } else {
         vec![Arch::ScmpArchNative]
+    }
+}
+
+#[cfg(all(test, target_arch = "x86_64"))]
+mod tests {
+    use super::*;
+    use crate::capability;
+
+    /// Every edition so far, oldest first, with the hash of its rules. Append a row when the rules change; never edit one.
+    const EDITIONS: &[(u64, u64)] = &[(0xf43e_eb4e_720d_97df, 0xa72c_11f0_48f9_6f2d)];
+
+    /// Formats a profile with one line per system call and rule, regardless of how the source orders or groups them.
+    fn canonical_text(profile: &LinuxSeccomp) -> String {
+        let mut lines = Vec::new();
+        for rule in profile.syscalls().iter().flatten() {
+            let mut action = format!("{:?} {:?}", rule.action(), rule.errno_ret());
+            for arg in rule.args().iter().flatten() {
+                action += &format!(
+                    " {} {:?} {} {:?}",
+                    arg.index(),
+                    arg.op(),
+                    arg.value(),
+                    arg.value_two()
+                );
+            }
+            lines.extend(rule.names().iter().map(|name| format!("{name} {action}\n")));
+        }
+        lines.sort();
+        format!(
+            "{:?} {:?} {:?} {:?}\n{}",
+            profile.default_action(),
+            profile.default_errno_ret(),
+            profile.architectures(),
+            profile.flags(),
+            lines.concat()
+        )
+    }
+
+    fn fnv1a(text: &str) -> u64 {
+        text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+        })
+    }
+
+    #[test]
+    fn changed_rules_require_a_new_edition() {
+        let mut text = canonical_text(&default_profile(&[]));
+        for (capability, _) in capability::ALL {
+            text += &canonical_text(&default_profile(&[capability]));
+        }
+        text += &ARM_SYSCALLS.join(" ");
+        let hash = fnv1a(&text);
+        let (current, earlier) = EDITIONS.split_last().unwrap();
+        assert_eq!(
+            *current,
+            (DEFAULT_EDITION, hash),
+            "the rules changed: set DEFAULT_EDITION to {hash:#x} and append a row to EDITIONS"
+        );
+        assert!(
+            earlier
+                .iter()
+                .all(|(edition, rules)| *edition != DEFAULT_EDITION || *rules == hash),
+            "an earlier release used this edition for different rules"
+        );
     }
 }

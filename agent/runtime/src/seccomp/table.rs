@@ -2,27 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use super::calls::{ALLOWED, BY_CAPABILITY, Group, REFUSED, STRICTER};
+use super::calls::{ALLOWED, BY_CAPABILITY, DENIED, DIFFERENCES, Group};
 use crate::capability;
 
 const HEAD: &str = "\
-# The default seccomp profile
+# Default seccomp profile
 
-Made from the profile's own tables (`agent/runtime/src/seccomp/calls.rs`); a test compares. It is a list of what is allowed: a
-call that is not listed here, one of a newer kernel say, answers ENOSYS. What is refused answers EPERM. In a container with a
-capability the calls named beside it are allowed too; each other layer still applies to them. All of it holds for calls by
-the numbers of x86-64, x86 and x32 alike.
+Every container runs with this profile unless its security context disables it with `seccompProfile: {type: Unconfined}`.
 
-`seccompProfile: {type: Unconfined}` takes the profile away.
+The profile is an allow-list. A denied system call returns EPERM. An unlisted system call, such as one from a newer kernel,
+returns ENOSYS. If a container has a capability that a row names, the filter allows that system call; the other
+[isolation layers](isolation.md) still apply. The rules cover the x86-64, x86 and x32 ABIs.
 
-| call | answer | why |
+This page is generated from `agent/runtime/src/seccomp/calls.rs`, and a test checks that it is current.
+
+## System calls
+
+| System call | Action | Reason |
 |---|---|---|
 ";
 
 const COMPARED: &str = "
-## Where Docker and containerd allow more
+## Differences from Docker and containerd
 
-| call | why not here |
+| System call | Difference and reason |
 |---|---|
 ";
 
@@ -30,22 +33,22 @@ const COMPARED: &str = "
 const BY_ARGUMENT: [(&str, &str, &str); 3] = [
     (
         "clone",
-        "allowed without new namespaces; with them by CAP_SYS_ADMIN",
-        "threads and processes need it; clone3 hides its flags in memory and answers ENOSYS, upon which C libraries take clone",
+        "allowed without namespace flags; CAP_SYS_ADMIN allows all flags",
+        "creates threads and processes; a filter cannot read the flags of clone3, so clone3 returns ENOSYS and libc falls back to clone",
     ),
     (
         "personality",
-        "allowed for Linux, 32 bit Linux, both without address randomisation, and the query",
-        "other personalities bring old, hardly tested kernel code back",
+        "allowed for PER_LINUX and PER_LINUX32, each with or without UNAME26, and for reading the current value",
+        "other personalities enable old, rarely tested kernel code",
     ),
     (
         "socket",
-        "allowed for unix, IPv4, IPv6, netlink and packet sockets",
-        "the other families are kernel code that hardly any program needs; socketcall, which hides the family, is refused",
+        "allowed for Unix, IPv4, IPv6, netlink and packet sockets",
+        "few programs need other address families; socketcall is denied, because a filter cannot read its arguments",
     ),
 ];
 
-/// The whole page, in Markdown.
+/// Renders `docs/seccomp.md`.
 pub fn table() -> String {
     let mut rows: BTreeMap<&str, (String, &str)> = BTreeMap::new();
     let mut add = |groups: &[Group], answer: &str| {
@@ -56,12 +59,12 @@ pub fn table() -> String {
         }
     };
     add(&ALLOWED, "allowed");
-    add(&REFUSED, "EPERM");
+    add(&DENIED, "EPERM");
     for (capability, names) in BY_CAPABILITY {
         for name in names.split_whitespace() {
             let (answer, _) = rows.entry(name).or_insert((
                 "ENOSYS".to_owned(),
-                "newer form of a refused call: with ENOSYS programs take the older one",
+                "newer variant of a denied system call; ENOSYS makes programs fall back to the older one",
             ));
             let but = if answer.contains("CAP_") {
                 " or"
@@ -78,6 +81,8 @@ pub fn table() -> String {
     let rows = rows
         .iter()
         .map(|(name, (answer, why))| format!("| {name} | {answer} | {why} |\n"));
-    let compared = STRICTER.iter().map(|(call, why)| format!("| {call} | {why} |\n"));
+    let compared = DIFFERENCES
+        .iter()
+        .map(|(call, why)| format!("| {call} | {why} |\n"));
     HEAD.to_owned() + &rows.collect::<String>() + COMPARED + &compared.collect::<String>()
 }
