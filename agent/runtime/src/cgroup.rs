@@ -83,7 +83,7 @@ pub enum CgroupError {
         name: String,
     },
     /// The host does not support the limit.
-    #[error("this machine cannot limit {what}")]
+    #[error("this host cannot limit {what}")]
     Unsupported {
         /// The field of the specification.
         what: String,
@@ -252,7 +252,7 @@ impl Cgroup {
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                     Err(source) => {
                         return Err(CgroupError::File {
-                            action: "make",
+                            action: "create",
                             path: directory,
                             value: None,
                             source,

@@ -182,7 +182,7 @@ pub enum StartError {
     },
     /// An image layer's file system cannot be idmapped into the container's user namespace.
     #[error(
-        "{} cannot be idmapped here: its file system has no idmapped mounts; give it a copy owned by the pod's ids",
+        "{} cannot be idmapped here: its file system has no idmapped mounts; use a copy that the pod's IDs own",
         .path.display()
     )]
     IdmapLayer {
@@ -220,7 +220,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The process died before exec: it was killed externally or ran out of memory.
-    #[error("the process ended before it became the program (code {code}); is its memory limit too small?")]
+    #[error("the process exited during container setup (code {code}); is its memory limit too small?")]
     Died {
         /// Exit code, 128 plus the signal.
         code: i32,
@@ -238,7 +238,7 @@ pub enum StartError {
     #[error("failed to enter the cgroup")]
     Cgroup(#[from] crate::cgroup::CgroupError),
     /// The container's user namespace could not be created.
-    #[error("failed to make the user namespace")]
+    #[error("failed to create the user namespace")]
     Users(#[source] crate::sandbox::SandboxError),
 }
 
@@ -312,7 +312,7 @@ pub fn create(
         nix::sys::stat::Mode::S_IRUSR | nix::sys::stat::Mode::S_IWUSR,
     )
     .map_err(io::Error::from)
-    .map_err(fail("make the FIFO"))?;
+    .map_err(fail("create the FIFO"))?;
     let result = (|| {
         // The container holds both ends, so its read never returns EOF, and `release` finds no reader after it dies.
         let release = fs::OpenOptions::new()
@@ -362,7 +362,7 @@ fn launch_with(
 #[non_exhaustive]
 pub enum ReleaseError {
     /// The container has exited or was already released.
-    #[error("cannot start a container that has stopped or runs already")]
+    #[error("cannot start a container that has stopped or is already running")]
     Gone,
     /// An operation on the FIFO failed.
     #[error("failed to write {}", .path.display())]

@@ -60,7 +60,7 @@ pub fn open_files(most: u64) -> PosixRlimit {
         .typ(PosixRlimitType::RlimitNofile)
         .soft(OPEN_FILES.min(most))
         .hard(OPEN_FILES_MAX.min(most));
-    limit.build().expect("every field is there")
+    limit.build().expect("all fields are set")
 }
 
 /// The deny-all rule that starts a list of device rules. `device_rules` are appended automatically.

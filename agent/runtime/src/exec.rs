@@ -52,7 +52,7 @@ pub fn exec_within(
             source,
         }
     };
-    let (kinds, user) = kinds(target.pid).map_err(host("look at the container's namespaces"))?;
+    let (kinds, user) = kinds(target.pid).map_err(host("inspect the container's namespaces"))?;
     if kinds & libc::CLONE_NEWNS == 0 && !options.shared_mounts {
         // Otherwise the process would get the caller's root.
         return Err(host("enter the container's mount namespace")(
@@ -66,7 +66,8 @@ pub fn exec_within(
         let root = fs::File::open(path).map_err(host("open the container's root"))?;
         Some(container::home(root.as_fd(), process.user().uid())?)
     };
-    let within = Within::of(&target.pid.to_string(), user).map_err(host("look at the container's users"))?;
+    let within =
+        Within::of(&target.pid.to_string(), user).map_err(host("inspect the container's user namespace"))?;
     let mut plan = container::plan_process(process, seccomp, cgroup, stdio, options, within, home)?;
     plan.joins_user = user;
     plan.process.personality = options.personality;
@@ -78,7 +79,7 @@ pub fn exec_within(
     let pidfd = target
         .pidfd
         .try_clone_to_owned()
-        .map_err(host("hold the container's process"))?;
+        .map_err(host("duplicate the container's pidfd"))?;
     if kinds != 0 {
         plan.joins.push((pidfd, kinds));
     }

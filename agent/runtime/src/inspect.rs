@@ -25,7 +25,7 @@ use crate::spec::ContainerSpec;
 #[non_exhaustive]
 pub enum InspectError {
     /// The process has exited.
-    #[error("process {pid} has ended")]
+    #[error("process {pid} has exited")]
     Gone {
         /// The PID.
         pid: i32,

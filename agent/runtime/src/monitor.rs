@@ -95,15 +95,15 @@ impl Process {
         // process has created a user namespace that denies setgroups.
         match sys::cred::setgroups(&[]) {
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
-            result => result.map_err(step("leave the groups"))?,
+            result => result.map_err(step("drop the supplementary groups"))?,
         }
         // Start a new session, so that signals to the agent's session do not reach the monitor.
         match sys::process::setsid() {
             // EPERM: the agent has already started the monitor as a process group leader.
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
-            result => result.map_err(step("begin a session"))?,
+            result => result.map_err(step("start a session"))?,
         }
-        let told = sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step("keep standard output"))?;
+        let told = sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step("duplicate standard output"))?;
         let layout = Layout::detect()?;
         Ok(Self { told, layout })
     }
@@ -114,9 +114,9 @@ impl Process {
         let signals = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT];
         sys::process::block_signals(&signals).map_err(step("block signals"))?;
         let signals = SignalFd::new(&signals).map_err(step("watch signals"))?;
-        sys::process::set_child_subreaper().map_err(step("become the parent of orphans"))?;
+        sys::process::set_child_subreaper().map_err(step("become a child subreaper"))?;
         let fence = spec.fence.map(Fence::new).transpose();
-        let fence = fence.map_err(step("make timers"))?;
+        let fence = fence.map_err(step("create the fence timers"))?;
         let sandbox = match warm {
             Some(warm) => Sandbox::of_warm(warm, &spec, &layout)?,
             None => Sandbox::create(&spec, &layout)?,

@@ -75,7 +75,7 @@ fn check_name(field: &'static str, name: &str) -> Result<(), RdtError> {
     if own || name.contains(['/', '\n', '\0']) {
         return Err(invalid(
             field,
-            format!("{name:?} is no name of a class of service"),
+            format!("{name:?} is not a valid class of service name"),
         ));
     }
     Ok(())
@@ -184,20 +184,20 @@ impl Group {
         let directory = root.join(name);
         let there = match fs::metadata(&directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            found => found.map_err(fail("look at", &directory))?.is_dir(),
+            found => found.map_err(fail("stat", &directory))?.is_dir(),
         };
         match (rdt.clos_id(), there) {
             // "MUST assign container to this `closID` and generate an error if directory does not exist".
             (Some(name), false) if lines(rdt)?.is_empty() => {
                 return Err(invalid(
                     "closID",
-                    format!("there is no class {name:?}, and no schema to make one"),
+                    format!("class {name:?} does not exist, and no schema is given to create it"),
                 ));
             }
             (None, true) => {
                 return Err(invalid(
                     "closID",
-                    format!("there is a class {id:?} of somebody else's already"),
+                    format!("class {id:?} already exists and belongs to another owner"),
                 ));
             }
             _ => {}
@@ -215,20 +215,20 @@ impl Group {
         let lines = lines(rdt)?;
         let schemata = self.directory.join("schemata");
         if self.made {
-            fs::create_dir(&self.directory).map_err(fail("make", &self.directory))?;
+            fs::create_dir(&self.directory).map_err(fail("create", &self.directory))?;
             self.write_schemata(&lines)?;
         } else if !lines.is_empty() {
             // "MUST compare `l3CacheSchema` and/or `memBwSchema` value with `schemata` file, and generate an error if
             // doesn't match".
             let holds = fs::read_to_string(&schemata).map_err(fail("read", &schemata))?;
             if let Some(line) = differs(&lines, &holds) {
-                let reason = format!("{} says otherwise than {line:?}", schemata.display());
+                let reason = format!("{} does not match {line:?}", schemata.display());
                 return Err(invalid("closID", reason));
             }
         }
         if let Some(path) = &self.monitoring {
             // This fails if the file system has no monitoring support, because the class then has no `mon_groups` directory.
-            fs::create_dir(path).map_err(fail("make", path))?;
+            fs::create_dir(path).map_err(fail("create", path))?;
         }
         Ok(())
     }

@@ -88,7 +88,7 @@ fn a_container_without_a_class_of_a_name_has_one_of_its_own() {
     let own = root.path().join("c1");
     let plain = rdt(json!({}));
     let group = Group::below(root.path(), &plain, "c1").unwrap();
-    assert!(!own.exists(), "looking makes nothing");
+    assert!(!own.exists(), "the lookup creates nothing");
     group.make(&plain).unwrap();
     assert!(!own.join("schemata").exists());
     group.enter(77).unwrap();
@@ -109,7 +109,7 @@ fn a_container_without_a_class_of_a_name_has_one_of_its_own() {
     group.update(&changed).unwrap();
     assert_eq!(fs::read_to_string(own.join("schemata")).unwrap(), "MB:0=30\n");
     let taken = said(Group::below(root.path(), &plain, "c1").unwrap_err());
-    assert!(taken.contains("somebody else's"), "{taken}");
+    assert!(taken.contains("another owner"), "{taken}");
 }
 
 /// With `closID`, a missing class is created from the schema and an existing class is compared with it. Without a schema, the

@@ -158,7 +158,7 @@ impl Sandbox {
             },
         )?;
         let entry = leaf.entry()?;
-        let (ours, theirs) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
+        let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
         let user = self.user();
         let highest = (0..64)
             .take_while(|bit| cred::has_bounding(*bit).is_ok())
@@ -229,11 +229,11 @@ impl Sandbox {
                 _ => failure = Some(io::ErrorKind::UnexpectedEof.into()),
             }
         }
-        process::wait_pid(helper).map_err(step("end a helper process"))?;
+        process::wait_pid(helper).map_err(step("wait for a helper process"))?;
         if let Some(pid) = pid {
             self.init = Some((
                 pid,
-                process::pidfd_open(pid).map_err(step("name the pod's init"))?,
+                process::pidfd_open(pid).map_err(step("open a pidfd for the pod's init"))?,
             ));
         }
         match (failure, pid) {
@@ -258,12 +258,12 @@ impl Sandbox {
         };
         match process::pidfd_send_signal(pidfd.as_fd(), libc::SIGKILL) {
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-            result => result.map_err(step("end the pod's init"))?,
+            result => result.map_err(step("kill the pod's init"))?,
         }
         match process::wait(pidfd.as_fd()) {
             // ECHILD: the caller reaps all of its children and has already reaped this one.
             Err(error) if error.raw_os_error() == Some(libc::ECHILD) => Ok(()),
-            result => result.map(drop).map_err(step("end the pod's init")),
+            result => result.map(drop).map_err(step("kill the pod's init")),
         }
     }
 

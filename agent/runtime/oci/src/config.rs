@@ -78,7 +78,7 @@ pub(super) fn parse<T: DeserializeOwned>(
     // runtime", which "SHOULD NOT fail".
     for name in unknown {
         warn(&format!(
-            "capability ignored: no variant for {name} in this kernel's list"
+            "capability ignored: no variant for {name} among the known capabilities"
         ));
     }
     Ok(parsed)
@@ -138,7 +138,7 @@ impl<'de> Visitor<'de> for UniqueVisitor {
         let mut map = Map::new();
         while let Some((name, Unique(value))) = entries.next_entry::<String, _>()? {
             if map.insert(name, value).is_some() {
-                return Err(A::Error::custom("a name is there twice"));
+                return Err(A::Error::custom("duplicate object key"));
             }
         }
         Ok(Value::Object(map))
@@ -205,7 +205,7 @@ fn check(config: &Spec) -> Result<(), OciError> {
     let version = config.version();
     if !is_known(version) {
         return Err(refused(format!(
-            "ociVersion: {version:?} is not a version that this runtime knows (1.x.y)"
+            "ociVersion: {version:?} is not supported; expected 1.x.y"
         )));
     }
     // config.md, Annotations: "Keys MUST NOT be an empty string". The type already guarantees string values.

@@ -45,7 +45,9 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
             let input = io::BufReader::with_capacity(PIECE_BYTES, io::stdin());
             unpack(input, directory.as_ref(), times)
         }
-        _ => Err(io::Error::other("this node does not know such a copy")),
+        _ => Err(io::Error::other(
+            "this node does not support the requested copy operation",
+        )),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -105,7 +107,7 @@ fn pack(directory: &Path, name: &Path, output: impl Write) -> io::Result<()> {
         None => Ok(()),
         Some(error) if more == 0 => Err(error),
         Some(error) => Err(io::Error::other(format!(
-            "{error}; and {more} more were left out"
+            "{error}; {more} more entries were skipped"
         ))),
     }
 }
@@ -167,7 +169,7 @@ impl Read for Exactly {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer)? {
             0 if self.0.limit() > 0 && !buffer.is_empty() => {
-                Err(io::Error::other("it became shorter while it was read"))
+                Err(io::Error::other("the file shrank while it was being read"))
             }
             count => Ok(count),
         }

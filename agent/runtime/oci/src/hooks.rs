@@ -87,14 +87,14 @@ pub(super) enum HookError {
         path: String,
         source: Box<StartError>,
     },
-    #[error("error running {point} hook #{index}: {path:?} did not end in {seconds} s")]
+    #[error("error running {point} hook #{index}: {path:?} timed out after {seconds} s")]
     Timeout {
         point: &'static str,
         index: usize,
         path: String,
         seconds: i64,
     },
-    #[error("error running {point} hook #{index}: {path:?} ended with {ended}{output}")]
+    #[error("error running {point} hook #{index}: {path:?} exited with {ended}{output}")]
     Failed {
         point: &'static str,
         index: usize,
@@ -158,13 +158,13 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
     if matches!(point, Point::CreateContainer | Point::StartContainer) {
         // runtime-spec 1.2, runtime.md, State: for hooks of the container namespace `pid` is "as seen by the container".
         state["pid"] = inner_pid(record.pid)
-            .map_err(step("find the container's own number of the process for"))?
+            .map_err(step("find the PID in the container's namespace for"))?
             .into();
     }
     let state = state.to_string();
     let input = state_file(state.as_bytes()).map_err(step("write the state for"))?;
     let output: File = fd::memfd(c"hook")
-        .map_err(step("make a file for the output of"))?
+        .map_err(step("create the output file for"))?
         .into();
     let pidfd = match point {
         Point::StartContainer => {
@@ -203,7 +203,7 @@ fn one(record: &Record, point: Point, index: usize, hook: &Hook, status: Status)
     let ended = fd::wait_readable(pidfd.as_fd(), timeout).map_err(step("wait for"))?;
     if !ended {
         match process::pidfd_send_signal(pidfd.as_fd(), super::SIGKILL) {
-            Err(error) if error.raw_os_error() != Some(nix::libc::ESRCH) => return Err(step("end")(error)),
+            Err(error) if error.raw_os_error() != Some(nix::libc::ESRCH) => return Err(step("kill")(error)),
             _ => {}
         }
     }

@@ -55,7 +55,7 @@ pub enum OciError {
         id: String,
     },
     /// There is no such command.
-    #[error("no command {verb:?}: see `bulkhead-runtime --help`")]
+    #[error("unknown command {verb:?}: see `bulkhead-runtime --help`")]
     NoVerb {
         /// The unknown subcommand.
         verb: String,
@@ -156,7 +156,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
             .filter(|name| !matches!(*name, "cgroupfs" | "systemd" | NO_CGROUP))
         {
             return Err(refused(format!(
-                "unknown cgroup manager {other:?}: cgroupfs, systemd and {NO_CGROUP} are known"
+                "unknown cgroup manager {other:?}: expected cgroupfs, systemd or {NO_CGROUP}"
             )));
         }
         let globals = Globals {
@@ -224,7 +224,7 @@ impl Log {
             Some("json") => true,
             Some(other) => {
                 return Err(refused(format!(
-                    "unknown log format {other:?}: json and text are known"
+                    "unknown log format {other:?}: expected json or text"
                 )));
             }
         };

@@ -51,7 +51,7 @@ impl Manager {
         let manager = Manager::parse(&name);
         if manager.is_none() {
             log.warn(&format!(
-                "{VARIABLE} {name:?} is neither an absolute path nor an abstract socket (@name): no readiness is passed on"
+                "{VARIABLE} {name:?} is neither an absolute path nor an abstract socket (@name): readiness will not be forwarded"
             ));
         }
         manager
@@ -75,7 +75,7 @@ impl Manager {
         let linux = config.linux().as_ref();
         let label = linux.and_then(|linux| linux.mount_label().clone());
         make(&source, label).map_err(|error| OciError::File {
-            action: "make",
+            action: "create",
             path: source.clone(),
             source: error,
         })?;
@@ -104,7 +104,7 @@ impl Manager {
         let socket = match bind(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             result => result.map_err(|source| OciError::File {
-                action: "make a socket in",
+                action: "create a socket in",
                 path,
                 source,
             })?,
@@ -197,7 +197,7 @@ impl Notify {
         if let Err(error) = self.tell(main) {
             // The program keeps running regardless.
             self.log.warn(&format!(
-                "failed to pass readiness on to {VARIABLE} {:?}: {error}",
+                "failed to forward readiness to {VARIABLE} {:?}: {error}",
                 self.manager
             ));
         }

@@ -28,7 +28,7 @@ pub(super) fn asked(arguments: &Arguments) -> Result<bool, OciError> {
         Some("false" | "f" | "F" | "FALSE" | "False" | "0") => Ok(false),
         // `spec --rootless` is a switch. Other subcommands must not guess the meaning of an unknown value.
         Some(other) => Err(refused(format!(
-            "invalid value {other:?} for flag --rootless: true, false and auto are known"
+            "invalid value {other:?} for flag --rootless: expected true, false or auto"
         ))),
     }
 }
@@ -95,7 +95,7 @@ pub(super) fn check(config: &Spec) -> Result<(), OciError> {
     };
     if user.path().is_some() {
         return Err(refused(
-            "linux.namespaces: without root no user namespace can be joined by its path",
+            "linux.namespaces: a rootless runtime cannot join a user namespace by path",
         ));
     }
     for (name, maps) in [("UID", linux.uid_mappings()), ("GID", linux.gid_mappings())] {
@@ -124,10 +124,10 @@ pub(super) fn enter(config: &Spec) -> Result<Option<Spec>, OciError> {
         map(linux.gid_mappings().as_ref()),
     );
     become_somebody(&uids, &gids)?;
-    process::unshare(libc::CLONE_NEWNS).map_err(step("make a mount namespace"))?;
+    process::unshare(libc::CLONE_NEWNS).map_err(step("create a mount namespace"))?;
     // The host's unmounts still propagate in, but no mount propagates to the host.
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
-        .map_err(step("keep our mounts from the host"))?;
+        .map_err(step("disable mount propagation to the host"))?;
     linux
         .set_namespaces(Some(namespaces))
         .set_uid_mappings(None)
@@ -148,12 +148,12 @@ fn become_somebody(uids: &[Map], gids: &[Map]) -> Result<(), OciError> {
         helpers.push(Mapper::start(program, maps)?);
     }
     process::unshare(libc::CLONE_NEWUSER).map_err(step(
-        "make a user namespace (sysctl user.max_user_namespaces or a policy may forbid it)",
+        "create a user namespace (sysctl user.max_user_namespaces or a policy may forbid it)",
     ))?;
     let write = |file: &str, text: &str| {
         let path = Path::new("/proc/self").join(file);
         fs::write(&path, text).map_err(|source| OciError::File {
-            action: "map ids with",
+            action: "write the ID map",
             path,
             source,
         })
@@ -190,7 +190,7 @@ impl Mapper {
             .find(|one| one.is_file());
         let file = found.ok_or_else(|| {
             refused(format!(
-                "{program} is not installed: it is needed to map ids beyond one's own (package uidmap)"
+                "{program} is not installed: it is required to map subordinate IDs (package uidmap)"
             ))
         })?;
         let nul = |_| refused("a path has a NUL byte");
@@ -207,7 +207,7 @@ impl Mapper {
         let (words, environment) = (CStrings::new(words), CStrings::new(Vec::new()));
         let file = path::open(path::here(), &name, libc::O_PATH, 0, path::Resolve::Free)
             .map_err(step("open newuidmap or newgidmap"))?;
-        let (go, wait) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
+        let (go, wait) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
         let body = || {
             fd::close_inherited(go.as_fd());
             let mut byte = [0];
@@ -230,11 +230,11 @@ impl Mapper {
         let told = socket::send(self.go.as_fd(), b"0");
         drop(self.go);
         let ended = process::wait_pid(self.pid).map_err(step("wait for a helper process"))?;
-        told.map_err(step("speak with a helper process"))?;
+        told.map_err(step("send to a helper process"))?;
         match ended {
             Ended::Exited(0) => Ok(()),
             _ => Err(refused(format!(
-                "{} refused the mapping of the configuration (its words are above): are the ids in /etc/subuid and /etc/subgid?",
+                "{} refused the configured ID mapping (see its output above); are the IDs in /etc/subuid and /etc/subgid?",
                 self.program
             ))),
         }

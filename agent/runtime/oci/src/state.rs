@@ -110,7 +110,7 @@ impl Directory {
             // The sticky bit protects it from periodic cleanup of the session's directory (XDG Base Directory Specification).
             .mode(0o1700)
             .create(root)
-            .map_err(fail("make", root))?;
+            .map_err(fail("create", root))?;
         let path = root.join(id);
         match DirBuilder::new().mode(0o700).create(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -118,7 +118,7 @@ impl Directory {
                     "container with given ID already exists: {id}"
                 )));
             }
-            result => result.map_err(fail("make", &path))?,
+            result => result.map_err(fail("create", &path))?,
         }
         let file = path.join(LOCK);
         OpenOptions::new()
@@ -126,7 +126,7 @@ impl Directory {
             .write(true)
             .mode(0o600)
             .open(&file)
-            .map_err(fail("make", &file))?;
+            .map_err(fail("create", &file))?;
         Self::lock(path)
     }
 
@@ -152,11 +152,11 @@ impl Directory {
             let lock = Flock::lock(lock, FlockArg::LockExclusive)
                 .map_err(|(_, errno)| fail("lock", &file)(io::Error::from(errno)))?;
             // During the wait, the container may have been deleted and another created with the same ID.
-            let held = lock.metadata().map_err(fail("look at", &file))?.ino();
+            let held = lock.metadata().map_err(fail("stat", &file))?.ino();
             match fs::metadata(&file) {
                 Ok(there) if there.ino() == held => return Ok(Directory { path, _lock: lock }),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(fail("look at", &file)(error));
+                    return Err(fail("stat", &file)(error));
                 }
                 _ => {}
             }
@@ -321,7 +321,7 @@ pub(super) fn ids(root: &Path) -> Result<Vec<String>, OciError> {
 /// Returns the user name of the container's creator, or the UID if it has no name.
 pub(super) fn owner(root: &Path, id: &str) -> Result<String, OciError> {
     let path = root.join(id);
-    let uid = fs::metadata(&path).map_err(fail("look at", &path))?.uid();
+    let uid = fs::metadata(&path).map_err(fail("stat", &path))?.uid();
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default(); // without the file, no user has a name
     let name = users.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -342,7 +342,7 @@ impl Record {
             Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => return Ok(None),
             Err(source) => {
                 return Err(OciError::Step {
-                    action: "name the container's process",
+                    action: "open a pidfd for the container's process",
                     source,
                 });
             }
@@ -352,7 +352,7 @@ impl Record {
         let ended =
             sys::fd::wait_readable(pidfd.as_fd(), Some(std::time::Duration::ZERO)).map_err(|source| {
                 OciError::Step {
-                    action: "look at the container's process",
+                    action: "check the container's process",
                     source,
                 }
             })?;
@@ -385,7 +385,7 @@ impl Record {
             Ok(first) => first,
             // The process is non-dumpable until exec, and is the container's only process until then.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(vec![self.pid]),
-            Err(error) => return Err(fail("look at", Path::new("/proc"))(error)),
+            Err(error) => return Err(fail("stat", Path::new("/proc"))(error)),
         };
         if namespace("self").is_ok_and(|ours| ours == first) {
             return Ok(vec![self.pid]);

@@ -39,16 +39,16 @@ pub enum SystemdError {
         source: io::Error,
     },
     /// Authentication failed.
-    #[error("systemd does not let us in: it says {said:?}")]
+    #[error("systemd rejected the authentication: {said:?}")]
     Unknown {
         /// systemd's response.
         said: String,
     },
     /// systemd sent a malformed message.
-    #[error("systemd's answer cannot be read")]
+    #[error("cannot parse systemd's response")]
     Malformed(#[from] Malformed),
     /// systemd returned an error.
-    #[error("systemd refuses {call}: {text} ({name})")]
+    #[error("systemd rejected {call}: {text} ({name})")]
     Refused {
         /// The called method.
         call: &'static str,
@@ -58,7 +58,7 @@ pub enum SystemdError {
         text: String,
     },
     /// A job did not complete successfully.
-    #[error("systemd's job for {unit} ended as {result:?}; `systemctl status {unit}` says more")]
+    #[error("systemd's job for {unit} finished with result {result:?}; see `systemctl status {unit}`")]
     Job {
         /// The scope.
         unit: String,
@@ -66,7 +66,7 @@ pub enum SystemdError {
         result: String,
     },
     /// systemd did not respond in time.
-    #[error("systemd has not answered within {seconds} s")]
+    #[error("systemd did not respond within {seconds} s")]
     Late {
         /// The timeout, in seconds.
         seconds: u64,
@@ -75,7 +75,7 @@ pub enum SystemdError {
     #[error("{0}")]
     Invalid(String),
     /// An operation on the scope's placeholder process failed.
-    #[error("failed to {action} the process that holds the scope")]
+    #[error("failed to {action} the scope's placeholder process")]
     Holder {
         /// The failed operation.
         action: &'static str,

@@ -155,7 +155,7 @@ fn stdio(terminal: bool, detach: bool, arguments: &Arguments) -> Result<(Stdio, 
             "cannot allocate tty if the runtime will detach without setting console socket",
         )),
         (true, None) => {
-            let (console, socket) = Console::pair().map_err(step("make a socket pair"))?;
+            let (console, socket) = Console::pair().map_err(step("create a socket pair"))?;
             let size = Console::size();
             // As in runc.
             let stdio = Stdio::Terminal {
@@ -222,7 +222,7 @@ pub(super) fn fill_passed(arguments: &Arguments) -> Result<Vec<OwnedFd>, OciErro
     let mut next = OwnedFd::from(null);
     // Each duplicate takes the lowest free number.
     while (next.as_raw_fd() as u32) < end {
-        let above = sys::fd::dup_above(next.as_fd(), 3).map_err(step("hold a descriptor's number"))?;
+        let above = sys::fd::dup_above(next.as_fd(), 3).map_err(step("reserve a descriptor number"))?;
         fillers.push(std::mem::replace(&mut next, above));
     }
     Ok(fillers)
@@ -240,7 +240,7 @@ fn tell_pid(arguments: &Arguments, running: &Running) -> Result<(), OciError> {
     UnixStream::connect(path)
         .and_then(|socket| sys::socket::send_fds(socket.as_fd(), b"pidfd", &[running.pidfd.as_fd()]))
         .map_err(|source| OciError::File {
-            action: "send the process's descriptor to",
+            action: "send the pidfd to",
             path: PathBuf::from(path),
             source,
         })

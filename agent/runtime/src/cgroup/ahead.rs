@@ -71,7 +71,7 @@ impl Cgroup {
                     && !matches!(source.kind(), AlreadyExists | NotFound)
                 {
                     return Err(CgroupError::File {
-                        action: "make",
+                        action: "create",
                         path,
                         value: None,
                         source,

@@ -30,7 +30,7 @@ pub(crate) fn examine(resources: &LinuxResources) -> Result<(), CgroupError> {
         }
     }
     let nothing = |field: String| {
-        let what = format!("{field}: it says nothing");
+        let what = format!("{field}: no value is set");
         Err(CgroupError::Unsupported { what })
     };
     // runtime-spec 1.2, config-linux.md, RDMA and Block IO: "You MUST specify at least one of".
@@ -231,7 +231,7 @@ mod tests {
             Err(error) if error.raw_os_error() == Some(nix::libc::EPERM) => {
                 skip::skip(
                     "last_rule_that_fits_decides",
-                    "no right to load eBPF programs here",
+                    "no permission to load eBPF programs",
                 );
             }
             Err(error) => panic!("{error}"),

@@ -239,7 +239,7 @@ impl Cgroup {
                 (_, Some(limit)) if limit > 0 && swap >= limit => (swap - limit).to_string(),
                 _ => {
                     return Err(CgroupError::Unsupported {
-                        what: format!("swap {swap} without a memory limit below"),
+                        what: format!("swap {swap} without a memory limit that is at most as large"),
                     });
                 }
             };

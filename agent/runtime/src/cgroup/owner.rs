@@ -70,7 +70,7 @@ fn give(directory: &Path, files: &[&str], uid: u32) -> Result<(), CgroupError> {
     let fail = |path: &Path| {
         let path = path.to_owned();
         move |source| CgroupError::File {
-            action: "give",
+            action: "change the owner of",
             path,
             value: Some(uid.to_string()),
             source,

@@ -47,7 +47,7 @@ impl Top {
             // The ID maps of a joined user namespace are unknown.
             let mapped = !maps.is_empty() || context.users.is_some();
             let id = id.and_then(|id| if mapped { host_id(maps, id) } else { Some(id) });
-            let unknown = format!("{name}={text} is no id that linux.{name}Mappings has");
+            let unknown = format!("{name}={text} is not mapped by linux.{name}Mappings");
             id.ok_or_else(|| invalid(field, unknown))
         };
         Ok(Top {
@@ -86,11 +86,13 @@ pub(super) fn copy(root: BorrowedFd<'_>, place: &CStr, into: BorrowedFd<'_>) -> 
 /// Copies a directory's owner, mode and entries.
 fn tree(from: BorrowedFd<'_>, into: BorrowedFd<'_>, depth: usize, left: &mut usize) -> io::Result<()> {
     let refused = |what: &str, most: usize| {
-        let message = format!("more than {most} {what} to copy into a tmpfs: write a size, and no tmpcopyup");
+        let message = format!(
+            "more than {most} {what} to copy into a tmpfs; mount it with a size and without tmpcopyup"
+        );
         io::Error::other(message)
     };
     let depth = depth.checked_sub(1);
-    let depth = depth.ok_or_else(|| refused("directories in each other", DEPTH_MAX))?;
+    let depth = depth.ok_or_else(|| refused("nested directories", DEPTH_MAX))?;
     let flags = libc::O_RDONLY | libc::O_DIRECTORY;
     let mut entries = Dir::from_fd(path::open(from, c".", flags, 0, Resolve::NoLinks)?)?;
     for entry in entries.iter() {

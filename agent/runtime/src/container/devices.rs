@@ -52,7 +52,7 @@ impl Bound {
         let stat = path::stat(file.as_fd())?;
         if stat.mode & libc::S_IFMT != self.kind || stat.rdev != self.device {
             return Err(io::Error::other(format!(
-                "the host's {} is another device, and none can be made in a user namespace",
+                "the host's {} is a different device, and a user namespace cannot create device nodes",
                 self.place.display()
             )));
         }
@@ -118,7 +118,7 @@ pub(super) fn make(
         .collect::<Result<_, _>>()?;
     if names.iter().any(|name| name.as_c_str() == c"..") {
         return Err(io::Error::other(format!(
-            "device {} has a '..'",
+            "device path {} contains '..'",
             device.path().display()
         )));
     }

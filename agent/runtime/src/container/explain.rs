@@ -64,7 +64,7 @@ impl Explain {
                 let reason = match failure.errno {
                     // The program was just found, so the missing file is its interpreter (execve(2), ENOENT).
                     libc::ENOENT if matches!(failure.step, Step::Exec) => format!(
-                        "exec {}: no such file or directory: the interpreter that the program names is not in the container",
+                        "exec {}: no such file or directory: the program's interpreter is not in the container",
                         self.names.program
                     ),
                     libc::ENOENT if self.searched => "executable file not found in $PATH".to_owned(),
@@ -82,16 +82,16 @@ impl Explain {
             Step::InsideProc => return program::invalid(of(&self.mounts), inside_proc::INSIDE),
             Step::NotProc => return program::invalid(of(&self.mounts), inside_proc::NOT_PROC),
             Step::EnterCgroup => "enter the cgroup".to_owned(),
-            Step::OomScore => "set oom_score_adj (lowering it takes CAP_SYS_RESOURCE)".to_owned(),
-            Step::RaiseLimit => "raise a resource limit (takes CAP_SYS_RESOURCE)".to_owned(),
-            Step::Affinity => "set the CPUs".to_owned(),
+            Step::OomScore => "set oom_score_adj (lowering it requires CAP_SYS_RESOURCE)".to_owned(),
+            Step::RaiseLimit => "raise a resource limit (requires CAP_SYS_RESOURCE)".to_owned(),
+            Step::Affinity => "set the CPU affinity".to_owned(),
             Step::JoinNamespace => "join a namespace".to_owned(),
-            Step::TimeNamespace => "make a time namespace with its offsets".to_owned(),
-            Step::MapIds => "wait for the ids of the user namespace".to_owned(),
+            Step::TimeNamespace => "create a time namespace with its offsets".to_owned(),
+            Step::MapIds => "wait for the ID maps of the user namespace".to_owned(),
             Step::BecomeRoot => "become root of the user namespace".to_owned(),
-            Step::Clone => "make the container's namespaces".to_owned(),
-            Step::CgroupNamespace => "make a cgroup namespace".to_owned(),
-            Step::Keyring => "make a session keyring".to_owned(),
+            Step::Clone => "create the container's namespaces".to_owned(),
+            Step::CgroupNamespace => "create a cgroup namespace".to_owned(),
+            Step::Keyring => "create a session keyring".to_owned(),
             Step::Signals => "reset the signals".to_owned(),
             Step::Propagation => "make the mounts private".to_owned(),
             Step::Loopback => "bring the loopback interface up".to_owned(),
@@ -105,13 +105,13 @@ impl Explain {
                 )
             }
             Step::Target if failure.errno == libc::EROFS => {
-                format!("make {}, as what is mounted above it is read-only", of(&self.mounts))
+                format!("create {}, because its parent mount is read-only", of(&self.mounts))
             }
-            Step::Target => format!("make {} in the root file system", of(&self.mounts)),
-            Step::MakeFilesystem => format!("make the file system for {}", of(&self.mounts)),
+            Step::Target => format!("create {} in the root file system", of(&self.mounts)),
+            Step::MakeFilesystem => format!("create the file system for {}", of(&self.mounts)),
             Step::AttachMount => format!("mount {}", of(&self.mounts)),
             Step::ChangeMount => format!("set the options of {}", of(&self.mounts)),
-            Step::Console => "make a terminal".to_owned(),
+            Step::Console => "create a terminal".to_owned(),
             Step::Sysctl => format!("set the sysctl {}", of(&self.sysctls)),
             Step::Mask => format!("mask {}", of(&self.masked)),
             Step::ReadonlyPath => format!("make {} read-only", of(&self.readonly)),
@@ -127,7 +127,7 @@ impl Explain {
             }
             // sched_setattr(2), EPERM: SCHED_DEADLINE requires an affinity that includes all CPUs.
             Step::Scheduler if failure.errno == libc::EPERM => {
-                "set the scheduler (takes CAP_SYS_NICE; with SCHED_DEADLINE the process scheduler can't be used together \
+                "set the scheduler (requires CAP_SYS_NICE; with SCHED_DEADLINE the process scheduler can't be used together \
                  with AllowedCPUs)"
                     .to_owned()
             }
@@ -138,7 +138,7 @@ impl Explain {
             Step::Directory => format!("chdir to cwd ({:?}) set in config.json", self.names.directory),
             Step::DirectoryOutside => {
                 format!(
-                    "chdir to cwd ({:?}): it lies outside of the container",
+                    "chdir to cwd ({:?}): it is outside the container",
                     self.names.directory
                 )
             }

@@ -35,7 +35,7 @@ fn check(field: &str, name: &str) -> Result<CString, StartError> {
             .bytes()
             .all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':' | b'%'));
     if !sane {
-        return Err(invalid(field, format!("{name:?} is no name of an interface")));
+        return Err(invalid(field, format!("{name:?} is not a valid interface name")));
     }
     c_string(field, name)
 }
@@ -46,7 +46,10 @@ pub(super) fn plan(linux: &Linux, own: bool) -> Result<Vec<Interface>, StartErro
     for (name, device) in linux.net_devices().iter().flatten() {
         let field = format!("linux.netDevices.{name}");
         if !own {
-            return Err(invalid(field, "needs a network namespace of the container's own"));
+            return Err(invalid(
+                field,
+                "requires the container to have its own network namespace",
+            ));
         }
         let inside = device
             .name()
@@ -57,7 +60,7 @@ pub(super) fn plan(linux: &Linux, own: bool) -> Result<Vec<Interface>, StartErro
         if interfaces.iter().any(|other| other.inside == inside) || inside.as_c_str() == c"lo" {
             return Err(invalid(
                 field,
-                format!("{inside:?} is another's name in the container"),
+                format!("{inside:?} is already the name of another interface in the container"),
             ));
         }
         if interfaces.len() == COUNT_MAX {

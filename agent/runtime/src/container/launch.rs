@@ -19,7 +19,7 @@ type Early = (Record, Option<OwnedFd>);
 
 /// Runs a plan. On error, no process is left behind.
 pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Result<Running, StartError> {
-    let (ours, theirs) = socket::seqpacket_pair().map_err(host("make a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(host("create a socket pair"))?;
     let first = plan.needs_first();
     let args = CloneArgs {
         flags: if first { 0 } else { plan.clone_flags },
@@ -44,11 +44,11 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
     if let Some(ids) = &plan.ids {
         let mapped = ids.write(child).and_then(|()| socket::send(ours.as_fd(), b"0"));
         if let Err(error) = mapped {
-            process::kill(child, libc::SIGKILL).map_err(host("end a process"))?;
-            process::wait_pid(child).map_err(host("end a process"))?;
+            process::kill(child, libc::SIGKILL).map_err(host("kill a process"))?;
+            process::wait_pid(child).map_err(host("kill a process"))?;
             return Err(match Record::receive(ours.as_fd()) {
                 Ok(Some((Record::Failed(failure), _))) => explain.error(failure),
-                _ => host("map the ids of the user namespace")(error),
+                _ => host("write the ID maps of the user namespace")(error),
             });
         }
     }
@@ -68,9 +68,9 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
         Ok(pidfd) => Running { pid, pidfd },
         Err(error) => {
             drop(ours);
-            process::kill(pid, libc::SIGKILL).map_err(host("end a process"))?;
-            process::wait_pid(pid).map_err(host("end a process"))?;
-            return Err(host("name a process")(error));
+            process::kill(pid, libc::SIGKILL).map_err(host("kill a process"))?;
+            process::wait_pid(pid).map_err(host("kill a process"))?;
+            return Err(host("open a pidfd")(error));
         }
     };
     let mut before = |pid: i32| -> Result<(), StartError> {
@@ -82,9 +82,9 @@ pub(crate) fn launch(mut plan: Plan, names: &Names, hooks: &mut Hooks<'_>) -> Re
         Err(error) => {
             match process::pidfd_send_signal(running.pidfd.as_fd(), libc::SIGKILL) {
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-                result => result.map_err(host("end a process"))?,
+                result => result.map_err(host("kill a process"))?,
             }
-            let ended = process::wait(running.pidfd.as_fd()).map_err(host("end a process"))?;
+            let ended = process::wait(running.pidfd.as_fd()).map_err(host("kill a process"))?;
             Err(match error {
                 StartError::Died { .. } => StartError::Died { code: ended.code() },
                 error => error,
@@ -101,9 +101,9 @@ fn introduced(
     explain: &Explain,
     early: &mut VecDeque<Early>,
 ) -> Result<i32, StartError> {
-    let hear = || Record::receive(ours.as_fd()).map_err(host("hear from a helper process"));
+    let hear = || Record::receive(ours.as_fd()).map_err(host("read from a helper process"));
     let mut told = hear();
-    let ended = process::wait_pid(helper).map_err(host("end a helper process"))?;
+    let ended = process::wait_pid(helper).map_err(host("wait for a helper process"))?;
     loop {
         match told? {
             Some((Record::Pid(pid), _)) => return Ok(pid),
@@ -112,7 +112,7 @@ fn introduced(
         }
         // The helper has exited, so its record is either queued already or will never arrive.
         let more = sys::fd::wait_readable(ours.as_fd(), Some(Duration::ZERO));
-        if !more.map_err(host("hear from a helper process"))? {
+        if !more.map_err(host("read from a helper process"))? {
             break;
         }
         told = hear();
@@ -138,13 +138,13 @@ fn follow(
         let told = match early.pop_front() {
             Some(record) => Some(record),
             None => Record::receive_within(ours.as_fd(), patience)
-                .map_err(host("hear from the container's process"))?,
+                .map_err(host("read from the container's process"))?,
         };
         let (told, listener) = told.map_or((None, None), |(told, fd)| (Some(told), fd));
         match told {
             Some(Record::Hooks) => {
                 hooks(running.pid)?;
-                socket::send(ours.as_fd(), b"0").map_err(host("answer the container's process"))?;
+                socket::send(ours.as_fd(), b"0").map_err(host("write to the container's process"))?;
             }
             Some(Record::Listener) => match (notify.take(), listener) {
                 (Some(notify), Some(listener)) => notify.hand_over(running.pid, listener.as_fd())?,

@@ -118,7 +118,7 @@ fn kind<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a
 
 /// Prepares all mounts in order.
 pub(super) fn plan(mounts: &[Mount], context: &Context<'_>) -> Result<Vec<MountPlan>, StartError> {
-    devices::outside(mounts, context).map_err(host("make device nodes"))?;
+    devices::outside(mounts, context).map_err(host("create device nodes"))?;
     let mut plans = Vec::new();
     bound(context, &mut plans)?;
     for (index, mount) in mounts.iter().enumerate() {
@@ -235,7 +235,7 @@ fn copied(
         return Err(invalid(field, "only bind mounts can be idmapped"));
     }
     let tree = make().map_err(|source| StartError::Host {
-        action: "make a tmpfs with the image's files for",
+        action: "create a tmpfs with the image's files for",
         path: Some(mount.destination().clone()),
         source,
     })?;
@@ -264,7 +264,7 @@ fn new(
     if kind == "sysfs" && context.in_users && context.host_network {
         return Err(invalid(
             field,
-            "sysfs needs a network namespace of the container's user namespace; bind /sys",
+            "sysfs requires a network namespace that the container's user namespace owns; bind-mount /sys instead",
         ));
     }
     // Forbid symlinks. If procfs were redirected away from the path that masks and label writes use, that path could be a fake
@@ -292,7 +292,7 @@ fn new(
         let place = target(mount.destination(), resolve, None)?;
         let whole = place.prefixes.last().map_or(c".", |path| path.as_c_str());
         if let Ok(found) = path::open(context.root, whole, libc::O_PATH | libc::O_DIRECTORY, 0, resolve) {
-            let stat = path::stat(found.as_fd()).map_err(host("look at a directory to cover"))?;
+            let stat = path::stat(found.as_fd()).map_err(host("stat a mount point"))?;
             let mode = format!("{:o}", stat.mode & 0o7777);
             data.push((c"mode".to_owned(), Some(string(field, &mode)?)));
         }
@@ -379,7 +379,7 @@ fn bind(
     };
     let tree = mount::clone_tree(path::here(), &c_path(&source)?, options.recursive_bind)
         .map_err(failed("open the source of a mount:"))?;
-    let directory = path::stat(tree.as_fd()).map_err(failed("look at"))?.is_dir();
+    let directory = path::stat(tree.as_fd()).map_err(failed("stat"))?.is_dir();
     let idmapped = idmap(field, &source, tree.as_fd(), mount, options, context)?;
     mount::change(
         tree.as_fd(),
@@ -472,11 +472,11 @@ fn dev(mount: &Mount, options: &MountOptions, context: &Context<'_>) -> Result<O
         let tmpfs = tmpfs(mount, options, context.root_ids(), context.label)?;
         tmpfs.mount(options.change.set & !mount::MOUNT_ATTR_NODEV & !mount::MOUNT_ATTR_RDONLY)
     };
-    let tree = make().map_err(host("make /dev"))?;
+    let tree = make().map_err(host("create /dev"))?;
     let old = path::umask(0); // all users need access to the nodes
     let filled = fill(tree.as_fd(), context);
     path::umask(old);
-    filled.map_err(host("fill /dev"))?;
+    filled.map_err(host("populate /dev"))?;
     if options.change.set & mount::MOUNT_ATTR_RDONLY != 0 {
         mount::change(tree.as_fd(), READONLY, false).map_err(host("make /dev read-only"))?;
     }

@@ -61,9 +61,9 @@ impl Notify {
         let (first, rest) = text.as_bytes().split_at(1);
         // Send the descriptor with the first byte, regardless of the size of the rest.
         sys::socket::send_fds(agent.as_fd(), first, &[listener])
-            .map_err(fail("hand the seccomp listener to"))?;
+            .map_err(fail("send the seccomp listener to"))?;
         agent
             .write_all(rest)
-            .map_err(fail("hand the seccomp listener to"))
+            .map_err(fail("send the seccomp listener to"))
     }
 }

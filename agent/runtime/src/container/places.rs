@@ -20,7 +20,7 @@ pub(super) fn target(destination: &Path, resolve: Resolve, magic: Option<i64>) -
     let refuse = |reason: String| {
         // A prefix of the path is enough to identify it.
         let shown: String = destination.to_string_lossy().chars().take(64).collect();
-        Err(invalid(format!("the place {shown:?}"), reason))
+        Err(invalid(format!("path {shown:?}"), reason))
     };
     if destination.as_os_str().len() >= libc::PATH_MAX as usize {
         return refuse(format!("longer than {} bytes", libc::PATH_MAX - 1));

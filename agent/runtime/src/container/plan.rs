@@ -92,7 +92,7 @@ pub(super) fn plan(
     if shared && (!matches!(namespaces.user, UserNamespace::None) || options.bundle.is_none()) {
         return Err(invalid(
             "linux.namespaces",
-            "a container of this kind needs a mount namespace of its own",
+            "a pod's container or a container with a user namespace needs a mount namespace of its own",
         ));
     }
     let label = linux.mount_label().as_deref().filter(|_| selinux_enabled());
@@ -154,12 +154,12 @@ pub(super) fn plan(
     for (name, value) in linux.sysctl().iter().flatten() {
         let field = || format!("linux.sysctl.{name}");
         if name.replace('/', ".") == "kernel.hostname" {
-            return Err(invalid(field(), "the configuration's hostname says that"));
+            return Err(invalid(field(), "use the hostname field instead"));
         }
-        let kind = sandbox::sysctl_namespace(name)
-            .ok_or_else(|| invalid(field(), "not a sysctl of a container's own"))?;
+        let kind =
+            sandbox::sysctl_namespace(name).ok_or_else(|| invalid(field(), "not a namespaced sysctl"))?;
         if !own(kind) && !namespaces.joins_other(linux, kind)? {
-            return Err(invalid(field(), "its namespace is not the container's own"));
+            return Err(invalid(field(), "the container shares this sysctl's namespace"));
         }
         sysctls.push((
             c_string(&field(), &sandbox::sysctl_path(name))?,
@@ -170,7 +170,10 @@ pub(super) fn plan(
         match name.as_deref().filter(|name| !name.is_empty()) {
             None => Ok(None),
             Some(_) if !own(libc::CLONE_NEWUTS) && !namespaces.joins_other(linux, libc::CLONE_NEWUTS)? => {
-                Err(invalid(field, "needs a UTS namespace of the container's own"))
+                Err(invalid(
+                    field,
+                    "requires the container to have its own UTS namespace",
+                ))
             }
             Some(name) => c_string(field, name).map(Some),
         }
@@ -235,7 +238,7 @@ pub(super) fn plan(
     {
         return Err(invalid(
             "linux.timeOffsets",
-            "needs a time namespace of the container's own",
+            "requires the container to have its own time namespace",
         ));
     }
     // crun's annotation, which podman sets for `--group-add keep-groups`.
@@ -333,8 +336,9 @@ impl Namespaces {
             libc::CLONE_NEWIPC => "ipc",
             _ => "uts",
         };
-        let own = fs::metadata(format!("/proc/self/ns/{own}")).map_err(host("look at our namespace"))?;
-        let joined = path::stat(namespace.as_fd()).map_err(host("look at a namespace"))?;
+        let own =
+            fs::metadata(format!("/proc/self/ns/{own}")).map_err(host("stat the runtime's namespace"))?;
+        let joined = path::stat(namespace.as_fd()).map_err(host("stat a namespace"))?;
         Ok(own.ino() != joined.inode)
     }
 }
@@ -410,7 +414,11 @@ fn namespaces(linux: &Linux, sandbox: Option<&Sandbox>) -> Result<Namespaces, St
                 }
             },
             None => match of_sandbox {
-                Some(namespace) => Some(namespace.try_clone_to_owned().map_err(host("hold a namespace"))?),
+                Some(namespace) => Some(
+                    namespace
+                        .try_clone_to_owned()
+                        .map_err(host("duplicate a namespace descriptor"))?,
+                ),
                 None => None,
             },
         };

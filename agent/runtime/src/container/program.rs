@@ -79,7 +79,7 @@ pub(crate) fn home(root: BorrowedFd<'_>, uid: u32) -> Result<String, StartError>
         return Ok(fallback);
     };
     if !path::stat(found.as_fd())
-        .map_err(host("look at /etc/passwd"))?
+        .map_err(host("stat /etc/passwd"))?
         .is_file()
     {
         return Ok(fallback);
@@ -177,7 +177,7 @@ pub(crate) fn plan_process(
     let (raise, limits) = limits(process)?;
     let stdio = match stdio {
         Stdio::Fds([input, output, error]) => {
-            let above = |fd| above_stdio(fd).map_err(host("hold the standard streams"));
+            let above = |fd| above_stdio(fd).map_err(host("duplicate the standard streams"));
             StdioPlan::Fds([above(input)?, above(output)?, above(error)?])
         }
         Stdio::Terminal {
@@ -186,7 +186,7 @@ pub(crate) fn plan_process(
             bare_newlines,
         } => StdioPlan::Terminal {
             bare_newlines,
-            socket: above_stdio(socket).map_err(host("hold the console socket"))?,
+            socket: above_stdio(socket).map_err(host("duplicate the console socket"))?,
             size: size.or_else(|| {
                 let size = process.console_size()?;
                 Some(sys::tty::Size {
@@ -234,7 +234,7 @@ pub(crate) fn plan_process(
                 true => Vec::new(),
                 false => candidates(process, program)?,
             },
-            file: file.map_err(host("copy our own program"))?,
+            file: file.map_err(host("copy the runtime's executable"))?,
             arguments: CStrings::new(strings("process.args", arguments)?),
             environment: CStrings::new(environment),
             directory: c_string("process.cwd", &process.cwd().to_string_lossy())?,
@@ -305,7 +305,7 @@ fn capabilities(sets: Option<&LinuxCapabilities>, in_user_namespace: bool) -> Re
     if effective & !permitted != 0 {
         return Err(invalid(
             "process.capabilities.effective",
-            "has what is not in permitted",
+            "must be a subset of permitted",
         ));
     }
     let mut unbound = Vec::new();
@@ -440,7 +440,7 @@ fn labels(process: &Process) -> Result<Vec<(CString, CString)>, StartError> {
         } else if profile != "unconfined" {
             return Err(invalid(
                 "process.apparmorProfile",
-                "AppArmor is not enabled on this machine",
+                "AppArmor is not enabled on this host",
             ));
         }
     }
@@ -469,9 +469,6 @@ pub(crate) fn open_proc() -> io::Result<OwnedFd> {
     if path::fs_magic(proc.as_fd())? != path::PROC_MAGIC || path::stat(proc.as_fd())?.inode != 1 {
         return Err(io::Error::from_raw_os_error(libc::EXDEV));
     }
-    assert!(
-        proc.as_raw_fd() > 2,
-        "a process of ours has its standard streams open"
-    );
+    assert!(proc.as_raw_fd() > 2, "descriptors 0 to 2 must be open");
     Ok(proc)
 }

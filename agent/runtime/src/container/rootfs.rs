@@ -101,7 +101,8 @@ pub(crate) fn overlay(
     }
     let root = users.map_or(0, |(_, range)| range.map_or(0, |range| range.start));
     let directory = fs::File::open(upper).map_err(failed("open the upper layer", upper))?;
-    path::chown(directory.as_fd(), c"", root, root).map_err(failed("give away the upper layer", upper))?;
+    path::chown(directory.as_fd(), c"", root, root)
+        .map_err(failed("change the owner of the upper layer", upper))?;
     // "/" gets the mode of the upper directory, so copy the mode of the image's top layer.
     let mode = fs::metadata(&lowers[0])
         .map_err(failed("open the layer", &lowers[0]))?
@@ -141,7 +142,7 @@ fn by_descriptors(
     label: Option<&str>,
     attributes: u64,
 ) -> Result<OwnedFd, StartError> {
-    let overlay = FsContext::open(c"overlay").map_err(host("make an overlay"))?;
+    let overlay = FsContext::open(c"overlay").map_err(host("mount the overlay"))?;
     let set = || -> io::Result<()> {
         overlay.string(c"source", c"bulkhead")?;
         for layer in layers {
@@ -156,8 +157,8 @@ fn by_descriptors(
         }
         Ok(())
     };
-    set().map_err(host("make an overlay"))?;
-    overlay.mount(attributes).map_err(host("make an overlay"))
+    set().map_err(host("mount the overlay"))?;
+    overlay.mount(attributes).map_err(host("mount the overlay"))
 }
 
 /// Fallback for older kernels: a child attaches the layers in its own mount namespace, mounts the overlay by path, and sends back
@@ -177,7 +178,7 @@ fn by_paths(
     for (index, layer) in layers.iter().enumerate() {
         names.push(
             CString::new(index.to_string())
-                .map_err(|_| host("make an overlay")(io::ErrorKind::InvalidInput.into()))?,
+                .map_err(|_| host("mount the overlay")(io::ErrorKind::InvalidInput.into()))?,
         );
         if index > 0 {
             lowerdir.push(':');
@@ -202,7 +203,7 @@ fn by_paths(
         field: "linux.mountLabel".into(),
         reason: "NUL byte".into(),
     })?;
-    let (ours, theirs) = socket::seqpacket_pair().map_err(host("make a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(host("create a socket pair"))?;
     let body = || {
         let made = reopen(&writable[0], upper.as_fd())
             .and_then(|()| reopen(&writable[1], work.as_fd()))
@@ -225,13 +226,13 @@ fn by_paths(
     drop(theirs);
     let mut errno = [0; 4];
     let answer = socket::recv_fds(ours.as_fd(), &mut errno);
-    process::wait_pid(pid).map_err(host("end a helper process"))?;
-    match answer.map_err(host("hear from a helper process"))? {
+    process::wait_pid(pid).map_err(host("wait for a helper process"))?;
+    match answer.map_err(host("read from a helper process"))? {
         (4, mut fds) if fds.len() == 1 => Ok(fds.remove(0)),
-        (4, _) => Err(host("make an overlay")(io::Error::from_raw_os_error(
+        (4, _) => Err(host("mount the overlay")(io::Error::from_raw_os_error(
             i32::from_le_bytes(errno),
         ))),
-        _ => Err(host("make an overlay")(io::ErrorKind::UnexpectedEof.into())),
+        _ => Err(host("mount the overlay")(io::ErrorKind::UnexpectedEof.into())),
     }
 }
 
@@ -307,7 +308,7 @@ mod tests {
             if tree.as_ref().is_err_and(older_kernel) && way == "descriptors" {
                 skip::skip(
                     "both_ways_of_making_an_overlay_show_the_layers",
-                    "one of them: the kernel takes no descriptors for layers",
+                    "partly: the kernel does not accept overlay layers as descriptors",
                 );
                 continue;
             }

@@ -78,7 +78,7 @@ pub(super) fn io_priority(process: &Process) -> Result<Option<(u16, u16)>, Start
 
 /// Parses a list such as `0-3,7`. Every number must be below `most`.
 fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartError> {
-    let wrong = || invalid(field, format!("{text:?} is no list of numbers below {most}"));
+    let wrong = || invalid(field, format!("{text:?} is not a list of numbers below {most}"));
     let mut found = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -143,7 +143,7 @@ pub(super) fn time_offsets(linux: &Linux) -> Result<CString, StartError> {
     for (clock, offset) in linux.time_offsets().iter().flatten() {
         let field = format!("linux.timeOffsets.{clock}");
         if !matches!(clock.as_str(), "monotonic" | "boottime") {
-            return Err(invalid(field, "only monotonic and boottime can be moved"));
+            return Err(invalid(field, "only monotonic and boottime can have an offset"));
         }
         let nanoseconds = offset.nanosecs().unwrap_or(0);
         if nanoseconds >= 1_000_000_000 {
@@ -166,7 +166,7 @@ pub fn personality(linux: &Linux) -> Result<Option<u64>, StartError> {
     {
         return Err(invalid(
             "linux.personality.flags",
-            "the specification has none yet",
+            "the OCI specification defines no flags",
         ));
     }
     Ok(Some(match personality.domain() {

@@ -17,7 +17,7 @@ const WAIT: Duration = Duration::from_secs(10);
 #[non_exhaustive]
 pub enum CleanupError {
     /// The processes could not be killed, or the cgroup could not be removed.
-    #[error("failed to end what is left in the pod's cgroup")]
+    #[error("failed to kill the pod's remaining processes and remove its cgroup")]
     Cgroup(#[from] CgroupError),
     /// A file could not be removed.
     #[error("failed to remove {}", .path.display())]

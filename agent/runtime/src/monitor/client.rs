@@ -18,7 +18,7 @@ pub enum ClientError {
     #[error("failed to talk to the monitor")]
     Io(#[from] io::Error),
     /// The response is malformed.
-    #[error("the monitor's answer is malformed")]
+    #[error("the monitor's response is malformed")]
     Frame(#[from] FrameError),
     /// The monitor reported a failure.
     #[error("{reason}: {message}")]
@@ -29,7 +29,7 @@ pub enum ClientError {
         message: String,
     },
     /// The response does not match the request.
-    #[error("the monitor answered {reply:?}")]
+    #[error("unexpected response from the monitor: {reply:?}")]
     Unexpected {
         /// The response.
         reply: Box<Reply>,

@@ -57,7 +57,7 @@ pub(super) enum OwnError {
     Log(#[from] LogError),
     #[error("failed to {action}")]
     Streams { action: &'static str, source: io::Error },
-    #[error("failed to make the container's cgroup")]
+    #[error("failed to create the container's cgroup")]
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
     Start(#[from] StartError),
@@ -188,14 +188,14 @@ impl Owned {
             seccomp: seccomp.map(Cow::Borrowed),
             default_seccomp: spec.default_seccomp,
         };
-        let program =
-            serde_json::to_vec(&program).map_err(|error| streams("keep the configuration")(error.into()))?;
+        let program = serde_json::to_vec(&program)
+            .map_err(|error| streams("serialize the configuration")(error.into()))?;
         let terminal = process.is_some_and(|process| process.terminal().unwrap_or(false));
         let user = process.map_or((0, 0), |process| (process.user().uid(), process.user().gid()));
         let host_user = host_ids(sandbox, user);
         let start = |stdio| container::run(&spec, Some(sandbox), &cgroup, stdio, &options(), released);
         let (running, ends) = if terminal {
-            let (ours, theirs) = sys::socket::seqpacket_pair().map_err(streams("make a socket pair"))?;
+            let (ours, theirs) = sys::socket::seqpacket_pair().map_err(streams("create a socket pair"))?;
             let stdio = Stdio::Terminal {
                 socket: theirs,
                 size: None,
@@ -219,7 +219,7 @@ impl Owned {
                 }
             }
         } else {
-            let (stdio, ends) = pipes(host_user, spec.stdin).map_err(streams("make pipes"))?;
+            let (stdio, ends) = pipes(host_user, spec.stdin).map_err(streams("create pipes"))?;
             (start(stdio)?, ends)
         };
         let key = watch.key();
@@ -353,7 +353,7 @@ impl Owned {
         let program: Program<'_> =
             serde_json::from_slice(&self.program).map_err(|error| invalid(error.to_string()))?;
         let Some(process) = program.process else {
-            return Err(invalid("the container has none".to_owned()));
+            return Err(invalid("the container's configuration has no process".to_owned()));
         };
         let mut process = process.into_owned();
         let terminal = matches!(stdio, Stdio::Terminal { .. });
@@ -407,7 +407,7 @@ impl Owned {
 
     pub(super) fn short_of_memory(&mut self, now: Instant) {
         if let Some(together) = &mut self.together {
-            told("hear of a container's want of memory", together.told(now));
+            told("read a container's OOM event", together.told(now));
         }
     }
 
@@ -418,7 +418,7 @@ impl Owned {
         let looked = together
             .look(&self.cgroup, now)
             .map_err(|error| super::chain(&error));
-        if told("end a container of which a process was killed", looked) != Some(false)
+        if told("kill a container after an OOM kill", looked) != Some(false)
             && let Some(together) = self.together.take()
         {
             together.close(watch);
@@ -427,7 +427,7 @@ impl Owned {
 
     /// Records that the init process was reaped.
     pub(super) fn ended(&mut self, ended: Ended, now: Instant) {
-        assert!(self.is_running(), "a process ends once");
+        assert!(self.is_running(), "the init process was reaped twice");
         let finished_ms = Timestamp::now().as_millisecond();
         self.phase = Phase::Draining {
             ended,
@@ -436,7 +436,10 @@ impl Owned {
         };
         // Without a private PID namespace, other processes of the container may have survived.
         if let Err(error) = self.cgroup.kill() {
-            eprintln!("failed to end the rest of container {}: {error}", self.id);
+            eprintln!(
+                "failed to kill the remaining processes of container {}: {error}",
+                self.id
+            );
         }
     }
 
@@ -467,8 +470,8 @@ impl Owned {
             code: ended.code(),
             signal,
             finished_ms,
-            oom: told("read who ran out of memory", self.oom()).flatten(),
-            memory_peak: told("read the most memory used", self.cgroup.memory_peak()).flatten(),
+            oom: told("read the OOM kill details", self.oom()).flatten(),
+            memory_peak: told("read the peak memory usage", self.cgroup.memory_peak()).flatten(),
             last_line: self
                 .stderr_tail
                 .last_line()
@@ -529,7 +532,7 @@ impl Owned {
             true => self.cgroup.kill().map_err(|error| super::chain(&error)),
             false => self.signal(self.stop_signal).map_err(|error| error.to_string()),
         };
-        told("end a container that may run no longer", ended);
+        told("terminate a fenced container", ended);
     }
 
     pub(super) fn state(&self) -> ContainerState {
@@ -559,7 +562,7 @@ fn told<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T
 pub(super) fn end(running: &Running) {
     let ended = sys::process::pidfd_send_signal(running.pidfd.as_fd(), libc::SIGKILL)
         .and_then(|()| sys::process::wait(running.pidfd.as_fd()));
-    told("end a process", ended);
+    told("kill a process", ended);
 }
 
 /// Maps a container's UID and GID to host IDs.

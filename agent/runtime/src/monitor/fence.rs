@@ -133,10 +133,7 @@ impl Server {
     /// Allows the pod's containers to run until `until_ms`.
     pub(super) fn renew(&mut self, until_ms: u64) -> Reply {
         let Some(fence) = &mut self.fence else {
-            return failed(
-                "NotFenced",
-                "the pod was not started as one that must not run twice",
-            );
+            return failed("NotFenced", "the pod was started without a fence");
         };
         fence.limit.renew(until_ms);
         self.tick_fence();
@@ -148,7 +145,7 @@ impl Server {
     pub(super) fn refuse_start(&self) -> Option<Reply> {
         let fence = self.fence.as_ref()?;
         if !fence.limit.may_start(boottime_ms()) {
-            let message = "the pod must not run twice, and no controller has confirmed its node lately";
+            let message = "the pod must not run twice, and no controller has confirmed its node recently";
             return Some(failed(FENCED, message));
         }
         let armed = fence.arm(true).err();
@@ -168,7 +165,7 @@ impl Server {
             }
         }
         if let Err(error) = armed {
-            eprintln!("failed to set a timer, so the pod ends: {error}");
+            eprintln!("terminating the pod, because the fence timer cannot be set: {error}");
             self.begin_end();
         }
     }

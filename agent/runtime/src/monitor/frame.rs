@@ -162,7 +162,7 @@ impl Decoder {
     /// Returns the payload of the next complete frame, or `None` if more bytes are needed.
     #[expect(
         clippy::should_implement_trait,
-        reason = "an iterator's `None` is its end; here more bytes may come"
+        reason = "unlike in an iterator, `None` is not final: more bytes may arrive"
     )]
     pub fn next(&mut self) -> Result<Option<Vec<u8>>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else {

@@ -23,7 +23,7 @@ impl Server {
         is_needed.then(|| {
             failed(
                 NOT_RELEASED,
-                "only the first container of a pod without a fence is held",
+                "only the first container of a pod without a fence can be held",
             )
         })
     }
@@ -32,11 +32,11 @@ impl Server {
 /// Waits for `Request::Release`. Any other event aborts the start.
 pub(super) fn released(asker: Option<&mut Connection>) -> Result<(), String> {
     let word = asker
-        .ok_or("who held the container has left")?
+        .ok_or("the client that held the container has disconnected")?
         .frame_within(HELD_MAX);
     let word = word.map_err(|error| format!("the container was not released: {error}"))?;
     match frame::decode_json(&word) {
         Ok(Request::Release) => Ok(()),
-        _ => Err("the container was not released: something else was asked".to_owned()),
+        _ => Err("the container was not released: the client sent a different request".to_owned()),
     }
 }

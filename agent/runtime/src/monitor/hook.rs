@@ -39,7 +39,7 @@ impl Server {
         if container.hooks.len() >= HOOKS_MAX {
             return failed(
                 "TooManyHooks",
-                format!("container {id} has had {HOOKS_MAX} hooks"),
+                format!("container {id} has reached the limit of {HOOKS_MAX} hooks"),
             );
         }
         let container = container.key;

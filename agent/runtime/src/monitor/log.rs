@@ -190,7 +190,7 @@ impl LogWriter {
         };
         if let Some(cause) = lost {
             let text = format!(
-                "bulkhead: older log lines were dropped, as there is no new file for the log: {cause}"
+                "bulkhead: older log lines were dropped, because a new log file could not be created: {cause}"
             );
             batch.line(Output::Stderr, true, text.as_bytes(), now);
         }

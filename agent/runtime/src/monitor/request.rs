@@ -24,7 +24,7 @@ const EXECS_MAX: usize = 32;
 pub const EXECS_AND_PROBES_MAX: usize = 48;
 const _: () = assert!(
     EXECS_AND_PROBES_MAX < CONNECTIONS_MAX,
-    "each has a connection, and the agent needs some to end the pod"
+    "each exec uses a connection, and the agent needs free ones to terminate the pod"
 );
 /// Number of reads that drain the largest pipe of an unprivileged process (pipe(7), pipe-max-size). The bound stops a daemon that
 /// keeps writing from blocking the monitor.
@@ -49,7 +49,7 @@ impl Server {
     /// Processes as many frames as the connection's mode allows, and sends as much output as the peer accepts.
     pub(super) fn drive(&mut self, key: u64) {
         if let Err(error) = self.try_drive(key) {
-            eprintln!("a connection ends: {error}");
+            eprintln!("closing a connection: {error}");
             self.close(key);
         }
     }
@@ -152,7 +152,7 @@ impl Server {
         if let Some(connection) = self.connections.get_mut(&key)
             && let Err(error) = connection.reply(reply)
         {
-            eprintln!("failed to answer: {error}");
+            eprintln!("failed to send a response: {error}");
             self.close(key);
         }
     }
@@ -226,7 +226,10 @@ impl Server {
                     return Some(no_such(&id));
                 };
                 if container.exit().is_some() {
-                    return Some(failed("ContainerNotRunning", format!("container {id} has ended")));
+                    return Some(failed(
+                        "ContainerNotRunning",
+                        format!("container {id} has exited"),
+                    ));
                 }
                 container.followers.push(key);
                 let container = container.key;
@@ -266,7 +269,7 @@ impl Server {
         if self.containers.len() >= CONTAINERS_MAX {
             return failed(
                 "TooManyContainers",
-                format!("the pod has {CONTAINERS_MAX} containers; remove ended ones"),
+                format!("the pod has {CONTAINERS_MAX} containers, which is the limit; remove exited ones"),
             );
         }
         if let Err(reason) = crate::name::check(&spec.id) {
@@ -295,7 +298,7 @@ impl Server {
             return Reply::Done;
         };
         if self.containers[index].exit().is_none() {
-            return failed("ContainerRunning", format!("container {id} has not ended"));
+            return failed("ContainerRunning", format!("container {id} is still running"));
         }
         if let Err(error) = self.containers[index].remove() {
             return failed("RemoveError", super::chain(&error));
@@ -317,7 +320,10 @@ impl Server {
         let Streams { stdin, tty, size } = streams;
         let container = self.container(id)?;
         if !container.is_running() {
-            return Err(failed("ContainerNotRunning", format!("container {id} has ended")));
+            return Err(failed(
+                "ContainerNotRunning",
+                format!("container {id} has exited"),
+            ));
         }
         let most = match timeout {
             Some(_) => EXECS_AND_PROBES_MAX,
@@ -327,7 +333,7 @@ impl Server {
         if client.is_some() && others.count() >= most {
             return Err(failed(
                 "TooManyExecs",
-                format!("the pod runs {most} exec'd processes already"),
+                format!("the pod has reached the limit of {most} exec processes"),
             ));
         }
         let refuse = |error: &dyn std::error::Error| failed("ExecError", super::chain(error));
@@ -479,7 +485,7 @@ impl Server {
                 more
             }
             Err(error) => {
-                eprintln!("failed to pass output on: {error}");
+                eprintln!("failed to forward output: {error}");
                 self.close(client);
                 false
             }
@@ -530,7 +536,7 @@ impl Server {
         match connection.end(ended) {
             Ok(()) => self.drive(key),
             Err(error) => {
-                eprintln!("failed to tell of an end: {error}");
+                eprintln!("failed to send the exit status: {error}");
                 self.close(key);
             }
         }
@@ -548,6 +554,6 @@ enum DriveError {
     Frame(#[from] FrameError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    #[error("a frame of a kind that only monitors send")]
+    #[error("the client sent a frame type that only a monitor may send")]
     Direction,
 }

@@ -62,13 +62,13 @@ pub enum MonitorError {
         source: io::Error,
     },
     /// The host's cgroup hierarchies could not be detected.
-    #[error("failed to find the machine's cgroups")]
+    #[error("failed to detect the host's cgroup hierarchies")]
     Cgroup(#[from] crate::cgroup::CgroupError),
     /// An operation on the pod's sandbox failed.
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
     /// Shutdown could not remove all of the pod's resources.
-    #[error("failed to remove all of the pod: {what}")]
+    #[error("failed to remove some of the pod's resources: {what}")]
     Left {
         /// The failures, joined into one string.
         what: String,
@@ -284,7 +284,7 @@ impl Server {
         if self.listener_token.is_none() && self.connections.len() < CONNECTIONS_MAX {
             match self.watch.add(self.listener.as_fd(), Member::Listener) {
                 Ok(token) => self.listener_token = Some(token),
-                Err(error) => eprintln!("failed to go on accepting connections: {error}"),
+                Err(error) => eprintln!("failed to resume accepting connections: {error}"),
             }
         }
     }
@@ -446,7 +446,7 @@ impl Server {
             if matches!(connection.mode, Mode::Shutdown) {
                 let told = connection.reply(&reply).map_err(io::Error::other);
                 if let Err(error) = told.and_then(|()| connection.flush_within(ANSWER_WAIT)) {
-                    eprintln!("failed to answer that the pod is gone: {error}");
+                    eprintln!("failed to send the shutdown response: {error}");
                 }
             }
         }

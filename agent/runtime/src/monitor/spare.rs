@@ -32,7 +32,7 @@ const HEAP_BYTES: usize = 48 << 10;
 pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), MonitorError> {
     let parent = getppid();
     let spec: WarmSpec = serde_json::from_slice(spec.as_encoded_bytes())
-        .map_err(|error| step("read what to keep warm")(error.into()))?;
+        .map_err(|error| step("parse the spare's specification")(error.into()))?;
     let process = Process::new()?;
     let title = Title::find().map_err(step("find the command line"))?;
     let warm = Warm::create(spec)?;

@@ -91,7 +91,7 @@ impl Watch {
     pub(super) fn remove(&mut self, fd: BorrowedFd<'_>, token: u64) {
         self.members.remove(&token);
         if let Err(error) = self.epoll.remove(fd) {
-            eprintln!("failed to stop waiting for a descriptor: {error}");
+            eprintln!("failed to remove a descriptor from epoll: {error}");
         }
     }
 }

@@ -53,7 +53,7 @@ impl Making {
             .transpose()?;
         let sysctls = sysctl::writes(spec, true)?;
         let proc = crate::container::open_proc().map_err(step("open /proc"))?;
-        let (ours, theirs) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
+        let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
         let ids = spec.users.map(|range| {
             let ids = vec![(0, range.start, range.count)];
             IdMaps {
@@ -97,7 +97,7 @@ impl Making {
         let started = ids.as_ref().map_or(Ok(()), |ids| {
             ids.write(pid)
                 .and_then(|()| socket::send(ours.as_fd(), b"0"))
-                .map_err(step("map the ids of a user namespace"))
+                .map_err(step("write the ID maps of a user namespace"))
         });
         Ok(Some(Making {
             pid,
@@ -134,14 +134,14 @@ impl Making {
         });
         // The helper exits when this socket closes.
         drop(ours);
-        process::wait_pid(pid).map_err(step("end a helper process"))?;
+        process::wait_pid(pid).map_err(step("wait for a helper process"))?;
         opened
     }
 }
 
 /// Reads the helper's result: an errno, and the 1-based index of the rejected sysctl, if any.
 fn told(ours: &OwnedFd, sysctls: &[Write]) -> Result<(), SandboxError> {
-    let failed = step("make the pod's namespaces");
+    let failed = step("create the pod's namespaces");
     let mut answer = [0; 8];
     match fd::read(ours.as_fd(), &mut answer) {
         Ok(8) => {}

@@ -121,7 +121,7 @@ pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxEr
         return Ok(());
     }
     let proc = crate::container::open_proc().map_err(step("open /proc"))?;
-    let (ours, theirs) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
     let user = sandbox.user();
     let mut done = vec![false; writes.len()];
     let namespaces = [
@@ -171,7 +171,7 @@ pub(super) fn set(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(), SandboxEr
     drop(theirs);
     let mut answer = [0; 8];
     let count = fd::read(ours.as_fd(), &mut answer);
-    process::wait_pid(pid).map_err(step("end a helper process"))?;
+    process::wait_pid(pid).map_err(step("wait for a helper process"))?;
     if count.map_err(step("set sysctls"))? != answer.len() {
         return Err(step("set sysctls")(io::ErrorKind::UnexpectedEof.into()));
     }

@@ -13,7 +13,7 @@ use super::{SandboxError, open_namespace, step};
 /// Returns the host UID and GID of a user namespace's root, or of the first mapped ID if root is unmapped. A child joins the
 /// namespace so that the maps can be read.
 pub(crate) fn root_of(users: &OwnedFd) -> Result<(u32, u32), SandboxError> {
-    let (ours, theirs) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
     let body = || {
         fd::close_inherited(ours.as_fd());
         let mut byte = [0];
@@ -35,7 +35,7 @@ pub(crate) fn root_of(users: &OwnedFd) -> Result<(u32, u32), SandboxError> {
         Err(error) => Err(error),
     };
     drop(ours);
-    process::wait_pid(pid).map_err(step("end a helper process"))?;
+    process::wait_pid(pid).map_err(step("wait for a helper process"))?;
     result.map_err(step("find root of a user namespace"))
 }
 
@@ -78,7 +78,7 @@ impl IdMaps {
 
 /// Creates a user namespace with these ID maps.
 pub(crate) fn make_user_namespace(maps: &IdMaps) -> Result<OwnedFd, SandboxError> {
-    let (ours, theirs) = socket::seqpacket_pair().map_err(step("make a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
     let body = || {
         fd::close_inherited(ours.as_fd());
         let mut byte = [0];
@@ -89,10 +89,10 @@ pub(crate) fn make_user_namespace(maps: &IdMaps) -> Result<OwnedFd, SandboxError
         exit_signal: libc::SIGCHLD,
         cgroup: None,
     };
-    let pid = process::spawn(args, body).map_err(step("make a user namespace"))?;
+    let pid = process::spawn(args, body).map_err(step("create a user namespace"))?;
     drop(theirs);
     let result = maps.write(pid).and_then(|()| open_namespace(pid, "user"));
     drop(ours);
-    process::wait_pid(pid).map_err(step("end a helper process"))?;
-    result.map_err(step("map the ids of a user namespace"))
+    process::wait_pid(pid).map_err(step("wait for a helper process"))?;
+    result.map_err(step("write the ID maps of a user namespace"))
 }

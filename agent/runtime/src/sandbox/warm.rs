@@ -51,12 +51,12 @@ impl Warm {
             fence: None,
         };
         super::check(&nobodys)?;
-        let home = File::open("/proc/self/ns/uts").map_err(step("open our UTS namespace"))?;
+        let home = File::open("/proc/self/ns/uts").map_err(step("open the monitor's UTS namespace"))?;
         let namespaces = Making::start(&nobodys)?.map_or(Ok(Namespaces::default()), Making::finish)?;
         // With SELinux, /dev must be created with its container's label, so it cannot be pre-created.
         let dev = (!selinux_enabled()).then(|| dev_ahead(spec.users.start));
         Ok(Self {
-            dev: dev.transpose().map_err(step("make /dev"))?.flatten(),
+            dev: dev.transpose().map_err(step("create /dev"))?.flatten(),
             spec,
             namespaces,
             home,
@@ -69,14 +69,14 @@ impl Warm {
             (self.spec.suits(sandbox), &sandbox.hostname, &self.namespaces.uts)
         else {
             return Err(SandboxError::Unsupported {
-                reason: "the pod needs other namespaces than those that were kept warm",
+                reason: "the pre-created namespaces do not match the pod",
             });
         };
         let name = c_string("hostname", name)?;
         process::setns(uts.as_fd(), CLONE_NEWUTS)
             .and_then(|()| cred::sethostname(&name))
             .and_then(|()| process::setns(self.home.as_fd(), CLONE_NEWUTS))
-            .map_err(step("give the pod its host name"))?;
+            .map_err(step("set the pod's host name"))?;
         Ok(self.namespaces)
     }
 }

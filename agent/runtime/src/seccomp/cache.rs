@@ -20,7 +20,7 @@ const HASH_BYTES: usize = 32;
 
 fn unnamed(source: io::Error) -> SeccompError {
     SeccompError::Io {
-        action: "name the profile",
+        action: "compute the profile's cache key",
         source,
     }
 }

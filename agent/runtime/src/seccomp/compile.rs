@@ -39,7 +39,7 @@ pub(super) fn flags(profile: &LinuxSeccomp) -> Result<u32, SeccompError> {
                 if listener(profile)?.is_none() {
                     return Err(invalid(
                         "linux.seccomp.flags",
-                        "there is no notification to wait for",
+                        "SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV requires a SCMP_ACT_NOTIFY rule",
                     ));
                 }
                 32
@@ -76,7 +76,7 @@ pub(super) fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompE
     if profile.default_action() == notify {
         return Err(invalid(
             "linux.seccomp.defaultAction",
-            "SCMP_ACT_NOTIFY would also ask for what hands the listener over",
+            "cannot be SCMP_ACT_NOTIFY, which would block the system call that sends the listener",
         ));
     }
     let mut asked = profile
@@ -93,13 +93,16 @@ pub(super) fn listener(profile: &LinuxSeccomp) -> Result<Option<&Path>, SeccompE
     if asked.any(|name| name == "sendmsg") {
         return Err(invalid(
             "linux.seccomp.syscalls",
-            "SCMP_ACT_NOTIFY of sendmsg, by which the listener is handed over",
+            "sendmsg cannot use SCMP_ACT_NOTIFY, because it sends the listener",
         ));
     }
     match profile.listener_path() {
         Some(path) if path.is_absolute() => Ok(Some(path)),
         Some(_) => Err(invalid("linux.seccomp.listenerPath", "must be absolute")),
-        None => Err(invalid("linux.seccomp.listenerPath", "SCMP_ACT_NOTIFY needs one")),
+        None => Err(invalid(
+            "linux.seccomp.listenerPath",
+            "required by SCMP_ACT_NOTIFY",
+        )),
     }
 }
 
@@ -121,7 +124,7 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction, 
     if errno.is_some() && !takes {
         return Err(invalid(
             "linux.seccomp",
-            format!("errnoRet given for {action}, which has none"),
+            format!("errnoRet given for {action}, which does not support it"),
         ));
     }
     Ok(match action {
@@ -166,7 +169,7 @@ fn arch(arch: Arch) -> Result<ScmpArch, SeccompError> {
         other => {
             return Err(invalid(
                 "linux.seccomp.architectures",
-                format!("{other:?} is not known here"),
+                format!("{other:?} is not supported"),
             ));
         }
     })
@@ -174,7 +177,7 @@ fn arch(arch: Arch) -> Result<ScmpArch, SeccompError> {
 
 fn compare(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare, SeccompError> {
     let index = u32::try_from(argument.index()).ok().filter(|index| *index < 6);
-    let index = index.ok_or_else(|| invalid("linux.seccomp", "a syscall has six arguments"))?;
+    let index = index.ok_or_else(|| invalid("linux.seccomp", "an argument index must be 0 to 5"))?;
     let (op, value) = match argument.op() {
         LinuxSeccompOperator::ScmpCmpNe => (ScmpCompareOp::NotEqual, argument.value()),
         LinuxSeccompOperator::ScmpCmpLt => (ScmpCompareOp::Less, argument.value()),
@@ -244,8 +247,10 @@ pub(super) fn by_calls(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, Secco
     examine(profile)?;
     check_size(profile)?;
     let default = action(profile.default_action(), profile.default_errno_ret())?;
-    let mut filter = ScmpFilterContext::new(default).map_err(library("begin a filter"))?;
-    filter.set_ctl_optimize(2).map_err(library("ask for a tree"))?;
+    let mut filter = ScmpFilterContext::new(default).map_err(library("create a filter"))?;
+    filter
+        .set_ctl_optimize(2)
+        .map_err(library("enable the binary tree optimization"))?;
     // Every libseccomp filter includes the native architecture.
     let mut architectures = vec![ScmpArch::native()];
     for one in profile.architectures().iter().flatten() {
@@ -275,7 +280,7 @@ pub(super) fn by_calls(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, Secco
                 .map_err(library(format!("add the rule for {name}")))?;
         }
     }
-    let memory = sys::fd::memfd(c"seccomp").map_err(io("make a memory file"))?;
+    let memory = sys::fd::memfd(c"seccomp").map_err(io("create a memory file"))?;
     filter
         .export_bpf(memory.as_fd())
         .map_err(library("compile the filter"))?;

@@ -210,7 +210,8 @@ impl Writer {
             self.detours.insert(place, detour);
             detour
         });
-        let by = near.map(|place| u8::try_from(self.distance(place)).expect("it is near"));
+        let by = near
+            .map(|place| u8::try_from(self.distance(place)).expect("the target is within the jump range"));
         self.push(comparison, by, with)
     }
 

@@ -20,7 +20,7 @@ struct Named {
 
 const _: () = assert!(
     size_of::<Named>() == 0x1000,
-    "the ioctls' numbers say how large it is"
+    "the size must match the one encoded in the ioctl numbers"
 );
 
 fn call(parent: BorrowedFd<'_>, request: libc::c_ulong, name: &[u8]) -> io::Result<()> {

@@ -31,7 +31,10 @@ struct Config {
     rest: [u64; 30],
 }
 
-const _: () = assert!(size_of::<Config>() == 304, "the kernel reads so much");
+const _: () = assert!(
+    size_of::<Config>() == 304,
+    "the size must match struct loop_config"
+);
 
 /// Returns the number of a free loop device, creating one if necessary. `control` is /dev/loop-control.
 pub fn free_device(control: BorrowedFd<'_>) -> io::Result<i32> {

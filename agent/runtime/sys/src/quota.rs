@@ -37,7 +37,7 @@ struct Attributes {
 
 const _: () = assert!(
     size_of::<Attributes>() == 0x1c,
-    "the ioctls' numbers say how large it is"
+    "the size must match the one encoded in the ioctl numbers"
 );
 
 /// `struct if_dqblk` of linux/quota.h.

@@ -15,7 +15,7 @@ pub fn boottime_ms() -> u64 {
     // SAFETY: `now` is valid for writes and outlives the call.
     let ret = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now) };
     // clock_gettime(2) fails only for a bad pointer or an unknown clock. This clock exists since Linux 2.6.39.
-    assert_eq!(ret, 0, "the kernel has a clock of the time since its start");
+    assert_eq!(ret, 0, "CLOCK_BOOTTIME is available");
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }
 

@@ -116,7 +116,7 @@ impl Connection {
         let hello = format!("\0AUTH EXTERNAL {hex}\r\nBEGIN\r\n");
         self.stream
             .write_all(hello.as_bytes())
-            .map_err(lost("introduce ourselves to systemd"))?;
+            .map_err(lost("authenticate to systemd"))?;
         let deadline = Instant::now() + PATIENCE;
         let mut line = Vec::new();
         while !line.ends_with(b"\r\n") {
@@ -148,14 +148,14 @@ impl Connection {
                 .set_read_timeout(Some(left))
                 .and_then(|()| self.stream.read(&mut into[filled..]));
             match read {
-                Ok(0) => return Err(lost("hear from systemd")(io::ErrorKind::UnexpectedEof.into())),
+                Ok(0) => return Err(lost("read from systemd")(io::ErrorKind::UnexpectedEof.into())),
                 Ok(count) => filled += count,
                 Err(error)
                     if matches!(
                         error.kind(),
                         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::Interrupted
                     ) => {}
-                Err(error) => return Err(lost("hear from systemd")(error)),
+                Err(error) => return Err(lost("read from systemd")(error)),
             }
         }
         Ok(())
@@ -199,7 +199,7 @@ impl Connection {
         self.stream
             .set_write_timeout(Some(PATIENCE))
             .and_then(|()| self.stream.write_all(&message.encode()))
-            .map_err(lost("ask systemd"))?;
+            .map_err(lost("send a request to systemd"))?;
         let deadline = Instant::now() + PATIENCE;
         loop {
             let answer = self.next(deadline)?;

@@ -65,13 +65,15 @@ pub(super) fn of_annotations(annotations: &HashMap<String, String>) -> Result<Pr
             }
             _ => {
                 return Err(SystemdError::Invalid(format!(
-                    "annotation {key}: After, Before, CollectMode, DefaultDependencies, KillSignal, RuntimeMaxUSec and \
+                    "annotation {key}: only After, Before, CollectMode, DefaultDependencies, KillSignal, RuntimeMaxUSec and \
                      TimeoutStopUSec can be set"
                 )));
             }
         };
         let value = value.ok_or_else(|| {
-            SystemdError::Invalid(format!("annotation {key}: {told:?} is no value of this property"))
+            SystemdError::Invalid(format!(
+                "annotation {key}: {told:?} is not a valid value for this property"
+            ))
         })?;
         all.push((name.to_owned(), value));
     }
@@ -223,7 +225,7 @@ fn of_file(name: &str, value: &str) -> Properties {
 
 /// Converts a list such as `0-2,7` to a bit mask, least significant bit first.
 fn mask(list: &str) -> Result<Vec<u8>, SystemdError> {
-    let wrong = || SystemdError::Invalid(format!("{list:?} is no list of CPUs or memory nodes"));
+    let wrong = || SystemdError::Invalid(format!("{list:?} is not a valid list of CPUs or memory nodes"));
     let mut bits = Vec::new();
     for part in list.trim().split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -264,7 +266,7 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
             }
             _ => {
                 return Err(SystemdError::Invalid(
-                    "a device rule for all types, but not for all devices, cannot be told to systemd".into(),
+                    "systemd does not support a device rule of type \"a\" that is restricted by number or access".into(),
                 ));
             }
         };
@@ -281,7 +283,7 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
             },
             (None, Some(_)) => {
                 return Err(SystemdError::Invalid(
-                    "a device rule with a minor number alone cannot be told to systemd".into(),
+                    "systemd does not support a device rule with a minor number but no major number".into(),
                 ));
             }
         };
@@ -289,7 +291,7 @@ fn of_devices(rules: &[&LinuxDeviceCgroup], names: &str) -> Result<Properties, S
             allowed.push((node, access.to_owned()));
         } else if everything || allowed.iter().any(|(one, _)| *one != node && covers(one, &node)) {
             return Err(SystemdError::Invalid(format!(
-                "a device rule that refuses {node} out of what one before it allows cannot be told to systemd"
+                "systemd does not support denying {node} after a broader allow rule"
             )));
         } else {
             for (_, rights) in allowed.iter_mut().filter(|(one, _)| *one == node) {

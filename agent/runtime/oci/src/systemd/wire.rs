@@ -125,7 +125,10 @@ impl Message {
 
     /// The bytes to send.
     pub fn encode(&self) -> Vec<u8> {
-        assert!(self.body.len() <= MESSAGE_BYTES_MAX, "our messages are small");
+        assert!(
+            self.body.len() <= MESSAGE_BYTES_MAX,
+            "the message exceeds MESSAGE_BYTES_MAX"
+        );
         let mut out = Writer::default();
         let kind = match self.kind {
             Kind::Call => 1,
@@ -194,7 +197,7 @@ impl Message {
     pub fn decode(bytes: &[u8]) -> Result<Message, Malformed> {
         let prefix = bytes.first_chunk().ok_or(Malformed("it is too short"))?;
         if Message::length(prefix)? != bytes.len() {
-            return Err(Malformed("its length is not what it tells"));
+            return Err(Malformed("its length does not match its header"));
         }
         let kind = match prefix[1] {
             1 => Kind::Call,
@@ -223,7 +226,7 @@ impl Message {
                 (6, "s") => message.destination = reader.text()?.to_owned(),
                 (7, "s") => message.sender = reader.text()?.to_owned(),
                 (8, "g") => message.signature = reader.signature()?.to_owned(),
-                (0..=8, _) => return Err(Malformed("a header field is not of its type")),
+                (0..=8, _) => return Err(Malformed("a header field has the wrong type")),
                 // "unknown fields must be ignored". All existing fields are integers or strings.
                 (_, "u") => drop(reader.u32()?),
                 (_, "s" | "o") => drop(reader.text()?),
@@ -232,7 +235,7 @@ impl Message {
             }
         }
         if reader.at != end {
-            return Err(Malformed("its header is longer than it tells"));
+            return Err(Malformed("its header exceeds the declared length"));
         }
         reader.align(8)?;
         message.body = reader.take(body)?.to_owned();
@@ -335,7 +338,7 @@ impl Writer {
     }
 
     fn raw_signature(&mut self, text: &str) {
-        assert!(text.len() <= u8::MAX.into(), "our signatures are short");
+        assert!(text.len() <= u8::MAX.into(), "a signature has at most 255 bytes");
         self.bytes.push(text.len() as u8);
         self.bytes.extend(text.bytes());
         self.bytes.push(0);
@@ -365,7 +368,7 @@ impl<'a> Reader<'a> {
         let end = self.at.checked_add(count);
         let taken = end.and_then(|end| self.bytes.get(self.at..end));
         self.at += count;
-        taken.ok_or(Malformed("it ends too early"))
+        taken.ok_or(Malformed("it is truncated"))
     }
 
     fn align(&mut self, to: usize) -> Result<(), Malformed> {
@@ -398,16 +401,16 @@ impl<'a> Reader<'a> {
         match self.u32()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("a truth value is neither 0 nor 1")),
+            _ => Err(Malformed("a boolean is neither 0 nor 1")),
         }
     }
 
     fn terminated(&mut self, length: usize) -> Result<&'a str, Malformed> {
         let text = self.take(length)?;
         if self.byte()? != 0 || text.contains(&0) {
-            return Err(Malformed("a text does not end where it should"));
+            return Err(Malformed("a string has a misplaced or missing NUL"));
         }
-        std::str::from_utf8(text).map_err(|_| Malformed("a text is not UTF-8"))
+        std::str::from_utf8(text).map_err(|_| Malformed("a string is not UTF-8"))
     }
 
     /// `s` or `o`
@@ -437,7 +440,7 @@ impl<'a> Reader<'a> {
         }
         match self.at == end {
             true => Ok(all),
-            false => Err(Malformed("an array's length is not that of its elements")),
+            false => Err(Malformed("an array's length does not match its elements")),
         }
     }
 
@@ -454,7 +457,7 @@ impl<'a> Reader<'a> {
                 reader.align(8)?;
                 Ok((reader.text()?.to_owned(), reader.text()?.to_owned()))
             })?),
-            _ => return Err(Malformed("a property has a type that none of ours has")),
+            _ => return Err(Malformed("a property has an unsupported type")),
         })
     }
 

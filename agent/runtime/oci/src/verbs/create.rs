@@ -169,7 +169,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
     let session = unit.as_ref().map(|unit| unit.session.is_some());
     if session == Some(false) && !is_root || session == Some(true) && !layout.is_v2() {
         return Err(refused(
-            "--systemd-cgroup without root needs XDG_RUNTIME_DIR, where the user's systemd is, and cgroup v2",
+            "--systemd-cgroup without root requires cgroup v2 and a systemd user instance in XDG_RUNTIME_DIR",
         ));
     }
     let group = Cgroup::open(&layout, &cgroup)?;
@@ -240,7 +240,7 @@ fn make(globals: &Globals, arguments: &Arguments, detach: bool, wait: bool) -> R
             // Roll back, and report the original error.
             if let Err(also) = end::destroy(globals, directory, record) {
                 globals.log.warn(&format!(
-                    "failed to remove a container that was not made: {}",
+                    "failed to clean up after the failed creation: {}",
                     runtime::monitor::chain(&also)
                 ));
             }
@@ -316,7 +316,7 @@ fn build(
         None if arguments.value("cgroup-manager") == Some(NO_CGROUP) => {
             if rootless::limits(&group.resources) {
                 return Err(refused(format!(
-                    "linux.resources: with --cgroup-manager {NO_CGROUP} there are no limits"
+                    "linux.resources: limits cannot be set with --cgroup-manager {NO_CGROUP}"
                 )));
             }
             record.no_cgroup = true;
@@ -326,7 +326,7 @@ fn build(
             Err(error) if globals.rootless && error.is_denied() => {
                 if rootless::limits(&group.resources) {
                     return Err(refused(format!(
-                        "linux.resources: without root and without a cgroup that is ours to write there are no limits ({})",
+                        "linux.resources: a rootless container needs a writable, delegated cgroup to set limits ({})",
                         runtime::monitor::chain(&error)
                     )));
                 }
@@ -383,7 +383,7 @@ fn build(
     let mut call = |pid: i32| -> Result<(), String> {
         record.pid = pid;
         record.start_time =
-            start_time(pid).map_err(|error| format!("failed to look at the process: {error}"))?;
+            start_time(pid).map_err(|error| format!("failed to read the process start time: {error}"))?;
         // A hook may query the state.
         directory
             .write(&record.outline())
@@ -409,7 +409,7 @@ fn build(
     let kept = (|| {
         record.creating = false;
         record.pid = running.pid;
-        record.start_time = start_time(running.pid).map_err(step("look at the container's process"))?;
+        record.start_time = start_time(running.pid).map_err(step("check the container's process"))?;
         if let Some(group) = &record.rdt {
             // The process is still waiting, so its program and all of its children inherit the class.
             group.enter(running.pid)?;
@@ -423,7 +423,7 @@ fn build(
             // `destroy` kills based on the record on disk, which may be outdated.
             cgroup.kill()?;
             sys::fd::wait_readable(running.pidfd.as_fd(), Some(END_WAIT))
-                .map_err(step("end the container's process"))?;
+                .map_err(step("kill the container's process"))?;
             Err(error)
         }
     }
@@ -434,7 +434,7 @@ pub(super) fn create(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
 }
 
 /// runtime-spec 1.2, runtime.md, Start: "MUST generate an error if `process` was not set". It is optional until then.
-const NO_PROCESS: &str = "process: there is none to start";
+const NO_PROCESS: &str = "process: the configuration has no process to start";
 
 pub(super) fn start(globals: &Globals, arguments: &Arguments) -> Result<i32, OciError> {
     let (directory, record, status) = open(globals, arguments.id()?)?;
@@ -477,11 +477,11 @@ fn stop(record: &Record) -> Result<(), OciError> {
     };
     match sys::process::pidfd_send_signal(process.as_fd(), super::SIGKILL) {
         Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // already exited
-        result => result.map_err(step("end the container's process"))?,
+        result => result.map_err(step("kill the container's process"))?,
     }
     sys::fd::wait_readable(process.as_fd(), Some(END_WAIT))
         .map(drop)
-        .map_err(step("wait for the container's end"))
+        .map_err(step("wait for the container to exit"))
 }
 
 /// Starts a created container and runs its startContainer and poststart hooks.
@@ -520,7 +520,7 @@ pub(super) fn run(globals: &Globals, arguments: &Arguments) -> Result<i32, OciEr
     let signals = if detach {
         None
     } else {
-        Some(console::signals().map_err(step("take the signals"))?)
+        Some(console::signals().map_err(step("set up signal forwarding"))?)
     };
     let Made {
         directory,

@@ -132,14 +132,14 @@ pub(super) fn destroy(globals: &Globals, directory: Directory, record: Record) -
     if let Some(process) = record.process()? {
         match sys::process::pidfd_send_signal(process.as_fd(), SIGKILL) {
             Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // already exited
-            result => result.map_err(step("end the container's process"))?,
+            result => result.map_err(step("kill the container's process"))?,
         }
         if cgroup.exists() {
             // This kills all processes at once, including frozen ones.
             cgroup.kill()?;
         }
         sys::fd::wait_readable(process.as_fd(), Some(END_WAIT))
-            .map_err(step("wait for the container's end"))?;
+            .map_err(step("wait for the container to exit"))?;
     }
     if let Some(unit) = &record.unit {
         // Stop the unit before removing its directories, which belong to systemd. Kill first: systemd would signal surviving
@@ -175,10 +175,10 @@ fn unmount(record: &Record) -> Result<(), OciError> {
         // The mounts were in another namespace, or are already unmounted.
         Ok(mount) if mount == below => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(fail("look at")(error)),
+        Err(error) => Err(fail("stat")(error)),
         Ok(_) => {
             // The mount is at the target of a final symlink, which `detach` does not follow.
-            let place = root.canonicalize().map_err(fail("look at"))?;
+            let place = root.canonicalize().map_err(fail("stat"))?;
             let path = CString::new(place.as_os_str().as_bytes())
                 .map_err(|error| fail("unmount")(io::Error::from(error)))?;
             sys::mount::detach(&path).map_err(fail("unmount"))

@@ -24,7 +24,7 @@ pub(super) fn events(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
             .filter(|interval| !interval.is_zero())
             .ok_or_else(|| {
                 refused(format!(
-                    "duration interval {text:?} must be greater than 0, as 5s or 500ms"
+                    "duration interval {text:?} must be greater than 0, such as 5s or 500ms"
                 ))
             })?,
     };
@@ -34,7 +34,7 @@ pub(super) fn events(globals: &Globals, arguments: &Arguments) -> Result<i32, Oc
     }
     if record.no_cgroup {
         return Err(refused(format!(
-            "container with id {} has no cgroup that counts: it was made without one",
+            "container with id {} has no cgroup, so it has no statistics",
             record.id
         )));
     }
@@ -74,7 +74,7 @@ fn follow(record: &Record, process: &OwnedFd, interval: Duration) -> Result<i32,
         let (ended, woken) = (is(0), is(1));
         if let (true, Some(oom)) = (woken, &oom) {
             let mut count = [0; 8];
-            sys::fd::read(oom.as_fd(), &mut count).map_err(step("read the count of events"))?;
+            sys::fd::read(oom.as_fd(), &mut count).map_err(step("read the OOM event counter"))?;
         }
         if ended {
             return Ok(0);

@@ -105,7 +105,7 @@ fn complete(process: &mut Process, own: &Process) {
 fn user(arguments: &Arguments, process: &mut Process) -> Result<(), OciError> {
     let number = |flag: &str, text: &str| {
         text.parse::<u32>()
-            .map_err(|_| refused(format!("--{flag} {text:?}: not a number of a user or group")))
+            .map_err(|_| refused(format!("--{flag} {text:?}: expected a numeric user or group ID")))
     };
     if let Some(text) = arguments.text("user") {
         let (uid, gid) = match text.split_once(':') {
@@ -164,7 +164,7 @@ fn named(record: &Record, name: &str) -> Result<Cgroup, OciError> {
     let whole = record.cgroup()?;
     if name.contains(':') {
         return Err(refused(format!(
-            "--cgroup {name:?}: one controller's group alone is not supported, name one in all of them"
+            "--cgroup {name:?}: per-controller paths are not supported; specify one path for all controllers"
         )));
     }
     let name = name.trim_matches('/');
@@ -221,7 +221,7 @@ pub(super) fn exec(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
     let signals = if detach {
         None
     } else {
-        Some(console::signals().map_err(step("take the signals"))?)
+        Some(console::signals().map_err(step("set up signal forwarding"))?)
     };
     let (stdio, console) = stdio(process.terminal().unwrap_or(false), detach, arguments)?;
     let seccomp = record
@@ -253,8 +253,8 @@ pub(super) fn exec(globals: &Globals, arguments: &Arguments) -> Result<i32, OciE
     };
     if let Err(error) = tell_pid(arguments, &running) {
         // Kill the process, because the caller would not know its PID.
-        sys::process::pidfd_send_signal(running.pidfd.as_fd(), SIGKILL).map_err(step("end the process"))?;
-        sys::process::wait(running.pidfd.as_fd()).map_err(step("end the process"))?;
+        sys::process::pidfd_send_signal(running.pidfd.as_fd(), SIGKILL).map_err(step("kill the process"))?;
+        sys::process::wait(running.pidfd.as_fd()).map_err(step("kill the process"))?;
         return Err(error);
     }
     let Some(signals) = signals else {

@@ -26,7 +26,7 @@ fn format(arguments: &Arguments) -> Result<Format, OciError> {
         Some("json") => Ok(Format::Json),
         None | Some("table" | "") => Ok(Format::Table),
         Some(other) => Err(refused(format!(
-            "invalid format option {other:?}: json and table are known"
+            "invalid format option {other:?}: expected json or table"
         ))),
     }
 }
@@ -43,7 +43,7 @@ pub(super) fn ps(globals: &Globals, arguments: &Arguments) -> Result<i32, OciErr
             let output = Command::new("ps")
                 .args(options)
                 .output()
-                .map_err(step("run ps (--format json does without)"))?;
+                .map_err(step("run ps (--format json does not need it)"))?;
             if !output.status.success() {
                 return Err(refused(format!(
                     "ps {}: {}",
@@ -65,7 +65,7 @@ fn rows(table: &str, pids: &[i32]) -> Result<String, OciError> {
     let column = title
         .split_whitespace()
         .position(|word| word == "PID")
-        .ok_or_else(|| refused("ps shows no PID with these options"))?;
+        .ok_or_else(|| refused("the output of ps has no PID column with these options"))?;
     let mut kept = format!("{title}\n");
     for line in lines {
         let pid = line
@@ -145,7 +145,9 @@ fn table(found: &[Value]) -> String {
 /// Prints text. A closed pipe is not an error, because the reader needs no more output.
 fn print_lines(text: &str) -> Result<(), OciError> {
     match io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(step("write the answer")(error)),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(step("write to standard output")(error))
+        }
         _ => Ok(()),
     }
 }

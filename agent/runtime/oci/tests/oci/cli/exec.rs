@@ -95,7 +95,7 @@ fn a_process_of_a_file_has_what_it_leaves_out_from_the_containers() {
     });
     bundle.create(&["create", "c"]);
     bundle.succeed(&["start", "c"]);
-    bundle.wait_until("it says so", || bundle.out().ends_with("77\n"));
+    bundle.wait_until("the program's output", || bundle.out().ends_with("77\n"));
     let process = bundle.path().join("process.json");
     let silent = json!({ "user": { "uid": 0, "gid": 0 }, "cwd": "/", "args": ["/bin/sh", "-c", look] });
     fs::write(&process, silent.to_string()).unwrap();
@@ -294,5 +294,8 @@ fn descriptors_are_passed_as_told_and_no_others() {
     let activated = run("export LISTEN_FDS=1 LISTEN_PID=$$;", "");
     // exec keeps the shell's PID, so LISTEN_PID matches the runtime.
     assert_eq!(activated, (Some(0), "5\ncontent\n1 1\n".to_owned()));
-    assert!(run("", "").1.starts_with("4\n"), "none unless told");
+    assert!(
+        run("", "").1.starts_with("4\n"),
+        "no descriptor is passed by default"
+    );
 }

@@ -305,7 +305,7 @@ fn a_hook_that_takes_too_long_is_ended_and_one_may_ask_for_the_state() {
                 json!([{ "path": "/bin/busybox", "args": ["sleep", "1000"], "timeout": 1 }]);
         });
         assert!(
-            bundle.fail(&["create", "c"]).contains("did not end in 1 s"),
+            bundle.fail(&["create", "c"]).contains("timed out after 1 s"),
             "{point}"
         );
     }

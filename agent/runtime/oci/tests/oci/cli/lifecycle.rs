@@ -139,7 +139,7 @@ fn operations_in_the_wrong_state_have_no_effect() {
     assert_eq!(state(&bundle), running);
     // Kill: "MUST send the specified signal to the container process".
     bundle.succeed(&["kill", "c", "USR1"]);
-    bundle.wait_until("the signal comes", || bundle.out() == "ready\ngot\n");
+    bundle.wait_until("the signal arrives", || bundle.out() == "ready\ngot\n");
     assert_eq!(state(&bundle), running);
     bundle.succeed(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
@@ -198,7 +198,7 @@ fn what_has_outlived_its_first_process_is_killed() {
             .contains("container not running")
     );
     bundle.succeed(&["kill", "c", "KILL"]);
-    bundle.wait_until("all have ended", || !left());
+    bundle.wait_until("all processes have exited", || !left());
     assert!(
         bundle
             .fail(&["kill", "c", "KILL"])

@@ -286,9 +286,7 @@ fn a_weight_of_a_device_is_in_its_file() {
         .status();
     if !created.unwrap().success() {
         assert!(
-            bundle
-                .out()
-                .contains("this machine cannot limit block I/O weight"),
+            bundle.out().contains("this host cannot limit block I/O weight"),
             "{}",
             bundle.out()
         );

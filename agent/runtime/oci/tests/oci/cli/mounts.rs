@@ -122,10 +122,7 @@ fn every_option_of_the_table_does_what_it_says() {
     let features: Value = serde_json::from_str(&bundle.succeed(&["features"])).unwrap();
     let told = features["mountOptions"].as_array().unwrap();
     for (option, _) in all().chain([("bind", ""), ("rbind", ""), ("idmap", ""), ("ridmap", "")]) {
-        assert!(
-            told.contains(&json!(option)),
-            "features tells nothing of {option}"
-        );
+        assert!(told.contains(&json!(option)), "features does not list {option}");
     }
 }
 
@@ -168,7 +165,11 @@ fn an_option_that_no_table_has_is_the_file_systems() {
     with("size=64k");
     assert!(bundle.run(0).contains("size=64k"));
     with("nonsense=1");
-    assert!(bundle.fail(&["run", "c"]).contains("make the file system for /t"));
+    assert!(
+        bundle
+            .fail(&["run", "c"])
+            .contains("create the file system for /t")
+    );
 }
 
 /// A relative destination "MUST be interpreted as relative to \"/\"". A relative bind source is relative to the bundle.

@@ -226,7 +226,7 @@ fn a_user_namespace_need_not_map_root() {
     bundle.create(&["create", "c"]);
     bundle.succeed(&["start", "c"]);
     let seen = "1000\n1001\n1000:1001\n1000:1001\n";
-    bundle.wait_until("it says who it is", || bundle.out() == seen);
+    bundle.wait_until("the output of id", || bundle.out() == seen);
     let exec = ["exec", "c", "/bin/sh", "-c", "id -u; id -g"];
     assert_eq!(bundle.succeed(&exec), "1000\n1001\n");
     // Another container in the same namespace.

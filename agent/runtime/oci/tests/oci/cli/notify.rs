@@ -161,8 +161,8 @@ fn a_manager_that_is_not_there_is_a_warning() {
     let bundle = Bundle::new("notify-nobody", &format!("{READY} echo done"));
     let path: PathBuf = bundle.path().join("nobody");
     for (name, said) in [
-        (path.to_str().unwrap(), "failed to pass readiness on"),
-        ("vsock:2:1234", "no readiness is passed on"),
+        (path.to_str().unwrap(), "failed to forward readiness"),
+        ("vsock:2:1234", "readiness will not be forwarded"),
     ] {
         let output = bundle
             .command(&["run", "c"])

@@ -283,7 +283,7 @@ fn the_callers_cpus_are_not_the_containers() {
         .stdout(out.try_clone().unwrap())
         .stderr(out);
     assert!(run.status().expect("taskset is installed").success());
-    bundle.wait_until("it says so", || bundle.out() == format!("{own}\n"));
+    bundle.wait_until("the program's output", || bundle.out() == format!("{own}\n"));
     let exec = pinned(&[
         "exec",
         "c",

@@ -214,7 +214,7 @@ fn invalid_values_of_a_profile_are_errors() {
 fn a_class_of_service_is_refused_where_there_are_none() {
     let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap();
     if mountinfo.contains(" - resctrl ") {
-        return; // `src/rdt_test.rs` covers hosts with resctrl
+        return; // the unit tests of `runtime::rdt` cover hosts with resctrl
     }
     refused(
         "rdt",

@@ -102,7 +102,7 @@ impl Containerd {
         all.extend(flags);
         let (code, text) = self.run(&all, name, &["sh", "-c", SERVICE]);
         assert_eq!(code, 0, "{text}");
-        wait_for("the program speaks", || self.logs(name) == "started\n");
+        wait_for("the program's first output", || self.logs(name) == "started\n");
     }
 
     /// Reads a limit from the container's cgroup, using the v1 or v2 file name.
@@ -273,13 +273,13 @@ fn containerd_sees_through_the_life_of_a_container() {
     assert!(metrics["pids"]["current"].as_u64().unwrap() >= 1, "{metrics}");
     assert_eq!(ctr.logs("life"), "started\n");
     ctr.succeed(&["tasks", "kill", "--signal", "TERM", "life"]);
-    wait_for("the end", || ctr.status("life") == "STOPPED");
+    wait_for("the container to exit", || ctr.status("life") == "STOPPED");
     let (_, text) = outcome(ctr.call(&["tasks", "delete", "life"]));
     assert!(text.contains("non-zero exit code 5"), "{text}");
     ctr.succeed(&["containers", "delete", "life"]);
     ctr.background("killed", &[]);
     ctr.succeed(&["tasks", "kill", "--all", "--signal", "KILL", "killed"]);
-    wait_for("the end", || ctr.status("killed") == "STOPPED");
+    wait_for("the container to exit", || ctr.status("killed") == "STOPPED");
     let (_, text) = outcome(ctr.call(&["tasks", "delete", "killed"]));
     assert!(text.contains("non-zero exit code 137"), "{text}");
     ctr.background("hungry", &["--memory-limit", "33554432"]);
@@ -335,7 +335,7 @@ fn containerd_sets_limits_of_a_specification_and_changes_them() {
         "limits",
     ];
     ctr.succeed(&[&flags[..], &more].concat());
-    wait_for("the program speaks", || ctr.logs("limits") == "started\n");
+    wait_for("the program's first output", || ctr.logs("limits") == "started\n");
     let pids = || ctr.limit("limits", "pids", ["pids.max", "pids.max"]);
     assert_eq!(pids(), "33");
     let resources = json!({ "pids": { "limit": 44 }, "memory": { "limit": 64 << 20 } });
@@ -352,6 +352,6 @@ fn containerd_sets_limits_of_a_specification_and_changes_them() {
     assert_eq!(ctr.limit("limits", "memory", memory), (64 << 20).to_string());
     assert_eq!(ctr.status("limits"), "RUNNING");
     ctr.succeed(&["tasks", "kill", "--signal", "KILL", "limits"]);
-    wait_for("the end", || ctr.status("limits") == "STOPPED");
+    wait_for("the container to exit", || ctr.status("limits") == "STOPPED");
     ctr.succeed(&["tasks", "delete", "--force", "limits"]);
 }

@@ -82,7 +82,7 @@ impl Docker {
         all.extend(flags);
         let (code, text) = self.run(&all, &["sh", "-c", SERVICE]);
         assert_eq!(code, 0, "{text}");
-        wait_for("the program speaks", || {
+        wait_for("the program's first output", || {
             self.succeed(&["logs", name]) == "started\n"
         });
     }
@@ -260,7 +260,7 @@ fn docker_sees_through_the_life_of_a_container() {
     docker.background("hungry", &["--memory", "32m", "--memory-swap", "32m"]);
     let (code, text) = exec(&["hungry", "sh", "-c", GLUTTON]);
     assert_eq!(code, 137, "{text}");
-    wait_for("the lack of memory is told", || {
+    wait_for("the OOM event", || {
         docker.events().lines().any(|line| line == "oom")
     });
     docker.succeed(&["stop", "--time", "30", "hungry"]);

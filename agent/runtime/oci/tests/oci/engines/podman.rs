@@ -115,7 +115,7 @@ impl Podman {
         all.extend(flags);
         let (code, text) = self.run(&all, &["sh", "-c", SERVICE]);
         assert_eq!(code, 0, "{text}");
-        wait_for("the program speaks", || {
+        wait_for("the program's first output", || {
             self.succeed(&["logs", name]).contains("started")
         });
     }

@@ -177,12 +177,12 @@ fn an_ordinary_user_has_containers_of_his_own_id() {
     user.refused(&["update", "--pids-limit", "5", "c"], "has no cgroup");
     user.refused(&["events", "--stats", "c"], "has no cgroup");
     user.succeed(&["kill", "c", "TERM"]);
-    wait_for("its end", || state()["status"] == "stopped");
+    wait_for("the container to exit", || state()["status"] == "stopped");
     user.succeed(&["delete", "c"]);
     user.succeed(&["create", "c"]);
     user.succeed(&["start", "c"]);
     user.succeed(&["kill", "--all", "c", "KILL"]);
-    wait_for("its end", || state()["status"] == "stopped");
+    wait_for("the container to exit", || state()["status"] == "stopped");
     user.succeed(&["delete", "c"]);
     user.succeed(&["create", "c"]);
     user.succeed(&["delete", "--force", "c"]);
@@ -341,7 +341,9 @@ fn podman_runs_without_root() {
         SERVICE,
     ]);
     assert_eq!(code, 0, "{text}");
-    wait_for("the program speaks", || call(&["logs", "life"]).1 == "started");
+    wait_for("the program's first output", || {
+        call(&["logs", "life"]).1 == "started"
+    });
     assert_eq!(call(&["exec", "life", "id", "-u"]), (0, "0".to_owned()));
     assert_eq!(call(&["exec", "life", "/no/such"]).0, 127);
     assert_eq!(call(&["stop", "--time", "30", "life"]).0, 0);

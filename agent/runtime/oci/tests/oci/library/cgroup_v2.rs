@@ -65,7 +65,7 @@ fn a_limit_of_a_controller_that_few_use_is_set() {
     let limits = json!({"hugepageLimits": [{"pageSize": "2MB", "limit": 4194304}]});
     let group = match made(&ground, "web", limits) {
         Err(CgroupError::Unsupported { .. }) if !ground.layout.is_v2() => {
-            return skip(NAME, "the machine has no hierarchy of hugetlb");
+            return skip(NAME, "the host has no hugetlb hierarchy");
         }
         made => made.unwrap(),
     };
@@ -95,7 +95,7 @@ fn a_group_of_threads_hides_nobody_and_is_removed() {
     if !ground.layout.is_v2() {
         return skip(
             "a_group_of_threads_hides_nobody_and_is_removed",
-            "groups of threads are cgroup v2's",
+            "threaded cgroups need cgroup v2",
         );
     }
     let group = ground.cgroup("web", json!({}));
@@ -134,7 +134,7 @@ fn exec_enters_a_container_that_has_divided_its_group() {
     if !runtime::cgroup::Layout::detect().unwrap().is_v2() {
         return skip(
             "exec_enters_a_container_that_has_divided_its_group",
-            "only cgroup v2 keeps processes out of groups with groups below",
+            "only cgroup v2 forbids processes in a cgroup that delegates controllers",
         );
     }
     bundle.change(|config| {
@@ -178,7 +178,7 @@ fn exec_follows_a_container_whose_group_is_gone() {
     let runtime::cgroup::Layout::V2 { mount } = runtime::cgroup::Layout::detect().unwrap() else {
         return skip(
             "exec_follows_a_container_whose_group_is_gone",
-            "with cgroup v1 a container is in many groups",
+            "with cgroup v1, a container has one cgroup per hierarchy",
         );
     };
     let bundle = Bundle::new("moved", "exec sleep 1000");
@@ -201,7 +201,7 @@ fn a_container_below_its_own_group_is_as_specified() {
     if !ground.layout.is_v2() {
         return skip(
             "a_container_below_its_own_group_is_as_specified",
-            "a group that is made by hand is one directory with cgroup v2 alone",
+            "only with cgroup v2 is a cgroup a single directory",
         );
     }
     let sandbox = ground.sandbox();
@@ -239,7 +239,7 @@ fn without_a_cgroup_namespace_all_groups_are_seen() {
     if !runtime::cgroup::Layout::detect().unwrap().is_v2() {
         return skip(
             "without_a_cgroup_namespace_all_groups_are_seen",
-            "with cgroup v1 a container sees its own groups alone",
+            "with cgroup v1, a container sees only its own cgroups",
         );
     }
     bundle.change(|config| {

@@ -150,7 +150,7 @@ fn a_failed_start_leaves_nothing_behind() {
         (
             "interpreter",
             |spec| args(spec, &["foreign"]),
-            r#"exec: "foreign": exec foreign: no such file or directory: the interpreter that the program names is not in the container"#,
+            r#"exec: "foreign": exec foreign: no such file or directory: the program's interpreter is not in the container"#,
         ),
         (
             "cwd",
@@ -173,7 +173,7 @@ fn a_failed_start_leaves_nothing_behind() {
                     .unwrap()
                     .push(serde_json::from_value(mount).unwrap());
             },
-            "failed to make the file system for /data",
+            "failed to create the file system for /data",
         ),
         (
             "source",
@@ -286,7 +286,7 @@ fn a_container_that_others_froze_dies() {
     else {
         return skip::skip(
             "a_container_that_others_froze_dies",
-            "the freezer is v2's: who is moved there has left the container's group",
+            "needs the cgroup v1 freezer",
         );
     };
     let sandbox = ground.sandbox();
@@ -555,7 +555,7 @@ fn mounts_below_read_only_ones_find_a_place_and_those_stay_read_only() {
         bind("/data/file", &ground.temp.path().join("file"), &read_only),
     ]);
     let refused = ground.run(&spec, Some(&sandbox), &cgroup).unwrap_err();
-    let told = "failed to make /data/a/deep, as what is mounted above it is read-only";
+    let told = "failed to create /data/a/deep, because its parent mount is read-only";
     assert_eq!(refused.to_string(), told);
     // A volatile overlay cannot be mounted twice.
     let mounts = spec.config.mounts().clone();

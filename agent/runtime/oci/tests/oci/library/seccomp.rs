@@ -173,7 +173,7 @@ fn arguments_decide_for_clone_personality_and_socket() {
     ] {
         assert_ne!(first("clone", namespace | 17), ALLOW, "{namespace:#x}");
     }
-    assert_eq!(first("clone3", 0), ERRNO | 38, "the C library then takes clone");
+    assert_eq!(first("clone3", 0), ERRNO | 38, "libc then falls back to clone");
     for persona in [0, 8, 0x20000, 0x20008, 0xffff_ffff] {
         assert_eq!(first("personality", persona), ALLOW);
     }
@@ -313,7 +313,7 @@ fn the_documentation_is_the_profile() {
         std::fs::write(&page, runtime::seccomp::table()).unwrap();
     }
     let written = std::fs::read_to_string(&page).unwrap();
-    let told = "run this test with BULKHEAD_WRITE_DOCS=1 to write docs/seccomp.md anew";
+    let told = "run this test with BULKHEAD_WRITE_DOCS=1 to write docs/seccomp.md again";
     assert!(written == runtime::seccomp::table(), "{told}");
     // Every syscall with a rule has a row in the documentation.
     let profile = default_profile(&[]);

@@ -17,7 +17,7 @@ const FILES: &str = "system_u:object_r:container_file_t:s0:c1,c2";
 /// Whether SELinux enforces a policy that knows the label. Reports a skip otherwise.
 fn enforced(test: &str) -> bool {
     if fs::read_to_string("/sys/fs/selinux/enforce").ok().as_deref() != Some("1") {
-        skip::skip(test, "SELinux does not enforce here");
+        skip::skip(test, "SELinux is not enforcing");
         return false;
     }
     if fs::write("/sys/fs/selinux/context", PROCESS).is_err() {

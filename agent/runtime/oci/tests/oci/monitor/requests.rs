@@ -138,7 +138,9 @@ fn a_quiet_monitor_holds_next_to_none_of_its_code_and_goes_on() {
     let mut client = pod.client();
     client.start(pod.container("a", "sleep 1000")).unwrap();
     // Of several MiB, only the pages around the wait stay resident.
-    pod.wait_until("the monitor rests", || code_held(pod.monitor_pid()) <= 512);
+    pod.wait_until("the monitor releases its code pages", || {
+        code_held(pod.monitor_pid()) <= 512
+    });
     client.start(pod.container("b", "echo more")).unwrap();
     assert_eq!(pod.wait_exit("b").code, 0);
     pod.shutdown();
@@ -250,7 +252,7 @@ fn an_exec_that_takes_too_long_is_killed_with_its_children() {
     let ended = pod::ended(&frames);
     assert_eq!((ended.code, ended.error.as_deref()), (137, Some("timeout")));
     assert!(begin.elapsed() < LONG);
-    pod.wait_until("all of it is gone", || {
+    pod.wait_until("the exec and its children have exited", || {
         !pod.finds_process("5432") && !pod.finds_process("5433")
     });
     assert!(
@@ -277,14 +279,14 @@ fn a_hook_runs_once_whoever_asks_and_goes_on_without_its_asker() {
         0
     );
     let hook = || pod.client().state(None, Duration::ZERO).unwrap().containers[0].hooks[0].clone();
-    pod.wait_until("the hook has ended", || hook().ended.is_some());
+    pod.wait_until("the hook has exited", || hook().ended.is_some());
     assert_eq!((hook().ended.unwrap().code, hook().last_line.as_str()), (3, "1"));
     let late = pod
         .client()
         .hook("a", "postStart", &["/bin/sleep", "6543"], Some(100));
     assert_eq!(late.unwrap().containers[0].hooks.len(), 2);
     let late = || pod.client().state(None, Duration::ZERO).unwrap().containers[0].hooks[1].clone();
-    pod.wait_until("the hook is ended", || late().ended.is_some());
+    pod.wait_until("the hook is killed", || late().ended.is_some());
     assert_eq!(late().ended.unwrap().error.as_deref(), Some("timeout"));
     assert!(matches!(
         pod.client().hook("a", "third", &["true"], None),
@@ -461,7 +463,7 @@ fn a_daemon_that_keeps_the_pipe_does_not_keep_the_exit() {
         ("started\n", 0)
     );
     assert!(begin.elapsed() < LONG);
-    assert!(pod.finds_process("6543"), "a daemon goes on");
+    assert!(pod.finds_process("6543"), "the daemon keeps running");
     pod.shutdown();
 }
 
@@ -476,7 +478,7 @@ fn a_killed_monitor_takes_its_containers_along_and_cleanup_removes_the_rest() {
         pod.finds_process("7654") && pod.finds_process("7655")
     });
     pod.kill_monitor();
-    pod.wait_until("its processes are gone", || {
+    pod.wait_until("its processes have exited", || {
         !pod.finds_process("7654") && !pod.finds_process("7655")
     });
     assert!(state.containers[0].pid > 0);
@@ -554,7 +556,7 @@ fn what_was_told_to_end_is_killed_whatever_is_said_later() {
     client
         .start(pod.container("a", "trap '' TERM; while :; do sleep 0.05; done"))
         .unwrap();
-    pod.wait_until("the end of its time", || {
+    pod.wait_until("the fence to expire", || {
         pod.monitor_log()
             .contains("no controller has confirmed the node in time")
     });
@@ -574,7 +576,7 @@ fn a_monitor_that_was_stopped_takes_its_fenced_containers_along() {
         .start(pod.container("a", "sleep 9753 & sleep 9754; true"))
         .unwrap();
     sys::process::kill(i32::try_from(pod.monitor_pid()).unwrap(), 19).unwrap();
-    pod.wait_until("its processes are gone", || !pod.finds_process("975"));
+    pod.wait_until("its processes have exited", || !pod.finds_process("975"));
     assert_eq!(pod.monitor_exit(), None, "the kernel killed it");
 }
 

@@ -216,7 +216,7 @@ impl Drop for Daemon {
     fn drop(&mut self) {
         let failed = std::thread::panicking();
         if failed {
-            eprintln!("the daemon's log, without what is usual:");
+            eprintln!("the daemon's log, without info lines:");
             let log = self.log();
             let rest = log.lines().filter(|line| !line.contains("level=info"));
             rest.for_each(|line| eprintln!("{line}"));

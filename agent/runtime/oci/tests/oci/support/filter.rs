@@ -54,12 +54,12 @@ pub fn check(program: &[Instruction]) -> Result<(), String> {
             }
             // ret #k, ret a.
             0x06 | 0x16 => {}
-            _ => return wrong("no operation of a filter"),
+            _ => return wrong("invalid opcode"),
         }
     }
     match program.last() {
         Some(last) if matches!(last.code, 0x06 | 0x16) => Ok(()),
-        _ => Err("it does not end with an answer".to_owned()),
+        _ => Err("the last instruction is not a return".to_owned()),
     }
 }
 
