@@ -2,7 +2,7 @@
 //! tree on hybrid hosts for killing and freezing.
 //!
 //! This module uses the cgroup files directly. `Layout` detects the hierarchies once, and a `Cgroup` is a path below all of them.
-//! `limits` writes limits, `values` reads them back, and `lifecycle` kills, freezes and removes. A process enters its cgroup by
+//! `limits` writes limits, `stats` reads them back, and `lifecycle` kills, freezes and removes. A process enters its cgroup by
 //! writing to `tasks` (v1, see `Entry`) or through clone3 (v2).
 
 mod ahead;
@@ -28,7 +28,7 @@ pub(crate) use devices::examine;
 pub use layout::{Hierarchy, Layout};
 pub use limits::weight_of_shares;
 pub(crate) use owner::host_id;
-pub use owner::wanted as wanted_owner;
+pub use owner::wanted_owner;
 pub use values::{IoThrottle, Stats, Values};
 
 use crate::spec::CgroupSpec;
@@ -39,7 +39,7 @@ use crate::spec::CgroupSpec;
 pub enum CgroupError {
     /// No hierarchy is mounted.
     #[error("no cgroup hierarchy is mounted")]
-    None,
+    NoHierarchy,
     /// The path is relative, is the root, or escapes the root.
     #[error("cgroup path {} must be absolute, not the root, and without '..' and NUL", .path.display())]
     Path {

@@ -1,7 +1,7 @@
 //! Container creation. The monitor calls `start`, and the OCI command line calls `create` and `release`; both use the same code.
 //!
 //! The parent (`plan`) prepares the root file system, /dev and the volumes as detached mount trees, and allocates every string
-//! and table. The child (`child`) enters the cgroups and namespaces, attaches the mounts and executes the program. `report`
+//! and table. The child (`child`) enters the cgroups and namespaces, attaches the mounts and executes the program. `status_record`
 //! defines the child's messages to the parent.
 
 mod become_process;

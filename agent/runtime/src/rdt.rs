@@ -27,16 +27,16 @@ pub enum RdtError {
     },
     /// No resctrl file system is mounted.
     #[error("linux.intelRdt: no resctrl file system is mounted here")]
-    None,
+    NotMounted,
     /// An operation on a resctrl file failed.
-    #[error("failed to {action} {}{told}", .path.display())]
+    #[error("failed to {action} {}{detail}", .path.display())]
     File {
         /// The failed operation.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
         /// resctrl's own error message with a leading separator, or empty.
-        told: String,
+        detail: String,
         /// The OS error.
         source: io::Error,
     },
@@ -168,7 +168,7 @@ impl Group {
         let path = Path::new("/proc/self/mountinfo");
         let text = fs::read_to_string(path).map_err(fail("read", path))?;
         // "If no mounted `resctrl` pseudo-filesystem is available [...] the runtime MUST generate an error".
-        Self::below(&mounted(&text).ok_or(RdtError::None)?, rdt, id)
+        Self::below(&mounted(&text).ok_or(RdtError::NotMounted)?, rdt, id)
     }
 
     fn below(root: &Path, rdt: &LinuxIntelRdt, id: &str) -> Result<Group, RdtError> {
@@ -243,7 +243,7 @@ impl Group {
         let text = format!("{}\n", lines.join("\n"));
         fs::write(&path, text).map_err(|source| RdtError::File {
             action: "write",
-            told: self.told(),
+            detail: self.told(),
             path,
             source,
         })
@@ -263,7 +263,7 @@ impl Group {
             let path = directory.join("tasks");
             fs::write(&path, pid.to_string()).map_err(|source| RdtError::File {
                 action: "write",
-                told: self.told(),
+                detail: self.told(),
                 path,
                 source,
             })?;
@@ -312,7 +312,7 @@ fn fail<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> R
     move |source| RdtError::File {
         action,
         path: path.to_owned(),
-        told: String::new(),
+        detail: String::new(),
         source,
     }
 }

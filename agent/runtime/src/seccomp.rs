@@ -4,12 +4,12 @@
 //! directory, keyed by a hash of all inputs.
 
 mod cache;
-mod calls;
 mod code;
 mod compile;
 mod newer;
 mod profile;
 mod ranges;
+mod syscalls;
 mod table;
 
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! The OCI runtime command line. `bulkhead-runtime` has the subcommands `create`, `start`, `state`, `kill`, `delete`, `run`,
 //! `exec`, `ps`, `list`, `pause`, `resume`, `update`, `events`, `features` and `spec`, with the flags, exit codes and messages
-//! that engines expect from runc. Start reading at `main`, then `verbs`.
+//! that engines expect from runc. Start reading at `main`, then `commands`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

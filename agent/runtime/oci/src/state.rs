@@ -1,5 +1,5 @@
 //! Container state on disk between commands. `ROOT/ID/` contains `state.json`, the FIFO that `start` releases, `lock` and, if
-//! readiness notification is used, the socket directory `notify`.
+//! readiness notification is used, the socket directory `ROOT/ID/notify`.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -39,10 +39,10 @@ pub enum SystemdError {
         source: io::Error,
     },
     /// Authentication failed.
-    #[error("systemd rejected the authentication: {said:?}")]
+    #[error("systemd rejected the authentication: {response:?}")]
     Unknown {
         /// systemd's response.
-        said: String,
+        response: String,
     },
     /// systemd sent a malformed message.
     #[error("cannot parse systemd's response")]
@@ -159,7 +159,7 @@ impl Unit {
         path.join(&self.scope)
     }
 
-    /// Creates the scope with a placeholder process in it. On v2, all controllers are then available. `told` holds the
+    /// Creates the scope with a placeholder process in it. On v2, all controllers are then available. `annotations` holds the
     /// configuration's annotations.
     pub fn start(
         &self,

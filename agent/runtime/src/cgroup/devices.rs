@@ -230,7 +230,7 @@ mod tests {
             Ok(_) => {}
             Err(error) if error.raw_os_error() == Some(nix::libc::EPERM) => {
                 skip::skip(
-                    "last_rule_that_fits_decides",
+                    "last_matching_device_rule_wins",
                     "no permission to load eBPF programs",
                 );
             }

@@ -97,7 +97,7 @@ impl Layout {
         match (limiting, unified) {
             (true, unified) => Ok(Layout::V1 { hierarchies, unified }),
             (false, Some(mount)) => Ok(Layout::V2 { mount }),
-            (false, None) => Err(CgroupError::None),
+            (false, None) => Err(CgroupError::NoHierarchy),
         }
     }
 
@@ -181,6 +181,9 @@ mod tests {
                 mount: "/sys/fs/cgroup/unified".into()
             }
         );
-        assert!(matches!(Layout::parse("nonsense\n"), Err(CgroupError::None)));
+        assert!(matches!(
+            Layout::parse("nonsense\n"),
+            Err(CgroupError::NoHierarchy)
+        ));
     }
 }

@@ -16,7 +16,7 @@ const FILES: &str = "cgroup.procs\ncgroup.subtree_control\ncgroup.threads\n";
 
 /// Returns the host UID that should own the cgroup. Per config-linux.md, Cgroup ownership, there is an owner only if the
 /// container has its own cgroup namespace and a writable `cgroup` mount on /sys/fs/cgroup.
-pub fn wanted(config: &Spec) -> Option<u32> {
+pub fn wanted_owner(config: &Spec) -> Option<u32> {
     let linux = config.linux().as_ref()?;
     let own = |kind: LinuxNamespaceType| {
         let mut all = linux.namespaces().iter().flatten();
@@ -123,7 +123,7 @@ mod tests {
             "linux": {"namespaces": [{"type": "cgroup"}]},
         });
         change(&mut config);
-        wanted(&serde_json::from_value(config).unwrap())
+        wanted_owner(&serde_json::from_value(config).unwrap())
     }
 
     /// config-linux.md, Cgroup ownership: "if and only if".
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn files_that_are_missing_are_no_error_and_others_stay() {
         if !nix::unistd::geteuid().is_root() {
-            return skip::skip("files_that_are_missing_are_no_error_and_others_stay", "not root");
+            return skip::skip("delegation_chowns_only_listed_files_that_exist", "not root");
         }
         assert_eq!(
             files(None),

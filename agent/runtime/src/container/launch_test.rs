@@ -1,3 +1,5 @@
+//! Tests the order in which the parent receives the children's status records.
+
 use super::*;
 
 /// Spawns a helper that exits with `code`, and does not reap it.

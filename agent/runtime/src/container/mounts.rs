@@ -332,7 +332,7 @@ fn attributes(options: &MountOptions) -> u64 {
 /// Plans an overlay mount. The options are joined into one string for mount(2).
 fn overlay(field: &str, mount: &Mount, options: &MountOptions) -> Result<MountPlan, StartError> {
     let all = options.data.iter().map(|(key, value)| match value {
-        // Restore the quotes that `options::parse` removed, because SELinux categories contain commas.
+        // Restore the quotes that `mount_options::parse` removed, because SELinux categories contain commas.
         Some(value) if key.ends_with("context") => format!("{key}=\"{value}\""),
         Some(value) => format!("{key}={value}"),
         None => key.clone(),

@@ -209,7 +209,7 @@ impl Record {
         }
     }
 
-    /// Like `receive`, with the timeout `patience` (`None`: no timeout).
+    /// Like `receive`, with the timeout `timeout` (`None`: no timeout).
     pub(crate) fn receive_within(
         socket: BorrowedFd<'_>,
         patience: Option<Duration>,

@@ -307,7 +307,7 @@ mod tests {
             };
             if tree.as_ref().is_err_and(older_kernel) && way == "descriptors" {
                 skip::skip(
-                    "both_ways_of_making_an_overlay_show_the_layers",
+                    "overlay_merges_layers_when_mounted_by_fd_or_by_path",
                     "partly: the kernel does not accept overlay layers as descriptors",
                 );
                 continue;

@@ -76,7 +76,7 @@ pub(super) fn io_priority(process: &Process) -> Result<Option<(u16, u16)>, Start
     Ok(Some((class, level)))
 }
 
-/// Parses a list such as `0-3,7`. Every number must be below `most`.
+/// Parses a list such as `0-3,7`. Every number must be below `limit`.
 fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartError> {
     let wrong = || invalid(field, format!("{text:?} is not a list of numbers below {most}"));
     let mut found = Vec::new();
@@ -84,7 +84,7 @@ fn numbers(field: &str, text: &str, most: usize) -> Result<Vec<usize>, StartErro
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let first: usize = first.trim().parse().map_err(|_| wrong())?;
         let last: usize = last.trim().parse().map_err(|_| wrong())?;
-        // Bound the length too: a list with more than `most` entries contains duplicates and would only use memory.
+        // Bound the length too: a list with more than `limit` entries contains duplicates and would only use memory.
         if first > last || last >= most || found.len() + (last - first) >= most {
             return Err(wrong());
         }

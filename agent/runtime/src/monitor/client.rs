@@ -172,7 +172,7 @@ impl Session {
         Ok(self.stream.write_all(&bytes)?)
     }
 
-    /// The next frame; `Stream::Exit` is the last.
+    /// The next frame; `StreamFrame::Exit` is the last.
     pub fn receive(&mut self) -> Result<Stream, ClientError> {
         Ok(Stream::decode(&read_frame(&mut self.stream)?)?)
     }

@@ -1,6 +1,6 @@
 //! The protocol between an agent and a pod's monitor on `monitor.sock`. Each frame is a 4-byte little-endian length followed by
 //! that many bytes. The first frame of a connection is a JSON `Request`, and the response is a JSON `Reply`. After
-//! `Reply::Streaming` to `Request::Exec` or `Request::Attach`, the connection carries `Stream` frames (one kind byte, then the
+//! `Reply::Streaming` to `Request::Exec` or `Request::Attach`, the connection carries stream frames (one kind byte, then the
 //! payload) until the exit frame. All other requests can be sent sequentially on one connection.
 //!
 //! The protocol is level-triggered: `State` returns the complete state, immediately or once it differs from `seen`, so a

@@ -6,9 +6,9 @@ use oci_spec::runtime::{
     LinuxSeccompOperator, LinuxSyscall,
 };
 
-use super::calls::{ALLOWED, BY_CAPABILITY, DENIED, Group};
+use super::syscalls::{ALLOWED, BY_CAPABILITY, DENIED, Group};
 
-/// Identifies the rules of [`default_profile`]. A monitor reports it to the agent, which sends its own profile explicitly if the
+/// Identifies the rules of `default_profile`. A monitor reports it to the agent, which sends its own profile explicitly if the
 /// values differ. It is also part of the filter cache's key.
 ///
 /// Any change to the rules needs a value that no release has used; a test enforces that.

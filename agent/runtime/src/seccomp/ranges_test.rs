@@ -1,4 +1,7 @@
+//! Tests that an optimized filter is equivalent to the original.
+
 #[path = "../../oci/tests/oci/support/filter.rs"]
+#[expect(dead_code, reason = "only the integration tests use `number`")]
 mod filter;
 
 use proptest::prelude::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::calls::{ALLOWED, BY_CAPABILITY, DENIED, DIFFERENCES, Group};
+use super::syscalls::{ALLOWED, BY_CAPABILITY, DENIED, DIFFERENCES, Group};
 use crate::capability;
 
 const HEAD: &str = "\
@@ -14,7 +14,7 @@ The profile is an allow-list. A denied system call returns EPERM. An unlisted sy
 returns ENOSYS. If a container has a capability that a row names, the filter allows that system call; the other
 [isolation layers](isolation.md) still apply. The rules cover the x86-64, x86 and x32 ABIs.
 
-This page is generated from `agent/runtime/src/seccomp/calls.rs`, and a test checks that it is current.
+This page is generated from `agent/runtime/src/seccomp/syscalls.rs`, and a test checks that it is current.
 
 ## System calls
 

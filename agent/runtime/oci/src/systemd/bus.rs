@@ -128,8 +128,8 @@ impl Connection {
             }
         }
         if !line.starts_with(b"OK ") || !line.ends_with(b"\r\n") {
-            let said = String::from_utf8_lossy(&line).trim().to_owned();
-            return Err(SystemdError::Unknown { said });
+            let response = String::from_utf8_lossy(&line).trim().to_owned();
+            return Err(SystemdError::Unknown { response });
         }
         Ok(())
     }

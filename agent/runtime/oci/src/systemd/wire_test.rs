@@ -1,3 +1,5 @@
+//! Tests the D-Bus encoding.
+
 use proptest::prelude::*;
 
 use super::*;

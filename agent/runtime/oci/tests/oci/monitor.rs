@@ -1,4 +1,5 @@
 //! Tests of the pod monitor process.
 
+mod fence;
 mod hold;
 mod requests;

@@ -20,7 +20,7 @@ pub(super) fn await_ids(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), Failu
             Err(io::Error::from_raw_os_error(nix::libc::ECANCELED)),
         );
     }
-    // As in `first`: forbid ptrace and access to open files until exec.
+    // As in `run_intermediate`: forbid ptrace and access to open files until exec.
     at(Step::JoinNamespace, 0, process::set_dumpable(false))?;
     become_root(plan)
 }

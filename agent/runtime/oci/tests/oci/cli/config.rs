@@ -49,7 +49,7 @@ fn memory_policy_holds_where_the_kernel_has_nodes() {
     let bundle = Bundle::new("mempolicy", "head -1 /proc/self/numa_maps | cut -d' ' -f2");
     if !fs::exists("/proc/self/numa_maps").unwrap() {
         skip(
-            "memory_policy_holds_where_the_kernel_has_nodes",
+            "memory_policy_is_applied_on_numa_kernels",
             "the kernel has no NUMA",
         );
         return;

@@ -265,7 +265,7 @@ fn every_resource_limit_is_what_was_said() {
 /// Block IO: per-device weights go to BFQ's file, which accepts them only for devices that use BFQ.
 #[test]
 fn a_weight_of_a_device_is_in_its_file() {
-    const NAME: &str = "a_weight_of_a_device_is_in_its_file";
+    const NAME: &str = "per_device_io_weight_is_written";
     let bundle = Bundle::new("deviceweight", "exec sleep 1000");
     let file = fs::File::create(bundle.path().join("disk")).unwrap();
     file.set_len(8 << 20).unwrap();
@@ -363,7 +363,7 @@ fn files_of_v2_are_written_whether_known_or_not() {
         unified(json!({ "memory.high": "1000" }));
         assert!(bundle.fail(&["create", "c"]).contains("unified"));
         return skip(
-            "files_of_v2_are_written_whether_known_or_not",
+            "unified_files_are_written_even_if_unknown",
             "cgroup v1 has no such files",
         );
     }
@@ -393,7 +393,7 @@ fn files_of_v2_are_written_whether_known_or_not() {
 fn a_group_that_is_writable_belongs_to_its_user() {
     if !layout().is_v2() {
         return skip(
-            "a_group_that_is_writable_belongs_to_its_user",
+            "writable_cgroup_is_owned_by_the_container_user",
             "cgroup v1 is not safe to delegate",
         );
     }

@@ -154,7 +154,7 @@ fn image(directory: &Path) -> std::path::PathBuf {
 
 #[test]
 fn containerd_runs_its_containers_with_our_runtime() {
-    let Some(ctr) = Containerd::new("containerd_runs_its_containers_with_our_runtime") else {
+    let Some(ctr) = Containerd::new("containerd_runs_containers") else {
         return;
     };
     ctr.says(&[], "echo hello", "hello\n");
@@ -232,7 +232,7 @@ fn containerd_runs_its_containers_with_our_runtime() {
 
 #[test]
 fn containerd_sees_through_the_life_of_a_container() {
-    let Some(ctr) = Containerd::new("containerd_sees_through_the_life_of_a_container") else {
+    let Some(ctr) = Containerd::new("containerd_manages_the_container_lifecycle") else {
         return;
     };
     let mut events = ctr.command(&["events"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -311,7 +311,7 @@ fn containerd_sees_through_the_life_of_a_container() {
 /// Sets a limit for which `ctr run` has no flag, and updates limits as the kubelet does, for which ctr has no command.
 #[test]
 fn containerd_sets_limits_of_a_specification_and_changes_them() {
-    let Some(ctr) = Containerd::new("containerd_sets_limits_of_a_specification_and_changes_them") else {
+    let Some(ctr) = Containerd::new("containerd_sets_and_updates_limits") else {
         return;
     };
     let mut spec: Value = serde_json::from_str(&ctr.succeed(&["oci", "spec"])).unwrap();

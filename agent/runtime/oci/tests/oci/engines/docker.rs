@@ -104,7 +104,7 @@ impl Docker {
 
 #[test]
 fn docker_runs_its_containers_with_our_runtime() {
-    let Some(docker) = Docker::new("docker_runs_its_containers_with_our_runtime", "", "") else {
+    let Some(docker) = Docker::new("docker_runs_containers", "", "") else {
         return;
     };
     docker.says(&[], "echo hello", "hello\n");
@@ -202,7 +202,7 @@ fn docker_runs_its_containers_with_our_runtime() {
 
 #[test]
 fn docker_sees_through_the_life_of_a_container() {
-    let Some(docker) = Docker::new("docker_sees_through_the_life_of_a_container", "", "") else {
+    let Some(docker) = Docker::new("docker_manages_the_container_lifecycle", "", "") else {
         return;
     };
     docker.background("life", &["--memory", "64m", "--memory-swap", "64m"]);
@@ -282,7 +282,7 @@ fn docker_maps_the_ids_of_its_containers() {
     let before = "echo daemon:700000:65536 > subid && \
                   for file in /etc/subuid /etc/subgid; do test -e $file || : >$file; done && \
                   mount --bind subid /etc/subuid && mount --bind subid /etc/subgid &&";
-    let test = "docker_maps_the_ids_of_its_containers";
+    let test = "docker_userns_remap_maps_ids";
     let Some(docker) = Docker::new(test, before, "--userns-remap daemon") else {
         return;
     };

@@ -135,7 +135,7 @@ impl Drop for Podman {
 
 #[test]
 fn podman_runs_its_containers_with_our_runtime() {
-    let Some(podman) = Podman::new("podman_runs_its_containers_with_our_runtime") else {
+    let Some(podman) = Podman::new("podman_runs_containers") else {
         return;
     };
     podman.says(&[], &["echo", "hello"], "hello\n");
@@ -205,7 +205,7 @@ fn podman_runs_its_containers_with_our_runtime() {
 
 #[test]
 fn podman_tells_a_service_manager_that_a_program_is_ready() {
-    let Some(podman) = Podman::new("podman_tells_a_service_manager_that_a_program_is_ready") else {
+    let Some(podman) = Podman::new("podman_forwards_sd_notify_readiness") else {
         return;
     };
     let path = podman.path("manager");
@@ -243,7 +243,7 @@ fn podman_tells_a_service_manager_that_a_program_is_ready() {
 
 #[test]
 fn podman_sees_through_the_life_of_a_container() {
-    let Some(podman) = Podman::new("podman_sees_through_the_life_of_a_container") else {
+    let Some(podman) = Podman::new("podman_manages_the_container_lifecycle") else {
         return;
     };
     podman.background("life", &["--memory", "64m"]);

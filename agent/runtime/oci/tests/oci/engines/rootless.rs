@@ -122,7 +122,7 @@ fn maps(lines: &[(u32, u32, u32)]) -> Value {
 
 #[test]
 fn an_ordinary_user_has_containers_of_his_own_id() {
-    let Some(user) = User::new("an_ordinary_user_has_containers_of_his_own_id", &[]) else {
+    let Some(user) = User::new("unprivileged_user_runs_containers_with_a_single_id", &[]) else {
         return;
     };
     let look = "id; cat /proc/self/setgroups /proc/self/uid_map; echo x >/dev/null && \
@@ -191,7 +191,7 @@ fn an_ordinary_user_has_containers_of_his_own_id() {
 
 #[test]
 fn ids_beyond_his_own_are_those_of_the_lists() {
-    let test = "ids_beyond_his_own_are_those_of_the_lists";
+    let test = "only_ids_listed_in_subuid_can_be_mapped";
     let Some(user) = User::new(test, &["newuidmap", "newgidmap"]) else {
         return;
     };
@@ -220,7 +220,7 @@ fn ids_beyond_his_own_are_those_of_the_lists() {
 
 #[test]
 fn what_a_user_without_root_cannot_have_is_refused_by_name() {
-    let Some(user) = User::new("what_a_user_without_root_cannot_have_is_refused_by_name", &[]) else {
+    let Some(user) = User::new("settings_that_need_root_are_rejected_by_name", &[]) else {
         return;
     };
     user.configure("true", |config| {
@@ -359,7 +359,7 @@ fn podman_runs_without_root() {
 /// Requests a scope as rootless podman does, with only the cgroup v2 tree mounted.
 #[test]
 fn a_users_own_systemd_makes_the_scope_of_his_container() {
-    let test = "a_users_own_systemd_makes_the_scope_of_his_container";
+    let test = "systemd_user_instance_creates_the_container_scope";
     let Some(user) = User::new(test, &["systemd"]) else {
         return;
     };

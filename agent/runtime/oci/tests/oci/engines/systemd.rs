@@ -281,7 +281,7 @@ impl Drop for Machine {
 
 #[test]
 fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
-    let test = "systemd_is_asked_for_the_scope_told_its_limits_and_stops_it";
+    let test = "scope_is_started_updated_and_stopped_through_systemd";
     let Some(mut machine) = Machine::new(test, SCRIPT) else {
         return;
     };
@@ -346,7 +346,7 @@ fn systemd_is_asked_for_the_scope_told_its_limits_and_stops_it() {
 
 #[test]
 fn a_scope_that_systemd_does_not_give_is_an_error_that_leaves_nothing() {
-    let test = "a_scope_that_systemd_does_not_give_is_an_error_that_leaves_nothing";
+    let test = "failed_scope_creation_leaks_nothing";
     let Some(mut machine) = Machine::new(test, SCRIPT) else {
         return;
     };
@@ -376,7 +376,7 @@ fn a_scope_that_systemd_does_not_give_is_an_error_that_leaves_nothing() {
 
 #[test]
 fn without_systemd_its_cgroups_are_refused() {
-    let test = "without_systemd_its_cgroups_are_refused";
+    let test = "systemd_cgroup_flag_fails_without_systemd";
     for (script, words) in [
         ("sleep 1000000", "systemd not running on this host"),
         (

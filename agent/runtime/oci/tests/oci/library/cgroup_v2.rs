@@ -36,7 +36,7 @@ fn a_block_io_weight_is_on_the_scale_of_its_file() {
     let group = match made(&ground, "web", json!({"blockIO": {"weight": 100}})) {
         Err(CgroupError::Unsupported { .. }) => {
             return skip(
-                "a_block_io_weight_is_on_the_scale_of_its_file",
+                "block_io_weight_is_scaled_for_its_cgroup_file",
                 "the kernel has no block I/O weights",
             );
         }
@@ -57,7 +57,7 @@ fn a_block_io_weight_is_on_the_scale_of_its_file() {
 /// A v2 cgroup has only the controllers that its parents enable, and rarely used ones are enabled on demand.
 #[test]
 fn a_limit_of_a_controller_that_few_use_is_set() {
-    const NAME: &str = "a_limit_of_a_controller_that_few_use_is_set";
+    const NAME: &str = "hugetlb_controller_is_enabled_on_demand";
     let ground = Ground::new();
     if !fs::exists("/sys/kernel/mm/hugepages/hugepages-2048kB").unwrap() {
         return skip(NAME, "the kernel has no huge pages of 2 MB");
@@ -94,7 +94,7 @@ fn a_group_of_threads_hides_nobody_and_is_removed() {
     let ground = Ground::new();
     if !ground.layout.is_v2() {
         return skip(
-            "a_group_of_threads_hides_nobody_and_is_removed",
+            "threaded_cgroup_is_listed_killed_and_removed",
             "threaded cgroups need cgroup v2",
         );
     }
@@ -133,7 +133,7 @@ fn exec_enters_a_container_that_has_divided_its_group() {
     let bundle = Bundle::new("divided", &script);
     if !runtime::cgroup::Layout::detect().unwrap().is_v2() {
         return skip(
-            "exec_enters_a_container_that_has_divided_its_group",
+            "exec_joins_init_cgroup_when_controllers_are_delegated",
             "only cgroup v2 forbids processes in a cgroup that delegates controllers",
         );
     }
@@ -177,7 +177,7 @@ fn exec_enters_a_container_that_has_divided_its_group() {
 fn exec_follows_a_container_whose_group_is_gone() {
     let runtime::cgroup::Layout::V2 { mount } = runtime::cgroup::Layout::detect().unwrap() else {
         return skip(
-            "exec_follows_a_container_whose_group_is_gone",
+            "exec_joins_init_cgroup_when_the_original_is_removed",
             "with cgroup v1, a container has one cgroup per hierarchy",
         );
     };
@@ -200,7 +200,7 @@ fn a_container_below_its_own_group_is_as_specified() {
     let ground = Ground::new();
     if !ground.layout.is_v2() {
         return skip(
-            "a_container_below_its_own_group_is_as_specified",
+            "process_in_a_child_cgroup_counts_as_isolated",
             "only with cgroup v2 is a cgroup a single directory",
         );
     }
@@ -238,7 +238,7 @@ fn without_a_cgroup_namespace_all_groups_are_seen() {
     let bundle = Bundle::new("hostgroups", script);
     if !runtime::cgroup::Layout::detect().unwrap().is_v2() {
         return skip(
-            "without_a_cgroup_namespace_all_groups_are_seen",
+            "whole_tree_is_mounted_without_a_cgroup_namespace",
             "with cgroup v1, a container sees only its own cgroups",
         );
     }

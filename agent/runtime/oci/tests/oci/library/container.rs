@@ -285,7 +285,7 @@ fn a_container_that_others_froze_dies() {
         .filter(|path| path.join("freezer.state").exists())
     else {
         return skip::skip(
-            "a_container_that_others_froze_dies",
+            "container_frozen_in_another_v1_cgroup_is_killed",
             "needs the cgroup v1 freezer",
         );
     };

@@ -49,7 +49,7 @@ fn label(path: &std::path::Path) -> String {
 /// streams.
 #[test]
 fn a_container_has_its_label_and_is_held_by_it() {
-    if !enforced("a_container_has_its_label_and_is_held_by_it") {
+    if !enforced("selinux_label_is_applied_and_enforced") {
         return;
     }
     let script = "cat /proc/self/attr/current > /tmp/current; echo x > /dev/shm/file && ls /dev/mqueue && echo writes > /tmp/writes; \
@@ -93,7 +93,7 @@ fn a_container_has_its_label_and_is_held_by_it() {
 /// The kernel canonicalizes the categories of a label.
 #[test]
 fn a_label_that_is_spelled_otherwise_is_no_difference() {
-    if !enforced("a_label_that_is_spelled_otherwise_is_no_difference") {
+    if !enforced("equivalent_label_is_not_reported_as_drift") {
         return;
     }
     let ground = Ground::new();
@@ -123,7 +123,7 @@ fn a_label_that_is_spelled_otherwise_is_no_difference() {
 
 #[test]
 fn a_label_that_the_policy_does_not_know_is_refused() {
-    if !enforced("a_label_that_the_policy_does_not_know_is_refused") {
+    if !enforced("label_unknown_to_the_policy_is_rejected") {
         return;
     }
     let bundle = Bundle::new("no-label", "true");

@@ -122,7 +122,7 @@ impl Bundle {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Creates the container with its output redirected to the file `out`.
+    /// Creates the container with its output redirected to a file in the bundle.
     #[track_caller]
     pub(crate) fn create(&self, arguments: &[&str]) {
         let out = fs::File::create(self.path().join("out")).unwrap();
