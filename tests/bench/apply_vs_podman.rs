@@ -309,7 +309,7 @@ fn idle(cluster: &Cluster) {
     for ((what, pid, budget), busy) in processes.into_iter().zip(busy) {
         let Held { shared_out, private } = Held::of(pid);
         println!(
-            "{what:<10} holds {shared_out:>6} KiB (PSS; private {private}), budget {budget} KiB: {:.2}; takes {busy:.2} % of a core",
+            "{what:<10} holds {shared_out:>6} KiB (PSS; private {private}), budget {budget} KiB: {:.2}; uses {busy:.2} % of a core",
             shared_out as f64 / f64::from(budget)
         );
     }

@@ -42,7 +42,7 @@ fn main() {
         cluster.apply(&claim("new"));
         first.push(pods.start(Some("new")));
         cluster.ok(&["delete", "pvc/new"]);
-        wait_for("the volume to go", LIMIT, || {
+        wait_for("the volume to be deleted", LIMIT, || {
             (cluster.list("pv", "").len() == 1).then_some(())
         });
     }
@@ -110,7 +110,7 @@ impl<'a> Pods<'a> {
             for call in listener.incoming() {
                 let now = Instant::now();
                 call.expect("a call");
-                sender.send(now).expect("somebody waits for it");
+                sender.send(now).expect("the receiver exists");
             }
         });
         Self { cluster, port, calls }
@@ -133,7 +133,7 @@ impl<'a> Pods<'a> {
             .command(&["apply", "-f", &path.display().to_string()]);
         let started = Instant::now();
         assert!(apply.stdout(Stdio::null()).status().expect("ctl").success());
-        let called = self.calls.recv_timeout(LIMIT).expect("the pod calls");
+        let called = self.calls.recv_timeout(LIMIT).expect("the pod connects");
         self.cluster.ok(&["delete", "pod/bench"]);
         (called - started).as_secs_f64() * 1000.0
     }

@@ -69,7 +69,7 @@ fn main() {
 
 impl Seen {
     fn tell_reasons(&self) {
-        let reasons = std::mem::take(&mut *self.reasons.lock().expect("no writer panics with it"));
+        let reasons = std::mem::take(&mut *self.reasons.lock().expect("the lock is not poisoned"));
         for (reason, count) in reasons {
             println!("                       {count} times: {}", reason.trim_end());
         }
@@ -97,11 +97,11 @@ fn write(cluster: &Cluster, seen: &Seen, writer: usize) {
         let output = cluster.ctl(&["apply", "-f", &path.display().to_string()]);
         seen.writes.fetch_add(1, Ordering::Relaxed);
         if output.code == 0 {
-            let mut latest = seen.acknowledged.lock().expect("no writer panics with it");
+            let mut latest = seen.acknowledged.lock().expect("the lock is not poisoned");
             *latest = (*latest).max(Some(began));
         } else {
             seen.failures.fetch_add(1, Ordering::Relaxed);
-            let mut reasons = seen.reasons.lock().expect("no writer panics with it");
+            let mut reasons = seen.reasons.lock().expect("the lock is not poisoned");
             *reasons.entry(output.stderr).or_default() += 1;
         }
     }
@@ -110,7 +110,7 @@ fn write(cluster: &Cluster, seen: &Seen, writer: usize) {
 /// Waits for a write that began after `after`, and returns the time since then.
 fn next_write(seen: &Seen, after: Instant) -> Duration {
     wait_for("a write", PATIENCE, || {
-        let latest = *seen.acknowledged.lock().expect("no writer panics with it");
+        let latest = *seen.acknowledged.lock().expect("the lock is not poisoned");
         latest.is_some_and(|began| began > after).then(|| after.elapsed())
     })
 }
@@ -139,7 +139,7 @@ fn stops(cluster: &Cluster, seen: &Seen) -> (usize, usize) {
         let pid = cluster.process(&leader).pid;
         let stopped = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGTERM).expect("it runs");
-        wait_for("its end", PATIENCE, || (!kernel::runs(pid)).then_some(()));
+        wait_for("the leader to exit", PATIENCE, || (!kernel::runs(pid)).then_some(()));
         next_write(seen, stopped);
         cluster.bring_up();
     }

@@ -145,7 +145,7 @@ fn list() -> anyhow::Result<()> {
          spec: {{nodeSelector: {{size: none}}, containers: [{{name: main, image: 'hello:1'}}]}}\n"
     ));
     let pid = cluster.process("controller-1").pid;
-    wait_for("all pods, and a controller that rests", PATIENCE, || {
+    wait_for("all pods, and an idle controller", PATIENCE, || {
         let rests = kernel::idle_percent(&[pid], Duration::from_secs(1))[0] < 5.0;
         (rests && cluster.ok(&["get", "pods"]).lines().count() == PODS + 1).then_some(())
     });
@@ -170,8 +170,8 @@ fn list() -> anyhow::Result<()> {
         served.add_since(begin);
     }
     println!(
-        "get_{PODS}_pods_kubectl_vs_ctl   {kubectl} ms against {ctl}: {:.2} (budget {LIST_BUDGET}); its requests alone {served} ms: {:.2}; \
-         kubectl's own processor time {own} ms; kubectl get of one node {start} ms",
+        "get_{PODS}_pods_kubectl_vs_ctl   {kubectl} ms against {ctl}: {:.2} (budget {LIST_BUDGET}); only its requests {served} ms: {:.2}; \
+         kubectl's own CPU time {own} ms; kubectl get of one node {start} ms",
         kubectl.median() / ctl.median(),
         served.median() / ctl.median(),
     );
@@ -220,7 +220,7 @@ fn watches() -> anyhow::Result<()> {
     let loads: [(&str, &[&str]); 3] = [
         ("none", &[]),
         ("of ten kinds", &KINDS),
-        ("all of what is written", &[KINDS[0]; 10]),
+        ("all on the written kind", &[KINDS[0]; 10]),
     ];
     let mut felt = <[Felt; 3]>::default();
     for round in 0..ROUNDS {
@@ -242,7 +242,7 @@ fn watches() -> anyhow::Result<()> {
             cluster.ok(&["delete", &format!("pod/{name}")]);
         }
     }
-    ensure!(cluster.leader() == leader, "another member leads");
+    ensure!(cluster.leader() == leader, "the leader has changed");
     ensure!(
         !cluster.ok(&["events", "-A"]).contains("NodeNotReady"),
         "a node was lost"

@@ -125,7 +125,7 @@ async fn measure(directory: &Path, controller: &Controller, pods: u64) -> anyhow
     let peak = kernel::peak_mib(controller.pid());
     check(&mut api, pods).await?;
     println!(
-        "millions               {pods} pods on {NODES} nodes in {:.1} s (budget {}{}), {:.1} s of processors; at most {peak} MiB; a read \
+        "millions               {pods} pods on {NODES} nodes in {:.1} s (budget {}{}), {:.1} s of CPU; at most {peak} MiB; a read \
          meanwhile took at most {} ms",
         took.as_secs_f64(),
         BUDGET.as_secs(),
@@ -286,7 +286,7 @@ async fn speak(channel: Channel, number: u32, mut api: Api) -> anyhow::Result<()
         }
         tokio::time::sleep(POLL / 10).await;
     }
-    bail!("nothing is known of node-{number}")
+    bail!("the capacity of node-{number} was not stored")
 }
 
 /// Runs calls with limited concurrency. The results are unordered.
@@ -352,7 +352,7 @@ impl Controller {
 impl Drop for Controller {
     fn drop(&mut self) {
         if let Err(cause) = self.0.kill().and_then(|()| self.0.wait()) {
-            eprintln!("the controller {} was not ended: {cause}", self.pid());
+            eprintln!("cannot terminate the controller {}: {cause}", self.pid());
         }
     }
 }

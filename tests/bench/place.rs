@@ -62,7 +62,7 @@ fn main() -> ExitCode {
     leader.run_pods();
     let all = FULL.0 * FULL.1;
     assert_eq!(leader.state.count(Kind::Pod), all);
-    println!("place                  {all} running pods on {NODES} nodes; processor time of one thread");
+    println!("place                  {all} running pods on {NODES} nodes; CPU time of one thread");
 
     let mut kept = true;
     let mut tell = |what: &str, is: f64, unit: &str, budget: f64, good: bool| {
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
     };
     let report = leader.report();
     tell(
-        "a report that changes nothing that counts",
+        "a status report that needs no reconcile",
         report,
         "us",
         REPORT_BUDGET,
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
     );
     let pod = leader.one_more();
     tell(
-        "one pod more of a Deployment",
+        "scaling a Deployment by one pod",
         pod,
         "us",
         POD_BUDGET,
@@ -156,12 +156,12 @@ const SPREAD: Rule = Rule {
            labelSelector: {matchLabels: {app: NAME}}}]",
 };
 const APART: Rule = Rule {
-    about: "one a node",
+    about: "one per node",
     spec: "affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: kubernetes.io/hostname, \
            labelSelector: {matchLabels: {app: NAME}}}]}}",
 };
 const IMPORTANT: Rule = Rule {
-    about: "important and bearing a taint",
+    about: "with priority and a toleration",
     spec: "priorityClassName: important, tolerations: [{key: pool, value: a, effect: NoSchedule}]",
 };
 
@@ -374,7 +374,7 @@ impl Leader {
             self.board.follow(change);
             assert!(
                 self.board.due().is_none_or(|due| due > self.now),
-                "somebody was woken"
+                "a reconcile became due"
             );
         }
         (processor_ms() - began) * 1e3 / pods.len() as f64

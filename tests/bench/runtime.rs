@@ -67,7 +67,7 @@ const CONFIGURATIONS: &[Configuration] = &[
         limits: false,
     },
     Configuration {
-        name: "all of it, with limits",
+        name: "userns, seccomp, limits",
         users: true,
         seccomp: true,
         limits: true,
@@ -103,7 +103,7 @@ fn main() {
 
 /// Returns podman's profile as a runtime receives it on this architecture, for a container with `CAPABILITIES`.
 fn profile() -> Value {
-    let text = std::fs::read(PROFILE).expect("the package that podman brings has the profile");
+    let text = std::fs::read(PROFILE).expect("podman's seccomp profile is installed");
     let whole: Value = serde_json::from_slice(&text).expect("JSON");
     let list = |value: &Value| -> Vec<String> {
         let texts = value.as_array().into_iter().flatten();
@@ -142,7 +142,7 @@ fn without_hybrid() {
     if !unified.exists() {
         return;
     }
-    unshare(CloneFlags::CLONE_NEWNS).expect("mounts of its own");
+    unshare(CloneFlags::CLONE_NEWNS).expect("a new mount namespace");
     mount(
         None::<&str>,
         "/",

@@ -80,8 +80,8 @@ fn main() {
     let took = begin.elapsed();
     assert_eq!(read.count(model::Kind::Pod), PODS);
     println!(
-        "scale                  {PODS} pods on {NODES} nodes: {a_pod:.0} bytes a pod (budget {MEMORY_BUDGET}); applied in {:.1} us \
-         a pod (create {:.1}, bind {:.1}, report {:.1}), {:.0} us a join; snapshot of {} MiB written in {:.1} s, read in {:.1} s \
+        "scale                  {PODS} pods on {NODES} nodes: {a_pod:.0} bytes per pod (budget {MEMORY_BUDGET}); applied in {:.1} us \
+         per pod (create {:.1}, bind {:.1}, report {:.1}), {:.0} us per join; snapshot of {} MiB written in {:.1} s, read in {:.1} s \
          (budget {})",
         a_piece(costs.create + costs.bind + costs.report, PODS),
         a_piece(costs.create, PODS),

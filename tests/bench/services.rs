@@ -16,14 +16,14 @@ const NAMES: usize = 10_000;
 /// Services of one apply.
 const APPLIED: usize = 1_000;
 const QUESTIONS: usize = 200_000;
-/// Questions that are under way at a time.
+/// The number of queries in flight.
 const WINDOW: usize = 32;
 const LIMIT: Duration = Duration::from_secs(60);
 
 const KNOWN_BUDGET_MS: f64 = 100.0;
 const ANSWER_BUDGET_US: f64 = 15.0;
 
-/// A Service that leads to a port of the machine that the nodes are on.
+/// A Service whose endpoint is a port of the machine that hosts the nodes.
 const MOVING: &str = "
 apiVersion: v1
 kind: Service
@@ -58,11 +58,11 @@ fn main() -> ExitCode {
     }
     let (median, longest) = until_known(&cluster);
     println!(
-        "services               from `ctl apply` until three nodes lead elsewhere: {median:.0} ms, at most {longest:.0} (budget {KNOWN_BUDGET_MS})"
+        "services               from `ctl apply` until three nodes route to the new endpoint: {median:.0} ms, at most {longest:.0} (budget {KNOWN_BUDGET_MS})"
     );
     let (ours, theirs) = answers(&cluster);
     println!(
-        "services               processor time of an answer: {ours:.1} us (budget {ANSWER_BUDGET_US}); dnsmasq {theirs:.1}"
+        "services               CPU time per DNS query: {ours:.1} us (budget {ANSWER_BUDGET_US}); dnsmasq {theirs:.1}"
     );
     if median <= KNOWN_BUDGET_MS && ours <= ANSWER_BUDGET_US {
         ExitCode::SUCCESS
@@ -71,14 +71,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// The median and the longest, in milliseconds.
+/// Returns the median and the maximum time until all nodes route to a changed endpoint, in milliseconds.
 fn until_known(cluster: &Cluster) -> (f64, f64) {
     let ports = [0, 1].map(|side: u8| {
         let listener = TcpListener::bind("10.89.0.1:0").expect("a port");
         let port = listener.local_addr().expect("its number").port();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                std::io::Write::write_all(&mut stream.expect("a caller"), &[side]).expect("it waits");
+                std::io::Write::write_all(&mut stream.expect("a caller"), &[side]).expect("the client is connected");
             }
         });
         port
@@ -94,18 +94,18 @@ fn until_known(cluster: &Cluster) -> (f64, f64) {
         cluster.apply(&MOVING.replace("PORT", &ports[turn % 2].to_string()));
         for node in NODES {
             while leads_to(node) != Some(turn % 2) {
-                assert!(began.elapsed() < LIMIT, "{node} does not follow");
+                assert!(began.elapsed() < LIMIT, "{node} does not apply the change");
             }
         }
         began.elapsed().as_secs_f64() * 1e3
     };
-    // The first one is behind all the Services of before.
+    // Discard the first sample, because it waits for the Services that were created before.
     let mut times: Vec<f64> = (0..=CHANGES).map(change).skip(1).collect();
     times.sort_by(f64::total_cmp);
     (times[CHANGES / 2], times[CHANGES - 1])
 }
 
-/// Of the first node's DNS process and of dnsmasq there, in microseconds.
+/// Returns the CPU time per query of the first node's DNS process and of dnsmasq, in microseconds.
 fn answers(cluster: &Cluster) -> (f64, f64) {
     let agent = cluster.process("node-1").pid;
     let directory = format!("/{}/node-1/", cluster.name);
@@ -172,14 +172,14 @@ fn cost(pid: i32, server: &str) -> f64 {
         if number < QUESTIONS {
             socket
                 .send(&question(number % NAMES))
-                .expect("room for a question");
+                .expect("space for a query");
         }
         assert!(number < WINDOW || is_answered(), "{server} did not answer");
     }
     (kernel::processor_time(pid) - before).as_secs_f64() * 1e6 / QUESTIONS as f64
 }
 
-/// For the address of a Service (RFC 1035, section 4.1).
+/// Builds an A query for a Service (RFC 1035, section 4.1).
 fn question(number: usize) -> Vec<u8> {
     let mut bytes = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in [

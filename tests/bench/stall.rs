@@ -61,11 +61,11 @@ fn main() -> anyhow::Result<()> {
 
     let arguments = kernel::command_line(cluster.process("controller-1").pid);
     let data = arguments.iter().skip_while(|word| *word != "--data-dir").nth(1);
-    let data = Path::new(data.context("a controller is told where its data is")?);
+    let data = Path::new(data.context("the controller has no --data-dir")?);
     let directory = data.join("snapshots");
     ensure!(
         !making(&directory)?,
-        "a snapshot is made before anything is written"
+        "a snapshot is in progress before the first write"
     );
     let (snapshots, over) = (Mutex::new(Vec::new()), AtomicBool::new(false));
     let writes = thread::scope(|scope| {
@@ -78,7 +78,7 @@ fn main() -> anyhow::Result<()> {
                         let to = Instant::now();
                         snapshots
                             .lock()
-                            .expect("nobody panics with it")
+                            .expect("the lock is not poisoned")
                             .push(Span { from, to });
                         since = None;
                     }
@@ -88,7 +88,7 @@ fn main() -> anyhow::Result<()> {
             }
             anyhow::Ok(())
         });
-        let made = || snapshots.lock().expect("nobody panics with it").len();
+        let made = || snapshots.lock().expect("the lock is not poisoned").len();
         let writes = runtime.block_on(write_until(&mut api, || made() >= SNAPSHOTS));
         over.store(true, Ordering::Relaxed);
         looking.join().expect("it does not panic")?;

@@ -207,7 +207,7 @@ impl Swarm {
                 let log = fs::read_to_string(self.directory.path().join("log"))?;
                 let last: Vec<&str> = log.lines().rev().take(20).collect();
                 anyhow::bail!(
-                    "dockerd: waited in vain until {what}; the last of its log first:\n{}",
+                    "dockerd: timed out waiting until {what}; its log, newest line first:\n{}",
                     last.join("\n")
                 );
             }
@@ -237,7 +237,7 @@ impl Swarm {
 impl Drop for Swarm {
     fn drop(&mut self) {
         if let Err(cause) = self.end() {
-            eprintln!("something of dockerd is left: {cause:#}");
+            eprintln!("cannot clean up after dockerd: {cause:#}");
         }
     }
 }

@@ -1,7 +1,9 @@
-//! What Services and policies cost in a node's kernel, among 10,000 Services of 10 endpoints: a change, beside kube-proxy's way of a
-//! chain for each Service; a pod's start, a connection and its bytes, beside a node that has neither. As root.
+//! Measures the cost of Services and NetworkPolicies in a node's kernel, among 10,000 Services of 10 endpoints. It needs root.
+//!
+//! An endpoint change is compared with kube-proxy's design of one chain per Service. Pod network setup, connection time and throughput are
+//! compared with a node that has neither Services nor policies.
 
-#![allow(clippy::unwrap_used, reason = "a benchmark ends at the first surprise")]
+#![allow(clippy::unwrap_used, reason = "a benchmark may panic on any error")]
 
 #[path = "../../agent/tests/network/lab.rs"]
 mod lab;
@@ -24,9 +26,9 @@ use tokio::sync::watch;
 
 const SERVICES: u32 = 10_000;
 const ENDPOINTS: u32 = 10;
-/// How often each thing is timed, for some seconds, as a machine has slow ones; the median is told.
+/// The number of timed changes. They span several seconds, so that a slow moment of the machine does not affect the median.
 const CHANGES: u32 = 50_000;
-/// From one Service that changes to the next: far enough for no cache to have it, and each has its turn.
+/// The distance between consecutively changed Services. It defeats CPU caches and still visits every Service.
 const STRIDE: u32 = 37;
 const PROXY_CHANGES: u32 = 5;
 const PODS: u8 = 100;
@@ -41,7 +43,7 @@ const THROUGHPUT_BUDGET: f64 = 0.95;
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 244, 2, 2), 8080);
-/// The Service that leads to the server.
+/// The address of the Service that routes to the server.
 const FRONT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 20), 80);
 
 fn main() -> ExitCode {
@@ -75,7 +77,7 @@ fn main() -> ExitCode {
     let [direct, led] = medians(CONNECTIONS, |_, side| full.connect([SERVER, FRONT][side]));
     tell(
         format!(
-            "a connection: {led:.1} us by a Service, {direct:.1} direct (budget {CONNECTION_BUDGET_US} more)"
+            "a connection: {led:.1} us through a Service, {direct:.1} direct (budget {CONNECTION_BUDGET_US} more)"
         ),
         led - direct <= CONNECTION_BUDGET_US,
     );
@@ -85,7 +87,7 @@ fn main() -> ExitCode {
     let gbit = |us: f64| TRANSFER_BYTES as f64 * 8.0 / us / 1e3;
     tell(
         format!(
-            "throughput: {:.1} Gbit/s by a Service under a policy, {:.1} between nodes that have neither: {:.2} (budget \
+            "throughput: {:.1} Gbit/s through a Service under a policy, {:.1} between nodes that have neither: {:.2} (budget \
              {THROUGHPUT_BUDGET})",
             gbit(led),
             gbit(direct),
@@ -100,7 +102,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Of two things that are timed in turn, in microseconds.
+/// Times two variants alternately, and returns their medians in microseconds.
 fn medians(turns: usize, mut time: impl FnMut(usize, usize) -> Duration) -> [f64; 2] {
     let (one, other) = (0..turns).map(|turn| (time(turn, 0), time(turn, 1))).unzip();
     [median(one), median(other)]
@@ -158,7 +160,7 @@ impl Pair {
         }
     }
 
-    /// One more pod gets its network.
+    /// Times the network setup of one more pod.
     fn start(&self, number: usize) -> Duration {
         let address = Ipv4Addr::new(10, 244, 1, 10 + number as u8);
         let new = pod(&Netns::new(), &format!("pod-{number}"), address);
@@ -177,7 +179,7 @@ impl Pair {
         began.elapsed()
     }
 
-    /// Until the server has read all of it.
+    /// Times a transfer until the server has read all of it.
     fn send(&self, to: SocketAddrV4) -> Duration {
         self.client.run(move || {
             let (mut stream, bytes) = (TcpStream::connect(to).unwrap(), vec![0; 1 << 20]);
@@ -192,7 +194,7 @@ impl Pair {
     }
 }
 
-/// One that all pods are under, and that lets everybody in.
+/// Returns a policy that selects all pods and allows all ingress.
 fn policy() -> Services {
     let view = PolicyView {
         pod_selector: Some(LabelSelector::default()),
@@ -233,7 +235,7 @@ fn service(address: Ipv4Addr, endpoints: impl Iterator<Item = Ipv4Addr>) -> (Str
     (format!("Service/default/{address}"), view.into())
 }
 
-/// Address and endpoints of one of the many Services, of which one endpoint is another in each round.
+/// Returns the address and endpoints of Service `number`. One endpoint changes in each round.
 fn numbered(number: u32, round: u32) -> (Ipv4Addr, impl Iterator<Item = Ipv4Addr>) {
     let (services, pods) = (Ipv4Addr::new(10, 96, 1, 0), Ipv4Addr::new(10, 244, 3, 0));
     let endpoints = (round..round + ENDPOINTS).map(move |own| pods.to_bits() + number + own);
@@ -243,7 +245,7 @@ fn numbered(number: u32, round: u32) -> (Ipv4Addr, impl Iterator<Item = Ipv4Addr
     )
 }
 
-/// From the table of an agent until the kernel has it. The Services stay there.
+/// Returns the median time from a change of the agent's Service table until the kernel has it. The Services stay installed.
 fn change(node: &Node) -> f64 {
     let config = node.config.clone();
     let of = |number, round| {
@@ -266,7 +268,7 @@ fn change(node: &Node) -> f64 {
             for turn in 0..CHANGES {
                 let (key, view) = of(turn * STRIDE % SERVICES, 1 + turn / SERVICES);
                 let revision = u64::from(turn) + 2;
-                // As the agent's other subsystems do, which makes a copy necessary.
+                // Hold a reference, as the agent's other subsystems do, so that the update must copy the table.
                 let _held = table.borrow().clone();
                 let began = Instant::now();
                 table.send_modify(|services| {
@@ -283,7 +285,7 @@ fn change(node: &Node) -> f64 {
     })
 }
 
-/// The same as kube-proxy does it with nftables: it has `nft` write the chain of that Service anew.
+/// Times the same change in the way of kube-proxy's nftables mode: `nft` rewrites the Service's chain.
 fn proxy_change() -> f64 {
     let chain = |number, round| {
         let endpoints = numbered(number, round).1.enumerate();

@@ -1,7 +1,7 @@
-"""Kubernetes' Python client at a cluster on which the pod `echo` and the Deployment `web` run, and that has
-the objects of kinds.yaml (tests/tests/kubectl).
+"""Exercises the official Kubernetes Python client. tests/tests/kubectl runs it.
 
-It makes a class of each answer, and refuses a whole list in which a required field is missing.
+The cluster must run the pod `echo` and the Deployment `web`, and have the objects of kinds.yaml. The client deserializes each response into
+a class, and rejects a whole list if one required field is missing.
 """
 
 import re
@@ -13,7 +13,7 @@ config.load_kube_config()
 core, apps = client.CoreV1Api(), client.AppsV1Api()
 
 
-def refused(call, *arguments):
+def error_status(call, *arguments):
     try:
         call(*arguments)
     except client.ApiException as error:
@@ -39,19 +39,19 @@ def every_kind_is_listed():
     assert listed > 25, listed
 
 
-def what_is_written_is_watched():
+def writes_appear_in_a_watch():
     since = core.list_namespaced_config_map("default").metadata.resource_version
-    made = core.create_namespaced_config_map("default", client.V1ConfigMap(metadata=client.V1ObjectMeta(name="a"), data={"k": "1"}))
+    created = core.create_namespaced_config_map("default", client.V1ConfigMap(metadata=client.V1ObjectMeta(name="a"), data={"k": "1"}))
     assert core.patch_namespaced_config_map("a", "default", {"data": {"k": "2"}}).data == {"k": "2"}
-    assert refused(core.replace_namespaced_config_map, "a", "default", made) == 409
+    assert error_status(core.replace_namespaced_config_map, "a", "default", created) == 409
     core.delete_namespaced_config_map("a", "default", propagation_policy="Background")
-    assert refused(core.read_namespaced_config_map, "a", "default") == 404
+    assert error_status(core.read_namespaced_config_map, "a", "default") == 404
     events = watch.Watch().stream(core.list_namespaced_config_map, "default", resource_version=since, timeout_seconds=1)
     seen = [(event["type"], event["object"].data["k"]) for event in events]
     assert seen == [("ADDED", "1"), ("MODIFIED", "2"), ("DELETED", "2")], seen
 
 
-def what_is_read_is_written_back():
+def read_objects_can_be_replaced():
     pod = core.read_namespaced_pod("echo", "default")
     pod.metadata.labels["seen"] = "yes"
     pod.metadata.resource_version = None
@@ -61,7 +61,7 @@ def what_is_read_is_written_back():
     apps.delete_namespaced_deployment("web", "default", propagation_policy="Foreground")
 
 
-def pods_are_talked_to():
+def logs_exec_and_port_forward_work():
     assert core.read_namespaced_pod_log("echo", "default", tail_lines=1).strip() == "three"
     command = ["sh", "-c", "read word; echo $word; exit 3"]
     running = stream.stream(
@@ -76,7 +76,7 @@ def pods_are_talked_to():
     forwarded.close()
 
 
-def a_program_records_events():
+def service_account_records_events():
     rbac, account = client.RbacAuthorizationV1Api(), {"kind": "ServiceAccount", "name": "default", "namespace": "default"}
     named = {"metadata": {"name": "recorder"}}
     rbac.create_namespaced_role("default", named | {"rules": [{"apiGroups": [""], "resources": ["events"], "verbs": ["create", "patch"]}]})
@@ -84,7 +84,7 @@ def a_program_records_events():
     program = client.ApiClient(header_name="Impersonate-User", header_value="system:serviceaccount:default:default")
     about, now = client.V1ObjectReference(kind="Pod", namespace="default", name="echo"), datetime.now(timezone.utc)
     older = client.CoreV1Event(metadata=client.V1ObjectMeta(name="a"), involved_object=about, reason="Seen", message="once", first_timestamp=now)
-    assert refused(core.create_namespaced_event, "default", older) == 403
+    assert error_status(core.create_namespaced_event, "default", older) == 403
     client.CoreV1Api(program).create_namespaced_event("default", older)
     assert client.CoreV1Api(program).patch_namespaced_event("a", "default", {"count": 2}).count == 2
     newer = client.EventsV1Event(metadata=client.V1ObjectMeta(name="b"), regarding=about, reason="Seen", note="twice", event_time=now)
@@ -100,9 +100,9 @@ def kinds_are_discovered():
 
 assert "+bulkhead" in client.VersionApi().get_code().git_version
 every_kind_is_listed()
-what_is_written_is_watched()
-what_is_read_is_written_back()
-pods_are_talked_to()
-a_program_records_events()
+writes_appear_in_a_watch()
+read_objects_can_be_replaced()
+logs_exec_and_port_forward_work()
+service_account_records_events()
 kinds_are_discovered()
 print("done")

@@ -1,4 +1,4 @@
-# One object of each kind that people write, saying as little as it can: clients stumble over what is left out. Nothing of it runs.
+# One minimal object of each user-writable kind, because clients often fail on omitted fields. None of these objects runs a container.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: idle}

@@ -20,7 +20,7 @@ pub struct Access {
     pub ca: String,
     /// The client's certificate.
     pub cert: String,
-    /// Its key.
+    /// The client's private key.
     pub key: String,
 }
 

@@ -16,69 +16,69 @@ use serde_json::Value;
 use crate::leaks::{self, Traces};
 use crate::{kernel, machine, wait_for};
 
-/// Lines of each log that a failure shows.
+/// The number of lines of each log that are printed after a failure.
 const LOG_LINES: usize = 60;
 
-/// No command takes this long; the longest is a deletion that waits for its pods.
+/// The time limit of a `ctl` call. The slowest call is a deletion that waits for its pods.
 const CTL_SECONDS_MAX: &str = "180";
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// How a run of `ctl` ended.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
 pub struct Output {
-    /// Its exit code; -1 when a signal ended it.
+    /// The exit code; -1 if a signal terminated the process.
     pub code: i32,
-    /// The answer.
+    /// Standard output.
     pub stdout: String,
-    /// Everything else.
+    /// Standard error.
     pub stderr: String,
 }
 
-/// One process of the cluster, as `ctl dev status -o json` has it.
+/// A controller or agent process, as listed by `ctl dev status -o json`.
 #[derive(Clone, Debug, serde::Deserialize)]
 pub struct Process {
-    /// controller-1, node-1, ...
+    /// The member or node name, such as `controller-1` or `node-1`.
     pub name: String,
-    /// controller or agent
+    /// Either `controller` or `agent`.
     pub role: String,
-    /// Its id.
+    /// The process id.
     pub pid: i32,
-    /// What it was started as.
+    /// The command line.
     pub command: Vec<String>,
 }
 
-/// Controllers and nodes that live as long as this value.
+/// A running cluster of controllers and nodes. Dropping it removes the cluster and checks for leaked resources.
 pub struct Cluster {
-    /// Its name: of the context, the bridge, the cgroup and the directories.
+    /// The cluster's name, which also names its context, bridge, cgroup and directories.
     pub name: String,
     controllers: u32,
     nodes: u32,
     arguments: Vec<String>,
-    /// Where the programs are that it began with.
+    /// The directory of the binaries that the cluster was started with.
     programs: PathBuf,
     directory: tempfile::TempDir,
-    /// The network namespace of the thread before.
+    /// The thread's network namespace before the cluster was created.
     outside: OwnedFd,
     before: Traces,
 }
 
 impl Cluster {
-    /// Brings a cluster up and puts the image `hello:1` on its nodes.
+    /// Starts a cluster and imports the image `hello:1` on its nodes.
     pub fn up(controllers: u32, nodes: u32) -> Self {
         let cluster = Self::up_with(controllers, nodes, &[]);
         cluster.import_hello();
         cluster
     }
 
-    /// Brings a cluster up with more arguments of `ctl dev up`.
+    /// Starts a cluster with additional arguments for `ctl dev up`, and imports no image.
     pub fn up_with(controllers: u32, nodes: u32, arguments: &[&str]) -> Self {
         Self::up_of(&machine::binaries(), controllers, nodes, arguments)
     }
 
-    /// As [`Cluster::up_with`], of the programs in a directory, by the `ctl` among them.
+    /// As [`Cluster::up_with`], with the binaries in `programs`, including its `ctl`.
     pub fn up_of(programs: &Path, controllers: u32, nodes: u32, arguments: &[&str]) -> Self {
-        // Two letters of a count: one process may have several clusters in turn.
+        // One process may create several clusters, so the name ends with a counter of up to two base-36 digits.
         let count = COUNT.fetch_add(1, Ordering::Relaxed) % 1296;
         let name = format!("{}{}", base36(std::process::id()), base36(count));
         let outside = File::open("/proc/thread-self/ns/net").expect("own network namespace");
@@ -103,19 +103,19 @@ impl Cluster {
         cluster
     }
 
-    /// `ctl dev up`: at first the cluster, later whatever has ended.
+    /// Runs `ctl dev up`, which restarts every controller and agent that has exited.
     #[track_caller]
     pub fn bring_up(&self) {
         let output = self.try_bring_up();
         assert_eq!(output.code, 0, "ctl dev up\n{}{}", output.stdout, output.stderr);
     }
 
-    /// As [`Cluster::bring_up`], where it may fail.
+    /// As [`Cluster::bring_up`], but returns a failure instead of panicking.
     pub fn try_bring_up(&self) -> Output {
         self.bring_up_with(&[])
     }
 
-    /// As [`Cluster::try_bring_up`]; what is started has these settings in its environment.
+    /// As [`Cluster::try_bring_up`], with additional environment variables for the restarted processes.
     pub fn bring_up_with(&self, settings: &[(&str, &str)]) -> Output {
         self.up_by(&machine::binaries(), settings)
     }
@@ -136,13 +136,13 @@ impl Cluster {
         run(self.command_of(ctl, &words).envs(settings.iter().copied()))
     }
 
-    /// Has a process end as a service manager does, and starts it again from the programs in another directory, as an upgrade does.
+    /// Upgrades one process: stops it with SIGTERM and restarts it from the binaries in `programs`.
     #[track_caller]
     pub fn upgrade(&self, name: &str, programs: &Path) {
         self.stop(name);
-        // `ctl dev up` starts what it has noted.
+        // `ctl dev up` restarts processes with the command lines in this file.
         let note = PathBuf::from(&leaks::directories(&self.name)[0]).join("cluster.json");
-        let text = std::fs::read_to_string(&note).expect("what was started");
+        let text = std::fs::read_to_string(&note).expect("cluster.json");
         let mut noted: Value = serde_json::from_str(&text).expect("JSON");
         let (old, new) = (
             self.programs.display().to_string(),
@@ -157,23 +157,23 @@ impl Cluster {
                 *word = format!("{new}{path}").into();
             }
         }
-        std::fs::write(&note, noted.to_string()).expect("what is to be started");
+        std::fs::write(&note, noted.to_string()).expect("cluster.json");
         self.bring_up();
     }
 
-    /// A directory for the test's files, removed at the end.
+    /// Returns the test's temporary directory.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// A command of the built `ctl` with this cluster's context.
+    /// Returns a `ctl` command that uses this cluster's context.
     pub fn command(&self, words: &[&str]) -> Command {
         self.command_of(&machine::binaries(), words)
     }
 
-    /// As [`Cluster::command`], of the `ctl` in another directory.
+    /// As [`Cluster::command`], with the `ctl` in `programs`.
     pub fn command_of(&self, programs: &Path, words: &[&str]) -> Command {
-        // A call that never ends is a failure with its logs, not a run of the tests that hangs.
+        // `timeout` turns a hanging call into a test failure with logs.
         let mut command = Command::new("timeout");
         command
             .args(["--foreground", "--kill-after", "5", CTL_SECONDS_MAX])
@@ -186,18 +186,18 @@ impl Cluster {
         command
     }
 
-    /// Runs `ctl` to its end.
+    /// Runs `ctl` to completion.
     pub fn ctl(&self, words: &[&str]) -> Output {
         run(&mut self.command(words))
     }
 
-    /// Likewise as somebody else, with a configuration of the test's directory.
+    /// Runs `ctl` as another user, whose configuration file is in the test's directory.
     pub fn ctl_as(&self, config: impl AsRef<Path>, words: &[&str]) -> Output {
         let config = self.directory().join(config);
         run(self.command(words).env("BULKHEAD_CONFIG", config))
     }
 
-    /// `bulkhead-agent join` at the first controller, with directories of its own.
+    /// Runs `bulkhead-agent join` against the first controller, with new data and configuration directories.
     pub fn join(&self, name: &str, token: &str) -> Output {
         let directory = self.directory().join(name);
         run(Command::new(machine::binaries().join("bulkhead-agent"))
@@ -209,7 +209,7 @@ impl Cluster {
             .arg(directory.join("config")))
     }
 
-    /// Runs `ctl`, which must succeed, and returns its answer.
+    /// Runs `ctl`, which must succeed, and returns its standard output.
     #[track_caller]
     pub fn ok(&self, words: &[&str]) -> String {
         let output = self.ctl(words);
@@ -224,7 +224,7 @@ impl Cluster {
         output.stdout
     }
 
-    /// Writes a manifest as `name` and returns its path.
+    /// Writes the file `name` in the test's directory and returns its path.
     pub fn manifest(&self, name: &str, text: &str) -> PathBuf {
         let path = self.directory().join(name);
         let mut file = File::create(&path).expect("a manifest");
@@ -239,14 +239,14 @@ impl Cluster {
         self.ok(&["apply", "-f", &path.display().to_string()])
     }
 
-    /// Applies one of `deploy/examples`.
+    /// Applies a manifest from `deploy/examples`.
     #[track_caller]
     pub fn apply_example(&self, name: &str) -> String {
         let path = machine::root().join("deploy/examples").join(name);
         self.ok(&["apply", "-f", &path.display().to_string()])
     }
 
-    /// Puts the examples' image on every node.
+    /// Imports the examples' image, `hello:1`, on every node.
     #[track_caller]
     pub fn import_hello(&self) {
         let image = self.directory().join("hello-image");
@@ -259,7 +259,7 @@ impl Cluster {
         self.ok(&["image", "import", &image.display().to_string(), "hello:1"]);
     }
 
-    /// An object as JSON; null when it is not there.
+    /// Returns an object as JSON, or null if `ctl get` fails.
     pub fn get(&self, target: &str) -> Value {
         let output = self.ctl(&["get", target, "-o", "json"]);
         if output.code != 0 {
@@ -268,7 +268,7 @@ impl Cluster {
         serde_json::from_str(&output.stdout).expect("JSON")
     }
 
-    /// All objects of a kind with these labels.
+    /// Returns all objects of a kind that match a label selector.
     #[track_caller]
     pub fn list(&self, kind: &str, selector: &str) -> Vec<Value> {
         let text = self.ok(&["get", kind, "-l", selector, "-o", "json"]);
@@ -289,7 +289,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until exactly `count` pods have these labels, all of them ready and none about to go.
+    /// Waits until exactly `count` pods match the selector and all are ready and not terminating. Returns them.
     #[track_caller]
     pub fn all_ready(&self, selector: &str, count: usize, limit: Duration) -> Vec<Value> {
         wait_for(&format!("{count} ready pods {selector}"), limit, || {
@@ -299,7 +299,7 @@ impl Cluster {
         })
     }
 
-    /// Controllers and agents.
+    /// Returns all controller and agent processes.
     #[track_caller]
     pub fn processes(&self) -> Vec<Process> {
         let text = self.ok(&["dev", "status", "--name", &self.name, "-o", "json"]);
@@ -307,7 +307,7 @@ impl Cluster {
         serde_json::from_value(status["processes"].take()).expect("processes")
     }
 
-    /// The process of this name.
+    /// Returns the controller or agent with this name.
     #[track_caller]
     pub fn process(&self, name: &str) -> Process {
         let all = self.processes();
@@ -315,23 +315,23 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("no process {name}"))
     }
 
-    /// SIGTERM to a process of this cluster, and waits until it is gone.
+    /// Sends SIGTERM to a controller or agent, and waits until it has exited.
     #[track_caller]
     pub fn stop(&self, name: &str) {
         let pid = self.process(name).pid;
         kill(Pid::from_raw(pid), Signal::SIGTERM).expect("it runs");
-        wait_for("the end of what was stopped", Duration::from_secs(30), || {
+        wait_for("the stopped process to exit", Duration::from_secs(30), || {
             (!kernel::runs(pid)).then_some(())
         });
     }
 
-    /// SIGKILL to a process of this cluster, and waits until it is gone.
+    /// Sends SIGKILL to a controller or agent, and waits until it has exited.
     #[track_caller]
     pub fn kill(&self, name: &str) {
         kill_and_wait(self.process(name).pid);
     }
 
-    /// Ends a node as a power cut would: its agent, its monitors, its containers.
+    /// Simulates a node crash by killing its agent, monitors and containers.
     #[track_caller]
     pub fn kill_node(&self, name: &str) {
         kill_and_wait(self.process(name).pid);
@@ -347,7 +347,7 @@ impl Cluster {
         }
     }
 
-    /// The controller that leads.
+    /// Waits for a Raft leader and returns its name.
     #[track_caller]
     pub fn leader(&self) -> String {
         wait_for("a leader", Duration::from_secs(10), || {
@@ -362,7 +362,7 @@ impl Cluster {
         })
     }
 
-    /// Processes in a cgroup and below it, in whatever hierarchy holds it.
+    /// Returns the processes in a cgroup and its descendants, on cgroup v1 and v2.
     pub fn members(&self, group: &str) -> Vec<i32> {
         let Some(directory) = kernel::group("pids", group) else {
             return Vec::new();
@@ -373,7 +373,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The directory of a pod's cgroup in the hierarchy of `controller`.
+    /// Returns the directory of a pod's cgroup in the hierarchy of `controller`.
     #[track_caller]
     pub fn pod_group(&self, pod: &Value, controller: &str) -> PathBuf {
         let uid = pod["metadata"]["uid"].as_str().expect("a uid");
@@ -387,11 +387,11 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("no {controller} cgroup for pod {uid}"))
     }
 
-    /// The directory of a container's cgroup in the hierarchy of `controller`.
+    /// Returns the directory of a container's cgroup in the hierarchy of `controller`.
     #[track_caller]
     pub fn container_group(&self, pod: &Value, container: &str, controller: &str) -> PathBuf {
         let group = self.pod_group(pod, controller);
-        // Each run of a container has a group of its own, with its number.
+        // Each restart of a container gets a new, numbered cgroup.
         let prefix = format!("{container}-");
         let runs = std::fs::read_dir(&group).expect("the pod's cgroup").flatten();
         let found = runs.map(|entry| entry.path()).find(|path| {
@@ -401,7 +401,7 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("no group {prefix}N in {}", group.display()))
     }
 
-    /// First processes of a pod's containers: those that are number 1 to themselves, in order of their ids.
+    /// Returns the sorted host pids of a pod's containers, which are the processes with pid 1 in their pid namespace.
     pub fn first_processes(&self, pod: &Value) -> Vec<i32> {
         let uid = pod["metadata"]["uid"].as_str().expect("a uid");
         let Some(top) = kernel::group("pids", &format!("/bulkhead-{}", self.name)) else {
@@ -424,12 +424,12 @@ impl Cluster {
         found
     }
 
-    /// What the cluster has on the machine now.
+    /// Returns the resources that the cluster currently holds on this machine.
     pub fn traces(&self) -> Traces {
         Traces::of(&self.name)
     }
 
-    /// What it had before it was there.
+    /// Returns the resources that existed before the cluster started.
     pub fn traces_before(&self) -> &Traces {
         &self.before
     }
@@ -479,12 +479,12 @@ impl Drop for Cluster {
         }
         assert_eq!(down.code, 0, "ctl dev down: {}", down.stderr);
         let left: Vec<&String> = after.0.difference(&self.before.0).collect();
-        assert!(left.is_empty(), "left behind: {left:#?}");
-        back.expect("back to the network before");
+        assert!(left.is_empty(), "leaked resources: {left:#?}");
+        back.expect("the original network namespace");
     }
 }
 
-/// Whether a pod serves: ready, and not about to go.
+/// Returns whether a pod is ready and not terminating.
 pub fn is_ready(pod: &Value) -> bool {
     let conditions = pod["status"]["conditions"].as_array();
     let ready = conditions.is_some_and(|conditions| {
@@ -495,13 +495,13 @@ pub fn is_ready(pod: &Value) -> bool {
     ready && pod["metadata"]["deletionTimestamp"].is_null()
 }
 
-/// A text field of an object, by its JSON pointer; empty when it is not there.
+/// Returns the string at a JSON pointer, or an empty string if there is none.
 pub fn text(object: &Value, pointer: &str) -> String {
     let value = object.pointer(pointer).and_then(Value::as_str);
     value.unwrap_or_default().to_owned()
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 #[track_caller]
 pub fn run(command: &mut Command) -> Output {
     let output = command.output().expect("ctl");
@@ -517,12 +517,12 @@ fn kill_and_wait(pid: i32) {
         Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
         Err(error) => panic!("kill {pid}: {error}"),
     }
-    wait_for("the end of a killed process", Duration::from_secs(10), || {
+    wait_for("the killed process to exit", Duration::from_secs(10), || {
         (!kernel::runs(pid)).then_some(())
     });
 }
 
-/// A number in few of the letters that a cluster's name may have.
+/// Encodes a number in base 36, because cluster names must be short.
 fn base36(mut number: u32) -> String {
     let mut digits = Vec::new();
     loop {

@@ -30,12 +30,12 @@ impl SmallDisk {
     /// Writes a filler file, so that `left` bytes remain free.
     pub fn fill(&self, left: u64) {
         let more = self.free().saturating_sub(left);
-        fs::write(self.filler(), vec![0; more as usize]).expect("room for the file that fills the disk");
+        fs::write(self.filler(), vec![0; more as usize]).expect("space for the filler file");
     }
 
     /// Removes the filler file.
     pub fn clear(&self) {
-        fs::remove_file(self.filler()).expect("the file that fills the disk");
+        fs::remove_file(self.filler()).expect("the filler file");
     }
 
     fn filler(&self) -> PathBuf {
@@ -54,6 +54,6 @@ impl Drop for SmallDisk {
 }
 
 fn run(command: &mut Command) {
-    let status = command.status().expect("a program of every Linux machine");
+    let status = command.status().expect("the program is installed");
     assert!(status.success(), "{command:?}: {status}");
 }

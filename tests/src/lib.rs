@@ -1,8 +1,7 @@
-//! Real processes, real containers: the harness of the scenarios.
+//! The harness of the scenarios, which run real processes and containers.
 //!
-//! A [`Cluster`] is a whole cluster of the built binaries, brought up by `ctl dev up` inside a network namespace of the
-//! test's own and taken down on drop, also after a panic; what it leaves behind fails the test. Clusters have different
-//! names, so that several tests run at once on one machine.
+//! A [`Cluster`] runs the built binaries through `ctl dev up` in the test's own network namespace. Dropping it removes the cluster, also
+//! after a panic, and any leaked resource fails the test. Clusters have unique names, so several tests can run concurrently on one machine.
 
 pub mod access;
 pub mod cluster;

@@ -76,7 +76,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> O
         }
         assert!(
             Instant::now() < end,
-            "{what} did not come true within {} s",
+            "timed out after {} s waiting for: {what}",
             limit.as_secs()
         );
         std::thread::sleep(LOOK_EVERY);

@@ -56,14 +56,14 @@ pub fn give_disks(cluster: &Cluster, names: &[&str]) {
                 "-d",
             ])
             .args([machine.data(), machine.disk()]));
-        fs::remove_dir_all(machine.data()).expect("what is on the disk now");
+        fs::remove_dir_all(machine.data()).expect("the original data directory");
         machine.mount();
     }
     cluster.bring_up();
 }
 
 /// Machines that are powered off. Their disks can be inspected in the state that the next boot finds.
-#[must_use = "they stay off"]
+#[must_use = "the machines stay powered off"]
 pub struct PowerCut<'a> {
     cluster: &'a Cluster,
     machines: Vec<Machine<'a>>,
@@ -85,7 +85,7 @@ impl<'a> PowerCut<'a> {
         moment();
         // Stop the processes first. None may report the failing disk, and an exiting container would sync the disk through its overlay.
         signal(&stopped, Signal::SIGSTOP);
-        wait_for("all processes to stand still", LIMIT, || {
+        wait_for("all processes to stop", LIMIT, || {
             let new = &processes() - &stopped;
             signal(&new, Signal::SIGSTOP);
             stopped.extend(&new);
@@ -95,7 +95,7 @@ impl<'a> PowerCut<'a> {
             machine.shut_disk_down();
             machine.unplug(); // before the kill, which would close connections
         }
-        wait_for("all processes to end", LIMIT, || {
+        wait_for("all processes to exit", LIMIT, || {
             stopped.extend(processes());
             stopped.retain(|pid| kernel::runs(*pid));
             signal(&stopped, Signal::SIGKILL);
@@ -163,7 +163,7 @@ impl Machine<'_> {
     }
 
     fn mount(&self) {
-        fs::create_dir(self.data()).expect("a place for the disk");
+        fs::create_dir(self.data()).expect("the mount point");
         ok(Command::new("mount")
             .args(["-t", "ext4", "-o", "loop,noinit_itable"])
             .args([self.disk(), self.data()]));
@@ -184,8 +184,8 @@ impl Machine<'_> {
         if !path.exists() {
             return true;
         }
-        let found = fs::read(&path).expect("the witness");
-        fs::remove_file(path).expect("the witness");
+        let found = fs::read(&path).expect("the canary file");
+        fs::remove_file(path).expect("the canary file");
         found != WITNESS.as_bytes()
     }
 
@@ -193,8 +193,8 @@ impl Machine<'_> {
     fn unmount(&self) {
         detach_below(&self.data());
         // mount_namespaces(7): this also unmounts it in the namespaces that other tests have copied meanwhile.
-        fs::remove_dir(self.data()).expect("the disk's place");
-        wait_for("the loop device to go", LIMIT, || {
+        fs::remove_dir(self.data()).expect("the mount point");
+        wait_for("the loop device to be released", LIMIT, || {
             let devices = ok(Command::new("losetup").arg("--associated").arg(self.disk()));
             devices.is_empty().then_some(())
         });
@@ -204,12 +204,12 @@ impl Machine<'_> {
     fn forget(&self) {
         detach_below(&self.run());
         if self.run().exists() {
-            fs::remove_dir_all(self.run()).expect("what was in memory");
+            fs::remove_dir_all(self.run()).expect("the run directory");
         }
         for (_, root) in kernel::hierarchies() {
             for group in kernel::groups_below(&root.join(self.group())).iter().rev() {
                 // A cgroup stays busy for a moment after its last process has exited.
-                wait_for("a cgroup to go", LIMIT, || {
+                wait_for("a cgroup to be removed", LIMIT, || {
                     (fs::remove_dir(group).is_ok() || !group.exists()).then_some(())
                 });
             }
@@ -222,11 +222,11 @@ impl Machine<'_> {
             return;
         };
         let next = namespace.with_extension("next");
-        File::create(&next).expect("a place for the namespace");
+        File::create(&next).expect("the namespace's mount point");
         let shown = next.display().to_string();
         ok(Command::new("unshare").arg(format!("--net={shown}")).arg("true"));
         ip(&namespace, &["link", "set", "eth0", "netns", &shown]);
-        umount2(&namespace, MntFlags::MNT_DETACH).expect("the namespace of before");
+        umount2(&namespace, MntFlags::MNT_DETACH).expect("the old namespace");
         let bound = mount(
             Some(&next),
             &namespace,
@@ -234,9 +234,9 @@ impl Machine<'_> {
             MsFlags::MS_BIND,
             None::<&str>,
         );
-        bound.expect("the new namespace in its place");
-        umount2(&next, MntFlags::MNT_DETACH).expect("the namespace's first place");
-        fs::remove_file(next).expect("the namespace's first place");
+        bound.expect("the bind mount of the new namespace");
+        umount2(&next, MntFlags::MNT_DETACH).expect("the temporary mount point");
+        fs::remove_file(next).expect("the temporary mount point");
     }
 
     fn plug_in(&self) {

@@ -1,4 +1,4 @@
-// Prints the addresses that the C library finds of a name, of whichever family; or why it finds none.
+// Resolves a name with the C library, and prints its addresses of any family or the error.
 #include <arpa/inet.h>
 #include <netdb.h>
 #include <stdio.h>

@@ -1,4 +1,4 @@
-//! Kubernetes' REST API request by request, over HTTP/2 as Go's clients speak it: for what no real client can be made to do.
+//! A low-level HTTP/2 client for the Kubernetes API, for requests and misbehaviour that real clients cannot produce.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use tokio_rustls::client::TlsStream;
 
 use crate::Access;
 
-/// Its port is so far below that of the cluster's own API.
+/// The Kubernetes API's port is the gRPC API's port minus this offset.
 const BELOW_API: u16 = 1000;
-/// Of a connection, as Go's: streams that nobody reads leave room for the others.
+/// The connection's flow-control window. It is as large as in Go's client, so that unread streams do not block other streams.
 const WINDOW_BYTES: u32 = 1 << 30;
 
-/// A connection of the administrator to the first member; clones share it.
+/// An HTTP/2 connection to the first member. Clones share the connection.
 #[derive(Clone)]
 pub struct Rest(SendRequest<Bytes>);
 
-/// TLS with the first member, with the administrator's certificate and no protocol agreed on.
+/// Opens a TLS connection to the first member's Kubernetes API, with the client certificate of `access` and without ALPN.
 pub async fn tls(access: &Access) -> anyhow::Result<TlsStream<TcpStream>> {
     let mut config = rpc::tls::client_config(&access.ca, Some((&access.cert, &access.key)))?;
     config.alpn_protocols.clear();
@@ -37,20 +37,20 @@ pub async fn tls(access: &Access) -> anyhow::Result<TlsStream<TcpStream>> {
 }
 
 impl Rest {
-    /// A new one.
+    /// Opens a new connection.
     pub async fn connect(access: &Access) -> anyhow::Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_connection_window_size(WINDOW_BYTES);
         let (requests, connection) = builder.handshake(tls(access).await?).await?;
         tokio::spawn(async move {
             if let Err(cause) = connection.await {
-                println!("a connection ended: {cause}");
+                println!("a connection closed: {cause}");
             }
         });
         Ok(Self(requests))
     }
 
-    /// A request whose body is still to come.
+    /// Sends the request headers. Returns the pending response and the stream for the request body.
     pub async fn begin(
         &self,
         method: &str,
@@ -67,12 +67,12 @@ impl Rest {
         Ok(ready.send_request(request.body(())?, method == "GET")?)
     }
 
-    /// The answer to a GET, which must succeed; nothing of its body is read yet.
+    /// Sends a GET, which must return 200, and returns the response with its body unread.
     pub async fn get(&self, path: &str, accept: &str) -> anyhow::Result<Answer> {
         self.get_with(path, &[("accept", accept)]).await
     }
 
-    /// The same with any headers.
+    /// As [`Rest::get`], with arbitrary headers.
     pub async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> anyhow::Result<Answer> {
         let (response, _) = self.begin("GET", path, headers).await?;
         let answer = Answer::new(response.await?);
@@ -80,7 +80,7 @@ impl Rest {
         Ok(answer)
     }
 
-    /// The answer to a POST of JSON.
+    /// Sends a POST with a JSON body and returns the response.
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Answer> {
         let (response, mut stream) = self.begin("POST", path, &[]).await?;
         stream.send_data(body.to_string().into(), true)?;
@@ -88,18 +88,18 @@ impl Rest {
     }
 }
 
-/// An answer, as far as it was read.
+/// A response whose body is read on demand.
 pub struct Answer {
-    /// Its status.
+    /// The HTTP status code.
     pub code: u16,
-    /// And its headers.
+    /// The response headers.
     pub headers: http::HeaderMap,
     body: RecvStream,
     read: Vec<u8>,
 }
 
 impl Answer {
-    /// Of what has begun to come.
+    /// Wraps a response whose headers have arrived.
     pub fn new(response: Response<RecvStream>) -> Self {
         let (parts, body) = response.into_parts();
         Self {
@@ -110,7 +110,7 @@ impl Answer {
         }
     }
 
-    /// Whether more has come.
+    /// Appends the next chunk of the body to the buffer. Returns false at the end of the body.
     async fn more(&mut self) -> anyhow::Result<bool> {
         let Some(bytes) = self.body.data().await.transpose()? else {
             return Ok(false);
@@ -120,23 +120,23 @@ impl Answer {
         Ok(true)
     }
 
-    /// All of its body.
+    /// Reads the whole body.
     pub async fn bytes(mut self) -> anyhow::Result<Vec<u8>> {
         while self.more().await? {}
         Ok(self.read)
     }
 
-    /// Likewise, as JSON.
+    /// Reads the whole body and parses it as JSON.
     pub async fn json(self) -> anyhow::Result<Value> {
         Ok(serde_json::from_slice(&self.bytes().await?)?)
     }
 
-    /// The next event of a watch, which must have one.
+    /// Reads the next watch event. Fails if the watch closes first.
     pub async fn event(&mut self) -> anyhow::Result<Value> {
         serde_json::from_slice(&self.line().await?).context("an event is JSON")
     }
 
-    /// Likewise, as it came.
+    /// Reads the next watch event without parsing it.
     pub async fn line(&mut self) -> anyhow::Result<Vec<u8>> {
         let mut seen = 0;
         loop {
@@ -145,7 +145,7 @@ impl Answer {
                 return Ok(std::mem::replace(&mut self.read, rest));
             }
             seen = self.read.len();
-            ensure!(self.more().await?, "the watch has ended");
+            ensure!(self.more().await?, "the watch has closed");
         }
     }
 }

@@ -181,7 +181,7 @@ impl Following {
             {
                 Ok(Ok(line)) if line.contains(wanted) => return line,
                 Ok(line) => others.push(line.expect("text")),
-                Err(cause) => panic!("no line with `{wanted}` ({cause}) behind {others:#?}"),
+                Err(cause) => panic!("no line with `{wanted}` ({cause}) after {others:#?}"),
             }
         }
     }
@@ -190,7 +190,7 @@ impl Following {
 impl Drop for Following {
     fn drop(&mut self) {
         if let Err(cause) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("failed to end kubectl: {cause}");
+            eprintln!("cannot terminate kubectl: {cause}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a hostile or broken client does to a controller: its memory stays bounded, agents and people are served on.
+//! A hostile or broken gRPC client cannot exhaust a controller's memory or lock out agents and other users.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Resident memory that no attack drives a controller above.
+/// The limit for the controller's peak resident memory under every attack.
 const MEMORY_MIB_MAX: u64 = 384;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// A cluster with a pod, and what an attacker uses.
+/// The cluster under test, and the credentials and runtime of the abusive client.
 struct Target {
     cluster: Cluster,
     access: Access,
@@ -47,7 +47,7 @@ impl Target {
         }
     }
 
-    /// Runs an attack, with people served beside it.
+    /// Runs an attack while `ctl` calls must keep succeeding.
     fn survives<T>(&self, what: &str, attack: impl Future<Output = T> + Send + 'static) -> T
     where
         T: Send + 'static,
@@ -58,22 +58,22 @@ impl Target {
             self.cluster.ok(&["get", "nodes"]);
             served += 1;
         }
-        println!("{what}: {served} calls were served beside it");
+        println!("{what}: {served} calls were served meanwhile");
         let outcome = self.runtime.block_on(attack).expect("the attack itself");
         self.is_well(what);
         outcome
     }
 
-    /// The same where the attacker uses up what one person has of new connections: agents keep theirs.
+    /// Runs an attack that exhausts the user's connection limit, so `ctl` is checked only afterwards. Agents must stay connected.
     fn outlives<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
         let outcome = self.runtime.block_on(attack);
         self.is_well(what);
         outcome
     }
 
-    /// The node was ready all the time, people are served, memory was bounded.
+    /// Asserts that the node stayed ready, that `ctl` works, and that memory stayed below the limit.
     fn is_well(&self, what: &str) {
-        wait_for("the attack's connections to be gone", PATIENCE, || {
+        wait_for("the attack's connections to close", PATIENCE, || {
             (self.cluster.ctl(&["get", "nodes"]).code == 0).then_some(())
         });
         let text = self.cluster.ok(&["get", "nodes"]);
@@ -89,7 +89,7 @@ impl Target {
     }
 }
 
-/// A TLS connection, with the administrator's certificate or none.
+/// Opens a TLS connection, with or without the administrator's certificate.
 async fn connect(access: &Access, certificate: bool) -> Result<TlsStream<TcpStream>, Failure> {
     let identity = certificate.then_some((access.cert.as_str(), access.key.as_str()));
     let config = rpc::tls::client_config(&access.ca, identity)?;
@@ -101,7 +101,7 @@ async fn connect(access: &Access, certificate: bool) -> Result<TlsStream<TcpStre
 async fn session(access: &Access) -> Result<SendRequest<Bytes>, Failure> {
     let (requests, connection) = h2::client::handshake(connect(access, true).await?).await?;
     tokio::spawn(async move {
-        // Its end is what the attack provokes.
+        // The attack is expected to make the controller close the connection.
         if let Err(cause) = connection.await {
             println!("the controller ended a connection: {cause}");
         }
@@ -115,7 +115,7 @@ fn call(method: &str) -> http::request::Builder {
         .header("te", "trailers")
 }
 
-/// CVE-2023-44487: calls that are taken back at once.
+/// Resets each stream immediately after opening it (CVE-2023-44487). Returns the number of connections that the controller closed.
 async fn rapid_reset(access: Access) -> usize {
     let mut reset = 0;
     let mut ended = 0;
@@ -144,7 +144,7 @@ async fn rapid_reset(access: Access) -> usize {
     ended
 }
 
-/// Headers without end.
+/// Sends requests with 800 KiB of headers, and returns the number of rejections.
 async fn header_flood(access: Access) -> usize {
     let mut refused = 0;
     for _ in 0..50 {
@@ -170,7 +170,7 @@ async fn header_flood(access: Access) -> usize {
     refused
 }
 
-/// One message that says it has 1 GiB, and sends as much of it as is taken.
+/// Announces a message of 1 GiB and returns the number of bytes that the controller accepts.
 async fn endless_message(access: Access) -> u64 {
     let requests = session(&access).await.expect("a session");
     let mut requests = requests.ready().await.expect("a session");
@@ -211,7 +211,7 @@ async fn endless_message(access: Access) -> u64 {
     sent
 }
 
-/// Connections that say nothing: how many of them are kept.
+/// Opens idle connections and returns the number that stay open.
 async fn idle(access: Access, certificate: bool, count: usize) -> usize {
     let kept = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
@@ -221,7 +221,7 @@ async fn idle(access: Access, certificate: bool, count: usize) -> usize {
             let Ok(mut stream) = connect(&access, certificate).await else {
                 return None;
             };
-            // TLS 1.3's tickets come first; an end comes at once where it comes.
+            // An accepted connection receives TLS 1.3 session tickets first. A rejected one is closed immediately.
             let mut buffer = [0; 1024];
             let read = tokio::io::AsyncReadExt::read(&mut stream, &mut buffer);
             match tokio::time::timeout(Duration::from_secs(2), read).await {
@@ -232,7 +232,7 @@ async fn idle(access: Access, certificate: bool, count: usize) -> usize {
                 Ok(_) => None,
             }
         });
-        // The kernel's backlog is not what is tested.
+        // Limit the concurrent handshakes, so that the kernel's listen backlog does not overflow.
         while tasks.len() >= 100 + kept.load(Ordering::Relaxed) {
             tasks.join_next().await;
         }
@@ -263,7 +263,7 @@ async fn watches(access: &Access, count: usize) -> Vec<tonic::Streaming<rpc::v1:
             namespace: "default".to_owned(),
             ..Default::default()
         };
-        let api = channels.last_mut().expect("the first is made at 0");
+        let api = channels.last_mut().expect("a channel is created in the first iteration");
         open.push(api.watch(request).await.expect("a watch").into_inner());
     }
     open
@@ -292,7 +292,7 @@ async fn write(access: &Access, name: &str, bytes: usize) {
     api.apply(request).await.expect("a write");
 }
 
-/// Ten thousand watchers of one kind: each sees the change.
+/// Opens 10,000 watches of one kind, and returns the number that receive a change.
 async fn many_watches(access: Access) -> usize {
     let mut open = watches(&access, 10_000).await;
     write(&access, "seen-by-all", 100).await;
@@ -314,7 +314,7 @@ async fn many_watches(access: Access) -> usize {
     seen
 }
 
-/// Watchers that never read, while much is written.
+/// Writes 80 MiB while 400 watches are never read.
 async fn slow_watches(access: Access) {
     let open = watches(&access, 400).await;
     for number in 0..400 {
@@ -331,15 +331,15 @@ fn a_hostile_client_takes_nothing_from_others() {
     let target = Target::new();
     let access = || target.access.clone();
     let ended = target.survives("rapid reset", rapid_reset(access()));
-    assert!(ended > 0, "no connection was ended for its resets");
+    assert!(ended > 0, "no connection was closed for its resets");
     let refused = target.survives("header flood", header_flood(access()));
-    assert_eq!(refused, 50, "requests with 800 KiB of headers were taken");
+    assert_eq!(refused, 50, "requests with 800 KiB of headers were accepted");
     let sent = target.survives("a message of 1 GiB", endless_message(access()));
-    assert!(sent < 64 << 20, "{sent} bytes of it were taken");
+    assert!(sent < 64 << 20, "{sent} bytes were accepted");
     let kept = target.outlives("idle connections", idle(access(), true, 5_000));
     assert!(kept < 1_100, "{kept} idle connections of one caller are kept");
-    let kept = target.outlives("idle connections of nobody", idle(access(), false, 5_000));
-    assert!(kept < 600, "{kept} idle connections of nobody are kept");
+    let kept = target.outlives("anonymous idle connections", idle(access(), false, 5_000));
+    assert!(kept < 600, "{kept} anonymous idle connections stay open");
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn ten_thousand_watches_and_readers_that_do_not_read_are_bounded() {
     let seen = target.survives("10,000 watches", many_watches(target.access.clone()));
     assert_eq!(seen, 10_000);
     target.survives("readers that do not read", slow_watches(target.access.clone()));
-    wait_for("the cluster to serve on", PATIENCE, || {
+    wait_for("the last write to be listed", PATIENCE, || {
         let text = target.cluster.ok(&["get", "configmaps"]);
         text.contains("large-399").then_some(())
     });

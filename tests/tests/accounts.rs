@@ -159,7 +159,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     let mount = inside("asking", &format!("grep ' {PATH} \\| /run/secrets' /proc/mounts"));
     assert!(
         mount.contains("tmpfs") && mount.contains("ro,"),
-        "a token lies on a disk, or may be written over: {mount}"
+        "the token is not on a read-only tmpfs: {mount}"
     );
     let read = || {
         let shown = cluster.ctl(&["exec", "asking", "--", "cat", &format!("{PATH}/token")]);
@@ -201,7 +201,7 @@ fn a_token_opens_what_roles_give_its_account_and_ends_with_it() {
     let at = command.iter().position(|word| word == "--data-dir");
     let at = at.expect("--data-dir");
     let audit = Path::new(&command[at + 1]).join("audit/audit.log");
-    let text = wait_for("the creation of the token is noted", LIMIT, || {
+    let text = wait_for("the token's creation in the audit log", LIMIT, || {
         let text = fs::read_to_string(&audit).expect("the audit log");
         text.contains("CreateServiceAccountToken").then_some(text)
     });
@@ -222,7 +222,7 @@ fn a_pod_waits_for_its_account_and_says_so() {
     cluster.apply(&pod("late", "automountServiceAccountToken: true"));
     cluster.ok(&["delete", "serviceaccount/robot"]);
     cluster.ok(&["uncordon", "node-1"]);
-    wait_for("the pod to say what it waits for", LIMIT, || {
+    wait_for("the pod to report the missing ServiceAccount", LIMIT, || {
         let why = cluster.ok(&["why", "pod/late"]);
         why.contains("serviceaccount \"robot\" not found").then_some(())
     });

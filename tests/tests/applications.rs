@@ -51,7 +51,7 @@ fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
     sign(one, "anna");
     sign(two, "bert");
     for node in NODES {
-        wait_for("both in the book", MINUTE, || {
+        wait_for("both entries in the guestbook", MINUTE, || {
             fetch(&cluster, &guest, &format!("{node}:30081/")).filter(|book| book == "anna\nbert")
         });
     }
@@ -60,7 +60,7 @@ fn a_guestbook_and_a_vote_reach_all_their_parts_and_no_others() {
         let place = format!("{node}:30082/cgi-bin/for?{side}");
         assert_eq!(fetch(&cluster, &visitor, &place).as_deref(), Some("taken"));
     }
-    wait_for("each vote once", MINUTE, || {
+    wait_for("each vote to be counted once", MINUTE, || {
         fetch(&cluster, &visitor, &format!("{two}:30083/")).filter(|result| result == "cats: 2\ndogs: 1")
     });
 

@@ -37,7 +37,7 @@ fn a_busy_deployment_grows_to_its_most_and_top_shows_why() {
     cluster.apply(BUSY);
     cluster.ok(&["autoscale", "deployment", "busy", "--max", "3", "--cpu", "10%"]);
 
-    let row = wait_for("the pod's figures", SCALED_MAX, || {
+    let row = wait_for("the pod's metrics", SCALED_MAX, || {
         let top = cluster.ctl(&["top", "pods", "--no-headers"]);
         (top.code == 0).then_some(top.stdout)
     });

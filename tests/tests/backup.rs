@@ -201,7 +201,7 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
     assert_eq!(
         fs::read_dir(directory.path()).expect("a directory").count(),
         2,
-        "nothing else is left"
+        "a temporary file was left behind"
     );
     let bytes = fs::read(&file).expect("the backup");
     for word in WORDS {
@@ -254,7 +254,7 @@ fn a_backup_made_while_writes_go_on_brings_a_cluster_back_in_another() {
     assert_eq!(
         numbers,
         (0..numbers.len()).collect::<Vec<_>>(),
-        "one is in it, and an earlier one is not"
+        "the backup has a write but lacks an earlier one"
     );
     every_member_has_it(&new);
     // The restored pods run on the new cluster's node.

@@ -22,7 +22,7 @@ fn a_quota_is_told_wherever_somebody_asks() {
     );
     assert!(
         !cluster.ok(&["get", "configmaps"]).contains('a'),
-        "all of it or nothing"
+        "the rejected apply created an object"
     );
     cluster.apply(&map("a"));
     let described = cluster.ok(&["describe", "quota/team"]);

@@ -97,7 +97,7 @@ fn an_apply_leaves_what_other_verbs_set_and_the_history_names_each() {
     assert!(cluster.ok(&["undo", "deployment/web"]).contains("created again"));
     assert_eq!(shown(&cluster, "deployment/web", "/spec/replicas"), 3);
     cluster.ok(&["delete", "deployment/web"]);
-    wait_for("its pods are gone", MINUTE, || {
+    wait_for("the pods to be deleted", MINUTE, || {
         cluster.list("pods", "app=web").is_empty().then_some(())
     });
 }
@@ -253,7 +253,7 @@ fn an_object_waits_for_its_finalizers() {
     let processes = cluster.first_processes(&cluster.ready("kept"));
     cluster.ok(&["delete", "pod/kept", "--no-wait"]);
     let ended = || {
-        wait_for("the pod to end", MINUTE, || {
+        wait_for("the pod to terminate", MINUTE, || {
             let failed = shown(&cluster, "pod/kept", "/status/phase") == "Failed";
             let runs = processes.iter().any(|pid| kernel::runs(*pid));
             (failed && !runs).then_some(())
@@ -363,7 +363,7 @@ fn what_people_know_from_kubectl_does_the_same() {
         "{said}"
     );
     let waited = cluster.ctl(&["wait", "pod/none", "--for=condition=Ready"]);
-    assert_eq!(waited.code, 1, "it waits for a pod that is not there");
+    assert_eq!(waited.code, 1, "waiting for a missing pod must fail");
 
     let run = ["run", "web", "--image=hello:1", "--dry-run=client", "-o", "yaml"];
     let pod = cluster.manifest("pod.yaml", &cluster.ok(&run));

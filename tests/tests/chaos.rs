@@ -100,10 +100,10 @@ fn one_round(mut seeded: Seeded) {
             nix::unistd::Pid::from_raw(*pid),
             nix::sys::signal::Signal::SIGKILL,
         ) {
-            assert_eq!(error, nix::errno::Errno::ESRCH, "it may have ended by itself");
+            assert_eq!(error, nix::errno::Errno::ESRCH, "only a process that has exited may be missing");
         }
         // Restart it as a service manager would, and retry until its port is free.
-        wait_for("everything runs again", Duration::from_secs(30), || {
+        wait_for("all processes to restart", Duration::from_secs(30), || {
             let pid = (!kernel::runs(*pid)).then_some(*pid)?;
             let up = cluster.try_bring_up();
             (up.code == 0).then_some(pid)
@@ -120,7 +120,7 @@ fn one_round(mut seeded: Seeded) {
         (containers(&cluster, &pods) == vec![1; pods.len()]).then_some(())
     });
     let wanted: Vec<String> = pods.iter().map(|pod| text_of(pod, "/metadata/uid")).collect();
-    wait_for("no group of a pod that is gone", Duration::from_secs(60), || {
+    wait_for("the removal of deleted pods' cgroups", Duration::from_secs(60), || {
         let top = kernel::group("pids", &format!("/bulkhead-{}", cluster.name))?;
         let left = kernel::groups_below(&top)
             .into_iter()
@@ -144,7 +144,7 @@ fn every_member_has_the_same(cluster: &Cluster) {
             item.is_some_and(|item| item.parse::<std::net::SocketAddr>().is_ok())
         })
         .collect();
-    assert_eq!(endpoints.len(), 3, "the config has another form");
+    assert_eq!(endpoints.len(), 3, "unexpected configuration format");
     let of_one = |own: &&str| {
         let others = |line: &&str| line == own || !endpoints.contains(line);
         let text: Vec<&str> = config.lines().filter(others).collect();
@@ -171,7 +171,7 @@ fn every_member_has_the_same(cluster: &Cluster) {
         versions.collect::<std::collections::BTreeMap<_, _>>()
     };
     // The comparison is valid only if no write happened while the three were queried.
-    wait_for("all members to be at rest", Duration::from_secs(30), || {
+    wait_for("a moment without writes", Duration::from_secs(30), || {
         let before = of_one(&endpoints[0]);
         let all: Vec<_> = endpoints.iter().map(of_one).collect();
         (before == of_one(&endpoints[0])).then(|| {

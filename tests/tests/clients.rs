@@ -1,4 +1,4 @@
-//! Clients that have to be compiled: `tests/run clients` builds them and says where they are.
+//! Tests client libraries that must be compiled. `tests/run clients` builds them and sets `BULKHEAD_KUBE_CLIENT`.
 
 use std::process::Command;
 

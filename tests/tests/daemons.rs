@@ -231,7 +231,7 @@ fn rsyslog_on_every_node_ships_every_line_though_it_is_replaced() {
     }
     let cluster = Cluster::up(1, 3);
     let image = ImageRoot::new(&cluster, "rsyslog-image");
-    let program = machine::which("rsyslogd").expect("it is there");
+    let program = machine::which("rsyslogd").expect("rsyslogd is installed");
     image.add_program(&program, Path::new("/bin/rsyslogd"));
     for module in ["imfile", "lmnet", "lmnetstrms", "lmnsd_ptcp", "lmtcpclt"] {
         let module = Path::new("/usr/lib/x86_64-linux-gnu/rsyslog").join(format!("{module}.so"));

@@ -1,4 +1,4 @@
-//! Data of claims: they outlive pods, rollouts and agents, and go with their claim.
+//! The data of a PersistentVolumeClaim survives pod deletions, rollouts and agent restarts, and is deleted with the claim.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tests::cluster::text;
 use tests::{Cluster, can_run, wait_for};
 
-/// Each pod adds a line to its own data when it starts.
+/// Each pod appends a line to its volume when it starts.
 const SET: &str = "
 apiVersion: apps/v1
 kind: StatefulSet
@@ -32,7 +32,7 @@ spec:
 ";
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// What a pod finds, once it has written so many lines.
+/// Waits until a pod's volume has at least `count` lines, and returns them.
 fn rows(cluster: &Cluster, pod: &str, count: usize) -> Vec<String> {
     wait_for("the pod's rows", LIMIT, || {
         let read = cluster.ctl(&["exec", pod, "--", "cat", "/data/rows"]);
@@ -41,7 +41,7 @@ fn rows(cluster: &Cluster, pod: &str, count: usize) -> Vec<String> {
     })
 }
 
-/// The directory that has the data of a claim.
+/// Returns the directory on the node that holds a claim's data.
 fn directory(cluster: &Cluster, claim: &str) -> PathBuf {
     let volume = text(&cluster.get(&format!("pvc/{claim}")), "/spec/volumeName");
     let volume = cluster.get(&format!("pv/{volume}"));
@@ -63,21 +63,21 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     cluster.apply(&SET.replace("RELEASE", "one"));
     let pods = cluster.all_ready("app=db", 2, LIMIT);
     let nodes = [0, 1].map(|pod| text(&pods[pod], "/spec/nodeName"));
-    assert_ne!(nodes[0], nodes[1], "each has a node of its own");
+    assert_ne!(nodes[0], nodes[1], "the pods must run on different nodes");
     assert_eq!(rows(&cluster, "db-1", 1), ["db-1 one"]);
 
     cluster.apply(&SET.replace("RELEASE", "two"));
     cluster.ok(&["rollout", "status", "sts/db", "--timeout", "60s"]);
     assert_eq!(rows(&cluster, "db-0", 2), ["db-0 one", "db-0 two"]);
 
-    // The agent is killed while the pod goes, and another one goes on.
+    // Kill the agent while the pod is terminating. The restarted agent completes the replacement.
     cluster.ok(&["delete", "pod/db-0", "--no-wait"]);
     cluster.kill(&nodes[0]);
     cluster.bring_up();
     assert_eq!(rows(&cluster, "db-0", 3), ["db-0 one", "db-0 two", "db-0 two"]);
     assert_eq!(text(&cluster.get("pod/db-0"), "/spec/nodeName"), nodes[0]);
 
-    // It leaves a node that is emptied, and goes nowhere else.
+    // A drain evicts the pod, but its volume keeps it from moving to another node.
     let drained = cluster.ctl(&["drain", &nodes[1]]);
     let told = format!(
         "pod/db-1 (namespace default) cannot move: the data of pvc/data-db-1 are on {}",
@@ -105,15 +105,15 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     );
     let why = cluster.ok(&["why", "pvc/data-db-0"]);
     assert!(why.contains("pod/db-0"), "{why}");
-    assert!(data[0].join("rows").exists(), "it is in use");
+    assert!(data[0].join("rows").exists(), "the data was deleted while in use");
     cluster.ok(&["delete", "sts/db"]);
-    wait_for("the data to go with their claim", LIMIT, || {
+    wait_for("the data to be deleted with its claim", LIMIT, || {
         (!data[0].exists()).then_some(())
     });
-    wait_for("the volume to go", LIMIT, || {
+    wait_for("the volume to be deleted", LIMIT, || {
         (cluster.list("pv", "").len() == 1).then_some(())
     });
-    assert!(data[1].join("rows").exists(), "nobody has deleted this claim");
+    assert!(data[1].join("rows").exists(), "the data of the other claim was deleted");
 }
 
 #[test]
@@ -140,13 +140,13 @@ fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
     old.all_ready("app=db", 2, LIMIT);
     let volumes = |cluster: &Cluster| format!("/var/lib/bulkhead/{}/node-1/data/volumes", cluster.name);
     let later = directory(&old, "data-db-1");
-    let later = later.strip_prefix(volumes(&old)).expect("it is there");
+    let later = later.strip_prefix(volumes(&old)).expect("a path below the volumes directory");
     copy(&volumes(&old), &disk);
     drop(old);
 
     let new = Cluster::up(1, 1);
     new.ok(&["cluster", "restore", &backup, "--key-file", &key]);
-    wait_for("the pod to miss its data", LIMIT, || {
+    wait_for("the pod to report its missing volume", LIMIT, || {
         let why = new.ctl(&["why", "pod/db-0"]);
         why.stdout.contains("was the disk replaced?").then_some(())
     });
@@ -158,7 +158,7 @@ fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
 
     // The second volume is newer than the backup. It stays on the node, and its recreated claim is reattached to it.
     let uid = later.parent().expect("its uid").display().to_string();
-    wait_for("the node to name it", LIMIT, || {
+    wait_for("the node to report the orphaned volume", LIMIT, || {
         new.ok(&["why", "node/node-1"]).contains(&uid).then_some(())
     });
     new.ok(&["scale", "sts/db", "--replicas", "2"]);
@@ -189,7 +189,7 @@ fn a_volume_that_is_an_image_has_its_size_and_outlives_its_agent() {
     cluster.bring_up();
     cluster.apply(&set.replace("RELEASE", "two"));
     assert_eq!(rows(&cluster, "db-0", 2), ["db-0 one", "db-0 two"]);
-    wait_for("its size to be told", LIMIT, || {
+    wait_for("the size limit to be reported", LIMIT, || {
         cluster
             .ok(&["describe", "pvc/data-db-0"])
             .contains("enforced (image)")
@@ -198,7 +198,7 @@ fn a_volume_that_is_an_image_has_its_size_and_outlives_its_agent() {
     let data = directory(&cluster, "data-db-0");
     assert!(data.join("rows").exists());
     cluster.ok(&["delete", "sts/db", "pvc/data-db-0"]);
-    wait_for("the image to go with its claim", LIMIT, || {
+    wait_for("the image to be deleted with its claim", LIMIT, || {
         (!data.with_file_name("image").exists()).then_some(())
     });
 }

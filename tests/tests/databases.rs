@@ -77,11 +77,11 @@ fn roll_out(cluster: &Cluster, name: &str, manifest: &str) {
 
 /// Waits until the node of a pod with a claim counts as lost. The pod must stay bound, and the user must be shown the options.
 fn is_missed(cluster: &Cluster, pod: &str, uid: &str, node: &str) {
-    wait_for("the node to be missed", LIMIT, || {
+    wait_for("the node to be lost", LIMIT, || {
         let pod = cluster.get(&format!("pod/{pod}"));
         (!pod.is_null() && !is_ready(&pod)).then_some(())
     });
-    assert_eq!(field(cluster, pod, "/metadata/uid"), uid, "it was replaced");
+    assert_eq!(field(cluster, pod, "/metadata/uid"), uid, "the pod was replaced");
     let why = cluster.ctl(&["why", &format!("pod/{pod}")]).stdout;
     let remedy = format!("ctl delete node/{node} pvc/data-{pod}");
     assert!(why.contains(&remedy), "{remedy} in {why}");

@@ -129,7 +129,7 @@ fn a_killed_agent_finds_its_containers_again() {
     cluster.kill("node-1");
     assert!(
         before.iter().all(|pid| kernel::runs(*pid)),
-        "containers ended with the agent"
+        "containers exited with the agent"
     );
     cluster.bring_up();
     assert_ne!(cluster.process("node-1").pid, agent);
@@ -155,7 +155,7 @@ fn a_killed_agent_finds_its_containers_again() {
     });
     counted.end(&cluster);
     cluster.ok(&["delete", "deployment/hello", "--cascade", "foreground"]);
-    wait_for("the end of adopted containers", Duration::from_secs(30), || {
+    wait_for("the adopted containers to exit", Duration::from_secs(30), || {
         before.iter().all(|pid| !kernel::runs(*pid)).then_some(())
     });
 }
@@ -272,7 +272,7 @@ fn a_killed_monitor_costs_a_restart_and_nothing_else() {
     let first = cluster.first_processes(&pods[0]);
     kill(Pid::from_raw(monitor), Signal::SIGKILL).expect("kill");
     wait_for(
-        "the end of the orphaned container",
+        "the orphaned container to exit",
         Duration::from_secs(20),
         || first.iter().all(|pid| !kernel::runs(*pid)).then_some(()),
     );
@@ -307,7 +307,7 @@ fn a_planned_stop_of_the_leader_fails_no_write() {
                 assert_eq!(
                     text(&stored, "/data/value"),
                     wanted,
-                    "an acknowledged write is not there"
+                    "an acknowledged write was lost"
                 );
             }
             writes.fetch_add(1, Ordering::Relaxed);
@@ -358,7 +358,7 @@ fn a_dead_controller_is_replaced_by_a_new_one_of_its_name() {
     );
     cluster.kill("controller-3");
     let refused = cluster.ctl(&["cluster", "remove", "controller-2"]);
-    assert_eq!(refused.code, 1, "one of two would be left that answers");
+    assert_eq!(refused.code, 1, "the removal would lose the quorum");
     assert!(refused.stderr.contains("too few to decide"), "{}", refused.stderr);
     cluster.ok(&["cluster", "remove", "controller-3"]);
     let members = cluster.ok(&["cluster", "members"]);
@@ -496,7 +496,7 @@ fn full_disks_cost_the_lead_then_writes_and_nothing_else() {
     assert_eq!(
         names.map(|name| cluster.process(name).pid),
         pids,
-        "no member has ended"
+        "a member has restarted"
     );
     drop(cluster);
     drop(disks);

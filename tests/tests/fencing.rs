@@ -108,16 +108,16 @@ fn another_follows(cluster: &Cluster, shared: &Shared, what: &str, hurt: impl Fn
     let (first, process) = one(cluster);
     let (node, begun) = (node_of(&first), shared.runs().len());
     hurt(&node);
-    wait_for(&format!("{what}: the end of the container"), PATIENCE, || {
+    wait_for(&format!("{what}: the container to exit"), PATIENCE, || {
         (!kernel::runs(process)).then_some(())
     });
     let second = wait_for(&format!("{what}: another pod elsewhere"), PATIENCE, || {
         let pods = cluster.list("pods", "app=only");
-        assert!(pods.len() <= 1, "{what}: one at a time");
+        assert!(pods.len() <= 1, "{what}: two pods exist at once");
         pods.into_iter().find(|pod| is_ready(pod) && node_of(pod) != node)
     });
     assert_ne!(text(&second, "/metadata/uid"), text(&first, "/metadata/uid"));
-    wait_for(&format!("{what}: a word of the other one"), PATIENCE, || {
+    wait_for(&format!("{what}: a heartbeat of the replacement"), PATIENCE, || {
         (shared.runs().len() > begun).then_some(())
     });
     shared.nobody_ran_beside_another();
@@ -163,7 +163,7 @@ fn one_that_must_not_run_twice_ends_by_itself_and_is_followed_only_then() {
     signal(agent, Signal::SIGCONT);
     all_nodes_ready(&cluster);
 
-    println!("its machine starts again");
+    println!("the node reboots");
     let (_, process) = one(&cluster);
     let begun = shared.runs().len();
     cluster.kill_node(&node_of(&one(&cluster).0));
@@ -175,7 +175,7 @@ fn one_that_must_not_run_twice_ends_by_itself_and_is_followed_only_then() {
     assert_ne!(after, process);
     shared.nobody_ran_beside_another();
 
-    println!("it is deleted by force while nobody hears of its node");
+    println!("the pod is force-deleted while its agent is down");
     let name = text(&one(&cluster).0, "/metadata/name");
     another_follows(&cluster, &shared, "deleted by force", |node| {
         signal(cluster.process(node).pid, Signal::SIGKILL);
@@ -205,9 +205,9 @@ fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed
     let agent = cluster.process("node-1").pid;
     signal(agent, Signal::SIGSTOP);
     // The container exits cleanly, long before its grace period expires.
-    wait_for("its end", PATIENCE, || (!kernel::runs(first[0])).then_some(()));
+    wait_for("the container to exit", PATIENCE, || (!kernel::runs(first[0])).then_some(()));
     signal(agent, Signal::SIGCONT);
-    let again = wait_for("it again", PATIENCE, || {
+    let again = wait_for("the container to restart", PATIENCE, || {
         let pod = cluster.get("pod/alone");
         let restarts = pod
             .pointer("/status/containerStatuses/0/restartCount")?
@@ -220,7 +220,7 @@ fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed
         again.pointer(&format!("{ended}/exitCode")),
         Some(&Value::from(143))
     );
-    wait_for("its event", PATIENCE, || {
+    wait_for("the fencing event", PATIENCE, || {
         cluster
             .ok(&["events"])
             .contains("so it was ended: the pod must not run twice")

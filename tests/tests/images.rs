@@ -1,4 +1,4 @@
-//! Images from a real registry server and from archives that other tools made.
+//! Pulls images from a real registry server, and imports archives that other tools created.
 
 use std::path::Path;
 use std::process::Command;
@@ -19,7 +19,7 @@ const TOOLS: &[&str] = &[
     "perl",
 ];
 
-/// The examples' image, built by umoci.
+/// Builds the examples' image with umoci.
 fn layout(cluster: &Cluster) -> Layout {
     let (tree, layout) = (cluster.directory().join("tree"), Layout::new(cluster, "layout"));
     run(Command::new(tests::machine::root().join("deploy/hello-image")).arg(&tree));
@@ -43,9 +43,9 @@ fn pod(name: &str, image: &str) -> String {
     )
 }
 
-/// Waits for a pod that cannot pull and returns what it says.
+/// Waits until a pod's image pull has failed, and returns the error message.
 fn refusal(cluster: &Cluster, name: &str) -> String {
-    wait_for("the refusal", Duration::from_secs(60), || {
+    wait_for("the pull error", Duration::from_secs(60), || {
         let pod = cluster.get(&format!("pod/{name}"));
         let waiting = pod.pointer("/status/containerStatuses/0/state/waiting").cloned();
         let waiting = waiting.unwrap_or(Value::Null);
@@ -105,7 +105,7 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
     // The default of `openssl req -x509`.
     openssl.args(["-addext", "basicConstraints=critical,CA:TRUE"]);
     run(openssl.arg("-keyout").arg(&key).arg("-out").arg(&certificate));
-    // bcrypt is the only form that the server takes, and crypt(3) has it.
+    // The server accepts only bcrypt hashes, which crypt(3) can create.
     let hash = run(Command::new("perl").args([
         "-e",
         r#"print crypt("open sesame", "\$2y\$05\$abcdefghijklmnopqrstuu")"#,
@@ -165,10 +165,10 @@ fn a_registry_over_tls_wants_its_ca_and_credentials() {
         ]);
     };
     account(r#"[{"name": "cave"}]"#);
-    // The one that was refused tries again by itself, with what its account has now.
+    // The failed pod retries by itself, with the ServiceAccount's new pull secret.
     cluster.ready("nobody");
     account("null");
-    // The image is on the node by now: it is for those alone who are let in, where they ask each time.
+    // The image is cached now, but `imagePullPolicy: Always` still requires valid credentials.
     let always = |name: &str| pod(name, image) + "      imagePullPolicy: Always\n";
     cluster.apply(&always("other"));
     refusal(&cluster, "other");
@@ -215,7 +215,7 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
     let [_, data, _] = tests::leaks::directories(&cluster.name);
     let disk = SmallDisk::over(&Path::new(&data).join("node-1/data"), "32m");
     cluster.bring_up();
-    wait_for("the node to take images", Duration::from_secs(30), || {
+    wait_for("the node to accept images", Duration::from_secs(30), || {
         let image = cluster.directory().join("hello-image");
         run(Command::new(tests::machine::root().join("deploy/hello-image")).arg(&image));
         let import = cluster.ctl(&["image", "import", &image.display().to_string(), "hello:1"]);
@@ -226,7 +226,7 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
     cluster.ready("before");
     let free = disk.free();
 
-    // Its archive has a few MiB and fits; what it unpacks to does not.
+    // The compressed archive has a few MiB and fits on the disk. The unpacked layer does not.
     let (layout, big) = (layout(&cluster), cluster.directory().join("big"));
     std::fs::create_dir(&big).expect("a directory");
     let dice = std::fs::read("/proc/sys/kernel/random/uuid").expect("random bytes");
@@ -234,7 +234,7 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
         .map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8 ^ dice[0])
         .collect();
     std::fs::write(big.join("noise"), noise).expect("a file");
-    // Not of zeros, which would take no room.
+    // Zeros would be unpacked as a sparse file and use no space.
     std::fs::write(big.join("ones"), vec![1; 64 << 20]).expect("a file");
     let image = format!("{}:1", layout.0.display());
     run(Command::new("umoci")
@@ -253,8 +253,8 @@ fn a_layer_that_fills_the_disk_is_refused_and_the_rest_goes_on() {
         refused.stderr
     );
     assert!(!cluster.ok(&["image", "ls"]).contains("big"));
-    // The layer below came whole and may stay for the next try; nothing of the other does.
-    wait_for("what was unpacked to go", Duration::from_secs(20), || {
+    // The complete base layer may stay for the next attempt. The partial layer must be removed.
+    wait_for("the partial layer to be removed", Duration::from_secs(20), || {
         (disk.free() + (3 << 20) >= free).then_some(())
     });
 

@@ -80,7 +80,7 @@ fn certify(cluster: &Cluster, number: u32) -> PathBuf {
         .arg(&certificate));
     assert_eq!(made.code, 0, "openssl req: {}", made.stderr);
     let lines = |path: &PathBuf| {
-        let text = std::fs::read_to_string(path).expect("what openssl made");
+        let text = std::fs::read_to_string(path).expect("openssl's output");
         let lines = text.lines().map(|line| format!("    {line}\n"));
         lines.collect::<String>()
     };
@@ -205,7 +205,7 @@ fn a_kept_connection_notices_neither_a_rollout_nor_a_new_certificate_nor_a_new_a
     std::thread::scope(|scope| {
         let visitor = scope.spawn(|| {
             while !ends.load(Ordering::Relaxed) {
-                let (status, page) = kept.ask().expect("the connection stays");
+                let (status, page) = kept.ask().expect("the connection stays open");
                 assert!(
                     status.contains(" 200 ") && page.starts_with("web-"),
                     "{status}{page}"
@@ -228,11 +228,11 @@ fn a_kept_connection_notices_neither_a_rollout_nor_a_new_certificate_nor_a_new_a
         });
         cluster.stop("node-1");
         let before = asked.load(Ordering::Relaxed);
-        wait_for("answers without an agent", MINUTE, || {
+        wait_for("responses while the agent is down", MINUTE, || {
             (asked.load(Ordering::Relaxed) > before + 10).then_some(())
         });
         cluster.bring_up();
-        assert!(!visitor.is_finished(), "the visitor has seen nothing");
+        assert!(!visitor.is_finished(), "the client has failed");
     });
     assert!(cluster.ok(&["why", "ingress/hello"]).contains("nothing is wrong"));
 

@@ -62,7 +62,7 @@ fn limits_stand_in_the_cgroup_files() {
     assert_ne!(
         read(&pids.join("pids.max")),
         "max",
-        "without a limit a fork bomb takes the node"
+        "without a pids limit, a fork bomb exhausts the node"
     );
     let own = cluster.first_processes(&pod);
     assert_eq!(own.len(), 1);
@@ -208,7 +208,7 @@ fn on_node(pid: i32, command: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Here the agent must detect the damage by itself. `agent/tests/network/mending.rs` covers all the repairs.
+/// Here the agent must detect the damage by itself. The agent's network tests cover all the repairs.
 #[test]
 fn a_running_agent_makes_the_way_to_a_pod_again() {
     if !can_run(
@@ -264,7 +264,7 @@ fn each_layer_weakened_from_outside_is_named() {
         let namespace = std::fs::File::open(format!("/proc/{pid}/ns/mnt")).expect("its mounts");
         let entered = std::thread::spawn(move || {
             // A thread that shares its root and working directory with other threads cannot enter a mount namespace.
-            unshare(CloneFlags::CLONE_FS).expect("a root of its own");
+            unshare(CloneFlags::CLONE_FS).expect("a private root directory");
             setns(&namespace, CloneFlags::CLONE_NEWNS).expect("its mounts");
             work();
         });

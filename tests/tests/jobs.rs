@@ -1,4 +1,4 @@
-//! Work that ends: what of it failed can be read afterwards, and each piece of it is done once.
+//! Jobs and CronJobs: failed pods stay available for inspection, and each index runs exactly once.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,9 +8,9 @@ use tests::cluster::{run, text};
 use tests::{Cluster, can_run, machine, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Pieces of one Job, of which every tenth fails.
+/// The completions of the Indexed Job. Every tenth index fails.
 const PIECES: usize = 20;
-/// For each round that the chaos lane asks for.
+/// The completions for each round of the chaos lane.
 const PIECES_A_ROUND: usize = 100;
 
 fn job(name: &str, restart: &str, more: &str, script: &str) -> String {
@@ -29,9 +29,9 @@ spec:
     )
 }
 
-/// The reason why a Job has ended, once it has.
+/// Waits until a Job is complete or has failed, and returns the condition's reason.
 fn end(cluster: &Cluster, name: &str) -> String {
-    wait_for("the end of the Job", 2 * MINUTE, || {
+    wait_for("the Job to finish", 2 * MINUTE, || {
         let job = cluster.get(&format!("job/{name}"));
         let conditions = job["status"]["conditions"].as_array()?.clone();
         let is_end = |it: &&Value| ["Complete", "Failed"].contains(&it["type"].as_str().unwrap_or_default());
@@ -74,7 +74,7 @@ fn a_failed_job_can_be_asked_why_and_a_cron_job_can_be_run_now() {
         assert!(cluster.first_processes(pod).is_empty(), "{name} still runs");
     }
 
-    // Nobody waits for the night here.
+    // Trigger the CronJob manually instead of waiting for its schedule.
     let dump = job("dump", "Never", "backoffLimit: 0", "echo dumped");
     let template: Vec<String> = dump.lines().skip(3).map(|line| format!("    {line}")).collect();
     cluster.apply(&format!(
@@ -117,15 +117,15 @@ spec:
         ran.display()
     ));
     let indexes = || -> Vec<usize> {
-        let lines = std::fs::read_to_string(&ran).expect("what the pieces wrote");
+        let lines = std::fs::read_to_string(&ran).expect("the file of executed indexes");
         lines
             .lines()
             .map(|line| line.parse().expect("an index"))
             .collect()
     };
-    // However many they are: it has to get on.
+    // Limit the time between steps of progress, because the total time depends on the number of completions.
     for count in (0..=pieces).step_by(PIECES) {
-        wait_for("more pieces", MINUTE, || (indexes().len() >= count).then_some(()));
+        wait_for("more completions", MINUTE, || (indexes().len() >= count).then_some(()));
     }
     assert_eq!(end(&cluster, "pieces"), "FailedIndexes");
     let status = &cluster.get("job/pieces")["status"];
@@ -137,10 +137,10 @@ spec:
     indexes.sort_unstable();
     assert_eq!(indexes, Vec::from_iter(0..pieces));
 
-    // They have given back what they had of their nodes, and the next agents still know how they ended.
+    // Finished pods release their node's resources, and their final status survives an agent restart.
     for node in ["node-1", "node-2"] {
         let pods = format!("/run/bulkhead/{}/{node}/pods", cluster.name);
-        wait_for("the files of finished pods to go", MINUTE, || {
+        wait_for("the files of finished pods to be removed", MINUTE, || {
             (std::fs::read_dir(&pods).expect("the pods' files").count() == 0).then_some(())
         });
         cluster.kill(node);
@@ -157,7 +157,7 @@ spec:
     assert!(pods.iter().all(|pod| !text(pod, "/status/podIP").is_empty()));
     cluster.ok(&["logs", &text(&pods[0], "/metadata/name")]);
     assert_eq!(
-        std::fs::read_to_string(&ran).expect("the pieces").lines().count(),
+        std::fs::read_to_string(&ran).expect("the file of executed indexes").lines().count(),
         pieces
     );
 }

@@ -25,7 +25,7 @@ fn a_token_lets_one_machine_in_and_no_other() {
     assert_ne!(
         cluster.join("other", &bound).code,
         0,
-        "a token for one name let another in"
+        "a token for one name admitted another"
     );
     assert_eq!(cluster.join("chosen", &bound).code, 0);
 
@@ -33,7 +33,7 @@ fn a_token_lets_one_machine_in_and_no_other() {
     assert_ne!(
         cluster.join("spy", &member).code,
         0,
-        "a member's token let a node in"
+        "a member token admitted a node"
     );
 
     let garbage = cluster.join("spy", "bh1.not.a.token");

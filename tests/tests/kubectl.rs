@@ -75,7 +75,7 @@ fn inhabited() -> Cluster {
     cluster
 }
 
-/// Runs all rows, and reports the failing ones together.
+/// Runs all checks, and reports the failures together.
 fn all_work(test: &str, release: Release, rows: &[&[Row]]) {
     if !can_run(test, &["ip", "nft", "python3"]) || !release.is_fetched(test) {
         return;
@@ -90,7 +90,7 @@ fn all_work(test: &str, release: Release, rows: &[&[Row]]) {
         }
         println!("{name}: {:.1} s", begin.elapsed().as_secs_f64());
     }
-    assert!(failed.is_empty(), "of {release:?} failed: {failed:?}");
+    assert!(failed.is_empty(), "failed checks with {release:?}: {failed:?}");
 }
 
 /// `top` needs pods that have run for a while, and `drain` must be last because it evicts all pods.

@@ -93,11 +93,11 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
             cluster.list("pods", "app=many").is_empty().then_some(())
         });
         // Without a grace period, a pod is deleted from the API before its node has removed it.
-        wait_for("nothing of a pod on the node", Duration::from_secs(60), || {
+        wait_for("the removal of all pod resources", Duration::from_secs(60), || {
             (!has_pods(&cluster)).then_some(())
         });
         if before.is_none() {
-            wait_for("the spare, and no other", Duration::from_secs(20), || {
+            wait_for("exactly one spare monitor", Duration::from_secs(20), || {
                 let traces = cluster.traces().0;
                 let mut spares = traces
                     .iter()
@@ -111,7 +111,7 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
     // The descriptors of closed calls are released when the peer's last frame is read, shortly after the pods are removed.
     let mut last = None;
     let same = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        wait_for("the counts from before", Duration::from_secs(20), || {
+        wait_for("the initial resource counts", Duration::from_secs(20), || {
             let now = counts(&cluster);
             let same = now == before;
             last = Some(now);

@@ -48,7 +48,7 @@ spec:
     println!("{rate:.1} MiB/s of 10");
     assert!(
         (rate / 10.0 - 1.0).abs() <= TOLERANCE,
-        "{rate:.1} MiB/s where 10 were asked for"
+        "{rate:.1} MiB/s with a limit of 10"
     );
 }
 
@@ -65,7 +65,7 @@ fn a_taken_host_port_keeps_the_second_pod_waiting() {
              ports:\n        - {{containerPort: 80, hostPort: 8080}}\n"
         ));
     }
-    let one = wait_for("one of them", Duration::from_secs(30), || {
+    let one = wait_for("one of the pods to be ready", Duration::from_secs(30), || {
         let names = ["one", "two"];
         let ready = names
             .iter()
@@ -148,7 +148,7 @@ spec:
     assert!(ended["state"]["terminated"].is_object(), "{ended}");
     let restarts = ended["restartCount"].as_i64().unwrap_or_default();
     assert_eq!(restarts, 0, "an evicted pod does not restart");
-    wait_for("its event", Duration::from_secs(30), || {
+    wait_for("the eviction event", Duration::from_secs(30), || {
         let events = cluster.ok(&["events"]);
         let told = events
             .lines()

@@ -50,7 +50,7 @@ fn files_go_both_ways() {
     assert_eq!(
         fs::read(here.join("single")).expect("a file"),
         bytes,
-        "a link that is named is followed"
+        "a symlink given as the source is followed"
     );
     cluster.ok(&["exec", "box", "--", "ln", "-s", "/etc", "/tmp/there/out"]);
     let output = cluster.ctl(&["cp", "box:/tmp/there", &path("again")]);
@@ -144,18 +144,18 @@ fn a_container_that_is_added_sees_the_processes_of_another() {
         "debug", "box", "--image", "hello:1", "--target", "main", "-c", "look", "--", "sh", "-c", look,
     ];
     cluster.ok(&words);
-    let said = wait_for("the words of the new container", Duration::from_secs(20), || {
+    let said = wait_for("the ephemeral container's output", Duration::from_secs(20), || {
         let logs = cluster.ctl(&["logs", "box", "-c", "look"]);
         logs.stdout.contains("mine").then_some(logs.stdout)
     });
     assert!(said.contains("trap exit TERM"), "{said}");
-    let ended = wait_for("its end", Duration::from_secs(20), || {
+    let ended = wait_for("the ephemeral container to exit", Duration::from_secs(20), || {
         let pod = cluster.get("pod/box");
         let state = pod.pointer("/status/ephemeralContainerStatuses/0/state/terminated/exitCode");
         state.cloned().map(|code| (code, pod.clone()))
     });
     assert_eq!(ended.0, 3);
-    assert!(tests::cluster::is_ready(&ended.1), "the pod goes on as before");
+    assert!(tests::cluster::is_ready(&ended.1), "the pod must stay ready");
     let output = cluster.ctl(&["debug", "box", "--image", "hello:1", "--target", "other"]);
     assert!(
         output.code == 1 && output.stderr.contains("no container other"),

@@ -1,4 +1,4 @@
-//! Scenarios: whole clusters of the built programs, with real containers. `tests/run` selects its lanes by module name.
+//! End-to-end scenarios on real clusters with real containers. `tests/run` selects the scenarios of each lane by module name.
 
 mod abuse;
 mod accounts;

@@ -90,7 +90,7 @@ fn a_refused_apply_changes_nothing_and_names_every_error() {
     assert_ne!(
         cluster.ctl(&["get", "configmap/good"]).code,
         0,
-        "half of it was applied"
+        "the manifest was partly applied"
     );
     // An object that the server rejects also fails the other objects of the apply.
     let text =
@@ -106,7 +106,7 @@ fn a_refused_apply_changes_nothing_and_names_every_error() {
     assert_ne!(
         cluster.ctl(&["get", "configmap/good"]).code,
         0,
-        "half of it was applied"
+        "the manifest was partly applied"
     );
 }
 

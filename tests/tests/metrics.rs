@@ -91,7 +91,7 @@ fn controllers_and_agents_tell_what_they_do() {
     cluster.ready("one");
     let missing = cluster.ctl(&["get", "pod/nobody"]);
     assert_eq!(missing.code, 1);
-    let of = wait_for("the pod in the figures", MINUTE, || {
+    let of = wait_for("the pod's start in the metrics", MINUTE, || {
         let samples = scrape(&cluster, "controller-1");
         let runs = "bulkhead_pod_start_duration_seconds_count{until=\"running\"}";
         (samples.get(runs) == Some(&1.0)).then_some(samples)

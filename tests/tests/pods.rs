@@ -98,7 +98,7 @@ fn logs_follow_a_container_to_its_end() {
     let script = "for i in 1 2 3 4 5; do echo line $i; done; head -c 40000 /dev/zero | tr '\\0' a; sleep 1; \
                   echo between >&2; sleep 1; head -c 40000 /dev/zero | tr '\\0' a; echo; echo last words >&2";
     cluster.apply(&pod("talk", script, "Never", ""));
-    let done = wait_for_pod(&cluster, "talk", "the end of talk", |pod| {
+    let done = wait_for_pod(&cluster, "talk", "the pod to succeed", |pod| {
         text(pod, "/status/phase") == "Succeeded"
     });
     assert_eq!(
@@ -143,7 +143,7 @@ fn a_crash_keeps_its_reason_and_waits_longer_each_time() {
     );
     assert!(
         !text(&container, "/state/waiting/message").is_empty(),
-        "no time of the next try: {container}"
+        "no back-off message: {container}"
     );
     let shown = cluster.ok(&["describe", "pod/crash"]);
     assert!(shown.contains("the disk is on fire"), "{shown}");
@@ -201,7 +201,7 @@ fn memory_over_the_limit_ends_as_oom() {
     // tail buffers a whole line, so an endless line grows until it reaches the memory limit.
     let more = "      resources:\n        limits: {memory: 16Mi}\n";
     cluster.apply(&pod("greedy", "tail -n 1 /dev/zero", "Never", more));
-    let ended = wait_for_pod(&cluster, "greedy", "the end", |pod| {
+    let ended = wait_for_pod(&cluster, "greedy", "the container to exit", |pod| {
         !container(pod)["state"]["terminated"].is_null()
     });
     let ended = container(&ended)["state"]["terminated"].clone();
@@ -248,7 +248,7 @@ fn a_fork_bomb_stays_inside_its_pids_limit() {
     cluster.apply(&pod("beside", "exec sleep 3600", "Always", ""));
     cluster.ready("beside");
     cluster.ok(&["delete", "pod/bomb", "--timeout", "60s"]);
-    assert!(!group.exists(), "the bomb's group is left");
+    assert!(!group.exists(), "the fork bomb's cgroup was not removed");
 }
 
 #[test]
@@ -368,7 +368,7 @@ fn who_is_attached_talks_with_the_containers_own_program() {
     );
 
     cluster.ready("waits");
-    wait_for("its words", Duration::from_secs(20), || {
+    wait_for("the pod's output", Duration::from_secs(20), || {
         cluster.ok(&["logs", "waits"]).contains("terminal").then_some(())
     });
     let refused = cluster.ctl(&["attach", "-i", "waits"]);
@@ -393,7 +393,7 @@ fn a_pod_ends_at_its_deadline_and_with_its_last_lines() {
     cluster.apply(&late);
     let policy = "      terminationMessagePolicy: FallbackToLogsOnError\n";
     cluster.apply(&pod("words", "echo first; echo last; exit 3", "Never", policy));
-    let words = wait_for_pod(&cluster, "words", "its end", |pod| {
+    let words = wait_for_pod(&cluster, "words", "the pod to fail", |pod| {
         text(pod, "/status/phase") == "Failed"
     });
     let message = text(&container(&words), "/state/terminated/message");

@@ -1,4 +1,4 @@
-//! NetworkPolicies between real pods of two nodes: who is let in is let in from the first packet on, and others never are.
+//! NetworkPolicies between real pods on two nodes. Allowed clients connect from their first packet, and other clients never connect.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tests::cluster::text;
 use tests::{Cluster, can_run, wait_for};
 
-/// A server on each node behind a Service, and nothing that passes but from friends to it.
+/// A server on each node behind a Service. Policies deny all traffic except from pods labelled `is: friend` to the servers.
 const CLOSED: &str = r#"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -51,7 +51,8 @@ spec:
           readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}
 "#;
 
-/// A pod that asks the server once, as the first thing that it does. No policy speaks of the name server, which it reaches by UDP and then by TCP.
+/// Returns a pod that requests the server once, immediately after its start. It also reaches DNS over UDP and TCP, which no policy
+/// mentions.
 fn client(name: &str, node: &str, is: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{is: {is}}}}}\nspec:\n  restartPolicy: Never\n  \
@@ -60,9 +61,9 @@ fn client(name: &str, node: &str, is: &str) -> String {
     )
 }
 
-/// The phase in which a client ended.
+/// Waits until a client pod has finished, and returns its phase.
 fn end(cluster: &Cluster, name: &str) -> String {
-    wait_for("the client's end", Duration::from_secs(30), || {
+    wait_for("the client pod to finish", Duration::from_secs(30), || {
         let phase = text(&cluster.get(&format!("pod/{name}")), "/status/phase");
         matches!(phase.as_str(), "Succeeded" | "Failed").then_some(phase)
     })
@@ -119,7 +120,7 @@ fn friends_are_let_in_from_their_first_packet_on_and_strangers_never() {
         table.contains("POD-SELECTOR") && table.contains("app=server"),
         "{table}"
     );
-    // Agents that are killed leave it as it is, and those that come take it over.
+    // The rules stay in place when agents are killed, and restarted agents take them over.
     for node in nodes {
         cluster.kill(node);
     }
@@ -153,7 +154,7 @@ spec:
   rules: [{host: web.test, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]
 ";
 
-/// Whether a request succeeds within a second.
+/// Returns whether a request succeeds within a second.
 fn is_served(address: &str) -> bool {
     let request = || -> std::io::Result<bool> {
         let limit = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! A node that is short of something takes no pods, and evicts as few as will do.
+//! A node under disk or memory pressure accepts no new pods, and evicts as few pods as necessary.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tests::{Cluster, SmallDisk, can_run, leaks, wait_for};
 const TOOLS: &[&str] = &["ip", "nft"];
 const SOON: Duration = Duration::from_secs(30);
 
-/// A pod with a volume on the node's disk; its specification and its container have these fields too.
+/// Returns a pod with an emptyDir on the node's disk. `spec` and `container` are extra fields, each ending with a comma.
 fn pod(name: &str, spec: &str, container: &str) -> String {
     format!(
         "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 600, {spec} \
@@ -19,7 +19,7 @@ fn pod(name: &str, spec: &str, container: &str) -> String {
     )
 }
 
-/// Starts the agent, which has ended, with these thresholds.
+/// Restarts the stopped agent with these eviction thresholds.
 fn start_agent(cluster: &Cluster, thresholds: &str, seconds: &str) {
     let settings = [
         ("BULKHEAD_EVICTION_HARD", thresholds),
@@ -70,13 +70,13 @@ fn who_fills_the_disk_is_evicted_and_the_node_takes_pods_again() {
         cluster.ctl(&["exec", name, "--", "sh", "-c", script]).code
     };
     assert_eq!(write("modest", "dd if=/dev/zero of=/data/file bs=1M count=36"), 0);
-    // To the last byte: the agent can note nothing any more.
+    // Fill the disk completely, so that the agent cannot write to its ledger either.
     assert_ne!(write("greedy", "dd if=/dev/zero of=/data/file bs=1M"), 0);
     evicted(&cluster, "greedy", "ephemeral-storage");
-    wait_for("the room that it had", SOON, || {
+    wait_for("the evicted pod's disk space to be freed", SOON, || {
         (disk.free() > 30 << 20).then_some(())
     });
-    // It may be ended before it is through.
+    // The eviction may interrupt this command.
     write("many", "cd /data; seq 6000 | xargs touch");
     evicted(&cluster, "many", "inodes");
     cluster.apply(&pod("later", "", ""));
@@ -161,7 +161,7 @@ fn a_node_that_is_short_of_memory_evicts_in_order_and_takes_no_pods() {
         cluster.ready(name);
     }
     cluster.kill("node-1");
-    // No machine has as much, whoever ends.
+    // This threshold stays exceeded, whichever pods are evicted.
     start_agent(&cluster, "memory.available<100%", "60");
     let ends = ["above", "within"].map(|name| {
         let pod = evicted(&cluster, name, "memory");

@@ -259,7 +259,7 @@ fn a_resize_waits_for_room_and_restarts_who_asks_for_that() {
     cluster.ok(&["delete", "pod/neighbour"]);
     assert_eq!(started(2), "64\n");
     looked_at(&cluster, "heap", "");
-    let quota = cpus.parse::<u64>().expect("whole processors") * 100_000;
+    let quota = cpus.parse::<u64>().expect("a whole number of CPUs") * 100_000;
     assert_eq!(limits(&cluster, "heap"), [[quota; 2], [64 << 20; 2]]);
 }
 

@@ -71,7 +71,7 @@ fn count(access: &Access, member: usize) -> Option<usize> {
 fn all_have(cluster: &Cluster, wanted: usize) {
     let access = Access::of(cluster);
     for member in 0..access.endpoints.len() {
-        wait_for("each member to have what was restored", MINUTE, || {
+        wait_for("each member to have the restored objects", MINUTE, || {
             (count(&access, member)? == wanted).then_some(())
         });
     }
@@ -157,7 +157,7 @@ fn a_restore_that_is_interrupted_brings_back_all_or_nothing() {
         all_have(&new, expected);
         assert!(
             done || fault != "follower",
-            "most members were there all the time"
+            "the restore failed although a quorum was available"
         );
         if expected > 0 {
             break;

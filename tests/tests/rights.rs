@@ -52,7 +52,7 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
     cluster.apply(RIGHTS);
     cluster.ok(&["auth", "issue", "ann", "--group", "devs", "--ttl", "1h"]);
     let again = cluster.ctl(&["auth", "issue", "ann"]);
-    assert_eq!(again.code, 1, "a configuration was written over");
+    assert_eq!(again.code, 1, "a configuration was overwritten");
     let ann = |words: &[&str]| cluster.ctl_as("ann.yaml", words);
 
     let who = ann(&["auth", "whoami"]);
@@ -64,7 +64,7 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
     );
     // The binding refers to a default role, which the leader creates shortly after the start.
     let can = |words: &[&str]| ann(&[&["auth", "can-i"], words].concat());
-    wait_for("the role edit holds", LIMIT, || {
+    wait_for("the role edit to take effect", LIMIT, || {
         (can(&["create", "secrets", "-n", "shop"]).code == 0).then_some(())
     });
     for (code, words) in [
@@ -106,12 +106,12 @@ fn a_user_does_in_a_namespace_what_a_role_allows_and_all_of_it_is_noted() {
     assert_eq!(
         ann(&["apply", "-f", &rights]).code,
         1,
-        "she gave rights to herself"
+        "the user escalated her own permissions"
     );
     assert_eq!(ann(&["get", "nodes"]).code, 1);
 
     let log = audit_log(&cluster, "controller-1");
-    let lines = wait_for("the refusals are noted", LIMIT, || {
+    let lines = wait_for("the denials in the audit log", LIMIT, || {
         let text = fs::read_to_string(&log).ok()?;
         let lines: Vec<Value> = text
             .lines()

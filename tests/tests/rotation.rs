@@ -86,7 +86,7 @@ fn sees(cluster: &Cluster, watching: &mut Child, file: &str) {
     let latest: u64 = text(&cluster.get("configmap/written"), "/data/number")
         .parse()
         .expect("a number");
-    wait_for("a watch that goes on", LIMIT, || {
+    wait_for("the watch to deliver the latest value", LIMIT, || {
         let ended = watching.try_wait().expect("ctl");
         assert!(ended.is_none(), "the watch has ended: {ended:?}");
         let shown = fs::read_to_string(cluster.directory().join(file)).expect("a file");
@@ -145,7 +145,7 @@ fn a_change_of_the_ca_stops_nothing_and_its_end_shuts_the_old_one_out() {
             count
         });
         change(&cluster, &token, &stolen);
-        assert!(!writer.is_finished(), "the writer has ended");
+        assert!(!writer.is_finished(), "the writer has exited");
         drop(end);
         let count = writer.join().expect("every write succeeds");
         println!("{count} writes");
@@ -226,12 +226,12 @@ fn change(cluster: &Cluster, token: &str, stolen: &Path) {
         for (what, stolen) in [("the old certificate", &old), ("a forged one", &forged)] {
             let theirs = configured(cluster, "theirs.yaml", stolen.clone(), &theirs);
             let refused = cluster.ctl_as(&theirs, &["get", "nodes"]);
-            assert_ne!(refused.code, 0, "{what} is taken: {}", refused.stdout);
+            assert_ne!(refused.code, 0, "{what} is accepted: {}", refused.stdout);
             assert!(refused.stderr.contains("CA"), "{what}: {}", refused.stderr);
         }
     }
     let late = cluster.join("too-late", token.trim());
-    assert_ne!(late.code, 0, "a token of the old CA is taken");
+    assert_ne!(late.code, 0, "a token of the old CA is accepted");
     renewed.kill().expect("ctl");
     renewed.wait().expect("ctl");
 }

@@ -89,7 +89,7 @@ fn a_secret_reaches_its_containers_and_no_disk() {
     let [first, other, later] = VALUES;
     cluster.apply(POD);
     let why = wait_for(
-        "the pod to say what it waits for",
+        "the pod to report the missing Secret",
         Duration::from_secs(60),
         || {
             let why = cluster.ok(&["why", "pod/reader"]);
@@ -111,7 +111,7 @@ fn a_secret_reaches_its_containers_and_no_disk() {
     assert_eq!(inside("stat -Lc %a /login/user"), "400");
     assert!(
         inside("grep ' /login ' /proc/mounts").contains("tmpfs"),
-        "a secret lies on a disk"
+        "the Secret volume is not a tmpfs"
     );
     assert_eq!(inside("echo x >/login/user || echo refused"), "refused");
 

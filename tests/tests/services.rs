@@ -1,4 +1,4 @@
-//! Applications of several Deployments, found by the names and addresses of their Services.
+//! Services, cluster DNS and port forwarding.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream, UdpSocket};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tests::cluster::{run, text};
 use tests::{Cluster, ImageRoot, can_run, kernel, machine, wait_for};
 
-/// What the shop's front says when it has found the others.
+/// The response of the shop's front end when it has reached its backends.
 const PAGE: &str = "apples: 12\npears: 7";
 
 #[test]
@@ -27,7 +27,7 @@ fn a_shop_of_three_deployments_finds_its_parts_by_name() {
     }
     let fronts = cluster.list("pods", "app=front");
     let address = text(&cluster.get("service/front"), "/spec/clusterIP");
-    // By its short name, by its whole name, and by its address.
+    // Use the short name, the fully qualified name and the cluster IP.
     for place in ["front", "front.default.svc.cluster.local", &address] {
         for pod in &fronts {
             let name = text(pod, "/metadata/name");
@@ -36,7 +36,7 @@ fn a_shop_of_three_deployments_finds_its_parts_by_name() {
             assert_eq!(page.trim(), PAGE, "http://{place}/ as {name} sees it");
         }
     }
-    // Programs that ask no DNS have it in their environment.
+    // Service addresses are also available as environment variables.
     let name = text(&fronts[0], "/metadata/name");
     let script = "echo $FRONT_SERVICE_HOST $KUBERNETES_SERVICE_PORT";
     let places = cluster.ok(&["exec", &name, "--", "sh", "-c", script]);
@@ -50,7 +50,7 @@ fn a_shop_of_three_deployments_finds_its_parts_by_name() {
         "{table}"
     );
 
-    // Without anybody behind it a Service says so.
+    // `ctl why` reports a Service without endpoints.
     cluster.ok(&["scale", "deployment/stock", "--replicas", "0"]);
     wait_for("a reason", Duration::from_secs(30), || {
         let why = cluster.ok(&["why", "service/stock"]);
@@ -58,7 +58,7 @@ fn a_shop_of_three_deployments_finds_its_parts_by_name() {
     });
 }
 
-/// Two programs that nobody selects, and three names for them.
+/// One web server per node, and three Services without a selector.
 const OUTSIDE: &str = r#"
 apiVersion: apps/v1
 kind: DaemonSet
@@ -133,7 +133,7 @@ fn a_service_that_selects_no_pods_leads_where_people_say() {
     assert!(of_listed.is_some_and(|line| line.contains(&address)), "{table}");
 }
 
-/// Says back what it is told, and `end` once that has ended.
+/// A pod that echoes its input, and sends `end` after the end of the input.
 const ECHO: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -155,7 +155,7 @@ spec:
   ports: [{name: speak, port: 70, targetPort: talk}]
 "#;
 
-/// What comes back, once all was sent, and that was said.
+/// Sends `bytes`, half-closes the connection, and returns the response.
 fn talk(port: u16, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(20)))?;
@@ -163,7 +163,7 @@ fn talk(port: u16, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     std::thread::scope(|scope| {
         let mut sending = stream.try_clone()?;
         scope.spawn(move || {
-            // Who does not listen is found out by what comes back.
+            // Ignore write errors, because the caller detects a closed connection from the response.
             drop(sending.write_all(bytes));
             drop(sending.shutdown(Shutdown::Write));
         });
@@ -180,7 +180,7 @@ fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
     ) {
         return;
     }
-    // Each connection goes to another controller, and one of them has the node's session.
+    // The connections rotate over the controllers, and only one controller has the node's session.
     let cluster = Cluster::up(3, 1);
     cluster.apply(ECHO);
     cluster.ready("echo");
@@ -211,7 +211,7 @@ fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
     }
     cluster.ok(&["delete", "pod", "echo"]);
     drop(talk(ports[0], b"hello"));
-    let ended = child.wait_with_output().expect("it ends");
+    let ended = child.wait_with_output().expect("ctl exits");
     let said = String::from_utf8_lossy(&ended.stderr);
     assert!(said.contains("lost connection to pod echo"), "{said}");
 
@@ -219,8 +219,8 @@ fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
     cluster.ready("echo");
     let (mut child, ports, mut lines) = forward(&["pod/echo", ":7001", ":talk"]);
     let nothing = talk(ports[0], b"hello").unwrap_or_default();
-    assert!(nothing.is_empty(), "nobody listens there");
-    assert_eq!(talk(ports[1], b"hello ").expect("it goes on"), b"hello end\n");
+    assert!(nothing.is_empty(), "the closed port returned data");
+    assert_eq!(talk(ports[1], b"hello ").expect("the other port is still forwarded"), b"hello end\n");
     let line = lines.next().expect("a line").expect("text");
     assert_eq!(line, format!("Handling connection for {}", ports[0]));
     let mut said = BufReader::new(child.stderr.take().expect("a pipe")).lines();
@@ -228,7 +228,7 @@ fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
     assert!(line.contains("-> 7001") && line.contains("refused"), "{line}");
     cluster.ok(&["delete", "pod", "echo"]);
     drop(talk(ports[1], b"hello"));
-    assert_eq!(child.wait().expect("it ends").code(), Some(1));
+    assert_eq!(child.wait().expect("ctl exits").code(), Some(1));
 }
 
 const ASKER: &str = "
@@ -250,7 +250,8 @@ spec:
   containers: [{name: main, image: 'asker:1', command: [sleep, '3600']}]
 ";
 
-/// Both ask for two families at once. musl gives up the list of domains at the first answer that is neither an address nor "no such name".
+/// Both libraries query A and AAAA records at once. musl abandons the search list at the first response that is neither an address nor
+/// NXDOMAIN.
 #[test]
 fn programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others() {
     let name = "programs_of_glibc_and_of_musl_find_short_and_long_names_and_miss_the_others";

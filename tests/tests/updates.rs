@@ -188,7 +188,7 @@ fn no_request_fails_at_other_nodes_while_one_does_not_follow() {
         kill(agent, Signal::SIGSTOP).expect("it runs");
         cluster.apply(&manifest(1));
         let rolled = cluster.ctl(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
-        kill(agent, Signal::SIGCONT).expect("it is there");
+        kill(agent, Signal::SIGCONT).expect("the agent exists");
         assert_eq!(rolled.code, 0, "{rolled:?}");
         cluster.all_ready("app=web", 4, MINUTE);
     });
@@ -236,7 +236,7 @@ fn under_load(places: &[&str], work: impl FnOnce(&Cluster, &Mutex<&'static str>)
         }
     });
     println!(
-        "{} answers in {:.1?}, {} requests sent again",
+        "{} responses in {:.1?}, {} requests retried",
         all.answers,
         began.elapsed(),
         all.repeated

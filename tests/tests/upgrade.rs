@@ -174,7 +174,7 @@ impl Ctl<'_> {
             let pods = self.json(&["get", "pods", "-l", &format!("app={name}")]);
             let pods = pods["items"]
                 .as_array()
-                .expect("two of them")
+                .expect("a list of pods")
                 .iter()
                 .filter(|pod| is_ready(pod));
             let pods: Vec<String> = pods.map(|pod| text(pod, "/metadata/name")).collect();
@@ -261,7 +261,7 @@ fn shows(cluster: &Cluster, word: &str) {
     ]);
     for pod in cluster.list("pods", "app=web") {
         let name = text(&pod, "/metadata/name");
-        wait_for("the new word in each volume", MINUTE, || {
+        wait_for("the new value in each volume", MINUTE, || {
             let read = cluster.ctl(&["exec", &name, "--", "cat", "/words/word"]);
             (read.stdout == word).then_some(())
         });
@@ -285,7 +285,7 @@ fn says_all(new: &Value, old: &Value) -> bool {
 #[track_caller]
 fn reads_the_same(old: Ctl, new: Ctl) {
     // A terminating pod could disappear between the two reads.
-    wait_for("pods that end to be gone", MINUTE, || {
+    wait_for("terminating pods to be deleted", MINUTE, || {
         let pods = new.json(&["get", "pods", "-A"]);
         let mut pods = pods["items"].as_array().into_iter().flatten();
         pods.all(|pod| pod["metadata"]["deletionTimestamp"].is_null())
@@ -411,7 +411,7 @@ fn a_cluster_of_the_last_release_goes_on_while_it_is_upgraded() {
     old.rolls_out("ahead");
 
     upgrade_controllers(&cluster, old, new);
-    wait_for("the cluster to use what all controllers know", MINUTE, || {
+    wait_for("the cluster to raise its schema level", MINUTE, || {
         (new.try_apply(NEWEST).code == 0).then_some(())
     });
     new.apply(SERVICE);

@@ -30,7 +30,7 @@ impl Drop for Members {
     fn drop(&mut self) {
         for child in &mut self.running {
             if let Err(cause) = child.kill().and_then(|()| child.wait()) {
-                eprintln!("a member of etcd was not ended: {cause}");
+                eprintln!("cannot terminate an etcd member: {cause}");
             }
         }
     }
@@ -116,7 +116,7 @@ impl Members {
             let mut attempts = 0;
             while let Err(cause) = write(&mut channel.clone(), &load::key(0, 0), String::new()).await {
                 attempts += 1;
-                ensure!(attempts < READY_ATTEMPTS, "etcd takes no writes: {cause:#}");
+                ensure!(attempts < READY_ATTEMPTS, "etcd accepts no writes: {cause:#}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -252,6 +252,6 @@ pub(crate) async fn watch(channel: Channel) -> anyhow::Result<Streaming<WatchRes
         .await?
         .into_inner();
     let first = events.message().await?.context("the watch ended at once")?;
-    ensure!(first.created, "the watch was not made");
+    ensure!(first.created, "the watch was not created");
     Ok(events)
 }

@@ -81,7 +81,7 @@ pub(crate) fn largest_mib(pids: &[i32]) -> anyhow::Result<f64> {
     let mut largest = 0_f64;
     for pid in pids {
         let status = tests::kernel::status(*pid);
-        let resident = status.get("VmRSS").context("it has ended")?;
+        let resident = status.get("VmRSS").context("the member has exited")?;
         let kib: f64 = resident.trim_end_matches(" kB").parse()?;
         largest = largest.max(kib / 1024.0);
     }

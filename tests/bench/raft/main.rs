@@ -53,7 +53,7 @@ fn main() -> anyhow::Result<()> {
         theirs.ready(&peers.1).await?;
         let pids = [ours.pids(), theirs.pids()];
         println!(
-            "{:<28}{:>10}{:>10}{:>8}   p50 ms, p99 ms, processor us of the members a call: ours, etcd's",
+            "{:<28}{:>10}{:>10}{:>8}   p50 ms, p99 ms, members' CPU us per call: ours, etcd's",
             "", "ours", "etcd", "ratio"
         );
         if is_asked("idle") {

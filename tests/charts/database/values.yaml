@@ -5,6 +5,6 @@ size: 8Mi
 resources:
   requests: {cpu: 10m, memory: 16Mi}
   limits: {memory: 64Mi}
-# Left empty, as most charts have them: they come out as [] and "".
+# Empty, as in most charts, so they render as [] and "".
 tolerations: []
 priorityClassName: ""

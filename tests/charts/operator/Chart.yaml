@@ -1,6 +1,6 @@
 apiVersion: v2
 name: operator
-description: "An operator: a kind of its own, roles, and two pods that elect their leader by a Lease"
+description: "An operator: a CRD, RBAC, and two pods with leader election through a Lease"
 type: application
 version: 1.0.0
 appVersion: "1"

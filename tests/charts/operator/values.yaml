@@ -1,4 +1,4 @@
-# It has a shell and kubectl.
+# The image must contain a shell and kubectl.
 image: operator:1
 replicas: 2
 salute: Hello

@@ -85,7 +85,7 @@ fn an_etcd_of_three_keeps_every_key_through_an_update_and_power_cuts() {
     power::give_disks(&cluster, &MACHINES);
     let image = ImageRoot::new(&cluster, "etcd-image");
     image.add_program(
-        &machine::which("etcd").expect("it is there"),
+        &machine::which("etcd").expect("etcd is installed"),
         Path::new("/bin/etcd"),
     );
     image.import(&cluster, "etcd:1");

@@ -87,7 +87,7 @@ impl Blows<'_> {
             let killed = kill(Pid::from_raw(*pid), Signal::SIGKILL);
             assert!(matches!(killed, Ok(()) | Err(Errno::ESRCH)), "{killed:?}");
         }
-        wait_for("everything runs again", LIMIT, || {
+        wait_for("all processes to restart", LIMIT, || {
             let ended = !pids.iter().any(|pid| kernel::runs(*pid));
             (ended && self.cluster.try_bring_up().code == 0).then_some(())
         });
@@ -109,7 +109,7 @@ impl Blows<'_> {
     }
 
     fn make(&mut self, number: usize) {
-        self.apply("make a volume", &SCRAP.replace("NUMBER", &number.to_string()));
+        self.apply("create a volume", &SCRAP.replace("NUMBER", &number.to_string()));
         self.scraps.push(number);
     }
 
@@ -160,24 +160,24 @@ fn a_database_loses_no_acknowledged_row_whatever_is_killed() {
     for number in 0..blows {
         all.strike(number);
     }
-    writer.goes_on("after the last blow");
+    writer.goes_on("after the last fault");
     while !all.scraps.is_empty() {
         all.unmake();
     }
     cluster.all_ready("app=db", 1, LIMIT);
-    assert_eq!(inode(volume), made, "the volume was made anew");
+    assert_eq!(inode(volume), made, "the volume was recreated");
     assert!(
         !volume.join("data/twice").exists(),
-        "two containers had the volume at a time"
+        "two containers used the volume concurrently"
     );
-    wait_for("other volumes to go", LIMIT, || {
+    wait_for("the other volumes to be deleted", LIMIT, || {
         (volumes(&cluster) == first).then_some(())
     });
     has_all("db-0", &writer.finish(), || postgres::rows(PRIMARY));
     cluster.ok(&["delete", "sts/db", "pvc/data-db-0"]);
-    wait_for("the volume to go with its claim", LIMIT, || {
+    wait_for("the volume to be deleted with its claim", LIMIT, || {
         volumes(&cluster).is_empty().then_some(())
     });
     let claim = text(&cluster.get("pvc/data-db-0"), "/metadata/name");
-    assert_eq!(claim, "", "nobody makes the claim again");
+    assert_eq!(claim, "", "the claim was recreated");
 }

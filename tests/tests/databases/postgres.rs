@@ -109,7 +109,7 @@ pub(crate) fn is_installed(test: &str) -> bool {
 }
 
 fn programs() -> PathBuf {
-    installed().expect("the test has asked")
+    installed().expect("PostgreSQL is installed")
 }
 
 /// Returns the program directory of the newest version that Debian's packages have installed.

@@ -97,7 +97,7 @@ impl Scrap {
         assert_eq!(
             mark.ok().as_ref(),
             Some(&self.mark),
-            "{} was lost or made anew",
+            "{} was lost or recreated",
             self.name
         );
     }
@@ -147,7 +147,7 @@ impl Story<'_> {
                 let agent = cluster.process("node-1").pid;
                 moment();
                 kill(Pid::from_raw(agent), Signal::SIGKILL).expect("the agent runs");
-                wait_for("the agent's end", LIMIT, || (!kernel::runs(agent)).then_some(()));
+                wait_for("the agent to exit", LIMIT, || (!kernel::runs(agent)).then_some(()));
                 None
             }
         };
@@ -162,8 +162,8 @@ impl Story<'_> {
             None => cluster.bring_up(),
         }
         // An operation that `ctl` has confirmed is not repeated.
-        if !asked.expect("it was begun").wait().expect("ctl").success() {
-            wait_for("the work to be taken", LIMIT, || {
+        if !asked.expect("the operation was started").wait().expect("ctl").success() {
+            wait_for("the operation to be accepted", LIMIT, || {
                 (cluster.ctl(&words).code == 0).then_some(())
             });
         }
@@ -259,16 +259,16 @@ fn power_cuts_amid_work_on_volumes_lose_no_row_and_no_volume_and_leave_none() {
             _ => Blow::Cut(&["node-1"]),
         };
         story.strike(number, work, blow);
-        writer.goes_on("after the blow");
+        writer.goes_on("after the fault");
         let events = cluster.ok(&["events"]);
         assert!(
             !events.contains("Back-off 4s"),
-            "cuts count as crashes in a row: {events}"
+            "power cuts increased the restart back-off: {events}"
         );
     }
     let (cuts, lossy) = (story.cuts, story.cuts_that_lost_writes);
     println!(
-        "{lossy} of {cuts} cuts lost a write that was not synced; blows found {:?}",
+        "{lossy} of {cuts} cuts lost an unsynced write; stages at the faults: {:?}",
         story.found
     );
     assert!(2 * lossy > cuts, "cuts lose nothing here, so they prove nothing");
@@ -276,7 +276,7 @@ fn power_cuts_amid_work_on_volumes_lose_no_row_and_no_volume_and_leave_none() {
     assert_eq!(data_of(&cluster, "data-db-0"), data);
     assert!(
         !data.join("twice").exists(),
-        "two containers had the volume at a time"
+        "two containers used the volume concurrently"
     );
     story.scraps.iter().for_each(Scrap::is_itself);
 }

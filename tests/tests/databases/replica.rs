@@ -79,7 +79,7 @@ fn a_primary_and_its_replica_keep_every_row_and_their_dump_has_them() {
     for pod in ["db-0", "db-1"] {
         has_all(pod, &acknowledged, || rows_of(&cluster, pod));
         let twice = data_of(&cluster, &format!("data-{pod}")).join("twice");
-        assert!(!twice.exists(), "two containers had a volume at a time");
+        assert!(!twice.exists(), "two containers used a volume concurrently");
     }
     cluster.apply(&postgres::with_programs(DUMP).replace("SCHEDULE", &tonight()));
     if !is_long {

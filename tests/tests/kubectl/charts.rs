@@ -44,7 +44,7 @@ impl Chart<'_> {
     fn uninstall(&self) {
         self.tools.helm(&self.words("uninstall", "--wait"));
         let kinds = "all,secrets,configmaps,serviceaccounts,ingresses,networkpolicies,pdb,roles,rolebindings";
-        wait_for("the end of all of the release", MINUTE, || {
+        wait_for("the deletion of the release's objects", MINUTE, || {
             let left = self.kubectl(&format!("get {kinds} -l app.kubernetes.io/instance -o name"));
             left.is_empty().then_some(())
         });
@@ -98,7 +98,7 @@ fn database(chart: &Chart) {
     let wanted = [100, 200, 100].map(|count| format!("{password} connections = {count}\n"));
     assert_eq!((password.len(), &starts), (16, &wanted.concat()));
     chart.uninstall();
-    assert_eq!(chart.kubectl("get pvc -o name").lines().count(), 2, "claims stay");
+    assert_eq!(chart.kubectl("get pvc -o name").lines().count(), 2, "the claims must be retained");
 }
 
 fn web(chart: &Chart) {

@@ -1,4 +1,4 @@
-//! Kinds that programs bring along.
+//! CustomResourceDefinitions and custom resources, with kubectl and `ctl`.
 
 use tests::{Cluster, Release, Tools, can_run};
 
@@ -35,7 +35,7 @@ spec:
 ";
 const WIDGET: &str = "apiVersion: example.com/v1\nkind: Widget\nmetadata: {name: one}\nspec: {size: 3}\n";
 
-/// As an operator is installed and used.
+/// Follows the steps of installing and using an operator.
 #[test]
 fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
     let test = "kubectl_and_ctl_know_the_kinds_that_programs_bring_along";
@@ -70,7 +70,7 @@ fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
         r#"patch widget one --type=merge -p {"spec":{"size":10}}"#,
         "must be at most 9",
     );
-    // Rules see the status, whichever part is written.
+    // CEL rules see the status on writes to the object and to each subresource.
     let green = r#"patch widget one --type=merge -p {"spec":{"color":"green"}}"#;
     tools.refuses(green, "spec.color: is fixed once the widget is built");
     tools.refuses(&format!("{green} -v=8"), "FieldValueForbidden");
@@ -93,7 +93,7 @@ fn kubectl_and_ctl_know_the_kinds_that_programs_bring_along() {
     kubectl("delete crd widgets.example.com --timeout=50s");
     assert_eq!(tools.run("get widgets").code, 1);
 
-    // Both in one file, which `ctl` takes as one.
+    // `ctl` applies a CRD and its custom resource from one file, in any order.
     let both = cluster.manifest("both.yaml", &format!("{WIDGET}---\n{WIDGETS}"));
     cluster.ok(&["apply", both.to_str().expect("a path")]);
     cluster.ok(&["delete", "widget/one"]);

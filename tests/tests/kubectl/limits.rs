@@ -1,4 +1,4 @@
-//! What a broken client does at Kubernetes' API: it is refused or left behind, memory stays bounded, and others are served.
+//! A misbehaving client of the Kubernetes API is rejected or disconnected. Memory stays bounded, and other clients are still served.
 
 use std::future::poll_fn;
 
@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use super::MINUTE;
 
-/// A quarter of what is left unread. Of the 300 to 400 that are seen, a good part is free and not given back yet, which depends on the
-/// machine's speed.
+/// A quarter of the unread data. The usual peak is 300 to 400 MiB. Much of that is freed but not yet returned to the kernel, which depends
+/// on the machine's speed.
 const MEMORY_MIB_MAX: u64 = 512;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const JSON: &str = "application/json";
@@ -35,7 +35,7 @@ fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
         threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok());
     ensure!(
         names.any(|name| name.trim() == "jemalloc_bg_thd"),
-        "no thread gives memory back after a burst: the allocator has not read its settings"
+        "jemalloc has no background thread to return memory, so it has not read its settings"
     );
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -51,7 +51,7 @@ fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
         Ok(())
     };
     runtime.block_on(async {
-        well("a body without end", timeout(MINUTE, endless_body(&access)).await)?;
+        well("an endless body", timeout(MINUTE, endless_body(&access)).await)?;
         well(
             "bodies that stall",
             timeout(MINUTE, stalled_bodies(&access)).await,
@@ -59,13 +59,13 @@ fn a_broken_client_takes_nothing_from_others() -> anyhow::Result<()> {
         well("long headers", timeout(MINUTE, long_headers(&access)).await)?;
         well("many watches", timeout(MINUTE, many_watches(&access)).await)?;
         well(
-            "watches that nobody reads",
+            "unread watches",
             timeout(2 * MINUTE, unread_watches(&access)).await,
         )
     })
 }
 
-/// Sends so many spaces, or as many as are taken: their number.
+/// Sends up to `bytes` spaces, and returns the number that the server accepted.
 async fn send(stream: &mut SendStream<Bytes>, bytes: usize) -> usize {
     let (spaces, mut sent) = (Bytes::from(vec![b' '; 64 << 10]), 0);
     while sent < bytes {
@@ -86,7 +86,7 @@ async fn endless_body(access: &Access) -> anyhow::Result<()> {
     let rest = Rest::connect(access).await?;
     let (response, mut stream) = rest.begin("POST", MAPS, &[]).await?;
     let sent = send(&mut stream, 1 << 30).await;
-    ensure!(sent < 16 << 20, "{sent} bytes were taken");
+    ensure!(sent < 16 << 20, "{sent} bytes were accepted");
     let status = Answer::new(response.await?).json().await?;
     ensure!(
         status["code"] == 413 && status["reason"] == "RequestEntityTooLarge",
@@ -95,7 +95,7 @@ async fn endless_body(access: &Access) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Each is below the limit of one, and together they are above that of a user.
+/// Each body is below the per-request limit, but together they exceed the per-user limit.
 async fn stalled_bodies(access: &Access) -> anyhow::Result<()> {
     let (mut answers, mut open) = (JoinSet::new(), Vec::new());
     for _ in 0..12 {
@@ -104,7 +104,7 @@ async fn stalled_bodies(access: &Access) -> anyhow::Result<()> {
         answers.spawn(response);
         open.push(stream);
     }
-    let first = answers.join_next().await.context("twelve were asked")???;
+    let first = answers.join_next().await.context("twelve requests were sent")???;
     ensure!(
         first.status() == 429 && first.headers().contains_key("retry-after"),
         "{first:?}"
@@ -118,9 +118,9 @@ async fn long_headers(access: &Access) -> anyhow::Result<()> {
     let (response, _) = rest.begin("GET", "/version", &[("x-long", &long)]).await?;
     ensure!(
         !response.await.is_ok_and(|it| it.status() == 200),
-        "HTTP/2 took them"
+        "oversized headers were accepted over HTTP/2"
     );
-    // The connection may end while they are sent: then nothing says 200.
+    // The server may close the connection while the headers are sent, which also counts as a rejection.
     let over_http1 = async |value: &str| {
         let mut stream = BufReader::new(rest::tls(access).await?);
         let request = format!("GET /version HTTP/1.1\r\nhost: a\r\nx-long: {value}\r\n\r\n");
@@ -133,12 +133,12 @@ async fn long_headers(access: &Access) -> anyhow::Result<()> {
     ensure!(over_http1("short").await?);
     ensure!(
         !over_http1(&long).await.is_ok_and(|taken| taken),
-        "HTTP/1.1 took them"
+        "oversized headers were accepted over HTTP/1.1"
     );
     Ok(())
 }
 
-/// Watches of what is to come, 200 on a connection.
+/// Opens watches from the current resourceVersion, 200 per connection.
 async fn watches(access: &Access, count: usize) -> anyhow::Result<Vec<Answer>> {
     let mut open = Vec::new();
     while open.len() < count {
@@ -172,7 +172,7 @@ async fn many_watches(access: &Access) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Were all kept that they have not read, that would be 2 GiB. One that begins to read has missed nothing, or is told so.
+/// Buffering all unread events would need 2 GiB. A watch that resumes reading receives every event or a 410 error.
 async fn unread_watches(access: &Access) -> anyhow::Result<()> {
     const WRITES: usize = 50;
     let mut open = watches(access, 200).await?;
@@ -193,7 +193,7 @@ async fn unread_watches(access: &Access) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Were all kept, that would be 2 GiB at either door.
+/// Buffering all responses would need 2 GiB, at the Kubernetes API and at the gRPC API.
 #[test]
 fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
     if !can_run("lists_that_nobody_reads_are_bounded", &["ip", "nft"]) {
@@ -211,7 +211,7 @@ fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
         }
         for by_grpc in [false, true] {
             let unread = unread_lists(&access, by_grpc).await?;
-            // What is small has room, and the rest once they are gone.
+            // Small requests still succeed. Large lists succeed once the unread ones are closed.
             reader.get(&format!("{MAPS}/large-0"), JSON).await?.json().await?;
             drop(unread);
             let mut list = loop {
@@ -238,7 +238,7 @@ fn lists_that_nobody_reads_are_bounded() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Asks for 200 lists at once: most are refused, and the others stay open.
+/// Requests 200 lists at once. Most are rejected; returns the open responses of the rest.
 async fn unread_lists(access: &Access, by_grpc: bool) -> anyhow::Result<Vec<http::Response<h2::RecvStream>>> {
     let rest = Rest::connect(access).await?;
     let mut asked = Vec::new();
@@ -274,7 +274,7 @@ async fn unread_lists(access: &Access, by_grpc: bool) -> anyhow::Result<Vec<http
     Ok(open)
 }
 
-/// The same with a connection for each, as Python's client asks.
+/// Requests each list on its own HTTP/1.1 connection, as the Python client does.
 async fn unread_lists_of_http_1(access: &Access) -> anyhow::Result<()> {
     let mut open = Vec::new();
     for _ in 0..20 {

@@ -162,7 +162,7 @@ fn explain(tools: &Tools) {
 
 pub(crate) fn top(tools: &Tools) {
     for (what, name) in [("nodes", "node-1"), ("pod echo", "echo")] {
-        let table = wait_for("numbers of the node", MINUTE, || {
+        let table = wait_for("the node's metrics", MINUTE, || {
             let top = tools.run(&format!("top {what}"));
             (top.code == 0).then_some(top.stdout)
         });

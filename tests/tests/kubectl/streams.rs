@@ -13,7 +13,7 @@ pub(crate) const ROWS: &[Row] = &[
     ("logs", logs),
     ("logs of a job", job_logs),
     ("exec", exec),
-    ("exec that nobody reads", unread),
+    ("exec with unread output", unread),
     ("cp", copy),
     ("attach", attach),
     ("debug", debug),
@@ -64,20 +64,20 @@ fn unread(tools: &Tools) {
     let mut command = tools.command("kubectl", "exec echo -- yes");
     let mut kubectl = command.stdout(Stdio::piped()).spawn().expect("kubectl");
     let mut output = kubectl.stdout.take().expect("a pipe");
-    output.read_exact(&mut [0; 2]).expect("it has begun");
+    output.read_exact(&mut [0; 2]).expect("the first output");
     let mut before = 0;
-    wait_for("a program that waits", MINUTE, || {
+    wait_for("the program to block", MINUTE, || {
         let said = tools.kubectl("exec echo -- sh -c 'grep wchar /proc/$(pidof yes)/io'");
         let bytes: u64 = said
             .trim()
             .trim_start_matches("wchar: ")
             .parse()
             .expect("a number");
-        assert!(bytes < 64 << 20, "{bytes} bytes are on their way");
+        assert!(bytes < 64 << 20, "{bytes} bytes are buffered");
         (std::mem::replace(&mut before, bytes) == bytes).then_some(())
     });
     drop(output);
-    kubectl.wait().expect("it ends with its output");
+    kubectl.wait().expect("kubectl exits when its output closes");
 }
 
 fn copy(tools: &Tools) {
@@ -123,7 +123,7 @@ fn talk(mut stream: TcpStream, text: &str) -> String {
     std::thread::scope(|scope| {
         let mut sending = stream.try_clone().expect("a descriptor");
         scope.spawn(move || {
-            sending.write_all(text.as_bytes()).expect("somebody listens");
+            sending.write_all(text.as_bytes()).expect("the connection is open");
             sending.shutdown(Shutdown::Write).expect("it is open");
         });
         stream.read_to_string(&mut answer).expect("an answer");

@@ -1,4 +1,4 @@
-//! Commands that change something.
+//! kubectl commands that create, update or delete objects.
 
 use serde_json::{Value, json};
 use tests::tools::succeeded;
@@ -26,7 +26,7 @@ pub(crate) const ROWS: &[Row] = &[
     ("every kind", kinds),
 ];
 
-/// A Deployment without pods, applied from the file of its name.
+/// Applies a Deployment with zero replicas from a file of the same name, and returns the manifest.
 fn applied(tools: &Tools, name: &str) -> String {
     let manifest = deployment(name, 0);
     tools.write(name, &manifest);
@@ -34,7 +34,7 @@ fn applied(tools: &Tools, name: &str) -> String {
     manifest
 }
 
-/// `NAME=VALUE` of each variable of a Deployment's container.
+/// Returns the environment of a Deployment's container as `NAME=VALUE` strings.
 fn variables(deployment: &Value) -> Vec<String> {
     let all = deployment.pointer("/spec/template/spec/containers/0/env");
     let all = all.and_then(Value::as_array).into_iter().flatten();
@@ -86,7 +86,7 @@ fn same_as_local_patch(tools: &Tools) {
 fn apply(tools: &Tools) {
     let manifest = applied(tools, "applied");
     tools.says("apply -f applied", "unchanged");
-    // One item of a list goes, one comes before the other, and one of two alternatives takes the other's place.
+    // Remove one list item, insert another at the front, and switch the strategy, which must drop the old strategy's fields.
     let changed = manifest
         .replace(", {name: SHAPE, value: round}", "")
         .replace("env: [", "env: [{name: FIRST, value: a}, ")
@@ -114,7 +114,7 @@ fn diff(tools: &Tools) {
 }
 
 fn server_side(tools: &Tools) {
-    // It was applied the other way before.
+    // Start with a client-side apply, to test the migration to server-side apply.
     let manifest = applied(tools, "shared");
     tools.write("shared", &manifest.replace("green", "blue"));
     tools.says("apply --server-side -f shared", "serverside-applied");
@@ -235,7 +235,8 @@ fn patch(tools: &Tools) {
     assert_eq!(spec["template"]["spec"]["containers"][0]["image"], "hello:2");
 }
 
-/// Kubernetes has none of these in a template, so no client takes them back.
+/// Kubernetes does not store these defaults in a template, so clients never reset them. The server must update them with their source
+/// fields.
 fn defaults(tools: &Tools) {
     let plain = applied(tools, "implied");
     let with = |fields: &str| {
@@ -292,7 +293,7 @@ fn scale(tools: &Tools) {
         "scale deployment/scaled --current-replicas=2 --replicas=0",
         "Expected replicas to be 2, was 1",
     );
-    // It is refused when the status changes between its two requests, unless it may try again.
+    // Without a timeout, kubectl does not retry, and fails if the status changes between its two requests.
     tools.kubectl("scale deployment/scaled --current-replicas=1 --replicas=0 --timeout=50s");
     assert_eq!(tools.get("deployment scaled")["spec"]["replicas"], 0);
 }
@@ -345,7 +346,7 @@ fn delete(tools: &Tools) {
         "timed out",
     );
     tools.says("delete deployment deleted --dry-run=server", "server dry run");
-    // It waits for as long as the pods are there.
+    // A foreground deletion waits until the pods are deleted.
     tools.says(
         "delete deployment deleted --cascade=foreground --timeout=50s",
         "deleted",
@@ -362,7 +363,7 @@ fn delete(tools: &Tools) {
     tools.refuses("get configmap held", "NotFound");
 }
 
-/// `describe` follows pointers to what Kubernetes always has, and what was read is taken back as it is.
+/// `describe` dereferences fields that Kubernetes always sets. The output of `get` must be accepted by `replace` unchanged.
 fn kinds(tools: &Tools) {
     tools.write("kinds", KINDS);
     tools.kubectl("create namespace kinds");
@@ -374,7 +375,7 @@ fn kinds(tools: &Tools) {
     );
     tools.says("describe -n kinds -f kinds", "192.0.2.1");
     let read = tools.kubectl("get -n kinds -f kinds -o yaml");
-    // Whatever has become of their status since.
+    // Drop the resourceVersion, because the status may have changed since the read.
     let lines = read
         .lines()
         .filter(|line| !line.starts_with("    resourceVersion:"));
@@ -382,7 +383,7 @@ fn kinds(tools: &Tools) {
     tools.kubectl("delete -n kinds -f kinds --wait=false");
 }
 
-/// What helm keeps of a release; real charts are in [`super::charts`].
+/// Checks the Secrets in which helm stores a release. The `charts` module tests complete charts.
 fn helm(tools: &Tools) {
     std::fs::create_dir_all(tools.directory().join("chart/templates")).expect("a directory");
     tools.write(
@@ -412,7 +413,7 @@ pub(crate) fn drain(tools: &Tools) {
     tools.kubectl("cordon node-1");
     tools.says("get node node-1", "Ready,SchedulingDisabled");
     tools.kubectl("create poddisruptionbudget web --selector=app=web --min-available=1");
-    // Had it deleted instead of evicting, no budget would be asked.
+    // The PodDisruptionBudget blocks the drain only if kubectl uses the Eviction API instead of deleting the pod.
     tools
         .follow("drain node-1 --pod-selector=app=web")
         .until("disruption budget");

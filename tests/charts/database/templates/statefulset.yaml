@@ -46,7 +46,7 @@ spec:
         - name: database
           image: {{ .Values.image }}
           imagePullPolicy: IfNotPresent
-          # Each start leaves a line in its volume.
+          # Each start appends a line to the volume.
           command: [sh, -c, 'echo "$PASSWORD $(cat /settings/database.conf)" >> /data/starts; exec httpd -f -p 5432 -h /data']
           env:
             - name: PASSWORD

@@ -16,7 +16,7 @@ spec:
         - {name: Text, type: string, jsonPath: .status.text}
       schema:
         openAPIV3Schema:
-          description: Has the operator keep a ConfigMap of the same name that greets somebody.
+          description: A greeting, which the operator writes to a ConfigMap of the same name.
           type: object
           properties:
             apiVersion: {type: string}

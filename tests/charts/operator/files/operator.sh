@@ -1,6 +1,6 @@
-# Whoever holds the Lease keeps a ConfigMap for each Greeting. kubectl finds the API as every program in a pod does.
+# The holder of the Lease maintains a ConfigMap for each Greeting. kubectl uses the in-cluster configuration.
 
-# lease HOLDER VERSION: of two that write on the same version one is refused.
+# lease HOLDER VERSION: updates the Lease. Of two writers with the same resourceVersion, one gets a conflict.
 lease() {
 	cat <<-END
 		{"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "$LEASE", "resourceVersion": "$2"},
@@ -8,7 +8,7 @@ lease() {
 	END
 }
 
-# As client-go does it: a Lease has ended when it was seen unchanged for its duration, by the clock of who looks.
+# As in client-go, a Lease has expired once it has been unchanged for its duration, measured on the observer's clock.
 leads() {
 	found=$(kubectl get lease "$LEASE" --ignore-not-found -o 'jsonpath={.metadata.resourceVersion} {.spec.holderIdentity}') || return
 	[ -n "$found" ] || { lease "$POD" "" | kubectl create --validate=false -f -; return; }
@@ -36,6 +36,6 @@ until [ -n "$ends" ]; do
 	sleep 1 &
 	wait $!
 done
-# The next need not wait for its end.
+# Release the Lease, so that the next leader need not wait for it to expire.
 found=$(kubectl get lease "$LEASE" -o 'jsonpath={.metadata.resourceVersion} {.spec.holderIdentity}')
 [ "${found#* }" != "$POD" ] || lease "" "${found% *}" | kubectl replace --validate=false -f -

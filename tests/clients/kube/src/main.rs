@@ -1,4 +1,4 @@
-//! The Rust client `kube` at a cluster on which the pod `echo` runs: what operators do with it.
+//! Exercises the kube-rs client as operators use it. The cluster must run the pod `echo`.
 
 mod operator;
 
@@ -21,19 +21,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let client = Client::try_default().await?;
-    discover(&client).await.context("discovery")?;
+    check_discovery(&client).await.context("discovery")?;
     let config = watcher::Config::default();
-    watch(&client, config.clone().page_size(1))
+    check_watch(&client, config.clone().page_size(1))
         .await
         .context("a list in pages, then a watch")?;
-    watch(&client, config.streaming_lists())
+    check_watch(&client, config.streaming_lists())
         .await
-        .context("a watch that begins with what there is")?;
-    apply(&client).await.context("apply")?;
-    lead(&client).await.context("a Lease")?;
-    define(&client).await.context("a kind of its own")?;
+        .context("a watch with initial events")?;
+    check_apply(&client).await.context("apply")?;
+    check_lease(&client).await.context("a Lease")?;
+    check_custom_resource(&client).await.context("a custom resource")?;
     operator::run(&client).await.context("an operator")?;
-    talk(&client).await.context("streams")?;
+    check_streams(&client).await.context("streams")?;
     println!("done");
     Ok(())
 }
@@ -42,7 +42,7 @@ fn is_conflict<T>(result: kube::Result<T>) -> bool {
     matches!(result, Err(kube::Error::Api(status)) if status.code == 409)
 }
 
-async fn discover(client: &Client) -> anyhow::Result<()> {
+async fn check_discovery(client: &Client) -> anyhow::Result<()> {
     let mut listed = 0;
     for group in Discovery::new(client.clone()).run().await?.groups() {
         for (resource, abilities) in group.recommended_resources() {
@@ -63,7 +63,7 @@ async fn discover(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn watch(client: &Client, config: watcher::Config) -> anyhow::Result<()> {
+async fn check_watch(client: &Client, config: watcher::Config) -> anyhow::Result<()> {
     let maps = Api::<ConfigMap>::default_namespaced(client.clone());
     for name in ["a", "b"] {
         let map = from_value(json!({ "metadata": { "name": name, "labels": { "watched": "yes" } } }))?;
@@ -98,9 +98,9 @@ async fn watch(client: &Client, config: watcher::Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn apply(client: &Client) -> anyhow::Result<()> {
+async fn check_apply(client: &Client) -> anyhow::Result<()> {
     let deployments = Api::<Deployment>::default_namespaced(client.clone());
-    let said = |replicas: u32| {
+    let manifest = |replicas: u32| {
         Patch::Apply(json!({
             "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "own" },
             "spec": {
@@ -113,19 +113,19 @@ async fn apply(client: &Client) -> anyhow::Result<()> {
         }))
     };
     deployments
-        .patch("own", &PatchParams::apply("one"), &said(1))
+        .patch("own", &PatchParams::apply("one"), &manifest(1))
         .await?;
     await_condition(deployments.clone(), "own", conditions::is_deployment_completed()).await?;
     let other = PatchParams::apply("other");
-    ensure!(is_conflict(deployments.patch("own", &other, &said(0)).await));
-    deployments.patch("own", &other.force(), &said(0)).await?;
+    ensure!(is_conflict(deployments.patch("own", &other, &manifest(0)).await));
+    deployments.patch("own", &other.force(), &manifest(0)).await?;
     let scale = deployments.get_scale("own").await?;
     ensure!(scale.spec.and_then(|spec| spec.replicas).unwrap_or_default() == 0);
     Ok(delete_and_finalize(deployments, "own", &kube::api::DeleteParams::foreground()).await?)
 }
 
-/// Of two that have read the same Lease one gets it.
-async fn lead(client: &Client) -> anyhow::Result<()> {
+/// Of two clients that have read the same Lease, only one can acquire it.
+async fn check_lease(client: &Client) -> anyhow::Result<()> {
     let (leases, how) = (
         Api::<Lease>::default_namespaced(client.clone()),
         PostParams::default(),
@@ -145,7 +145,7 @@ async fn lead(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn define(client: &Client) -> anyhow::Result<()> {
+async fn check_custom_resource(client: &Client) -> anyhow::Result<()> {
     let (name, manager) = ("things.example.com", PatchParams::apply("operator"));
     let definitions = Api::<CustomResourceDefinition>::all(client.clone());
     let size = json!({ "type": "object", "nullable": true, "properties": {
@@ -179,7 +179,7 @@ async fn define(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn talk(client: &Client) -> anyhow::Result<()> {
+async fn check_streams(client: &Client) -> anyhow::Result<()> {
     let pods = Api::<Pod>::default_namespaced(client.clone());
     ensure!(pods.logs("echo", &LogParams::default()).await? == "begun\n");
     let command = ["sh", "-c", "read word; echo $word; exit 3"];
@@ -188,20 +188,20 @@ async fn talk(client: &Client) -> anyhow::Result<()> {
         .await?;
     let mut input = running.stdin().context("its input")?;
     input.write_all(b"heard\n").await?;
-    let mut said = String::new();
+    let mut output = String::new();
     running
         .stdout()
         .context("its output")?
-        .read_to_string(&mut said)
+        .read_to_string(&mut output)
         .await?;
     let status = running
         .take_status()
-        .context("its end")?
+        .context("the exit status")?
         .await
         .context("a status")?;
     ensure!(
-        said == "heard\n" && status.reason.as_deref() == Some("NonZeroExitCode"),
-        "{said} {status:?}"
+        output == "heard\n" && status.reason.as_deref() == Some("NonZeroExitCode"),
+        "{output} {status:?}"
     );
 
     let mut ports = pods.portforward("echo", &[7000]).await?;
