@@ -5,8 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The polling interval. Most conditions depend on other processes, which send no notification.
+/// The initial polling interval. Most conditions depend on other processes, which send no notification.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The longest polling interval. Most polls start `ctl`, so frequent polls in a long wait take CPU time from concurrent tests.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// The polling interval grows to the time waited so far divided by this number. It stays at its initial value for two seconds.
+const BACK_OFF_DIVISOR: u32 = 40;
 
 /// Returns the root of the repository that the tests were built from.
 pub fn root() -> PathBuf {
@@ -69,17 +73,17 @@ pub fn which(program: &str) -> Option<PathBuf> {
 /// Polls until `condition` returns a value, and returns it. Panics after `limit`.
 #[track_caller]
 pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + limit;
+    let started = Instant::now();
     loop {
         if let Some(value) = condition() {
             return value;
         }
         assert!(
-            Instant::now() < end,
+            started.elapsed() < limit,
             "timed out after {} s waiting for: {what}",
             limit.as_secs()
         );
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep((started.elapsed() / BACK_OFF_DIVISOR).clamp(LOOK_EVERY, POLL_INTERVAL_MAX));
     }
 }
 

@@ -59,7 +59,6 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    cluster.import_hello();
     cluster.apply(&SET.replace("RELEASE", "one"));
     let pods = cluster.all_ready("app=db", 2, LIMIT);
     let nodes = [0, 1].map(|pod| text(&pods[pod], "/spec/nodeName"));
