@@ -139,7 +139,9 @@ fn stops(cluster: &Cluster, seen: &Seen) -> (usize, usize) {
         let pid = cluster.process(&leader).pid;
         let stopped = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGTERM).expect("it runs");
-        wait_for("the leader to exit", PATIENCE, || (!kernel::runs(pid)).then_some(()));
+        wait_for("the leader to exit", PATIENCE, || {
+            (!kernel::runs(pid)).then_some(())
+        });
         next_write(seen, stopped);
         cluster.bring_up();
     }

@@ -78,7 +78,8 @@ fn until_known(cluster: &Cluster) -> (f64, f64) {
         let port = listener.local_addr().expect("its number").port();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                std::io::Write::write_all(&mut stream.expect("a caller"), &[side]).expect("the client is connected");
+                std::io::Write::write_all(&mut stream.expect("a caller"), &[side])
+                    .expect("the client is connected");
             }
         });
         port
@@ -170,9 +171,7 @@ fn cost(pid: i32, server: &str) -> f64 {
     let before = kernel::processor_time(pid);
     for number in 0..QUESTIONS + WINDOW {
         if number < QUESTIONS {
-            socket
-                .send(&question(number % NAMES))
-                .expect("space for a query");
+            socket.send(&question(number % NAMES)).expect("space for a query");
         }
         assert!(number < WINDOW || is_answered(), "{server} did not answer");
     }

@@ -263,7 +263,9 @@ async fn watches(access: &Access, count: usize) -> Vec<tonic::Streaming<rpc::v1:
             namespace: "default".to_owned(),
             ..Default::default()
         };
-        let api = channels.last_mut().expect("a channel is created in the first iteration");
+        let api = channels
+            .last_mut()
+            .expect("a channel is created in the first iteration");
         open.push(api.watch(request).await.expect("a watch").into_inner());
     }
     open

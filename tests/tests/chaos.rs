@@ -100,7 +100,11 @@ fn one_round(mut seeded: Seeded) {
             nix::unistd::Pid::from_raw(*pid),
             nix::sys::signal::Signal::SIGKILL,
         ) {
-            assert_eq!(error, nix::errno::Errno::ESRCH, "only a process that has exited may be missing");
+            assert_eq!(
+                error,
+                nix::errno::Errno::ESRCH,
+                "only a process that has exited may be missing"
+            );
         }
         // Restart it as a service manager would, and retry until its port is free.
         wait_for("all processes to restart", Duration::from_secs(30), || {
@@ -120,16 +124,20 @@ fn one_round(mut seeded: Seeded) {
         (containers(&cluster, &pods) == vec![1; pods.len()]).then_some(())
     });
     let wanted: Vec<String> = pods.iter().map(|pod| text_of(pod, "/metadata/uid")).collect();
-    wait_for("the removal of deleted pods' cgroups", Duration::from_secs(60), || {
-        let top = kernel::group("pids", &format!("/bulkhead-{}", cluster.name))?;
-        let left = kernel::groups_below(&top)
-            .into_iter()
-            .filter_map(|group| group.file_name().map(|name| name.to_string_lossy().into_owned()))
-            .filter(|name| name.starts_with("pod-"))
-            .filter(|name| !wanted.iter().any(|uid| name.contains(uid)))
-            .count();
-        (left == 0).then_some(())
-    });
+    wait_for(
+        "the removal of deleted pods' cgroups",
+        Duration::from_secs(60),
+        || {
+            let top = kernel::group("pids", &format!("/bulkhead-{}", cluster.name))?;
+            let left = kernel::groups_below(&top)
+                .into_iter()
+                .filter_map(|group| group.file_name().map(|name| name.to_string_lossy().into_owned()))
+                .filter(|name| name.starts_with("pod-"))
+                .filter(|name| !wanted.iter().any(|uid| name.contains(uid)))
+                .count();
+            (left == 0).then_some(())
+        },
+    );
     every_member_has_the_same(&cluster);
 }
 

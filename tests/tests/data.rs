@@ -112,7 +112,10 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     wait_for("the volume to be deleted", LIMIT, || {
         (cluster.list("pv", "").len() == 1).then_some(())
     });
-    assert!(data[1].join("rows").exists(), "the data of the other claim was deleted");
+    assert!(
+        data[1].join("rows").exists(),
+        "the data of the other claim was deleted"
+    );
 }
 
 #[test]
@@ -139,7 +142,9 @@ fn an_older_backup_on_a_replaced_disk_makes_no_volume_anew_and_removes_none() {
     old.all_ready("app=db", 2, LIMIT);
     let volumes = |cluster: &Cluster| format!("/var/lib/bulkhead/{}/node-1/data/volumes", cluster.name);
     let later = directory(&old, "data-db-1");
-    let later = later.strip_prefix(volumes(&old)).expect("a path below the volumes directory");
+    let later = later
+        .strip_prefix(volumes(&old))
+        .expect("a path below the volumes directory");
     copy(&volumes(&old), &disk);
     drop(old);
 

@@ -271,11 +271,9 @@ fn a_killed_monitor_costs_a_restart_and_nothing_else() {
     let monitor = monitor.expect("a monitor that names its pod");
     let first = cluster.first_processes(&pods[0]);
     kill(Pid::from_raw(monitor), Signal::SIGKILL).expect("kill");
-    wait_for(
-        "the orphaned container to exit",
-        Duration::from_secs(20),
-        || first.iter().all(|pid| !kernel::runs(*pid)).then_some(()),
-    );
+    wait_for("the orphaned container to exit", Duration::from_secs(20), || {
+        first.iter().all(|pid| !kernel::runs(*pid)).then_some(())
+    });
     cluster.all_ready("app=hello", 2, Duration::from_secs(60));
 }
 

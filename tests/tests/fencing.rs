@@ -117,9 +117,11 @@ fn another_follows(cluster: &Cluster, shared: &Shared, what: &str, hurt: impl Fn
         pods.into_iter().find(|pod| is_ready(pod) && node_of(pod) != node)
     });
     assert_ne!(text(&second, "/metadata/uid"), text(&first, "/metadata/uid"));
-    wait_for(&format!("{what}: a heartbeat of the replacement"), PATIENCE, || {
-        (shared.runs().len() > begun).then_some(())
-    });
+    wait_for(
+        &format!("{what}: a heartbeat of the replacement"),
+        PATIENCE,
+        || (shared.runs().len() > begun).then_some(()),
+    );
     shared.nobody_ran_beside_another();
     node
 }
@@ -205,7 +207,9 @@ fn one_that_nobody_replaces_starts_again_where_it_was_once_its_node_is_confirmed
     let agent = cluster.process("node-1").pid;
     signal(agent, Signal::SIGSTOP);
     // The container exits cleanly, long before its grace period expires.
-    wait_for("the container to exit", PATIENCE, || (!kernel::runs(first[0])).then_some(()));
+    wait_for("the container to exit", PATIENCE, || {
+        (!kernel::runs(first[0])).then_some(())
+    });
     signal(agent, Signal::SIGCONT);
     let again = wait_for("the container to restart", PATIENCE, || {
         let pod = cluster.get("pod/alone");

@@ -125,7 +125,9 @@ spec:
     };
     // Limit the time between steps of progress, because the total time depends on the number of completions.
     for count in (0..=pieces).step_by(PIECES) {
-        wait_for("more completions", MINUTE, || (indexes().len() >= count).then_some(()));
+        wait_for("more completions", MINUTE, || {
+            (indexes().len() >= count).then_some(())
+        });
     }
     assert_eq!(end(&cluster, "pieces"), "FailedIndexes");
     let status = &cluster.get("job/pieces")["status"];
@@ -157,7 +159,10 @@ spec:
     assert!(pods.iter().all(|pod| !text(pod, "/status/podIP").is_empty()));
     cluster.ok(&["logs", &text(&pods[0], "/metadata/name")]);
     assert_eq!(
-        std::fs::read_to_string(&ran).expect("the file of executed indexes").lines().count(),
+        std::fs::read_to_string(&ran)
+            .expect("the file of executed indexes")
+            .lines()
+            .count(),
         pieces
     );
 }

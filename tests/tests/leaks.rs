@@ -93,9 +93,11 @@ fn two_hundred_pods_in_ten_rounds_leave_every_count_as_it_was() {
             cluster.list("pods", "app=many").is_empty().then_some(())
         });
         // Without a grace period, a pod is deleted from the API before its node has removed it.
-        wait_for("the removal of all pod resources", Duration::from_secs(60), || {
-            (!has_pods(&cluster)).then_some(())
-        });
+        wait_for(
+            "the removal of all pod resources",
+            Duration::from_secs(60),
+            || (!has_pods(&cluster)).then_some(()),
+        );
         if before.is_none() {
             wait_for("exactly one spare monitor", Duration::from_secs(20), || {
                 let traces = cluster.traces().0;

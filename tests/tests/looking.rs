@@ -144,10 +144,14 @@ fn a_container_that_is_added_sees_the_processes_of_another() {
         "debug", "box", "--image", "hello:1", "--target", "main", "-c", "look", "--", "sh", "-c", look,
     ];
     cluster.ok(&words);
-    let said = wait_for("the ephemeral container's output", Duration::from_secs(20), || {
-        let logs = cluster.ctl(&["logs", "box", "-c", "look"]);
-        logs.stdout.contains("mine").then_some(logs.stdout)
-    });
+    let said = wait_for(
+        "the ephemeral container's output",
+        Duration::from_secs(20),
+        || {
+            let logs = cluster.ctl(&["logs", "box", "-c", "look"]);
+            logs.stdout.contains("mine").then_some(logs.stdout)
+        },
+    );
     assert!(said.contains("trap exit TERM"), "{said}");
     let ended = wait_for("the ephemeral container to exit", Duration::from_secs(20), || {
         let pod = cluster.get("pod/box");

@@ -33,10 +33,14 @@ fn a_controller_that_has_moved_is_found_there() {
     });
     // The node's session continues with another controller, and the node still learns the new address.
     let identity = format!("/var/lib/bulkhead/{}/node-1/config/node.json", cluster.name);
-    wait_for("the node to learn the new address", Duration::from_secs(60), || {
-        let identity = std::fs::read_to_string(&identity).ok()?;
-        identity.contains("10.89.0.9:").then_some(())
-    });
+    wait_for(
+        "the node to learn the new address",
+        Duration::from_secs(60),
+        || {
+            let identity = std::fs::read_to_string(&identity).ok()?;
+            identity.contains("10.89.0.9:").then_some(())
+        },
+    );
     // After this kill, a quorum needs the moved controller.
     let mut others = ["controller-1", "controller-2", "controller-3"].into_iter();
     cluster.kill(others.find(|name| *name != moved).expect("another one"));

@@ -118,7 +118,11 @@ fn a_node_is_drained_as_budgets_let_its_pods_go() {
         "{}",
         refused.stderr
     );
-    assert_eq!(cluster.list("pods", "app=hello").len(), 4, "no pod may be evicted");
+    assert_eq!(
+        cluster.list("pods", "app=hello").len(),
+        4,
+        "no pod may be evicted"
+    );
     cluster.ok(&["delete", "pdb/hello"]);
     cluster.ok(&[&budget[..], &["--max-unavailable", "1"]].concat());
     let drained = cluster.ctl(&["drain", "node-1"]);

@@ -220,7 +220,10 @@ fn ports_of_this_machine_lead_to_a_pod_until_it_is_gone() {
     let (mut child, ports, mut lines) = forward(&["pod/echo", ":7001", ":talk"]);
     let nothing = talk(ports[0], b"hello").unwrap_or_default();
     assert!(nothing.is_empty(), "the closed port returned data");
-    assert_eq!(talk(ports[1], b"hello ").expect("the other port is still forwarded"), b"hello end\n");
+    assert_eq!(
+        talk(ports[1], b"hello ").expect("the other port is still forwarded"),
+        b"hello end\n"
+    );
     let line = lines.next().expect("a line").expect("text");
     assert_eq!(line, format!("Handling connection for {}", ports[0]));
     let mut said = BufReader::new(child.stderr.take().expect("a pipe")).lines();

@@ -147,7 +147,9 @@ impl Story<'_> {
                 let agent = cluster.process("node-1").pid;
                 moment();
                 kill(Pid::from_raw(agent), Signal::SIGKILL).expect("the agent runs");
-                wait_for("the agent to exit", LIMIT, || (!kernel::runs(agent)).then_some(()));
+                wait_for("the agent to exit", LIMIT, || {
+                    (!kernel::runs(agent)).then_some(())
+                });
                 None
             }
         };
@@ -162,7 +164,12 @@ impl Story<'_> {
             None => cluster.bring_up(),
         }
         // An operation that `ctl` has confirmed is not repeated.
-        if !asked.expect("the operation was started").wait().expect("ctl").success() {
+        if !asked
+            .expect("the operation was started")
+            .wait()
+            .expect("ctl")
+            .success()
+        {
             wait_for("the operation to be accepted", LIMIT, || {
                 (cluster.ctl(&words).code == 0).then_some(())
             });

@@ -98,7 +98,11 @@ fn database(chart: &Chart) {
     let wanted = [100, 200, 100].map(|count| format!("{password} connections = {count}\n"));
     assert_eq!((password.len(), &starts), (16, &wanted.concat()));
     chart.uninstall();
-    assert_eq!(chart.kubectl("get pvc -o name").lines().count(), 2, "the claims must be retained");
+    assert_eq!(
+        chart.kubectl("get pvc -o name").lines().count(),
+        2,
+        "the claims must be retained"
+    );
 }
 
 fn web(chart: &Chart) {

@@ -104,7 +104,10 @@ async fn stalled_bodies(access: &Access) -> anyhow::Result<()> {
         answers.spawn(response);
         open.push(stream);
     }
-    let first = answers.join_next().await.context("twelve requests were sent")???;
+    let first = answers
+        .join_next()
+        .await
+        .context("twelve requests were sent")???;
     ensure!(
         first.status() == 429 && first.headers().contains_key("retry-after"),
         "{first:?}"

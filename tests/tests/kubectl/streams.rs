@@ -123,7 +123,9 @@ fn talk(mut stream: TcpStream, text: &str) -> String {
     std::thread::scope(|scope| {
         let mut sending = stream.try_clone().expect("a descriptor");
         scope.spawn(move || {
-            sending.write_all(text.as_bytes()).expect("the connection is open");
+            sending
+                .write_all(text.as_bytes())
+                .expect("the connection is open");
             sending.shutdown(Shutdown::Write).expect("it is open");
         });
         stream.read_to_string(&mut answer).expect("an answer");

@@ -31,7 +31,9 @@ async fn main() -> anyhow::Result<()> {
         .context("a watch with initial events")?;
     check_apply(&client).await.context("apply")?;
     check_lease(&client).await.context("a Lease")?;
-    check_custom_resource(&client).await.context("a custom resource")?;
+    check_custom_resource(&client)
+        .await
+        .context("a custom resource")?;
     operator::run(&client).await.context("an operator")?;
     check_streams(&client).await.context("streams")?;
     println!("done");
