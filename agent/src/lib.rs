@@ -12,7 +12,6 @@
 
 mod account;
 mod address;
-mod apart;
 mod calls;
 mod configs;
 mod desired;
@@ -24,11 +23,9 @@ mod health;
 mod huge_pages;
 pub mod identity;
 mod idmap;
-pub mod image;
-pub mod ingress;
+mod ingress;
 pub mod join;
 pub mod ledger;
-mod limits;
 mod link;
 mod metrics;
 pub mod network;
@@ -50,6 +47,7 @@ pub mod share;
 #[path = "../runtime/oci/tests/skip/mod.rs"]
 mod skip;
 mod subsystems;
-mod unverified;
 pub mod volumes;
 mod wiring;
+
+use agent_image as image;

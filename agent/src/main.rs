@@ -278,7 +278,7 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             Ok(())
         }
         Verb::Run(args) => run_agent(args, log).await,
-        Verb::Ingress { directory } => Ok(agent::ingress::serve(&directory).await?),
+        Verb::Ingress { directory } => Ok(agent_ingress::serve(&directory).await?),
         Verb::Dns { directory } => Ok(agent::network::dns::serve(&directory).await?),
         Verb::Share {
             target,

@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::image::Registries;
+use crate::Registries;
 
 #[test]
 fn a_certificate_that_is_not_trusted_is_no_plain_registry() {

@@ -11,6 +11,8 @@
 //! ```
 //! All containers share the layers. The runtime maps their IDs 0..65535 at mount time.
 
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
 mod archive;
 mod below;
 mod bounded;
@@ -64,7 +66,7 @@ pub use pull::PullError;
 pub use reference::normalize;
 pub use registries::Registries;
 pub use unpack::UnpackError;
-pub(crate) use unpack::remove as remove_entry;
+pub use unpack::remove as remove_entry;
 pub use user::{User, UserError};
 
 /// Size limit of a configuration or manifest. It matches the registries' limit of 4 MiB (distribution spec 1.1, "Pushing
@@ -220,7 +222,7 @@ impl Store {
 
     /// Lists the images for the Node status, each with its digest and tags. Returns `None` while the index is locked, because
     /// that can last seconds and the caller must keep sending heartbeats.
-    pub(crate) fn listed(&self) -> Option<Vec<ContainerImage>> {
+    pub fn listed(&self) -> Option<Vec<ContainerImage>> {
         let index = match self.index.try_lock() {
             Ok(index) => index,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),

@@ -378,7 +378,7 @@ fn set(file: BorrowedFd, attributes: Attributes) -> Result<(), Errno> {
 
 /// Removes a file or a directory tree. Fails on a tree that is deeper than a layer may be. Also fails at a mount point, because
 /// the mount may hold shared data from a file server.
-pub(crate) fn remove(parent: BorrowedFd, name: &OsStr, depth: usize) -> Result<(), Errno> {
+pub fn remove(parent: BorrowedFd, name: &OsStr, depth: usize) -> Result<(), Errno> {
     match unlinkat(parent, name, AtFlags::empty()) {
         Err(Errno::ISDIR | Errno::PERM) => {}
         other => return other,

@@ -468,7 +468,7 @@ mod replay;
 /// Replays the fuzzer's corpus, so that every input that `tests/fuzz` has found remains a regression test.
 #[test]
 fn no_layer_of_the_corpus_reaches_out_or_brings_what_it_may_not() {
-    let corpora = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fuzz/corpus");
+    let corpora = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus");
     replay::replay(corpora, "layer", |bytes| {
         layer_checks::layer(bytes, |root, bytes| {
             let read = super::super::layer::read(root, &Below::default(), bytes, bytes.len() as u64, true);
@@ -481,7 +481,7 @@ fn no_layer_of_the_corpus_reaches_out_or_brings_what_it_may_not() {
 #[test]
 fn nothing_is_removed_of_what_is_mounted_in_a_tree() {
     if !nix::unistd::geteuid().is_root() {
-        crate::skip::skip("nothing_is_removed_of_what_is_mounted_in_a_tree", "needs root");
+        skip::skip("nothing_is_removed_of_what_is_mounted_in_a_tree", "needs root");
         return;
     }
     // Use a private mount namespace, so that the mount disappears with the thread.

@@ -1,1 +1,15 @@
-//! The ingress proxy.
+//! The ingress proxy, which routes HTTP and HTTPS from a node's ports 80 and 443 to the pods of Services.
+//!
+//! The proxy runs as a separate, unprivileged process, `bulkhead-agent ingress`, whose entry point is [`serve`]. It never contacts a
+//! controller. The agent opens the ports, supervises the process, and sends it Ingresses, endpoints and certificates.
+//!
+//! This crate contains the proxy and the two modules that it shares with the agent: the control protocol, and the keys of the objects
+//! that Ingresses reference.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod proxy;
+pub mod references;
+pub mod words;
+
+pub use proxy::{ServeError, serve};

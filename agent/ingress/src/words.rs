@@ -20,7 +20,7 @@ const PORTS: usize = 2;
 
 /// The first byte of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Greeting {
+pub enum Greeting {
     /// Serve the attached listening sockets.
     Serve,
     /// Keep serving the current sockets.
@@ -45,11 +45,8 @@ impl Greeting {
     }
 }
 
-pub(super) async fn greet(
-    stream: &UnixStream,
-    greeting: Greeting,
-    ports: &[BorrowedFd<'_>],
-) -> io::Result<()> {
+/// Sends a greeting, with `ports` attached as file descriptors.
+pub async fn greet(stream: &UnixStream, greeting: Greeting, ports: &[BorrowedFd<'_>]) -> io::Result<()> {
     let letter = [greeting.letter()];
     let send = || match ports.is_empty() {
         true => sys::socket::send(stream.as_fd(), &letter),
@@ -59,7 +56,7 @@ pub(super) async fn greet(
 }
 
 /// Receives a greeting and its attached sockets.
-pub(super) async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<OwnedFd>)> {
+pub async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<OwnedFd>)> {
     let mut letter = [0];
     let receive = || sys::socket::recv_fds(stream.as_fd(), &mut letter);
     let (count, ports) = stream.async_io(Interest::READABLE, receive).await?;
@@ -70,12 +67,12 @@ pub(super) async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<Ow
 }
 
 /// Returns the sockets for HTTP and HTTPS, in this order.
-pub(super) fn both(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
+pub fn both(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
     <[OwnedFd; PORTS]>::try_from(ports).map_err(|_| io::Error::other("other ports than two were handed over"))
 }
 
 /// Sends a message, and waits for its acknowledgement.
-pub(super) async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Result<()> {
+pub async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Result<()> {
     let bytes = message.encode_to_vec();
     let length = u32::try_from(bytes.len()).ok();
     let length = length.filter(|_| bytes.len() <= MESSAGE_BYTES_MAX);
@@ -91,7 +88,7 @@ pub(super) async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Resu
 }
 
 /// Receives the next message. Returns `None` if the agent has closed the connection.
-pub(super) async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
+pub async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
     let length = match stream.read_u32().await {
         Ok(length) => length as usize,
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -106,6 +103,7 @@ pub(super) async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>>
     Ok(Some(message))
 }
 
-pub(super) async fn done(stream: &mut UnixStream) -> io::Result<()> {
+/// Acknowledges a message that the proxy has applied.
+pub async fn done(stream: &mut UnixStream) -> io::Result<()> {
     stream.write_u8(DONE).await
 }

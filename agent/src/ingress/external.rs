@@ -6,11 +6,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use agent_ingress::references::service_key;
 use imbl::OrdMap;
 use rpc::external_name::{cluster_service, is_allowed};
 use rpc::v1::{Endpoint, ServiceView};
 
-use super::updates::service_key;
 use crate::objects::{Policies, Services};
 
 /// ExternalName Services in one chain. The limit ends a cycle.

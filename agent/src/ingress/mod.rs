@@ -10,16 +10,13 @@
 //! | `updates.rs` | computes the messages to the proxy; pure |
 //! | `external.rs`, `resolver.rs` | the endpoints of ExternalName backends |
 //! | `process.rs` | starts, adopts and replaces the proxy |
-//! | `words.rs` | the protocol between agent and proxy |
-//! | `proxy/` | the proxy |
+//!
+//! The proxy itself and its control protocol are in the crate `agent-ingress`.
 
 mod external;
 mod process;
-pub(crate) mod proxy;
-mod references;
 mod resolver;
 mod updates;
-mod words;
 
 use std::io;
 use std::path::Path;
@@ -38,8 +35,6 @@ use crate::objects::Services;
 use process::Process;
 use resolver::Resolver;
 use updates::Updates;
-
-pub use proxy::{ServeError, serve};
 
 /// The delay between two attempts to open the ports or to start the proxy.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use agent_ingress::words::{self, Greeting};
 use model::kinds::ingress::PORTS;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt,
@@ -18,7 +19,6 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::words::{self, Greeting};
 use crate::network::dns;
 
 /// The name of the proxy's control socket in its directory.

@@ -5,15 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use agent_ingress::references::{References, backend_keys, secret_keys};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use model::kinds::ingress::{backends, certificates};
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Object, Secret};
 use rpc::v1::{Desired, Item, ServiceView, item};
 
 use super::external::{self, Addresses, Dependency};
-use super::references::References;
 use crate::objects::{Policies, Services};
 
 /// The state that one connection has sent to the proxy.
@@ -167,26 +166,6 @@ impl Updates {
     }
 }
 
-/// Returns the key of a Service's item.
-pub(super) fn service_key(namespace: &str, name: &str) -> String {
-    format!("Service/{namespace}/{name}")
-}
-
-/// Returns NAMESPACE/NAME of each Secret that an Ingress references, once per reference.
-pub(super) fn secret_keys(ingress: &Ingress) -> impl Iterator<Item = String> {
-    let entries = ingress.spec.iter().flat_map(certificates);
-    entries.map(|(name, _)| format!("{}/{name}", namespace(ingress)))
-}
-
-fn backend_keys(ingress: &Ingress) -> impl Iterator<Item = String> {
-    let all = ingress.spec.iter().flat_map(backends);
-    all.map(|backend| service_key(namespace(ingress), &backend.name))
-}
-
-fn namespace(ingress: &Ingress) -> &str {
-    ingress.metadata.as_ref().map_or("", |meta| &meta.namespace)
-}
-
 fn changed_keys<'a, V: PartialEq>(
     old: &'a OrdMap<String, V>,
     new: &'a OrdMap<String, V>,
@@ -198,17 +177,63 @@ fn changed_keys<'a, V: PartialEq>(
 
 #[cfg(test)]
 mod tests {
+    use agent_ingress::references::service_key;
+    use proto::v1::{
+        HttpIngressPath, HttpIngressRuleValue, IngressBackend, IngressRule, IngressServiceBackend,
+        IngressTls, ObjectMeta,
+    };
     use rpc::v1::{Endpoint, ServiceViewPort};
 
-    use super::super::proxy::table_test::{ingress, secret};
     use super::*;
+
+    fn metadata(name: &str) -> Option<ObjectMeta> {
+        Some(ObjectMeta {
+            name: name.to_owned(),
+            namespace: "default".to_owned(),
+            ..ObjectMeta::default()
+        })
+    }
+
+    /// Returns an Ingress that references the Service `web` and the Secret `tls`.
+    fn ingress(name: &str) -> Ingress {
+        let mut ingress = Ingress {
+            metadata: metadata(name),
+            ..Ingress::default()
+        };
+        let service = Some(IngressServiceBackend {
+            name: "web".to_owned(),
+            port: None,
+        });
+        let paths = vec![HttpIngressPath {
+            backend: Some(IngressBackend { service }),
+            ..HttpIngressPath::default()
+        }];
+        let spec = ingress.spec.get_or_insert_default();
+        spec.rules.push(IngressRule {
+            host: "a.example.com".to_owned(),
+            http: Some(HttpIngressRuleValue { paths }),
+        });
+        spec.tls.push(IngressTls {
+            hosts: Vec::new(),
+            secret_name: "tls".to_owned(),
+        });
+        ingress
+    }
+
+    fn secret(name: &str) -> Secret {
+        Secret {
+            metadata: metadata(name),
+            r#type: "kubernetes.io/tls".to_owned(),
+            ..Secret::default()
+        }
+    }
 
     fn set_service(now: &mut Services, name: &str, view: ServiceView) {
         now.by_key.insert(service_key("default", name), Arc::new(view));
     }
 
     fn set_ingress(now: &mut Services, name: &str) {
-        let ingress = Arc::new(ingress(name, "a.example.com", "/", "web"));
+        let ingress = Arc::new(ingress(name));
         now.ingresses.insert(format!("Ingress/default/{name}"), ingress);
     }
 

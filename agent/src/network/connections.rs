@@ -11,11 +11,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::nft::Netfilter;
-use crate::node::Node;
 use crate::objects::Services;
 
 /// Runs [`keep`] as a subsystem. It does not wait for the node's network, because conntrack entries exist without it.
-pub(crate) async fn run(_: Arc<Node>, services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) {
+pub(crate) async fn run(services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) {
     keep(services, &reached).await;
 }
 

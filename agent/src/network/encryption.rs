@@ -19,9 +19,9 @@ use model::encryption::{DEFAULT_PORTS, NAMESPACE, PORT};
 use proto::v1::{Condition, NodeStatus};
 use tokio::sync::watch;
 
+use super::Network;
 use super::wireguard::{Change, Device, Key, Peer, Secret, Wireguard};
 use super::{Backend, NetworkError};
-use crate::node::Node;
 use crate::objects::Services;
 
 /// What WireGuard adds to a packet: outer IPv4 and UDP headers, its own header of 16 bytes, and an authentication tag of 16.
@@ -308,19 +308,20 @@ impl Travel {
 
 /// Applies the cluster's encryption settings until the agent stops.
 pub(crate) async fn run(
-    node: Arc<Node>,
+    node_name: String,
+    mut network: watch::Receiver<Option<Arc<Network>>>,
+    mut settled: watch::Receiver<u64>,
+    transport: watch::Sender<Travel>,
     mut services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let mut network = node.network_changes();
-    let mut settled = node.settled.clone();
     let mut trouble = None;
     // The selected interface, and the revision at which it was selected.
     let mut sends_by = (None, 0);
     loop {
         let (said, revision) = {
             let services = services.borrow_and_update();
-            (Said::of(&services, &node.name), services.revision)
+            (Said::of(&services, &node_name), services.revision)
         };
         let way = said.told().map(|told| (told.key, told.closed));
         if sends_by.0 != way {
@@ -335,8 +336,7 @@ pub(crate) async fn run(
         let failed = match done {
             Ok(travel) => {
                 if let Some(travel) = travel {
-                    node.travel
-                        .send_if_modified(|known| std::mem::replace(known, travel.clone()) != travel);
+                    transport.send_if_modified(|known| std::mem::replace(known, travel.clone()) != travel);
                     reached.send_replace(revision);
                 }
                 None

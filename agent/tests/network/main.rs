@@ -14,31 +14,19 @@ use lab::{Netns, Node, nodes, pod};
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
 
-#[path = "network/chains.rs"]
 mod chains;
-#[path = "network/clients.rs"]
 mod clients;
-#[path = "network/connect.rs"]
 mod connect;
-#[path = "network/encryption.rs"]
 mod encryption;
-#[path = "network/exchanges.rs"]
 mod exchanges;
-#[path = "network/forward.rs"]
 mod forward;
-#[path = "network/lab.rs"]
 mod lab;
-#[path = "network/mending.rs"]
 mod mending;
-#[path = "network/names.rs"]
 mod names;
-#[path = "network/policy.rs"]
 mod policy;
-#[path = "network/sctp.rs"]
 mod sctp;
-#[path = "network/services.rs"]
 mod services;
-#[path = "../runtime/oci/tests/skip/mod.rs"]
+#[path = "../../runtime/oci/tests/skip/mod.rs"]
 mod skip;
 
 impl Node {

@@ -7,23 +7,23 @@ pub mod layer;
 pub mod runtime;
 
 // The store's own code for one layer: the rest of the agent, most of which is RPC, would be instrumented for nothing.
-#[path = "../../../agent/src/image/archive.rs"]
+#[path = "../../../agent/image/src/archive.rs"]
 mod archive;
-#[path = "../../../agent/src/image/below.rs"]
+#[path = "../../../agent/image/src/below.rs"]
 mod below;
-#[path = "../../../agent/src/image/bounded.rs"]
+#[path = "../../../agent/image/src/bounded.rs"]
 mod bounded;
-#[path = "../../../agent/src/image/digest.rs"]
+#[path = "../../../agent/image/src/digest.rs"]
 mod digest;
-#[path = "../../../agent/src/image/directories.rs"]
+#[path = "../../../agent/image/src/directories.rs"]
 mod directories;
-#[path = "../../../agent/src/image/entry.rs"]
+#[path = "../../../agent/image/src/entry.rs"]
 mod entry;
-#[path = "../../../agent/src/image/read_ahead.rs"]
+#[path = "../../../agent/image/src/read_ahead.rs"]
 mod read_ahead;
-#[path = "../../../agent/src/image/layer.rs"]
+#[path = "../../../agent/image/src/layer.rs"]
 mod store;
-#[path = "../../../agent/src/image/unpack.rs"]
+#[path = "../../../agent/image/src/unpack.rs"]
 mod unpack;
 
 // The REST API's own code for frames, for the same reason.

@@ -14,7 +14,7 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 
 use super::ranked::{Edit, Ranked};
 use super::table::Table;
-use crate::configs::key_of;
+use crate::references::secret_key;
 
 /// The name in the default certificate. Browsers show it in their warning.
 const NOBODY: &str = "no-certificate.invalid";
@@ -56,7 +56,7 @@ impl Certificates {
     }
 
     pub(super) fn insert_secret(&mut self, secret: Secret) {
-        let key = key_of(secret.metadata.as_ref());
+        let key = secret_key(secret.metadata.as_ref());
         let loaded = OnceLock::new();
         self.secrets.insert(key, Arc::new(KeyPair { secret, loaded }));
     }
@@ -83,7 +83,7 @@ impl KeyPair {
             .get_or_init(|| match rpc::key_pair::load(&self.secret) {
                 Ok(pair) => Some(Arc::new(pair)),
                 Err(cause) => {
-                    let secret = key_of(self.secret.metadata.as_ref());
+                    let secret = secret_key(self.secret.metadata.as_ref());
                     tracing::warn!(secret, %cause, "cannot serve a certificate");
                     None
                 }

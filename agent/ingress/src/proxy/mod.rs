@@ -30,7 +30,7 @@ mod routes;
 mod run_test;
 mod table;
 #[cfg(test)]
-pub(crate) mod table_test;
+mod table_test;
 #[cfg(test)]
 mod translation_test;
 mod visitor;
@@ -47,14 +47,14 @@ use arc_swap::ArcSwap;
 use nix::sys::socket::{Backlog, listen};
 use rpc::v1::Desired;
 use rustix::process::{Resource, getrlimit};
+use service::open_files;
+use service::runtime_thread::Apart;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use super::words::{self, Greeting};
-use crate::apart::Apart;
-use crate::limits;
+use crate::words::{self, Greeting};
 use clients::{Clients, Limits};
 use pods::Pods;
 use table::{Table, TableBuilder};
@@ -133,7 +133,7 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
         .map_err(failed("take the agent's socket"))?;
     // Later agents now get the pid of this process from `SO_PEERCRED`, and recognize their own version by it.
     listen(&agents, Backlog::MAXALLOWABLE).map_err(|errno| failed("listen to agents")(errno.into()))?;
-    if let Err(cause) = limits::raise_open_files() {
+    if let Err(cause) = open_files::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
     // The proxy must not inherit the agent's protection from the OOM killer. The agent restarts it.

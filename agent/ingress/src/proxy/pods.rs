@@ -11,6 +11,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use rpc::unverified_tls;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -20,7 +21,6 @@ use tokio_rustls::TlsConnector;
 use super::replay::Attempt;
 use super::table::Speech;
 use super::visitor::FIELDS_MAX;
-use crate::unverified;
 
 /// How long a pod may take to accept a connection.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
@@ -66,7 +66,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// Connectors for HTTP/1.1 and HTTP/2. Pods mostly have self-signed certificates, so TLS encrypts but does not authenticate them.
 static SECURE: LazyLock<[TlsConnector; 2]> = LazyLock::new(|| {
     ["http/1.1", "h2"].map(|protocol| {
-        let mut config = unverified::client();
+        let mut config = unverified_tls::client();
         config.alpn_protocols = vec![protocol.into()];
         TlsConnector::from(Arc::new(config))
     })

@@ -13,9 +13,9 @@ use model::kinds::ingress::pattern::{Pattern, with_rest};
 use model::kinds::ingress::{EXACT, Wishes, certificates, is_of};
 use proto::v1::{Ingress, IngressBackend, ServiceBackendPort};
 
-use super::super::updates::service_key;
 use super::path::{normalize, remainder};
 use super::ranked::{Edit, Ranked};
+use crate::references::service_key;
 
 /// The backend and settings of one rule.
 #[derive(Clone, Debug, PartialEq, Eq)]

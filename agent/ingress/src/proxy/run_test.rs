@@ -17,6 +17,7 @@ use hyper_util::server::conn::auto;
 use proto::v1::{Ingress, Secret};
 use rpc::v1::{Desired, Item};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
+use service::runtime_thread::Apart;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -25,7 +26,6 @@ use super::clients::Limits;
 use super::table::TableBuilder;
 use super::table_test::{certificate, ingress, service, told};
 use super::{Server, begin};
-use crate::apart::Apart;
 
 type Body = http_body_util::combinators::BoxBody<Bytes, Infallible>;
 

@@ -13,12 +13,10 @@ use proto::v1::Ingress;
 use proto::v1::object::Object as Any;
 use rpc::v1::{Desired, ServiceView, item};
 
-use super::super::references::References;
-use super::super::updates::secret_keys;
 use super::certificates::Certificates;
 use super::ranked::Edit;
 use super::routes::{PortName, Route, Routes};
-use crate::configs::key_of;
+use crate::references::{References, secret_key, secret_keys};
 
 /// The current configuration. A clone shares its memory with the original.
 #[derive(Clone, Debug, Default)]
@@ -235,7 +233,7 @@ impl TableBuilder {
             self.table.certificates.remove_secret(key);
         }
         for secret in message.secrets {
-            secrets.push(key_of(secret.metadata.as_ref()));
+            secrets.push(secret_key(secret.metadata.as_ref()));
             self.table.certificates.insert_secret(secret);
         }
         for key in secrets.iter().filter(|key| !self.secrets.contains(key)) {

@@ -26,7 +26,7 @@ mod sockets;
 mod zone;
 
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{fmt, io};
@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::{gateway, name_server};
-use crate::node::{ClusterFacts, Node};
+use crate::node::ClusterFacts;
 use crate::objects::Services;
 use control::Client;
 use listen::Listeners;
@@ -67,12 +67,12 @@ pub(crate) fn holders(port: u16) -> Vec<String> {
 
 /// Keeps a DNS process running and up to date. `reached` receives the revision that its responses reflect.
 pub(crate) async fn run(
-    node: Arc<Node>,
+    run_dir: PathBuf,
+    mut facts: watch::Receiver<Option<ClusterFacts>>,
     services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let directory = node.settings.run_dir.join("dns");
-    let mut facts = node.cluster.clone();
+    let directory = run_dir.join("dns");
     let mut supervisor = Supervisor {
         services,
         reached,

@@ -19,7 +19,6 @@ use crate::network::firewall::run as execute;
 use crate::network::nft::{Alarm, Data, Named, Netfilter, News, OWN, POLICY};
 use crate::network::pod::host_name;
 use crate::network::{Network, NetworkConfig, NetworkError, Peer};
-use crate::node::Node;
 use crate::objects::Services;
 
 /// Pause between two attempts. It also limits repairs while another program keeps changing the tables.
@@ -353,11 +352,10 @@ impl<'a> Difference<'a> {
 
 /// Enforces policies on the node's current network, which may appear later or be replaced.
 pub(crate) async fn run(
-    node: Arc<Node>,
+    mut network: watch::Receiver<Option<Arc<Network>>>,
     mut services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let mut network = node.network_changes();
     loop {
         let current: Option<Arc<Network>> = network.borrow_and_update().clone();
         let keep = async {

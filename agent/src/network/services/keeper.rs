@@ -18,8 +18,7 @@ use super::{Change, Table};
 use crate::network::firewall::{removal, run as execute};
 use crate::network::front::{Flow, Front, read_endpoint};
 use crate::network::nft::{Alarm, Data, Entry, Netfilter, News, SERVICES, unless_gone};
-use crate::network::{NetworkConfig, NetworkError, Protocol};
-use crate::node::Node;
+use crate::network::{Network, NetworkConfig, NetworkError, Protocol};
 use crate::objects::Services;
 
 /// Pause between two attempts. It also limits repairs while another program keeps changing the table.
@@ -29,11 +28,11 @@ const TRANSACTION_ELEMENTS: usize = 1000;
 
 /// Runs `keep` on the node's current network, which may appear later or be replaced.
 pub(crate) async fn run(
-    node: Arc<Node>,
+    node_name: String,
+    mut network: watch::Receiver<Option<Arc<Network>>>,
     services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let mut network = node.network_changes();
     loop {
         let config = network
             .borrow_and_update()
@@ -41,7 +40,7 @@ pub(crate) async fn run(
             .map(|network| network.config.clone());
         let serve = async {
             match &config {
-                Some(config) => keep(config, &node.name, services.clone(), &reached).await,
+                Some(config) => keep(config, &node_name, services.clone(), &reached).await,
                 None => std::future::pending().await,
             }
         };

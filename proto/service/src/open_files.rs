@@ -1,12 +1,12 @@
-//! The agent's limit of open files. Each pod needs several, and its start fails without them, so the agent uses the highest limit
-//! allowed. Containers have their own limit (`runtime::defaults::open_files`).
+//! The limit of open files. The agent needs several for each pod, and the ingress proxy for each client, so both use the highest
+//! limit allowed. Containers have their own limit (`runtime::defaults::open_files`).
 
 use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the soft limit to the hard one (getrlimit(2)).
-pub(crate) fn raise_open_files() -> io::Result<()> {
+pub fn raise_open_files() -> io::Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let all = Rlimit {
         current: maximum,

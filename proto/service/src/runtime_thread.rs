@@ -14,14 +14,14 @@ const BLOCKING_THREAD_IDLE: Duration = Duration::from_secs(2);
 
 /// The handle of such a thread. Dropping it cancels the work.
 #[derive(Debug)]
-pub(crate) struct Apart {
+pub struct Apart {
     _stop: oneshot::Sender<Infallible>,
     ended: oneshot::Receiver<Infallible>,
 }
 
 impl Apart {
     /// Starts a thread that runs `work`.
-    pub(crate) fn start<F>(name: &str, work: impl FnOnce() -> F + Send + 'static) -> io::Result<Self>
+    pub fn start<F>(name: &str, work: impl FnOnce() -> F + Send + 'static) -> io::Result<Self>
     where
         F: Future<Output = ()>,
     {
@@ -46,7 +46,7 @@ impl Apart {
     }
 
     /// Resolves when the work has returned or panicked.
-    pub(crate) async fn ended(&mut self) {
+    pub async fn ended(&mut self) {
         // The receive fails once the thread has dropped the sender.
         if let Ok(never) = (&mut self.ended).await {
             match never {}
