@@ -16,11 +16,11 @@ use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use service::log::Log;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Threads for work that waits for the disk: pulls, imports, the ledger. More of it queues.
+/// Threads for blocking disk work: pulls, imports and the ledger. Further work is queued.
 const BLOCKING_THREADS_MAX: usize = 32;
-/// How long such a thread is kept for the next work: an idle agent has none.
+/// How long an idle blocking thread is kept. An idle agent has none.
 const BLOCKING_THREAD_IDLE: Duration = Duration::from_secs(2);
-/// Where `join` leaves what the unit runs with.
+/// The directories that the systemd unit uses, and into which `join` writes by default.
 const DATA_DIR: &str = "/var/lib/bulkhead/agent";
 const CONFIG_DIR: &str = "/etc/bulkhead";
 const UNIT: &str = "bulkhead-agent.service";
@@ -35,49 +35,49 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Join this machine to a cluster as a node, and start the agent where it is installed as a service
+    /// Join this machine to a cluster as a node, and start the agent if its systemd service is installed
     Join(JoinArgs),
     /// Run the agent
     Run(RunArgs),
-    /// Serve Ingresses: the agent starts it
+    /// Run the ingress proxy (started by the agent)
     #[command(hide = true)]
     Ingress {
-        /// Where it stays, with nothing in it that it could read
+        /// Empty directory that becomes the proxy's root directory
         directory: PathBuf,
     },
-    /// Serve DNS to the node's pods: the agent starts it
+    /// Run the DNS server for the node's pods (started by the agent)
     #[command(hide = true)]
     Dns {
         /// Directory of its control socket
         directory: PathBuf,
     },
-    /// Mount a share of an NFS server: the agent starts it
+    /// Mount an NFS export (started by the agent)
     #[command(hide = true)]
     Share {
-        /// The directory on which it is mounted
+        /// Mount point
         target: PathBuf,
-        /// Name or address of the server
+        /// Host name or address of the NFS server
         server: String,
-        /// What the server exports
+        /// Exported path on the server
         path: String,
-        /// Options of the mount
+        /// Mount options
         #[arg(last = true)]
         options: Vec<String>,
     },
     /// Write the manual pages
     #[command(hide = true)]
     Manual {
-        /// Where to
+        /// Output directory
         directory: PathBuf,
     },
 }
 
 #[derive(Args)]
 struct Directories {
-    /// Ledger, images and volumes of this node
+    /// Directory for this node's ledger, images and volumes
     #[arg(long, env = "BULKHEAD_DATA_DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
-    /// Identity of this node, credentials of registries
+    /// Directory for this node's certificate and registry settings
     #[arg(long, env = "BULKHEAD_CONFIG_DIR", default_value = CONFIG_DIR)]
     config_dir: PathBuf,
 }
@@ -86,16 +86,16 @@ struct Directories {
 struct JoinArgs {
     #[command(flatten)]
     directories: Directories,
-    /// HOST:PORT of the API of controllers, separated by commas
+    /// API addresses of the controllers as HOST:PORT, separated by commas
     #[arg(long, env = "BULKHEAD_SERVER", value_delimiter = ',', required = true)]
     server: Vec<String>,
-    /// A token from `ctl token create --role node`
+    /// Join token from `ctl token create --role node`
     #[arg(long, env = "BULKHEAD_TOKEN", hide_env_values = true)]
     token: String,
     /// Name of this node in the cluster [default: the machine's host name]
     #[arg(long, env = "BULKHEAD_NAME")]
     name: Option<String>,
-    /// Label of this node; may be given several times
+    /// Label for this node; can be repeated
     #[arg(long, env = "BULKHEAD_LABEL", value_name = "KEY=VALUE", value_parser = parse_label, value_delimiter = ',')]
     label: Vec<(String, String)>,
 }
@@ -104,37 +104,37 @@ struct JoinArgs {
 struct RunArgs {
     #[command(flatten)]
     directories: Directories,
-    /// Volatile files
+    /// Directory for sockets and other runtime files
     #[arg(long, env = "BULKHEAD_RUN_DIR", default_value = "/run/bulkhead")]
     run_dir: PathBuf,
-    /// Logs of pods
+    /// Directory for pod logs
     #[arg(long, env = "BULKHEAD_LOG_DIR", default_value = "/var/log/bulkhead")]
     log_dir: PathBuf,
-    /// The cgroup below which pods have theirs, in every hierarchy
+    /// Parent cgroup of all pods, in every hierarchy
     #[arg(long, env = "BULKHEAD_CGROUP_PARENT", default_value = "/bulkhead", value_parser = parse_cgroup)]
     cgroup_parent: PathBuf,
-    /// IPv4 address by which other nodes reach this one [default: the one that reaches the controllers]
+    /// IPv4 address at which other nodes reach this node [default: the source address of connections to the controllers]
     #[arg(long, env = "BULKHEAD_NODE_ADDRESS", value_parser = parse_address)]
     node_address: Option<MaybeAddress>,
-    /// Path of bulkhead-runtime [default: beside this program]
+    /// Path of bulkhead-runtime [default: in the directory of this program]
     #[arg(long, env = "BULKHEAD_RUNTIME")]
     runtime: Option<PathBuf>,
-    /// Name of the pods' bridge
+    /// Name of the pod network's bridge
     #[arg(long, env = "BULKHEAD_BRIDGE", default_value = "bulkhead0", value_parser = parse_interface)]
     bridge: String,
-    /// How packets travel between nodes
+    /// Transport for pod traffic between nodes
     #[arg(long, env = "BULKHEAD_BACKEND", value_enum, default_value_t = BackendArg::Vxlan)]
     backend: BackendArg,
-    /// Where metrics and health are served
+    /// Listen address for metrics and health checks
     #[arg(long, env = "BULKHEAD_METRICS_ADDRESS", default_value = "127.0.0.1:7481")]
     metrics_address: SocketAddr,
-    /// What this node has for pods besides cpu and memory, as example.com/gpu=2; may be given several times
+    /// Extended resource that this node offers, such as example.com/gpu=2; can be repeated
     #[arg(long, env = "BULKHEAD_RESOURCE", value_name = "NAME=COUNT", value_parser = parse_resource, value_delimiter = ',')]
     resource: Vec<(String, u32)>,
-    /// With less than this the node takes no pods and evicts some; what is not named is not looked at
+    /// Hard eviction thresholds: below them the node accepts no new pods and evicts running ones; omitted signals are not checked
     #[arg(long, env = "BULKHEAD_EVICTION_HARD", value_name = "SIGNAL<AMOUNT,...", default_value = Thresholds::USUAL)]
     eviction_hard: Thresholds,
-    /// How long the node takes no pods after it was last short of something
+    /// How long the node keeps refusing new pods after memory or disk pressure has ended
     #[arg(
         long,
         env = "BULKHEAD_PRESSURE_SECONDS",
@@ -146,9 +146,9 @@ struct RunArgs {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum BackendArg {
-    /// UDP tunnels
+    /// VXLAN tunnels over UDP
     Vxlan,
-    /// Plain routes; all nodes must be on one link
+    /// Plain routes; all nodes must be on one layer 2 network
     HostGw,
 }
 
@@ -169,18 +169,21 @@ fn parse_address(text: &str) -> Result<MaybeAddress, String> {
 fn parse_resource(text: &str) -> Result<(String, u32), String> {
     let (name, count) = text
         .split_once('=')
-        .ok_or("expected NAME=COUNT, as example.com/gpu=2")?;
+        .ok_or("expected NAME=COUNT, such as example.com/gpu=2")?;
     model::extended::check(name).map_err(|why| format!("the name {why}"))?;
     let count = count
         .parse()
-        .map_err(|_| format!("`{count}` is no whole number from 0 to {}", u32::MAX))?;
+        .map_err(|_| format!("`{count}` is not an integer from 0 to {}", u32::MAX))?;
     Ok((name.to_owned(), count))
 }
 
-/// Each once, and not too many.
+/// Collects the `--resource` flags. Fails on a duplicate name or too many resources.
 fn resources(given: Vec<(String, u32)>) -> anyhow::Result<BTreeMap<String, u32>> {
     let most = model::extended::KINDS_MAX;
-    anyhow::ensure!(given.len() <= most, "--resource: at most {most} are possible");
+    anyhow::ensure!(
+        given.len() <= most,
+        "--resource: at most {most} resources are allowed"
+    );
     let mut all = BTreeMap::new();
     for (name, count) in given {
         anyhow::ensure!(!all.contains_key(&name), "--resource: {name} is given twice");
@@ -203,7 +206,7 @@ fn parse_cgroup(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Interface names have at most fifteen characters; the tunnel's is the bridge's with three more.
+/// Validates a bridge name. Interface names have at most 15 characters, and tunnel names append three to the bridge's.
 fn parse_interface(text: &str) -> Result<String, String> {
     let good = (1..=12).contains(&text.len())
         && text
@@ -220,7 +223,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     let log = service::log::begin("info");
     if let Err(cause) = sys::memory::keep_small() {
-        tracing::warn!(%cause, "the allocator keeps what it likes");
+        tracing::warn!(%cause, "failed to tune the allocator; the agent may use more memory");
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -231,7 +234,7 @@ fn main() -> ExitCode {
         .context("failed to start the runtime")
         .and_then(|runtime| {
             let done = runtime.block_on(carry_out(cli.verb, log));
-            // A pull that waits for the disk is not waited for: what it made is cleared away at the next start.
+            // Do not wait for a pull that is blocked on the disk. The next start removes its partial files.
             runtime.shutdown_background();
             done
         });
@@ -267,7 +270,7 @@ async fn carry_out(verb: Verb, log: Log) -> anyhow::Result<()> {
             };
             let identity = join(&request).await?;
             println!("joined as node {}", identity.name);
-            // The unit runs with these directories; whoever has others has a way of their own to run it.
+            // The systemd unit uses the default directories, so it cannot run an agent that joined with other ones.
             let installed =
                 request.data_dir == Path::new(DATA_DIR) && request.config_dir == Path::new(CONFIG_DIR);
             if installed && service::manager::start(UNIT)? {

@@ -118,7 +118,7 @@ impl<'a, R: Read> Entry<'a, R> {
             let Some(block) = blocks.next()?.filter(|block| block.iter().any(|byte| *byte != 0)) else {
                 return match head {
                     0 => Ok(None),
-                    _ => Err(damaged("it ends with the extensions of an entry that is missing")),
+                    _ => Err(damaged("the archive ends after an extension header")),
                 };
             };
             let header = Header::from_byte_slice(&block).clone();
@@ -373,7 +373,7 @@ fn damaged(reason: &str) -> io::Error {
 fn number(value: &[u8]) -> io::Result<u64> {
     let text = str::from_utf8(value).ok();
     text.and_then(|text| text.parse().ok())
-        .ok_or_else(|| damaged("a number of a pax header is none"))
+        .ok_or_else(|| damaged("a pax header contains an invalid number"))
 }
 
 /// Parses the records of a pax header.

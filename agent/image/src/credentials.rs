@@ -164,7 +164,7 @@ fn is_for(place: &str, image: &Reference) -> bool {
         && image.repository.starts_with(path)
 }
 
-/// Whether a part of a name is as a pattern has it.
+/// Whether one label of a host name matches a pattern with `*` wildcards.
 fn fits<'a>(pattern: &str, text: &'a str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else {
         return pattern.eq_ignore_ascii_case(text);

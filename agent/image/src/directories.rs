@@ -92,7 +92,7 @@ impl<'a> Directories<'a> {
         self.bytes += path.as_os_str().len() + size_of::<(PathBuf, Timespec)>();
         if self.bytes > DIRECTORIES_BYTES_MAX {
             return Err(UnpackError::TooLarge {
-                reason: format!("more than {DIRECTORIES_BYTES_MAX} bytes of names of directories"),
+                reason: format!("more than {DIRECTORIES_BYTES_MAX} bytes of directory names"),
             });
         }
         Ok(())
@@ -282,7 +282,7 @@ fn copy(from: OwnedFd, to: OwnedFd) -> Result<(), Errno> {
         tv_nsec: nanoseconds,
     };
     let times = Timestamps {
-        last_access: time(stat.st_atime, stat.st_atime_nsec as i64), // below a billion
+        last_access: time(stat.st_atime, stat.st_atime_nsec as i64), // nanoseconds always fit an i64
         last_modification: time(stat.st_mtime, stat.st_mtime_nsec as i64),
     };
     futimens(&to, &times)

@@ -35,7 +35,7 @@ pub(super) fn attributes<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<
         Ok(id) if id <= ID_MAX => Ok(id),
         _ => Err(UnpackError::Refused {
             path: shown.to_owned(),
-            reason: format!("its owner {id} is beyond {ID_MAX}, the last id of a file"),
+            reason: format!("its owner ID {id} exceeds the maximum, {ID_MAX}"),
         }),
     };
     // Some builders leave numeric fields blank, which Go's archive/tar reads as zero (strconv.go, `parseOctal`).
@@ -90,7 +90,7 @@ pub(super) fn inside(path: &Path, shown: &Path) -> Result<PathBuf, UnpackError> 
             Component::Normal(name) => clean.push(name),
             Component::ParentDir if clean.pop() => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(refused("its name leaves the root by `..`"));
+                return Err(refused("its path escapes the root through `..`"));
             }
         }
     }
@@ -102,7 +102,7 @@ pub(super) fn link_name<R: io::Read>(entry: &Entry<R>, shown: &Path) -> Result<O
         Some(name) if !name.is_empty() && !name.as_bytes().contains(&0) => Ok(name.to_owned()),
         _ => Err(UnpackError::Refused {
             path: shown.to_owned(),
-            reason: "a link to nothing".to_owned(),
+            reason: "its link target is empty or invalid".to_owned(),
         }),
     }
 }

@@ -40,7 +40,7 @@ pub enum HttpError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The TLS handshake failed, or the certificate is not trusted.
-    #[error("no TLS with {host}")]
+    #[error("TLS handshake with {host} failed")]
     Tls {
         /// Host and port.
         host: String,
@@ -48,7 +48,7 @@ pub enum HttpError {
         source: io::Error,
     },
     /// The configured proxy refused the tunnel.
-    #[error("the proxy {proxy} answers {status} when it is asked for {host}")]
+    #[error("the proxy {proxy} returned {status} for a tunnel to {host}")]
     Proxy {
         /// The proxy.
         proxy: String,
@@ -58,7 +58,7 @@ pub enum HttpError {
         host: String,
     },
     /// The connection closed prematurely.
-    #[error("{host} broke off")]
+    #[error("the connection to {host} was interrupted")]
     Broken {
         /// Host and port.
         host: String,
@@ -66,7 +66,7 @@ pub enum HttpError {
         source: hyper::Error,
     },
     /// The response timed out or arrived too slowly.
-    #[error("{host} took more than {seconds} s to answer")]
+    #[error("{host} took more than {seconds} s to respond")]
     Slow {
         /// Host and port.
         host: String,
@@ -74,7 +74,7 @@ pub enum HttpError {
         seconds: u64,
     },
     /// The response exceeds its size limit.
-    #[error("{host} sends more than {most} bytes of what is never so long")]
+    #[error("the response of {host} exceeds the limit of {most} bytes")]
     TooLong {
         /// Host and port.
         host: String,
@@ -82,13 +82,13 @@ pub enum HttpError {
         most: u64,
     },
     /// The request exceeded the redirect limit.
-    #[error("{url} leads from one redirect to the next")]
+    #[error("too many redirects for {url}")]
     Redirects {
         /// The original URL.
         url: Uri,
     },
     /// A URL is not a valid HTTP URL.
-    #[error("`{url}` is no URL to go to")]
+    #[error("`{url}` is not a valid HTTP URL")]
     Url {
         /// The invalid URL.
         url: String,

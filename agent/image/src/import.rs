@@ -119,7 +119,7 @@ impl Store {
         let Manifest::Index(entries) = Manifest::parse(&parts.bytes("index.json")?, "", what)? else {
             return Err(ImageError::Invalid {
                 what: what(),
-                reason: "it is no index".to_owned(),
+                reason: "it is not an image index".to_owned(),
             }
             .into());
         };

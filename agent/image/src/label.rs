@@ -21,7 +21,7 @@ pub(super) fn label(store: &Path) -> Result<(), ImageError> {
             // A file system without label support uses one label for all of its files.
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
             Err(rustix::io::Errno::INVAL) => {
-                tracing::warn!("SELinux's policy has no container_ro_file_t: see deploy/selinux");
+                tracing::warn!("the SELinux policy does not define container_ro_file_t; see deploy/selinux");
             }
             Err(error) => return Err(ImageError::io("label", &path)(error.into())),
         }

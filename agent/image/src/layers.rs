@@ -61,7 +61,7 @@ fn places(diff_ids: &[Digest]) -> [Digest; 2] {
             [on_any, all.join(" ")].map(|text| Digest::of(text.as_bytes()))
         }
         [only] => [only.clone(), only.clone()],
-        _ => unreachable!("a layer has a diff id"),
+        _ => unreachable!("callers pass at least one diff ID"),
     }
 }
 
@@ -151,7 +151,7 @@ impl Store {
         let name = check(&read, expected)?;
         let unpacked = read.unpacked;
         if unpacked.devices_left_out > 0 {
-            tracing::info!(layer = %read.diff_id, devices = unpacked.devices_left_out, "device nodes of the layer were left out");
+            tracing::info!(layer = %read.diff_id, devices = unpacked.devices_left_out, "skipped the device nodes of a layer");
         }
         if !is_marked {
             rustix::fs::syncfs(&root).map_err(|error| ImageError::io("sync", directory)(error.into()))?;
@@ -167,7 +167,7 @@ impl Store {
             {
                 fs::remove_dir_all(directory).map_err(ImageError::io("remove", directory))?;
             }
-            other => other.map_err(ImageError::io("put in place", &path))?,
+            other => other.map_err(ImageError::io("publish", &path))?,
         }
         match is_marked {
             true => self.unsynced.insert(name.clone()),
@@ -219,7 +219,7 @@ fn check(read: &Layer, expected: Option<Expected>) -> Result<Digest, ImageError>
         }),
         _ => Ok(()),
     };
-    same("the layer as it was sent", &read.blob, expected.blob)?;
+    same("the layer's blob", &read.blob, expected.blob)?;
     same("the unpacked layer", &read.diff_id, expected.diff_ids.last())?;
     let [on_any, on_these] = places(expected.diff_ids);
     Ok(if read.unpacked.leans { on_these } else { on_any })
@@ -228,7 +228,7 @@ fn check(read: &Layer, expected: Option<Expected>) -> Result<Digest, ImageError>
 pub(super) fn check_layers(what: &str, diff_ids: usize, layers: usize) -> Result<(), ImageError> {
     if diff_ids != layers || layers > LAYERS_MAX {
         let reason = format!(
-            "{layers} layers and {diff_ids} diff ids; both must be the same and at most {LAYERS_MAX}"
+            "{layers} layers and {diff_ids} diff ids; the counts must be equal and at most {LAYERS_MAX}"
         );
         return Err(ImageError::Invalid {
             what: format!("image {what}"),

@@ -260,13 +260,17 @@ fn a_directory_without_an_entry_is_the_one_below() {
         true,
     )
     .unwrap();
-    assert!(read.unpacked.leans, "on another layer it would be another one");
+    assert!(read.unpacked.leans, "the result depends on the lower layer");
     let of = |path: &str| {
         let meta = fs::metadata(upper.join(path)).unwrap();
         (meta.mode() & 0o7777, meta.uid(), meta.gid())
     };
     assert_eq!(of("home/app"), (0o2770, 1000, 70_000));
-    assert_eq!(of("home/app/x"), (0o755, 0, 0), "there was none");
+    assert_eq!(
+        of("home/app/x"),
+        (0o755, 0, 0),
+        "no lower directory to inherit from"
+    );
     let meta = fs::metadata(upper.join("home/app")).unwrap();
     assert_eq!((meta.mtime(), meta.mtime_nsec()), (9, 8));
     let mut value = [0; 4];

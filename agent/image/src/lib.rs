@@ -1,5 +1,8 @@
 //! The node's image store: content-addressed, unpacked layers from pulls and imports.
 //!
+//! [`Store`] is the entry point. It pulls from OCI registries with the settings in [`Registries`], imports archives, and removes unused
+//! layers. It knows nothing about pods and mounts nothing: the agent decides which images to keep, and the runtime mounts the layers.
+//!
 //! ```text
 //! images.json               maps references to images; replaced atomically and synced
 //! blobs/sha256/HEX          image configurations
@@ -97,7 +100,7 @@ pub enum ImageError {
         source: UnpackError,
     },
     /// Content does not match its digest.
-    #[error("{what} has the digest {found}, not {expected} as it should")]
+    #[error("{what} has the digest {found}, expected {expected}")]
     Mismatch {
         /// The object that was verified.
         what: String,

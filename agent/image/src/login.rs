@@ -108,7 +108,7 @@ pub(super) fn bearer(token: &str) -> Result<HeaderValue, String> {
 
 fn header(text: &str) -> Result<HeaderValue, String> {
     let mut value =
-        HeaderValue::from_str(text).map_err(|_| "the token has characters that none has".to_owned())?;
+        HeaderValue::from_str(text).map_err(|_| "the token contains invalid characters".to_owned())?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -122,7 +122,7 @@ pub(super) fn token_call(challenge: &Challenge, repository: &str, login: &Login)
     let realm = parameter("realm").ok_or("the registry names no token service")?;
     let url = |text: &str| match text.parse::<Uri>() {
         Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some() => Ok(url),
-        _ => Err(format!("`{realm}` is no URL of a token service")),
+        _ => Err(format!("`{realm}` is not a valid token service URL")),
     };
     let own = format!("repository:{repository}:pull");
     let scope = parameter("scope").unwrap_or(&own);
@@ -179,7 +179,7 @@ pub(super) fn token_of(answer: &[u8]) -> Result<HeaderValue, String> {
     let answer: Answer = serde_json::from_slice(answer).map_err(|error| error.to_string())?;
     let mut tokens = [answer.access_token, answer.token].into_iter().flatten();
     let token = tokens.find(|token| !token.is_empty());
-    bearer(&token.ok_or("there is no token in it")?)
+    bearer(&token.ok_or("it contains no token")?)
 }
 
 #[cfg(test)]

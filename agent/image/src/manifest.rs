@@ -85,12 +85,12 @@ impl Manifest {
         let told = [&*read.media_type, media_type].map(is_index_type);
         if told.contains(&Some(!is_index)) {
             return refused(
-                "what it is and what it is called differ: an index, or the manifest of one image",
+                "its media type and its content disagree on whether it is an index or an image manifest",
             );
         }
         match (read.manifests, read.config, read.layers, read.fs_layers) {
             (Some(_), Some(_), ..) | (Some(_), _, Some(_), _) | (Some(_), .., Some(_)) => {
-                refused("it is an index and the manifest of one image at once")
+                refused("it is both an index and an image manifest")
             }
             (Some(manifests), ..) => Ok(Self::Index(manifests)),
             (None, Some(config), Some(mut layers), _) => {
@@ -100,8 +100,10 @@ impl Manifest {
                 }
                 Ok(Self::Image(Image { config, layers }))
             }
-            (None, .., Some(_)) => refused("it has the first schema, which is no longer read: push it anew"),
-            _ => refused("it is no manifest of an image: `config` and `layers`, or `manifests`, are missing"),
+            (None, .., Some(_)) => {
+                refused("Docker schema 1 is not supported; push the image again with a current tool")
+            }
+            _ => refused("it is not an image manifest: it needs `config` and `layers`, or `manifests`"),
         }
     }
 }

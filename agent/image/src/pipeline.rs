@@ -77,7 +77,7 @@ impl LayerTask {
         blob: &Digest,
         size: u64,
     ) -> Result<Unpacked, ImageError> {
-        // This thread outlives a cancelled pull, and with it the pull's own hold.
+        // This thread can outlive a cancelled pull, so it pins the layers itself.
         let _hold = store.hold(&self.progress.places);
         let path = store.partial(blob);
         file.rewind().map_err(ImageError::io("read", &path))?;
@@ -93,7 +93,7 @@ impl LayerTask {
 }
 
 impl Pull<'_> {
-    /// Brings all layers of an image into the store. The caller holds them against garbage collection.
+    /// Brings all layers of an image into the store. The caller pins them against garbage collection.
     pub(super) async fn layers(
         &self,
         layers: &[Descriptor],

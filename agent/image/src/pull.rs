@@ -51,7 +51,7 @@ pub enum PullError {
     },
     /// The registry denied access.
     #[error(
-        "{registry} refuses: not authorized to pull {reference}; name a Secret with its credentials in imagePullSecrets, or write them \
+        "{registry} denied access: not authorized to pull {reference}; name a Secret with credentials in imagePullSecrets, or add them \
          to registries/config.json of the node"
     )]
     Unauthorized {
@@ -405,7 +405,7 @@ impl Pull<'_> {
         let stack = self.layers(&manifest.layers, diff_ids).await?;
         let store = Arc::clone(self.store);
         let add = move || {
-            // The pull's own hold ends early if the pull is cancelled.
+            // Cancelling the pull releases its own pin while this closure still runs.
             let _hold = store.hold(&stack.names);
             let record = store.record(digest.to_string(), Digest::of(&config), stack)?;
             store.add(&name, record, &config)

@@ -19,7 +19,7 @@ async fn only_what_is_missing_is_fetched() {
     let server = Server::start(Box::new(move |asked| held.lock().unwrap().reply(asked))).await;
     let node = Node::new();
     let image = node.pull(&server).await.unwrap();
-    assert_eq!(image.digest, first_digest, "that of the index, which the tag has");
+    assert_eq!(image.digest, first_digest, "the tag resolves to the index");
     assert_eq!(
         server.received().len(),
         6,
@@ -242,7 +242,10 @@ async fn a_pods_credentials_go_before_the_nodes_and_each_is_tried() {
     let node = Node::new();
     node.pull_by(&server, &of(&["bad", "good"])).await.unwrap();
     let refused = node.pull_by(&server, &of(&["bad"])).await;
-    assert!(refused.is_err(), "what others have pulled is not for all");
+    assert!(
+        refused.is_err(),
+        "a cached image still requires valid credentials"
+    );
     node.logins(login("good"));
     node.pull_by(&server, &of(&["bad"])).await.unwrap();
 }
@@ -253,10 +256,10 @@ async fn a_token_service_that_fails_is_named() {
         (
             500,
             "out of order",
-            "answers 500 Internal Server Error: out of order",
+            "returned 500 Internal Server Error: out of order",
         ),
-        (200, "{}", "there is no token in it"),
-        (200, "<html>", "is unusable"),
+        (200, "{}", "it contains no token"),
+        (200, "<html>", "invalid response from"),
     ] {
         let tokens = Server::start(Box::new(move |_| Reply::new(status, body))).await;
         let realm = tokens.host.clone();
@@ -285,10 +288,10 @@ async fn a_registry_is_asked_again_when_it_said() {
     .await;
     let node = Node::new();
     let refused = node.refusal(&server).await;
-    assert!(refused.contains("again in 3600 s"), "{refused}");
+    assert!(refused.contains("retry in 3600 s"), "{refused}");
     assert_eq!(server.received().len(), 2);
     let refused = node.refusal(&server).await;
-    assert!(refused.contains("asked too often"), "{refused}");
+    assert!(refused.contains("rate limit"), "{refused}");
     assert_eq!(server.received(), Vec::<String>::new());
     // The rate limit for anonymous pulls does not apply to an authenticated pull.
     node.logins(json!({&server.host: {"username": "me", "password": "word"}}));
@@ -303,7 +306,10 @@ async fn answers_without_an_end_are_given_up() {
     };
     let server = Server::start(Box::new(move |_| endless(200))).await;
     let refused = Node::new().refusal(&server).await;
-    assert!(refused.contains("sends more than 4194304 bytes"), "{refused}");
+    assert!(
+        refused.contains("exceeds the limit of 4194304 bytes"),
+        "{refused}"
+    );
 
     let server = Server::start(Box::new(move |_| endless(500))).await;
     let refused = Node::new().refusal(&server).await;
@@ -316,7 +322,10 @@ async fn answers_without_an_end_are_given_up() {
     }))
     .await;
     let refused = Node::new().refusal(&server).await;
-    assert!(refused.contains("sends more than 1048576 bytes"), "{refused}");
+    assert!(
+        refused.contains("exceeds the limit of 1048576 bytes"),
+        "{refused}"
+    );
 
     let mut content = Content::default();
     let image = content.image(&[tar_of(&[("a", b"1")])]);
@@ -327,7 +336,10 @@ async fn answers_without_an_end_are_given_up() {
     }))
     .await;
     let refused = Node::new().refusal(&server).await;
-    assert!(refused.contains("another size"), "{refused}");
+    assert!(
+        refused.contains("differs from the size in its manifest"),
+        "{refused}"
+    );
 }
 
 #[tokio::test]

@@ -71,7 +71,10 @@ async fn a_failed_mirror_is_skipped_and_a_mirror_gets_only_its_own_credentials()
     write(&node, "registries.yaml", &mirrors);
     let error = node.refusal(&origin).await;
     for server in [&empty, &mirror, &origin] {
-        assert!(error.contains(&format!("{} refuses", server.host)), "{error}");
+        assert!(
+            error.contains(&format!("{} denied access", server.host)),
+            "{error}"
+        );
     }
 
     let mut credentials = Credentials::default();

@@ -51,7 +51,7 @@ pub enum RegistryError {
     #[error(transparent)]
     Http(#[from] HttpError),
     /// The registry returned an error status.
-    #[error("{host} answers {status}{message}")]
+    #[error("{host} returned {status}{message}")]
     Refused {
         /// The server.
         host: String,
@@ -67,7 +67,7 @@ pub enum RegistryError {
         host: String,
     },
     /// The token service returned an error status.
-    #[error("its token service at {host} answers {status}{message}")]
+    #[error("its token service at {host} returned {status}{message}")]
     TokenService {
         /// The service.
         host: String,
@@ -77,13 +77,13 @@ pub enum RegistryError {
         message: String,
     },
     /// The token, or the input for the token request, is invalid.
-    #[error("no token from its token service: {reason}")]
+    #[error("cannot get a token from its token service: {reason}")]
     Token {
         /// The reason why it is invalid.
         reason: String,
     },
     /// The registry has rate-limited this node.
-    #[error("{host} has been asked too often: it wants to be asked again in {} s", .wait.as_secs())]
+    #[error("the rate limit of {host} is exceeded; retry in {} s", .wait.as_secs())]
     Later {
         /// The server.
         host: String,
@@ -91,7 +91,7 @@ pub enum RegistryError {
         wait: Duration,
     },
     /// A blob's size differs from the size in the manifest.
-    #[error("{host} sends another size of {blob} than its manifest announces")]
+    #[error("the size of blob {blob} from {host} differs from the size in its manifest")]
     Size {
         /// The server.
         host: String,
@@ -99,7 +99,7 @@ pub enum RegistryError {
         blob: String,
     },
     /// Writing the blob to the node's disk failed.
-    #[error("failed to write what came")]
+    #[error("failed to write the download to disk")]
     Write {
         /// Cause.
         source: io::Error,
@@ -230,7 +230,7 @@ impl Registry {
                         let (host, blob) = (self.host(), blob.digest.to_string());
                         return Err(came.err().unwrap_or(RegistryError::Size { host, blob }));
                     }
-                    tracing::debug!(blob = %blob.digest, have, size, "a download broke and goes on");
+                    tracing::debug!(blob = %blob.digest, have, size, "resuming an interrupted download");
                 }
             }
             // The first retry is immediate, because most failures affect only one connection.
@@ -411,7 +411,7 @@ impl Registry {
             });
         }
         let bytes = self.http.read(answer, TOKEN_BYTES_MAX).await?;
-        token_of(&bytes).map_err(|reason| token(format!("the answer of {host} is unusable: {reason}")))
+        token_of(&bytes).map_err(|reason| token(format!("invalid response from {host}: {reason}")))
     }
 
     /// Sends a request, and retries after a 429 or 503 response if the requested wait is short (RFC 6585, 4; RFC 9110, 10.2.3).

@@ -37,7 +37,7 @@ impl Store {
         if !status.success() {
             remove(&temporary)?;
             return Err(ImageError::io("copy", layer)(io::Error::other(format!(
-                "cp ended with {status}"
+                "cp failed with {status}"
             ))));
         }
         shift(&temporary, start, count, 0)?;
@@ -45,7 +45,7 @@ impl Store {
         fs::File::open(&temporary)
             .and_then(|copy| Ok(rustix::fs::syncfs(copy)?))
             .map_err(ImageError::io("sync", &temporary))?;
-        fs::rename(&temporary, &target).map_err(ImageError::io("put in place", &target))?;
+        fs::rename(&temporary, &target).map_err(ImageError::io("publish", &target))?;
         Ok(target)
     }
 
@@ -88,7 +88,7 @@ fn shift(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageE
     let failed = || ImageError::io("shift the owner of", path);
     let meta = fs::symlink_metadata(path).map_err(failed())?;
     if depth > DEPTH_MAX {
-        let message = format!("more than {DEPTH_MAX} directories in each other");
+        let message = format!("directories are nested deeper than {DEPTH_MAX} levels");
         return Err(failed()(io::Error::other(message)));
     }
     let shifted = |id: u32| {

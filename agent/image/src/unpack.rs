@@ -122,7 +122,7 @@ pub(super) fn unpack(
         bytes = bytes.saturating_add(entry.size);
         if bytes > limit {
             return Err(UnpackError::TooLarge {
-                reason: format!("{bytes} bytes and more from an archive of {compressed_bytes}"),
+                reason: format!("it expands from {compressed_bytes} bytes to at least {bytes} bytes"),
             });
         }
         target.directories.count()?;
@@ -215,7 +215,7 @@ impl Target<'_> {
                 }
             }
             other => {
-                let reason = format!("entries of type {:?} are not known", char::from(other.as_byte()));
+                let reason = format!("its type {:?} is not supported", char::from(other.as_byte()));
                 return Err(UnpackError::Refused { path: shown, reason });
             }
         }
@@ -339,7 +339,7 @@ impl Target<'_> {
         }
         let hidden = OsStr::from_bytes(hidden);
         if hidden.is_empty() || hidden == "." || hidden == ".." {
-            let reason = "a whiteout of no file".to_owned();
+            let reason = "the whiteout names no file".to_owned();
             return Err(UnpackError::Refused {
                 path: shown.to_owned(),
                 reason,

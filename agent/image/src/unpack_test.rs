@@ -481,7 +481,7 @@ fn no_layer_of_the_corpus_reaches_out_or_brings_what_it_may_not() {
 #[test]
 fn nothing_is_removed_of_what_is_mounted_in_a_tree() {
     if !nix::unistd::geteuid().is_root() {
-        skip::skip("nothing_is_removed_of_what_is_mounted_in_a_tree", "needs root");
+        skip::skip("remove_stops_at_a_mount_point", "needs root");
         return;
     }
     // Use a private mount namespace, so that the mount disappears with the thread.

@@ -41,7 +41,7 @@ impl Greeting {
     fn of(letter: u8) -> io::Result<Self> {
         let all = [Self::Serve, Self::GoOn, Self::HandOver];
         let found = all.into_iter().find(|greeting| greeting.letter() == letter);
-        found.ok_or_else(|| io::Error::other("an unknown word of another version"))
+        found.ok_or_else(|| io::Error::other("unknown greeting; the peer may run another version"))
     }
 }
 
@@ -68,7 +68,8 @@ pub async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<OwnedFd>)
 
 /// Returns the sockets for HTTP and HTTPS, in this order.
 pub fn both(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
-    <[OwnedFd; PORTS]>::try_from(ports).map_err(|_| io::Error::other("other ports than two were handed over"))
+    <[OwnedFd; PORTS]>::try_from(ports)
+        .map_err(|_| io::Error::other("the handover did not contain exactly two sockets"))
 }
 
 /// Sends a message, and waits for its acknowledgement.
@@ -78,7 +79,7 @@ pub async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Result<()> 
     let length = length.filter(|_| bytes.len() <= MESSAGE_BYTES_MAX);
     let length = length.ok_or_else(|| {
         io::Error::other(format!(
-            "Ingresses, their Services and certificates have {} bytes together, and at most {MESSAGE_BYTES_MAX} are served",
+            "Ingresses, their Services and certificates total {} bytes, the limit is {MESSAGE_BYTES_MAX}",
             bytes.len()
         ))
     })?;
@@ -95,7 +96,7 @@ pub async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
         Err(error) => return Err(error),
     };
     if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::other("a message that is too large"));
+        return Err(io::Error::other("the agent's message exceeds the size limit"));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;

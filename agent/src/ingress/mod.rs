@@ -8,7 +8,7 @@
 //! | file | job |
 //! |---|---|
 //! | `updates.rs` | computes the messages to the proxy; pure |
-//! | `external.rs`, `resolver.rs` | the endpoints of ExternalName backends |
+//! | `external_name.rs`, `resolver.rs` | the endpoints of ExternalName backends |
 //! | `process.rs` | starts, adopts and replaces the proxy |
 //!
 //! The proxy itself and its control protocol are in the crate `agent-ingress`.
@@ -58,9 +58,11 @@ pub(crate) async fn run(
             Err(cause) => cause.to_string(),
         };
         if trouble(&node, Some(&cause)) {
-            tracing::error!(cause, "no Ingress is served here; trying again");
-            node.events
-                .warn_of_node(NODE_TROUBLE, format!("no Ingress is served here: {cause}"));
+            tracing::error!(cause, "the ingress proxy is unavailable on this node; retrying");
+            node.events.warn_of_node(
+                NODE_TROUBLE,
+                format!("the ingress proxy is unavailable on this node: {cause}"),
+            );
         }
         // No requests are routed, so terminating pods need not wait for the proxy.
         let begun = tokio::time::Instant::now();
@@ -151,7 +153,7 @@ async fn follow(
 async fn send(process: &mut Process, message: &Desired) -> io::Result<()> {
     let objects = u32::try_from(message.items.len() + message.secrets.len()).unwrap_or(u32::MAX);
     let sent = timeout(ANSWER_MAX + ANSWER_EACH_MAX * objects, process.tell(message)).await;
-    sent.map_err(|_| io::Error::other("the process that serves them does not answer"))?
+    sent.map_err(|_| io::Error::other("the ingress proxy does not respond"))?
 }
 
 /// Returns the DNS names outside the cluster that the backends in a message refer to.

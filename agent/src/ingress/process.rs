@@ -98,7 +98,7 @@ async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
         words::both(ports)
     };
     let given = timeout(HANDOVER_MAX, given).await;
-    given.map_err(|_| io::Error::other("the process that serves Ingresses does not hand its ports over"))?
+    given.map_err(|_| io::Error::other("timed out waiting for the ingress proxy to hand over its ports"))?
 }
 
 /// Returns whether the proxy runs the same file as this agent.
@@ -141,7 +141,7 @@ async fn start(directory: &Path) -> io::Result<UnixStream> {
         .stdin(Stdio::from(OwnedFd::from(listener)))
         .stdout(Stdio::null())
         .spawn()?;
-    tracing::info!(pid = child.id(), "a process that serves Ingresses was started");
+    tracing::info!(pid = child.id(), "started the ingress proxy");
     // The connection waits in the listen queue until the proxy accepts it.
     UnixStream::connect(&path).await
 }
@@ -167,7 +167,7 @@ fn port(number: u16) -> io::Result<OwnedFd> {
             false => holders.join(", "),
         };
         let message = format!(
-            "port {number} is taken by {by}: end it, or give the node the label bulkhead.io/ingress=false"
+            "port {number} is in use by {by}; stop that program, or give the node the label bulkhead.io/ingress=false"
         );
         io::Error::new(error.kind(), message)
     })

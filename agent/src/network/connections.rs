@@ -31,7 +31,7 @@ pub async fn keep(mut services: watch::Receiver<Arc<Services>>, reached: &watch:
         for gone in gone.into_iter().chain(at_once.map(|(_, (address, _))| *address)) {
             let forgotten = Netfilter::open().and_then(|mut netfilter| netfilter.forget_answers_of(gone));
             if let Err(error) = forgotten {
-                tracing::warn!(%error, address = %gone, "clients of a pod that is gone may have to wait for a minute or two");
+                tracing::warn!(%error, address = %gone, "failed to delete the conntrack entries of a deleted pod; its clients may stall for up to two minutes");
             }
             tokio::task::yield_now().await;
         }

@@ -29,7 +29,7 @@ pub(super) const OVERHEAD: u32 = 60;
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Names of the interfaces that go with a bridge.
+/// Returns the names of the two WireGuard interfaces that belong to a bridge.
 pub(super) fn interfaces(bridge: &str) -> [String; 2] {
     // Interface names have at most fifteen characters.
     let bridge: String = bridge.chars().take(12).collect();
@@ -60,7 +60,7 @@ pub struct Told {
     pub sends: bool,
     /// Unencrypted packets are dropped on arrival.
     pub closed: bool,
-    /// The interface to send by.
+    /// The index of the interface through which packets are sent.
     pub key: usize,
     /// The UDP port of every node's first interface; `None` for the default ports.
     pub port: Option<u16>,
@@ -113,7 +113,7 @@ impl Said {
             if found.is_none() {
                 tracing::warn!(
                     node = tunnel.node,
-                    "nothing can be sent to a node: its keys or addresses are none"
+                    "cannot reach a node's pods: its WireGuard keys or addresses are invalid"
                 );
             }
             found
@@ -297,8 +297,8 @@ impl Travel {
                 r#type: "NetworkUnavailable".to_owned(),
                 status: "True".to_owned(),
                 reason: "NoWireGuard".to_owned(),
-                message: "the cluster encrypts what pods send, and this node's kernel has no WireGuard: install a kernel \
-                          that has the module `wireguard`, and start the agent again"
+                message: "the cluster encrypts pod traffic, but this node's kernel has no WireGuard: install a kernel \
+                          that has the module `wireguard`, and restart the agent"
                     .to_owned(),
                 ..Condition::default()
             });
@@ -346,7 +346,7 @@ pub(crate) async fn run(
         if let Some(cause) = failed.as_ref().filter(|cause| trouble.as_ref() != Some(*cause)) {
             tracing::warn!(
                 cause,
-                "pods do not reach other nodes as they should; trying again"
+                "failed to apply the encryption settings; pods may not reach other nodes; retrying"
             );
         }
         let has_failed = failed.is_some();

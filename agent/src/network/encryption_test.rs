@@ -1,3 +1,5 @@
+//! Tests of WireGuard changes, of the routes in each encryption mode, and of the reported status.
+
 use super::super::node::{Others, wanted};
 use super::super::plan::{Entry, Way};
 use super::super::wireguard::Found;
@@ -214,12 +216,12 @@ fn nothing_is_sent_before_the_cluster_has_said_how() {
             .insert(format!("Tunnel/{name}"), Arc::new(tunnel));
     }
     let Said::Encrypted(told) = Said::of(&services, "n1") else {
-        panic!("it was said");
+        panic!("encryption is enabled");
     };
     assert_eq!(
         (told.key, told.nodes.len()),
         (1, 1),
-        "not itself, nor one whose keys are none"
+        "this node and the node with invalid keys are omitted"
     );
     assert_eq!(told.nodes[0].keys, [[7; 32]; 2]);
 }

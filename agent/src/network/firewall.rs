@@ -22,7 +22,7 @@ use super::{NetworkConfig, NetworkError, gateway, name_server};
 /// A host port: a port of the node that is forwarded to a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
-    /// Address of the node that it is bound to; none for all.
+    /// The node address to bind to; `None` for all addresses.
     pub host_ip: Option<Ipv4Addr>,
     /// Port of the node.
     pub host_port: u16,
@@ -99,7 +99,7 @@ pub(super) struct Firewall {
 impl Firewall {
     /// Adopts the host ports of an earlier agent.
     pub(super) async fn open() -> Result<Self, NetworkError> {
-        let failed = || NetworkError::io("read which ports of the node lead to pods");
+        let failed = || NetworkError::io("read the host ports from nftables");
         let news = News::open().map_err(failed())?;
         let mut netfilter = Netfilter::open().map_err(failed())?;
         let mut ports = Ports::default();
@@ -120,7 +120,7 @@ impl Firewall {
     pub(super) fn stands(&mut self) -> Result<bool, NetworkError> {
         let changed = self
             .hear(0)
-            .map_err(NetworkError::io("hear of changes of nftables"))?;
+            .map_err(NetworkError::io("read nftables notifications"))?;
         self.stands &= !changed;
         Ok(self.stands)
     }
@@ -145,7 +145,7 @@ impl Firewall {
 
     /// Writes the host ports, and first the rules if they have changed.
     pub(super) async fn write(&mut self, config: &NetworkConfig) -> Result<(), NetworkError> {
-        let failed = || NetworkError::io("lead ports of the node to pods");
+        let failed = || NetworkError::io("write the host ports to nftables");
         let mut stands = self.stands;
         // The flag stays false if this future is cancelled.
         self.stands = false;

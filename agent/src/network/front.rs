@@ -1,13 +1,13 @@
-//! Fronts (address, protocol and port) and flows, and their encoding in nftables sets.
+//! Frontends (address, protocol and port) and flows, and their encoding in nftables sets.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::Protocol;
 
-/// As the address of a front: every address of this node.
+/// As the address of a frontend: every address of this node.
 pub(super) const EVERY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
-/// Address, protocol and port.
+/// The address, protocol and port to which clients of a Service or a host port connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Front {
     pub(super) address: Ipv4Addr,
@@ -64,7 +64,7 @@ pub(super) fn read_endpoint(key: &[u8]) -> Option<SocketAddrV4> {
     ))
 }
 
-/// A client's connection to a front, and the endpoint that serves it.
+/// A client's connection to a frontend, and the endpoint that serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Flow {
     pub(super) client: Ipv4Addr,
@@ -79,7 +79,7 @@ impl Flow {
         SocketAddrV4::new(self.front.address, self.front.port) == self.endpoint
     }
 
-    /// Looks up the flow's front with `at`, and falls back to the wildcard front. `node` is this node's address.
+    /// Looks up the flow's frontend with `at`, and falls back to the wildcard frontend. `node` is this node's address.
     pub(super) fn find<T>(&self, node: Ipv4Addr, at: impl Fn(Front) -> Option<T>) -> Option<T> {
         // Only the kernel knows the node's other addresses. A flow that it translated was addressed to one of them.
         let is_own = self.front.address == node || !self.is_led_nowhere();

@@ -34,7 +34,7 @@ const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(84);
 /// The pods' routing table, and the priority of its rule: just before the main table.
 const PODS: u8 = 84;
 const PODS_PRIORITY: u32 = 32_700;
-/// The priority of the gates: before every table except `local`.
+/// The priority of the fail-closed rules: before every table except `local`.
 const GATES_PRIORITY: u32 = 32_690;
 /// The least preferred metric, so that any other route to the same range wins (kernel, networking/vrf.rst, which proposes this
 /// value for the same purpose).
@@ -71,11 +71,7 @@ pub(super) async fn look(handle: &Handle, wanted: &Wanted) -> Result<Found, Netw
     found
         .entries
         .extend(messages.iter().filter_map(|message| route(message, &ours)));
-    let messages = all(
-        "list rules of routing",
-        handle.rule().get(IpVersion::V4).execute(),
-    )
-    .await?;
+    let messages = all("list routing rules", handle.rule().get(IpVersion::V4).execute()).await?;
     found.entries.extend(messages.iter().filter_map(rule));
     for entry in &wanted.entries {
         if let Entry::Setting { link, name, value } = entry
@@ -331,10 +327,12 @@ pub(super) async fn make(handle: &Handle, name: &str, wanted: &Link) -> Result<(
             .address(mac.to_vec())
             .build(),
         Kind::Encrypted => LinkWireguard::new(name).build(),
-        Kind::Port { .. } | Kind::Other => unreachable!("pods' pairs are made with their namespaces"),
+        Kind::Port { .. } | Kind::Other => {
+            unreachable!("veth pairs are created when their pods are attached")
+        }
     };
     let made = handle.link().add(message).execute().await;
-    made.map_err(NetworkError::netlink(format!("make interface {name}")))?;
+    made.map_err(NetworkError::netlink(format!("create interface {name}")))?;
     set(handle, name, wanted).await
 }
 
@@ -502,9 +500,9 @@ fn shown(entry: &Entry) -> String {
             format!("the address {address} of {link}")
         }
         Entry::Neighbour { link, address, .. } => format!("the neighbour {address} on {link}"),
-        Entry::Forward { link, .. } => format!("the way of frames by {link}"),
+        Entry::Forward { link, .. } => format!("a forwarding database entry of {link}"),
         Entry::Route { to, .. } => format!("the route to {to}"),
-        Entry::Rule { link } => format!("the rule for what comes from {link}"),
-        Entry::Gate(_) => "the rule for what no policy has seen".to_owned(),
+        Entry::Rule { link } => format!("the routing rule for packets from {link}"),
+        Entry::Gate(_) => "the routing rule that drops packets which bypass NetworkPolicies".to_owned(),
     }
 }

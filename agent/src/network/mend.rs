@@ -186,7 +186,7 @@ impl Network {
             self.warned.call_once(|| {
                 tracing::warn!(
                     cause,
-                    "the machine's firewall may drop what pods send and receive"
+                    "failed to add iptables rules; the host's firewall may drop pod traffic"
                 );
             });
         }

@@ -3,8 +3,8 @@
 //!
 //! Every pod has a /32 address and uses the bridge's address as its gateway. Bridge ports are isolated, so all traffic is routed,
 //! even between two pods of one node, and nothing depends on the host's br_netfilter. All calls are idempotent. The kernel's
-//! state survives the agent, and a new agent finds it by name. `plan` computes the differences from the desired state, and `mend`
-//! repairs them.
+//! state survives the agent, and a new agent finds it by name. `plan` computes the differences from the desired state, and `repair`
+//! applies them.
 
 mod connect;
 pub mod connections;
@@ -66,9 +66,9 @@ pub struct NetworkConfig {
 /// How packets travel between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
-    /// UDP tunnels: works wherever nodes reach each other.
+    /// VXLAN tunnels, which work wherever nodes can reach each other.
     Vxlan,
-    /// Plain routes: faster; all nodes must be on one link.
+    /// Plain routes, which are faster but require all nodes on one layer 2 network.
     HostGateway,
 }
 
@@ -98,7 +98,7 @@ pub struct PodNet {
     pub identity: Identity,
 }
 
-/// Limits of a pod's traffic, in bits a second; none for no limit.
+/// Limits of a pod's traffic, in bits per second; `None` for no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bandwidth {
     /// Limit of incoming traffic.
@@ -167,7 +167,7 @@ impl NetworkError {
     }
 }
 
-/// The node's network. One owner; calls change the kernel one after the other.
+/// The node's network. A lock serializes its changes to the kernel.
 #[derive(Debug)]
 pub struct Network {
     config: NetworkConfig,
@@ -191,7 +191,7 @@ struct State {
     peers: Option<Vec<Peer>>,
     said: Said,
     keys: Keys,
-    /// The kernel has the encryption settings of `said`.
+    /// The kernel has the current encryption settings.
     is_obeyed: bool,
 }
 
@@ -218,14 +218,14 @@ impl Network {
             underlay,
             is_able: encryption::is_there(),
             state: Mutex::new(state),
-            guard: Guard::open().map_err(NetworkError::io("speak with the packet filter"))?,
+            guard: Guard::open().map_err(NetworkError::io("open a netfilter socket"))?,
             warned: Once::new(),
         };
         let mut state = network.state.lock().await;
         network.put_right(&handle, &mut state, &[]).await?.whole()?;
         state.is_obeyed = true;
         drop(state);
-        room::make(); // the rules have had the kernel load what follows connections
+        room::make(); // writing the NAT rules has loaded the conntrack module
         Ok(network)
     }
 
@@ -290,7 +290,7 @@ impl Network {
         self.guard.keep(&self.config, told, reached).await;
     }
 
-    /// No pod is attached until it is dropped.
+    /// Returns a guard that blocks `attach` until it is dropped.
     #[cfg(test)]
     pub(crate) async fn hold(&self) -> impl Sized {
         self.state.lock().await

@@ -43,10 +43,10 @@ const LIST: u16 = REQUEST | libc::NLM_F_DUMP as u16;
 const CREATE: u16 = REQUEST | libc::NLM_F_CREATE as u16;
 /// Set in a dump that a concurrent change has interrupted (NLM_F_DUMP_INTR).
 const CHANGED: u16 = 0x10;
-/// Most attempts of an interrupted dump.
+/// Maximum number of attempts of an interrupted dump.
 const LISTS_MAX: usize = 20;
 
-/// Length, kind, flags, number, sender.
+/// The size of a netlink header: length, type, flags, sequence number and port id.
 const HEADER_BYTES: usize = 16;
 
 /// Elements per message. With their attributes they must fit the 16 bits of an attribute's length.
@@ -189,7 +189,8 @@ impl Messages {
         self.0.extend([0; 2]);
         self.0.extend(kind.to_ne_bytes());
         fill(self);
-        let length = u16::try_from(self.0.len() - start).expect("messages have a maximum of elements");
+        let length =
+            u16::try_from(self.0.len() - start).expect("MESSAGE_ELEMENTS keeps an attribute below 64 KiB");
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         self.0.resize(self.0.len().next_multiple_of(4), 0);
     }
@@ -316,7 +317,7 @@ impl Netfilter {
         self.commit_named(table, named(&gone), named(&new))
     }
 
-    /// As `commit`.
+    /// Like `commit`, with borrowed elements.
     pub(super) fn commit_named(&mut self, table: Table, gone: Vec<Named>, new: Vec<Named>) -> io::Result<()> {
         let mut request = Messages::default();
         request.message(BATCH_BEGIN, REQUEST, 0, |_| {});
@@ -341,7 +342,7 @@ impl Netfilter {
         self.ask(&request, |_| answered = true)?;
         match answered {
             true => Ok(()),
-            false => Err(io::Error::other("the kernel did not answer")),
+            false => Err(io::Error::other("the kernel did not acknowledge the transaction")),
         }
     }
 

@@ -177,7 +177,7 @@ fn settings(bridge: &str) -> [Entry; 5] {
         // leave through the bridge, and a redirect would send a pod directly to the other pod, which isolated ports refuse.
         setting(None, "conf/all/send_redirects", "0"),
         setting(Some(bridge), "send_redirects", "0"),
-        // The reverse-path lookup (rp_filter) also evaluates the gates, so it must use the packet's mark.
+        // The reverse-path lookup (rp_filter) also evaluates the fail-closed rules, so it must use the packet's mark.
         setting(None, "conf/all/src_valid_mark", "1"),
         // For host ports on 127.0.0.1. Without this setting the pod's reply is a martian packet.
         setting(Some(bridge), "route_localnet", "1"),

@@ -190,7 +190,7 @@ pub(super) struct Wanted {
 impl Wanted {
     /// Returns the desired interface that a step names.
     pub(super) fn link(&self, name: &str) -> &Link {
-        self.links.get(name).expect("steps make what is wanted alone")
+        self.links.get(name).expect("steps name only desired interfaces")
     }
 }
 

@@ -1,3 +1,5 @@
+//! Runs planned steps against a model of the kernel.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -156,11 +158,17 @@ impl Kernel {
                 if let Some(bridge) = link.bridge() {
                     assert!(self.0.links.contains_key(bridge), "{name} before {bridge}");
                 }
-                assert!(self.0.links.insert(name, link).is_none(), "it is there");
+                assert!(
+                    self.0.links.insert(name, link).is_none(),
+                    "the interface already exists"
+                );
             }
             Step::Set(name) => {
                 let link = wanted.links[&name].clone();
-                assert!(self.0.links.insert(name, link).is_some(), "it is not there");
+                assert!(
+                    self.0.links.insert(name, link).is_some(),
+                    "the interface does not exist"
+                );
             }
             Step::Delete(entry) => assert!(self.0.entries.remove(&entry), "{entry:?} is not there"),
             Step::Add(entry) => {

@@ -160,7 +160,7 @@ pub(super) async fn unplugged(
             .map(|(uid, _)| uid)
             .collect()
     };
-    on_thread("look at the pods' interfaces", move || Ok(look())).await
+    on_thread("check the pods' interfaces", move || Ok(look())).await
 }
 
 /// The desired state inside the pod's namespace.

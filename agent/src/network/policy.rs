@@ -3,7 +3,7 @@
 //! Each pod's address has an element in the ingress map and in the egress map. The element accepts the packet if no policy selects
 //! the pod, and otherwise jumps to a chain. Pods with the same policies share a chain. Chains and address sets are named after their
 //! content, so a chain never changes: a changed policy creates a new chain, and the maps switch to it atomically.
-//! `rules` generates the text of the rules, and `keeper` writes everything to the kernel.
+//! `rules` generates the text of the rules, and `reconciler` writes everything to the kernel.
 //!
 //! Rules match the connection, not the packet: its client, and its server after DNAT. Both directions get the same verdict, even
 //! for a connection that is older than its policy.
@@ -78,7 +78,7 @@ enum Key {
     Port(Front),
     /// An address at an interface.
     At(String, Ipv4Addr),
-    /// From an address to itself.
+    /// A connection from an address to itself.
     Itself(Ipv4Addr),
 }
 
@@ -134,7 +134,7 @@ struct Wanted {
     sets: BTreeMap<String, Set>,
     /// The rules of chains, by their names.
     chains: BTreeMap<String, String>,
-    /// Addresses at interfaces.
+    /// The source address that each pod's interface may use.
     own: Arc<Elements>,
     /// Each pod's connections to itself, to which no policy applies.
     itself: Arc<Elements>,

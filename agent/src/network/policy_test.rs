@@ -1,3 +1,5 @@
+//! Tests of the chains and sets that NetworkPolicies produce.
+
 use rpc::v1::{PeerRule, PolicyView, SelectedPods, Selection};
 
 use super::*;

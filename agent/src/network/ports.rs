@@ -36,7 +36,7 @@ fn front(port: &HostPort) -> Front {
     }
 }
 
-/// Whether one packet could match both fronts.
+/// Whether one packet could match both frontends.
 fn overlap(one: Front, other: Front) -> bool {
     let same_address = one.address == EVERY || other.address == EVERY || one.address == other.address;
     same_address && one.everywhere() == other.everywhere()
@@ -123,7 +123,7 @@ impl Ports {
 }
 
 impl Change {
-    /// Returns the fronts whose existing flows may be stale.
+    /// Returns the frontends whose existing flows may be stale.
     pub(super) fn fronts(&self) -> BTreeSet<Front> {
         self.gone
             .iter()

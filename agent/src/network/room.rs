@@ -18,11 +18,11 @@ pub(super) fn make() {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             tracing::info!(
-                "how many connections the kernel follows is set in the machine's own network namespace alone"
+                "leaving the conntrack limits unchanged: they can be set only in the host's network namespace"
             );
         }
         Err(error) => {
-            tracing::warn!(%error, "failed to have the kernel follow {CONNECTIONS_MIN} connections")
+            tracing::warn!(%error, "failed to raise nf_conntrack_max to {CONNECTIONS_MIN}")
         }
     }
 }

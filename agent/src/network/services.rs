@@ -1,8 +1,8 @@
 //! Computes the nftables elements that implement Services on this node, and their changes. Pure.
 //!
-//! A front is an address, a protocol and a port. Its endpoints are numbered from 0. A new connection draws a random number below the
+//! A frontend is an address, a protocol and a port. Its endpoints are numbered from 0. A new connection draws a random number below the
 //! next power of two, and draws again if no endpoint has that number. A change of a few endpoints therefore changes a few elements
-//! and no rule. `rules` generates the rules, and `keeper` writes rules and elements.
+//! and no rule. `rules` generates the rules, and `reconciler` writes rules and elements.
 
 mod chain;
 mod element;
@@ -31,22 +31,22 @@ use rules::SharedChain;
 /// Services by their keys.
 type Views = OrdMap<String, Arc<ServiceView>>;
 
-/// Most endpoints of one front; further endpoints receive no traffic. Higher numbers are reserved for this node's endpoints.
+/// Maximum number of endpoints of one frontend; further endpoints receive no traffic. Higher numbers are reserved for this node's endpoints.
 const ENDPOINTS_MAX: usize = NEAR as usize;
 
-/// The changed elements of one front. They must be written in one transaction.
+/// The changed elements of one frontend. They must be written in one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Change {
     front: Front,
     /// To be deleted, before the new ones are added.
     gone: Vec<Element>,
     new: Vec<(Element, Value)>,
-    /// The front has session affinity, or had it before this change.
+    /// The frontend has session affinity, or had it before this change.
     is_sticky: bool,
 }
 
 impl Change {
-    /// Whether existing clients may be using a removed endpoint, or may have bypassed this front.
+    /// Whether existing clients may be using a removed endpoint, or may have bypassed this frontend.
     fn moves_clients(&self) -> bool {
         let is_new = |part| self.new.iter().any(|(element, _)| element.part == part);
         let is_gone = |part| self.gone.iter().any(|element| element.part == part);
@@ -69,11 +69,11 @@ struct Table {
     views: Views,
     /// By `Zone/NODE`.
     zones: Arc<BTreeMap<String, String>>,
-    /// The fronts that each Service claims. The first claim wins if two Services have the same external address.
+    /// The frontends that each Service claims. The first claim wins if two Services have the same external address.
     claims: BTreeSet<(Front, String)>,
-    /// Fronts whose elements may differ from the desired ones.
+    /// Frontends whose elements may differ from the desired ones.
     due: BTreeSet<Front>,
-    /// The elements as last written or read, by front, so that a change needs one lookup.
+    /// The elements as last written or read, by frontend, so that a change needs one lookup.
     kernel: BTreeMap<Front, BTreeMap<Element, Value>>,
     /// The number of Services that need each chain.
     chain_users: BTreeMap<SharedChain, usize>,
@@ -207,7 +207,7 @@ impl Table {
         })
     }
 
-    /// Returns the endpoints of a front, or `None` if no Service claims it.
+    /// Returns the endpoints of a frontend, or `None` if no Service claims it.
     fn endpoints(&self, front: Front) -> Option<Endpoints> {
         let (_, key) = self
             .claims
@@ -219,12 +219,12 @@ impl Table {
         Some(Endpoints::new(view, place, self))
     }
 
-    /// Returns all claimed fronts.
+    /// Returns all claimed frontends.
     fn fronts(&self) -> impl Iterator<Item = Front> {
         self.claims.iter().map(|(front, _)| *front)
     }
 
-    /// Whether a flow to a front goes to an address that is not one of the front's endpoints.
+    /// Whether a flow to a frontend goes to an address that is not one of the frontend's endpoints.
     fn is_stale(&self, flow: &Flow) -> bool {
         match self.endpoints_of(flow) {
             Some(endpoints) => {
@@ -247,7 +247,7 @@ impl Table {
     }
 }
 
-/// The endpoints of one front.
+/// The endpoints of one frontend.
 #[derive(Debug)]
 struct Endpoints {
     all: BTreeSet<SocketAddrV4>,
@@ -261,7 +261,7 @@ struct Endpoints {
     guard: Option<u64>,
 }
 
-/// The Service port and the kind of address of a front.
+/// The Service port and the kind of address of a frontend.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     port: usize,
@@ -414,7 +414,7 @@ fn numbered(
         .collect()
 }
 
-/// Returns the fronts of a Service on the node with this address.
+/// Returns the frontends of a Service on the node with this address.
 fn fronts(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item = (Front, Place)> {
     // Headless and ExternalName Services have no cluster IP.
     let inside = view.cluster_ip.parse().ok().map(|address| (address, At::Service));

@@ -1,3 +1,5 @@
+//! Tests of the elements that Services produce, against a model of the kernel's sets.
+
 use proptest::prelude::*;
 use rpc::v1::ServiceViewPort;
 
@@ -286,7 +288,7 @@ fn clients_of_what_has_gone_are_led_anew_and_others_are_not() {
     assert!(stale("192.0.2.1", 30053, "192.0.2.1:30053"));
     assert!(
         !stale("203.0.113.9", 30053, "203.0.113.9:30053"),
-        "somebody else's port of the same number"
+        "the same port number on another host"
     );
     assert!(!stale("203.0.113.9", 53, "203.0.113.9:53"));
 }
@@ -319,5 +321,9 @@ fn clients_are_led_to_the_nearest_endpoints_that_there_are() {
     assert_eq!(led(true, true, &[]), [own]);
     assert_eq!(led(true, true, &[NODE]), [beside]);
     assert_eq!(led(false, true, &[]), [own, beside]);
-    assert_eq!(led(false, true, &[NODE, "n2"]), [far], "better than nobody");
+    assert_eq!(
+        led(false, true, &[NODE, "n2"]),
+        [far],
+        "falls back to another zone"
+    );
 }

@@ -182,7 +182,8 @@ impl Wireguard {
             GenlCtrlAttrs::FamilyId(family) => Some(*family),
             _ => None,
         });
-        let family = family.ok_or_else(|| io::Error::other("the kernel did not answer"))?;
+        let family =
+            family.ok_or_else(|| io::Error::other("the kernel did not return WireGuard's netlink family"))?;
         Ok(Some(Self { socket, family }))
     }
 

@@ -134,7 +134,7 @@ fn forgets_the_first_pod(before: Services, gone: Services) {
     let reset = from_the_same_port().expect_err("a reset");
     assert_eq!(reset.kind(), ErrorKind::ConnectionReset);
     agent.serve(&[&service("TCP", &[(AT_B, two)])]);
-    from_the_same_port().expect_err("the kernel remembers where it led");
+    from_the_same_port().expect_err("the stale conntrack entry still points to the old pod");
     told.send_replace(Arc::new(gone));
     wait(2);
     assert_eq!(from_the_same_port().expect("the other pod answers"), b'b');

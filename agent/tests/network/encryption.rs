@@ -157,7 +157,10 @@ fn can_encrypt(test: &str) -> bool {
 fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
     let mut cluster = Cluster::new();
     assert!(cluster.is_joined());
-    assert!(cluster.counted("clear") > 0, "nobody looks at the wire");
+    assert!(
+        cluster.counted("clear") > 0,
+        "the plaintext counter does not work"
+    );
     // Without the other node's keys, a node is as isolated as without WireGuard.
     cluster.tell(0, true, true, 0, false);
     assert!(!cluster.is_joined());
@@ -171,7 +174,7 @@ fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
     assert!(ask(netns, SocketAddrV4::new(AT_A, 80)).is_ok());
     let before = cluster.counted("clear");
     assert!(ask(&cluster.pods[0], SocketAddrV4::new(AT_B, 80)).is_err());
-    assert_eq!(cluster.counted("clear"), before, "it has sent something");
+    assert_eq!(cluster.counted("clear"), before, "the node sent plaintext");
     let [one, two] = &cluster.nodes;
     one.netns
         .sh("ip route flush proto 84; ip route replace default via 192.0.2.2");
@@ -197,7 +200,7 @@ fn a_node_that_can_not_encrypt_what_it_should_sends_and_takes_nothing() {
 
 #[test]
 fn pods_are_switched_over_to_encryption_and_to_other_keys_without_a_lost_packet() {
-    if !can_encrypt("pods_are_switched_over_to_encryption_and_to_other_keys_without_a_lost_packet") {
+    if !can_encrypt("enabling_encryption_and_rotating_keys_loses_no_packet") {
         return;
     }
     let mut cluster = Cluster::new();
@@ -235,7 +238,7 @@ fn pods_are_switched_over_to_encryption_and_to_other_keys_without_a_lost_packet(
 
 #[test]
 fn interfaces_keys_and_peers_that_somebody_takes_away_come_back_as_they_were() {
-    if !can_encrypt("interfaces_keys_and_peers_that_somebody_takes_away_come_back_as_they_were") {
+    if !can_encrypt("deleted_wireguard_interfaces_and_routes_are_restored") {
         return;
     }
     let mut cluster = Cluster::new();

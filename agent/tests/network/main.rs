@@ -1,6 +1,6 @@
 //! Tests the pod network with real packets. Two nodes are network namespaces, joined by a bridge in a third namespace.
 
-#![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -163,7 +163,7 @@ fn a_port_stays_until_a_new_agent_has_looked_after_its_pod() {
     let network = one
         .netns
         .block_on(move || async move { Network::open(config).await.expect("open") });
-    ask(&two.netns, at).expect("an agent that has just started leaves it");
+    ask(&two.netns, at).expect("a restarted agent keeps the host port");
     one.netns
         .block_on(move || async move { network.settle().await.expect("settle") });
     ask(&two.netns, at).expect_err("its pod was not attached again");
@@ -237,7 +237,7 @@ fn a_port_ends_although_the_kernel_did_not_take_it_at_first() {
         network
             .detach("uid-a")
             .await
-            .expect_err("it is not as the agent knows it");
+            .expect_err("the flushed map lacks the element to delete");
         network
     });
     one.netns
@@ -245,7 +245,7 @@ fn a_port_ends_although_the_kernel_did_not_take_it_at_first() {
     ask(&two.netns, at).expect("the port leads to the pod still");
     one.netns
         .block_on(move || async move { network.detach("uid-a").await.expect("detach") });
-    ask(&two.netns, at).expect_err("the port has ended");
+    ask(&two.netns, at).expect_err("the host port was removed");
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn pods_reach_neither_the_nodes_loopback_nor_its_end_of_tunnels() {
 fn a_firewall_that_drops_what_is_forwarded_spares_pods() {
     if Command::new("iptables").arg("--version").output().is_err() {
         skip::skip(
-            "a_firewall_that_drops_what_is_forwarded_spares_pods",
+            "pod_traffic_passes_an_iptables_drop_policy",
             "needs the program iptables",
         );
         return;

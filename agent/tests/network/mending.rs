@@ -119,7 +119,11 @@ fn whatever_is_taken_away_is_there_after_one_look() {
         }
         ask(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect(words);
         assert_eq!(opened.mend(&one).steps, 0, "{words}: once is enough");
-        assert_eq!(one.netns.sh(mine), others, "{words}: what is of others stays");
+        assert_eq!(
+            one.netns.sh(mine),
+            others,
+            "{words}: objects of other programs are unchanged"
+        );
     }
 }
 
@@ -152,7 +156,7 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
         (&a, at(99)),
         (&c, Ipv4Addr::new(10, 244, 77, 2)),
     ] {
-        let refused = ask(from, SocketAddrV4::new(to, 80)).expect_err("nobody is there");
+        let refused = ask(from, SocketAddrV4::new(to, 80)).expect_err("no pod has this address");
         assert_eq!(
             refused.raw_os_error(),
             Some(libc::EHOSTUNREACH),
@@ -173,7 +177,10 @@ fn the_address_of_a_pod_that_has_gone_leads_to_nobody() {
     });
     for (netns, before) in [(&a, before.0), (&c, before.1)] {
         let more = received(netns) - before;
-        assert!(more < 10, "another pod hears all of it: {more} packets");
+        assert!(
+            more < 10,
+            "the packets were flooded to another pod: {more} packets"
+        );
     }
     let config = one.config.clone();
     one.netns
@@ -217,7 +224,7 @@ fn an_agent_that_cannot_read_its_rules_leaves_them() {
         replace_program(found.trim(), &other);
         Network::open(config)
             .await
-            .expect_err("nobody knows which ports are in use");
+            .expect_err("the host ports cannot be read");
     });
     ask(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect("the port leads to its pod");
 }

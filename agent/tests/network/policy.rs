@@ -87,7 +87,7 @@ impl Agent {
             let reached = self.reached.wait_for(|reached| *reached == revision);
             let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
             reached
-                .expect("the kernel is there in time")
+                .expect("the revision is applied in time")
                 .expect("the agent lives");
         });
     }
@@ -457,7 +457,7 @@ fn an_open_connection_stands_still_as_soon_as_a_policy_forbids_it() {
     ground.tell(&Policies::default());
     for stream in [&mut served, &mut client] {
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        stream.read_exact(&mut text).expect("it goes on");
+        stream.read_exact(&mut text).expect("the connection resumes");
     }
 }
 
@@ -478,7 +478,7 @@ fn a_pod_sends_as_itself_alone() {
         });
         heard.recv_from(&mut [0; 8]).map(|(_, from)| from.ip())
     };
-    send(forged).expect_err("nobody hears it");
+    send(forged).expect_err("the spoofed packet is dropped");
     heard.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(send(own).expect("its own address"), own);
     // The pod's own node does not receive it either.
@@ -519,7 +519,7 @@ fn nothing_passes_while_the_tables_are_gone_and_they_come_back() {
         for node in &ground.nodes {
             node.netns.sh("nft flush ruleset");
         }
-        ask(&from.2, open).expect("who is let through gets on");
+        ask(&from.2, open).expect("allowed traffic resumes");
     }
     drop(stop);
     assert!(sends.join().expect("it sends") > 100);

@@ -64,7 +64,7 @@ impl Agent {
             let reached = self.reached.wait_for(|reached| *reached == revision);
             let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
             reached
-                .expect("the kernel is there in time")
+                .expect("the revision is applied in time")
                 .expect("the agent lives");
         });
     }
@@ -349,12 +349,12 @@ fn whoever_asks_for_what_nobody_serves_is_told_at_once() {
     for (netns, to) in refused {
         let begun = Instant::now();
         assert_eq!(
-            ask(netns, to).expect_err("nobody").kind(),
+            ask(netns, to).expect_err("no endpoint").kind(),
             ErrorKind::ConnectionRefused,
             "{to}"
         );
         // For the node's own processes, the send itself fails.
-        let kind = ask_by_udp(netns, to).expect_err("nobody").kind();
+        let kind = ask_by_udp(netns, to).expect_err("no endpoint").kind();
         assert!(
             [ErrorKind::ConnectionRefused, ErrorKind::PermissionDenied].contains(&kind),
             "{to}: {kind}"
@@ -520,7 +520,7 @@ fn what_an_earlier_agent_wrote_serves_until_the_next_one_knows_better() {
     );
     Agent::start(one).serve(&[&web, &old]);
     let mut agent = Agent::start(one);
-    ask(&cluster.c, at(VIP, 80)).expect("nobody has told the new one anything");
+    ask(&cluster.c, at(VIP, 80)).expect("the old rules apply until the new agent has the Services");
     let asks = std::thread::spawn({
         let netns = Netns(cluster.c.0.try_clone().unwrap());
         move || {
@@ -532,7 +532,8 @@ fn what_an_earlier_agent_wrote_serves_until_the_next_one_knows_better() {
     agent.serve(&[&web]);
     let failed = asks.join().unwrap();
     assert!(failed.is_empty(), "{failed:?}");
-    ask_by_udp(&cluster.c, at(Ipv4Addr::new(10, 96, 0, 11), 80)).expect_err("it has gone meanwhile");
+    ask_by_udp(&cluster.c, at(Ipv4Addr::new(10, 96, 0, 11), 80))
+        .expect_err("the deleted Service was removed");
 }
 
 #[test]

@@ -1,16 +1,17 @@
-//! What holds of any bytes that come from a client that speaks SPDY. The fuzzer calls it, and a test of the REST API does with the corpus.
+//! Invariants of the SPDY frame parser for arbitrary client input. The fuzzer checks them, and a test of the Kubernetes API replays the
+//! corpus.
 
 #![allow(
     unreachable_pub,
-    reason = "a module of tests and of the fuzzers' library, which exports it"
+    reason = "shared between tests and the fuzz library, which exports it"
 )]
 
 use crate::spdy::{Broken, Frame, Reader};
 
-/// What may be made of a byte: headers are packed, and limited.
+/// Maximum output size per input byte. Headers are compressed, and their decompressed size is limited.
 const GROWTH_MAX: usize = 64 << 10;
 
-/// Frames are the same however they are cut on their way.
+/// Checks that the parsed frames do not depend on how the input is split into reads.
 pub fn frames(bytes: &[u8]) {
     let whole = read(bytes, bytes.len());
     let length = format!("{whole:?}").len();
@@ -24,7 +25,8 @@ pub fn frames(bytes: &[u8]) {
     }
 }
 
-/// The frames of bytes that come in parts of this size, and why it ended before all were read. Data of a stream that follow each other are one.
+/// Parses the input in chunks of `size` bytes, and returns the frames and the error, if any. Consecutive data frames of a stream are
+/// merged.
 fn read(bytes: &[u8], size: usize) -> (Vec<Frame>, Option<&'static str>) {
     let (mut reader, mut frames) = (Reader::default(), Vec::new());
     for part in bytes.chunks(size.max(1)) {

@@ -1,9 +1,8 @@
-//! What holds of any bytes that come as a layer of an image. The fuzzer calls it, and a test of the agent does with the
-//! corpus.
+//! Invariants of the layer unpacker for arbitrary input. The fuzzer checks them, and a test of `agent-image` replays the corpus.
 
 #![allow(
     unreachable_pub,
-    reason = "a module of tests and of the fuzzers' library, which exports it"
+    reason = "shared between tests and the fuzz library, which exports it"
 )]
 
 use std::collections::BTreeSet;
@@ -12,15 +11,15 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Unpacks an archive into a directory; how many bytes of files it held, or why not.
+/// Unpacks an archive into a directory, and returns the total size of its files.
 pub type Unpack = fn(BorrowedFd<'_>, &[u8]) -> Result<u64, String>;
 
 const OUTSIDE: &str = "untouched";
-/// As deep as a directory may be.
+/// The unpacker's limit on directory depth.
 const DEPTH_MAX: usize = 256;
 
-/// Whether the bytes are taken or refused: nothing is written outside the directory, and nothing is in it that a layer may
-/// not have. It runs as root, as the store does.
+/// Checks that unpacking writes nothing outside the directory and creates no forbidden file in it, whether it succeeds or fails. It needs
+/// root, like the image store.
 pub fn layer(bytes: &[u8], unpack: Unpack) {
     let place = tempfile::tempdir().expect("a temporary directory can be made");
     let (root, outside) = (place.path().join("root"), place.path().join("outside"));
@@ -67,7 +66,7 @@ pub fn layer(bytes: &[u8], unpack: Unpack) {
     }
 }
 
-/// Looks at a directory and all below; how many bytes its files have, each counted once.
+/// Checks a directory tree, and returns the total size of its files. Hard links count once.
 fn look(directory: &Path, depth: usize, seen: &mut BTreeSet<u64>) -> u64 {
     assert!(depth <= DEPTH_MAX, "{} is too deep", directory.display());
     attributes(directory, depth > 0);
@@ -81,7 +80,7 @@ fn look(directory: &Path, depth: usize, seen: &mut BTreeSet<u64>) -> u64 {
             !kind.is_block_device() && !kind.is_socket(),
             "{shown} is a device or a socket"
         );
-        // A whiteout.
+        // The only allowed character device is a whiteout.
         assert!(!kind.is_char_device() || meta.rdev() == 0, "{shown} is a device");
         if kind.is_dir() {
             bytes += look(&path, depth + 1, seen);
@@ -93,8 +92,8 @@ fn look(directory: &Path, depth: usize, seen: &mut BTreeSet<u64>) -> u64 {
     bytes
 }
 
-/// Extended attributes that an image may have, and overlayfs's words for a directory that is opaque or has whiteouts; of the root itself, which
-/// the test's own machine may label, only overlayfs's are looked at.
+/// Checks that a file has only extended attributes that an image may set, or overlayfs's marks for opaque directories and whiteouts. `all`
+/// is false for the root, which the host may label; only its `trusted.*` attributes are checked.
 fn attributes(path: &Path, all: bool) {
     let mut names = vec![0; 64 << 10];
     let length = rustix::fs::llistxattr(path, &mut names[..]).expect("attributes can be listed");

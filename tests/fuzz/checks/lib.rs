@@ -1,4 +1,4 @@
-//! What the fuzzers call: checks that hold of any bytes. The same files are modules of the crates' tests.
+//! The invariants that the fuzz targets check for arbitrary input. The crates' tests include the same files as modules.
 
 #[path = "../../../agent/runtime/oci/tests/filter/mod.rs"]
 pub mod filter;
@@ -6,11 +6,11 @@ pub mod frames;
 pub mod layer;
 pub mod runtime;
 
-// The store's own code for one layer: the rest of the agent, most of which is RPC, would be instrumented for nothing.
+// Only the files that unpack a layer are included. Depending on `agent-image` would instrument its HTTP and TLS stack for no benefit.
 #[path = "../../../agent/image/src/archive.rs"]
 mod archive;
-#[path = "../../../agent/image/src/below.rs"]
-mod below;
+#[path = "../../../agent/image/src/lower_layers.rs"]
+mod lower_layers;
 #[path = "../../../agent/image/src/bounded.rs"]
 mod bounded;
 #[path = "../../../agent/image/src/digest.rs"]
@@ -26,19 +26,19 @@ mod store;
 #[path = "../../../agent/image/src/unpack.rs"]
 mod unpack;
 
-// The REST API's own code for frames, for the same reason.
-#[allow(dead_code, reason = "what a server says is not looked at here")]
+// The SPDY parser of the Kubernetes API, included for the same reason.
+#[allow(dead_code, reason = "only the parser for client frames is fuzzed")]
 #[path = "../../../controller/kube/src/spdy.rs"]
 mod spdy;
 
 /// Unpacks a layer as the store does.
 pub fn unpack_layer(root: std::os::fd::BorrowedFd<'_>, bytes: &[u8]) -> Result<u64, String> {
-    match store::read(root, &below::Below::default(), bytes, bytes.len() as u64, true) {
+    match store::read(root, &lower_layers::LowerLayers::default(), bytes, bytes.len() as u64, true) {
         Ok(layer) => {
             assert_eq!(
-                layer.blob,
-                digest::Digest::of(bytes),
-                "all of a layer is digested"
+                layer.blob_digest,
+                digest::Digest::sha256(bytes),
+                "the digest covers the whole layer"
             );
             assert_eq!(layer.diff_id.hex().len(), 64);
             Ok(layer.unpacked.bytes)

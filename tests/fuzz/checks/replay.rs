@@ -2,17 +2,18 @@
 
 #![allow(
     unreachable_pub,
-    reason = "a module of tests and of the fuzzers' library, which exports it"
+    reason = "shared between tests and the fuzz library, which exports it"
 )]
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-/// Fewer are a corpus that was lost on the way.
+/// A corpus with fewer inputs is considered lost.
 const INPUTS_MIN: usize = 5;
 
-/// Panics where the corpus is missing or next to empty, and names every input that the check fails with.
+/// Runs `check` on every input of a corpus, and panics with the names of the failing inputs. Also panics if the corpus is missing or nearly
+/// empty.
 pub fn replay(corpora: &str, target: &str, check: impl Fn(&[u8])) {
     let corpus = Path::new(corpora).join(target);
     let entries = fs::read_dir(&corpus)

@@ -1,8 +1,8 @@
-//! What holds of any bytes that reach the runtime. The fuzzers call it, and tests do with the corpora.
+//! Invariants of the runtime's parsers for arbitrary input. The fuzzers check them, and the runtime's tests replay the corpora.
 
 #![allow(
     unreachable_pub,
-    reason = "a module of tests and of the fuzzers' library, which exports it"
+    reason = "shared between tests and the fuzz library, which exports it"
 )]
 
 use std::path::Path;
@@ -18,7 +18,7 @@ use sys::mount::{
 
 use super::filter;
 
-/// A configuration that is accepted is written and read again as the same.
+/// Checks that an accepted `config.json` round-trips through serialization.
 pub fn config(bytes: &[u8]) {
     let path = Path::new("config.json");
     let glance = asks_for_users(bytes);
@@ -29,19 +29,23 @@ pub fn config(bytes: &[u8]) {
     let users = linux
         .and_then(|linux| linux.namespaces().as_ref())
         .is_some_and(|list| list.iter().any(|one| one.typ() == LinuxNamespaceType::User));
-    assert_eq!(glance, users, "the glance sees what the configuration says");
-    let written = serde_json::to_vec(&config).expect("what was read can be written");
-    let again = read_config(&written, path, &mut |_| {}).expect("what was written can be read");
+    assert_eq!(
+        glance, users,
+        "the quick check for a user namespace agrees with the full parser"
+    );
+    let written = serde_json::to_vec(&config).expect("a parsed value serializes");
+    let again = read_config(&written, path, &mut |_| {}).expect("a serialized value parses");
     assert_eq!(config, again);
 }
 
-/// A profile that is accepted becomes a program that the kernel takes, that ends, and that answers as the profile says.
+/// Checks that an accepted seccomp profile compiles to a BPF program that the kernel accepts, that terminates, and that returns the
+/// profile's actions.
 pub fn seccomp(bytes: &[u8]) {
     let Ok(profile) = serde_json::from_slice::<LinuxSeccomp>(bytes) else {
         return;
     };
-    let written = serde_json::to_vec(&profile).expect("what was read can be written");
-    let again: LinuxSeccomp = serde_json::from_slice(&written).expect("what was written can be read");
+    let written = serde_json::to_vec(&profile).expect("a parsed value serializes");
+    let again: LinuxSeccomp = serde_json::from_slice(&written).expect("a serialized value parses");
     assert_eq!(profile, again);
     let Ok((program, _)) = prepare(&profile, None) else {
         return;
@@ -75,7 +79,7 @@ fn is_native(arch: &oci_spec::runtime::Arch) -> bool {
     matches!(arch, Arch::ScmpArchNative | Arch::ScmpArchX86_64)
 }
 
-/// Where a call is named by one rule alone and whatever its arguments, that rule's answer is the program's.
+/// Checks the program's verdict for each system call that exactly one rule names without argument conditions.
 fn answers(profile: &LinuxSeccomp, program: &[sys::seccomp::Instruction]) {
     let rules = profile.syscalls().as_deref().unwrap_or_default();
     let named = |name: &str| {
@@ -115,7 +119,7 @@ fn verdict(action: LinuxSeccompAction, errno: Option<u32>) -> u32 {
     }
 }
 
-/// Options are sorted so that options written from the result give the result again.
+/// Checks that parsed mount options round-trip through their text form.
 pub fn options(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else {
         return;
@@ -131,7 +135,7 @@ pub fn options(bytes: &[u8]) {
     assert_eq!(parse_options(&write(&parsed)), parsed);
 }
 
-/// Names of flags: when set, when cleared.
+/// Each mount flag with the option that sets it and the option that clears it.
 const FLAGS: [(u64, &str, &str); 6] = [
     (MOUNT_ATTR_RDONLY, "ro", "rw"),
     (MOUNT_ATTR_NOSUID, "nosuid", "suid"),
@@ -146,7 +150,7 @@ fn write(options: &MountOptions) -> Vec<String> {
     match (options.bind, options.recursive_bind) {
         (true, true) => list.push("rbind".to_owned()),
         (true, false) => list.push("bind".to_owned()),
-        (false, recursive) => assert!(!recursive, "a recursive bind is one"),
+        (false, recursive) => assert!(!recursive, "a recursive bind implies a bind"),
     }
     for (prefix, change) in [("", options.change), ("r", options.recursive)] {
         list.extend(
@@ -204,14 +208,14 @@ fn attributes(change: Change) -> Vec<&'static str> {
     names
 }
 
-/// A record that is accepted is written and read again as the same, and can be told of in each status.
+/// Checks that an accepted `state.json` round-trips through serialization, and yields a valid OCI state for every status.
 pub fn state(bytes: &[u8]) {
     let path = Path::new("state.json");
     let Ok(record) = read_state(bytes, path) else {
         return;
     };
-    let written = record.to_bytes(path).expect("what was read can be written");
-    let again = read_state(&written, path).expect("what was written can be read");
+    let written = record.to_bytes(path).expect("a parsed value serializes");
+    let again = read_state(&written, path).expect("a serialized value parses");
     assert_eq!(record, again);
     for status in [
         Status::Creating,
@@ -229,7 +233,7 @@ pub fn state(bytes: &[u8]) {
         assert!(told["id"].is_string() && told["bundle"].is_string());
         assert!(told["annotations"].is_object());
     }
-    // Whatever the number and the path are, looking for them is a question with an answer.
+    // Looking up the process and the cgroup must not panic for any pid or path.
     if let Ok(Some(_)) = record.process() {
         assert!(!written.is_empty());
     }

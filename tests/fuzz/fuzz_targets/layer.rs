@@ -1,3 +1,3 @@
-//! A layer of an image: tar, plain or compressed.
+//! Fuzzes the unpacker of image layers: tar, plain or compressed.
 #![no_main]
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| fuzz::layer::layer(bytes, fuzz::unpack_layer));

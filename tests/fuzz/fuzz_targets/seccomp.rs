@@ -1,3 +1,3 @@
-//! `linux.seccomp` of one, to the kernel's program.
+//! Fuzzes the compilation of a `linux.seccomp` profile to BPF.
 #![no_main]
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| fuzz::runtime::seccomp(bytes));

@@ -1,3 +1,3 @@
-//! A container's `state.json`.
+//! Fuzzes the parser of a container's `state.json`.
 #![no_main]
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| fuzz::runtime::state(bytes));

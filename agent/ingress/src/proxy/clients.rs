@@ -171,7 +171,7 @@ impl Connection {
             .is_none_or(|entry| entry.load == 0)
     }
 
-    /// Returns when the connection must close to make room for another.
+    /// Returns when the connection is evicted in favour of another.
     pub(super) async fn evicted(&self) {
         self.evicted.cancelled().await;
     }
@@ -199,7 +199,7 @@ impl Drop for Busy {
 }
 
 impl Registry {
-    /// Selects the connection that makes room in a full proxy for a source that has `count` connections.
+    /// Selects the connection that a full proxy evicts for a source that has `count` connections.
     fn victim(&self, count: usize, limits: Limits) -> Option<u64> {
         let (size, largest) = self.by_size.last()?;
         let largest = self.sources.get(largest)?;

@@ -39,11 +39,11 @@ const ANSWER_MAX: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 
 /// The bodies of error responses. They reveal no cause; operators find that with `ctl why`.
-const NO_ROUTE: &str = "nothing is served here";
-const NO_POD: &str = "nobody can answer just now; try again";
-const UNREADABLE: &str = "the request can't be understood";
+const NO_ROUTE: &str = "no Ingress matches this host and path";
+const NO_POD: &str = "no backend is available; try again";
+const UNREADABLE: &str = "the request is malformed";
 const TOO_LARGE: &str = "the request is too large";
-const BROKEN: &str = "the answer did not come through";
+const BROKEN: &str = "the backend sent no valid response";
 
 impl Server {
     /// Returns the response to a request. An error becomes a response too.
@@ -97,7 +97,7 @@ impl Server {
             tracing::debug!(
                 ingress = &*route.ingress,
                 service = route.service,
-                "no pod serves it"
+                "the Service has no ready endpoint"
             );
             return say(StatusCode::SERVICE_UNAVAILABLE, NO_POD);
         };
@@ -225,10 +225,10 @@ impl Server {
 fn failure(status: StatusCode) -> Response<Flow> {
     let text = match status {
         StatusCode::BAD_REQUEST => UNREADABLE,
-        StatusCode::REQUEST_TIMEOUT => "the request did not end",
+        StatusCode::REQUEST_TIMEOUT => "timed out waiting for the request body",
         StatusCode::PAYLOAD_TOO_LARGE => TOO_LARGE,
         StatusCode::SERVICE_UNAVAILABLE => NO_POD,
-        StatusCode::GATEWAY_TIMEOUT => "no answer came in time",
+        StatusCode::GATEWAY_TIMEOUT => "timed out waiting for the backend",
         _ => BROKEN,
     };
     say(status, text)
@@ -257,14 +257,14 @@ fn switched(
     tokio::spawn(async move {
         let (visitor, pod) = match tokio::try_join!(visitor, pod) {
             Ok(both) => both,
-            Err(error) => return tracing::debug!(%error, "a visitor has gone"),
+            Err(error) => return tracing::debug!(%error, "a protocol upgrade failed"),
         };
         let pulse = Pulse::new();
         let mut visitor = Felt::new(TokioIo::new(visitor), pulse.clone());
         let mut pod = TokioIo::new(pod);
         tokio::select! {
             copied = copy_bidirectional(&mut visitor, &mut pod) => if let Err(error) = copied {
-                tracing::debug!(%error, "a visitor's conversation has broken");
+                tracing::debug!(%error, "an upgraded connection failed");
             },
             () = pulse.silent(silence) => {}
             () = busy.connection.evicted() => {}

@@ -157,7 +157,7 @@ pub(super) enum Cut {
     #[error("the body is too large")]
     TooLarge,
     /// The inactivity timeout expired.
-    #[error("nothing came for too long")]
+    #[error("the idle timeout expired")]
     Silent,
     /// The peer reset an HTTP/2 stream before END_STREAM.
     #[error("the stream was reset before the end of the body")]
@@ -220,7 +220,7 @@ impl Forwarded {
 }
 
 impl Flow {
-    /// Forwards a body that arrives in this HTTP version. It fails once `pulse` has not beaten for `silence`.
+    /// Forwards a body that arrives in this HTTP version. It fails after the idle timeout passes without activity.
     pub(super) fn of(body: Incoming, version: Version, pulse: Arc<Pulse>, silence: Duration) -> Self {
         Self {
             source: Source::Other(Forwarded {

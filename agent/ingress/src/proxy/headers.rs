@@ -258,12 +258,12 @@ mod tests {
             ("upgrade", "websocket"),
             ("accept", "*/*"),
         ]);
-        assert_eq!(strip(&mut it), None, "no upgrade is asked for");
+        assert_eq!(strip(&mut it), None, "no upgrade was requested");
         assert_eq!(it, headers(&[("accept", "*/*")]));
         let mut it = headers(&[("connection", "Upgrade"), ("upgrade", "websocket")]);
         assert_eq!(strip(&mut it), Some(HeaderValue::from_static("websocket")));
         let mut it = headers(&[("connection", "Upgrade, HTTP2-Settings"), ("upgrade", "h2c")]);
-        assert_eq!(strip(&mut it), None, "it would get past the rules");
+        assert_eq!(strip(&mut it), None, "h2c would bypass the rules");
     }
 
     #[test]

@@ -6,12 +6,12 @@
 //! | `routes.rs`, `path.rs` | select the rule for a request; pure |
 //! | `ranked.rs` | resolves conflicts between Ingresses by age; pure |
 //! | `certificates.rs` | selects the certificate for a handshake |
-//! | `clients.rs` | limits connections and requests per source address |
-//! | `visitor.rs` | serves one client connection |
-//! | `exchange.rs` | forwards one request and its response |
+//! | `client_limits.rs` | limits connections and requests per source address |
+//! | `connection.rs` | serves one client connection |
+//! | `forward.rs` | forwards one request and its response |
 //! | `headers.rs`, `framing.rs` | translate header fields and message framing between HTTP versions; pure |
-//! | `flow.rs`, `replay.rs` | stream bodies, with timeouts and retries |
-//! | `pods.rs` | pools connections to backends |
+//! | `body.rs`, `replay.rs` | stream bodies, with timeouts and retries |
+//! | `pool.rs` | pools connections to backends |
 
 mod certificates;
 mod clients;
@@ -127,23 +127,24 @@ impl Server {
 pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let agents = io::stdin().as_fd().try_clone_to_owned();
-    let agents = StdUnixListener::from(agents.map_err(failed("take the agent's socket"))?);
+    let agents = StdUnixListener::from(agents.map_err(failed("open the control socket"))?);
     agents
         .set_nonblocking(true)
-        .map_err(failed("take the agent's socket"))?;
+        .map_err(failed("open the control socket"))?;
     // Later agents now get the pid of this process from `SO_PEERCRED`, and recognize their own version by it.
-    listen(&agents, Backlog::MAXALLOWABLE).map_err(|errno| failed("listen to agents")(errno.into()))?;
+    listen(&agents, Backlog::MAXALLOWABLE)
+        .map_err(|errno| failed("listen on the control socket")(errno.into()))?;
     if let Err(cause) = open_files::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
     // The proxy must not inherit the agent's protection from the OOM killer. The agent restarts it.
     if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
-        tracing::warn!(%cause, "the kernel spares this process before pods");
+        tracing::warn!(%cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
     }
-    confine(directory).map_err(failed("give up root's rights"))?;
+    confine(directory).map_err(failed("drop privileges"))?;
     let server =
         Server::new(Limits::new(getrlimit(Resource::Nofile).current)).map_err(failed("set up TLS"))?;
-    let agents = UnixListener::from_std(agents).map_err(failed("listen to agents"))?;
+    let agents = UnixListener::from_std(agents).map_err(failed("listen on the control socket"))?;
     tokio::select! {
         served = follow(&server, &agents, threads.min(THREADS_MAX)) => served.map_err(failed("serve Ingresses")),
         () = server.expire_connections() => Ok(()),
@@ -182,14 +183,12 @@ async fn follow(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> 
                 };
                 let ended = timeout(LEAVE_MAX, drained).await;
                 if ended.is_err() {
-                    tracing::info!(
-                        "connections are ended that went on for long after others were served elsewhere"
-                    );
+                    tracing::info!("the drain timeout expired; closing the remaining connections");
                 }
                 return Ok(());
             }
             Err(error) => {
-                tracing::warn!(%error, "an agent came and went");
+                tracing::warn!(%error, "cannot read the greeting of the agent");
                 if ports.is_none() {
                     return Ok(()); // otherwise the next agent would adopt a proxy without ports
                 }
@@ -234,7 +233,9 @@ fn begin(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Result<Apart> {
                 tokio::join!(server.take(plain, false), server.take(secure, true));
                 std::future::pending::<()>().await; // the thread's connections keep running
             }
-            (Err(error), _) | (_, Err(error)) => tracing::error!(%error, "a port can't be served"),
+            (Err(error), _) | (_, Err(error)) => {
+                tracing::error!(%error, "cannot accept connections on an ingress port")
+            }
         }
     })
 }

@@ -277,7 +277,7 @@ async fn connect(pod: &Target, speech: Speech) -> Result<TokioIo<Box<dyn Stream>
     };
     let connected: io::Result<_> = timeout(CONNECT_MAX, connecting)
         .await
-        .map_err(|_| "no answer".to_owned())?;
+        .map_err(|_| "the connection timed out".to_owned())?;
     connected.map(TokioIo::new).map_err(|error| error.to_string())
 }
 
@@ -296,7 +296,7 @@ async fn connect_http1(pod: &Target) -> Result<http1::SendRequest<Attempt>, Stri
     let pod = pod.address;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%pod, %error, "a connection to a pod has broken");
+            tracing::debug!(%pod, %error, "a connection to a pod failed");
         }
     });
     Ok(sender)
@@ -316,7 +316,7 @@ async fn connect_http2(pod: &Target) -> Result<http2::SendRequest<Attempt>, Stri
     let pod = pod.address;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::debug!(%pod, %error, "a connection to a pod has broken");
+            tracing::debug!(%pod, %error, "a connection to a pod failed");
         }
     });
     Ok(sender)

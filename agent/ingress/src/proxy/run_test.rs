@@ -65,7 +65,7 @@ async fn program(name: &'static str, mut request: Request<Incoming>) -> Result<R
     // Echoes frame by frame and ends with trailers, as gRPC does.
     let body = request
         .into_body()
-        .map_err(|_| unreachable!("visitors here end what they begin"));
+        .map_err(|_| unreachable!("test clients always complete their bodies"));
     let trailers: HeaderMap = [("grpc-status".parse().unwrap(), HeaderValue::from_static("0"))]
         .into_iter()
         .collect();
@@ -233,7 +233,7 @@ async fn a_change_of_pods_costs_a_kept_connection_nothing() {
     entrance.tell(vec![service("web", "", &[new])], Vec::new());
     assert!(ask(&mut visitor).await.starts_with("new"));
     entrance.tell(vec![service("web", "", &[])], Vec::new());
-    assert!(ask(&mut visitor).await.contains("nobody can answer"));
+    assert!(ask(&mut visitor).await.contains("no backend is available"));
 }
 
 #[tokio::test]
@@ -408,7 +408,7 @@ async fn a_changed_certificate_is_shown_to_the_next_and_disturbs_nobody() {
     assert!(secure(&entrance, "a.example.com", &first).await.is_err());
     secure(&entrance, "a.example.com", &second).await.unwrap();
     let other = secure(&entrance, "other.example.com", &second).await;
-    assert!(other.is_err(), "nobody takes the answer for that of another host");
+    assert!(other.is_err(), "the certificate is not valid for another host");
 }
 
 #[tokio::test]

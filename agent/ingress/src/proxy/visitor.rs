@@ -89,7 +89,7 @@ impl Server {
             tokio::spawn(async move {
                 tokio::select! {
                     biased;
-                    () = client.evicted() => tracing::debug!(%address, "closed a connection to make room"),
+                    () = client.evicted() => tracing::debug!(%address, "evicted a connection at the limit"),
                     () = server.serve(stream, address, is_secure, client.clone()) => {}
                 }
             });
@@ -106,7 +106,7 @@ impl Server {
         client: Arc<Connection>,
     ) {
         if let Err(error) = stream.set_nodelay(true) {
-            return tracing::debug!(%address, %error, "a visitor has gone");
+            return tracing::debug!(%address, %error, "a client disconnected");
         }
         let pulse = Pulse::new();
         let stream = Felt::new(stream, pulse.clone());
@@ -114,7 +114,9 @@ impl Server {
             false => Box::new(stream),
             true => match timeout(HANDSHAKE_MAX, self.tls.accept(stream)).await {
                 Ok(Ok(stream)) => Box::new(stream),
-                Ok(Err(error)) => return tracing::debug!(%address, %error, "no TLS with a visitor"),
+                Ok(Err(error)) => {
+                    return tracing::debug!(%address, %error, "the TLS handshake with a client failed");
+                }
                 Err(_) => return,
             },
         };
@@ -171,7 +173,7 @@ impl Server {
             }
         };
         if let Err(error) = ended {
-            tracing::debug!(%address, %error, "a visitor's connection has broken");
+            tracing::debug!(%address, %error, "a client connection failed");
         }
     }
 }

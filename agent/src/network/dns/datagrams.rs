@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 
 /// Largest query that is read. A name has at most 255 bytes, and the other fields are smaller.
 pub(super) const QUESTION_BYTES_MAX: usize = 4_096;
-/// Most queries per batch. The first response is delayed by about a third of a millisecond.
+/// Maximum number of queries per batch. The first response is delayed by about a third of a millisecond.
 const QUESTIONS_MAX: usize = 32;
 
 /// The buffer for one batch of queries.
@@ -71,7 +71,7 @@ pub(super) async fn send(socket: &UdpSocket, mut answers: &[(Bytes, SocketAddrV4
             .await
             .unwrap_or_else(|error| {
                 // The pod may have been deleted.
-                tracing::debug!(%error, to = %first, "failed to send an answer");
+                tracing::debug!(%error, to = %first, "failed to send a DNS response");
                 1
             });
         answers = &answers[done..];
@@ -86,7 +86,7 @@ mod tests {
     async fn socket() -> (UdpSocket, SocketAddrV4) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let SocketAddr::V4(address) = socket.local_addr().unwrap() else {
-            unreachable!("it was bound so")
+            unreachable!("the socket is bound to an IPv4 address")
         };
         (socket, address)
     }
@@ -110,7 +110,7 @@ mod tests {
         let (mut inbox, mut heard) = (Inbox::new(), Vec::new());
         while heard.last() != wanted.last() {
             let some = tokio::time::timeout(std::time::Duration::from_secs(30), inbox.receive(&receiver));
-            let some = some.await.expect("the last one comes").unwrap();
+            let some = some.await.expect("the last datagram arrives").unwrap();
             heard.extend(some.map(|(bytes, from)| (Bytes::copy_from_slice(bytes), from)));
         }
         assert_eq!(heard, wanted);

@@ -10,11 +10,11 @@ use super::listen::Way;
 pub(super) fn of(address: SocketAddr, way: Way) -> String {
     let holders = names(address, way);
     match holders.is_empty() {
-        true => "the port is taken".to_owned(),
+        true => "the port is in use".to_owned(),
         false => {
             let holders: Vec<String> = holders.into_iter().collect();
             format!(
-                "the port is taken by {}: have it listen on its own addresses alone",
+                "the port is in use by {}; configure that program to listen only on its own addresses",
                 holders.join(", ")
             )
         }

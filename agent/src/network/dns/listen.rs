@@ -65,7 +65,7 @@ impl Listeners {
             let cause = match sockets.get(&name(address, way), || socket_at(address, way)) {
                 Ok(socket) => {
                     if !logged.is_empty() {
-                        tracing::info!(%address, ?way, "names are served here from now on");
+                        tracing::info!(%address, ?way, "DNS is now served on this address");
                     }
                     opened.push(socket);
                     continue;
@@ -74,7 +74,7 @@ impl Listeners {
                 Err(error) => error.to_string(),
             };
             if logged != cause {
-                tracing::error!(%address, ?way, cause, "no names are served here; trying again");
+                tracing::error!(%address, ?way, cause, "cannot serve DNS on this address; retrying");
             }
             self.missing.push((address, way, cause));
         }

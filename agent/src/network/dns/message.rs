@@ -190,7 +190,7 @@ impl Query {
             let soa = name(&zone.domain).zip(authority_of(zone));
             let told = soa.map(|(apex, soa)| authority.push((apex, Class::IN, TTL, soa)));
             if !matches!(told, Some(Ok(()))) {
-                tracing::debug!(zone = zone.domain, "no room for the record of the zone");
+                tracing::debug!(zone = zone.domain, "the SOA record does not fit the response");
             }
         }
         let mut additional = authority.additional();
@@ -205,7 +205,7 @@ impl Query {
                     .push((target, Class::IN, TTL, A::new(*address)))
                     .is_err()
             {
-                break; // these only spare a question
+                break; // additional records are optional: they only save a query
             }
         }
         self.end(additional, OptRcode::NOERROR)
@@ -270,7 +270,7 @@ impl Query {
     /// Writes the header and the question, and limits the message to `room`, less the space for an OPT record.
     fn begin(&self, rcode: Rcode, room: usize) -> AnswerBuilder<Target> {
         let target = StaticCompressor::new(BytesMut::with_capacity(256));
-        let mut builder = MessageBuilder::from_target(target).expect("a buffer grows");
+        let mut builder = MessageBuilder::from_target(target).expect("a growable buffer cannot be full");
         let kept = self.extension.map_or(0, |_| OPT_BYTES);
         builder.set_push_limit(room.saturating_sub(kept));
         let header = builder.header_mut();
@@ -314,7 +314,7 @@ impl Query {
                 }
                 Ok(())
             });
-            told.expect("there is room left for it");
+            told.expect("space was reserved for the OPT record");
         }
         additional.finish().into_target().freeze()
     }
@@ -350,7 +350,7 @@ impl Asked {
         header.set_ad(dialect == Dialect::Edns);
         let mut question = builder.question();
         let pushed = question.push((&self.name, self.kind, self.class));
-        pushed.expect("a buffer grows");
+        pushed.expect("a growable buffer cannot be full");
         let mut additional = question.additional();
         if dialect == Dialect::Plain {
             return additional.finish().freeze();
@@ -360,7 +360,7 @@ impl Asked {
             opt.set_dnssec_ok(self.dnssec);
             Ok(())
         });
-        told.expect("a buffer grows");
+        told.expect("a growable buffer cannot be full");
         additional.finish().freeze()
     }
 }

@@ -3,7 +3,7 @@
 //! A separate process (`daemon`) serves the queries, so that DNS keeps working while the agent is down. The agent opens the sockets
 //! (`listen`), starts the process (`process`), and sends it the Services (`control`).
 //!
-//! In the process, `server` reads queries, `message` parses and builds them, and `answer` looks them up in `zone`. `forward` and
+//! In the process, `server` reads queries, `message` parses and builds them, and `resolve` looks them up in `zone`. `forward` and
 //! `resolvers` send all other queries upstream. No name below the cluster's domain leaves the node, and no controller is needed.
 
 mod answer;

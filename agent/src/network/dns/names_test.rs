@@ -155,7 +155,7 @@ fn ask(zone: &Zone, bytes: &[u8], room: Option<usize>) -> Bytes {
     let query = Query::read(bytes).unwrap();
     match answer(&query, zone, 3) {
         Answer::Own(reply) => query.reply(&reply, &zone.facts, room.unwrap_or_else(|| query.room())),
-        Answer::Elsewhere { aliases } => panic!("it is the cluster's, not {aliases:?}"),
+        Answer::Elsewhere { aliases } => panic!("a cluster name was forwarded: {aliases:?}"),
     }
 }
 
@@ -388,7 +388,7 @@ fn endpoints_of_a_headless_service_take_turns() {
     let query = Query::read(&question("headless.default.svc.cluster.local", Rtype::A, None)).unwrap();
     let first = |order| match answer(&query, &zone, order) {
         Answer::Own(reply) => format!("{:?}", reply.records[0]),
-        Answer::Elsewhere { .. } => panic!("it is the cluster's"),
+        Answer::Elsewhere { .. } => panic!("a cluster name was forwarded"),
     };
     let mut firsts = std::collections::BTreeMap::<_, u32>::new();
     for order in 0..3_000 {
@@ -419,7 +419,7 @@ fn what_is_no_question_is_refused_or_ignored() {
     assert_eq!(
         changed(&|bytes| bytes[2] |= 0x80),
         Some(None),
-        "an answer is no question"
+        "a response is ignored"
     );
     assert_eq!(changed(&|bytes| bytes[2] |= 0x28), Some(Some(4)), "an update");
     assert_eq!(changed(&|bytes| bytes[5] = 0), Some(Some(1)));

@@ -15,7 +15,7 @@ use super::message::{Asked, Dialect, Heard};
 use crate::link::random;
 use crate::resolv_conf::ResolvConf;
 
-/// Most resolvers for one query, as in C libraries (resolv.conf(5), MAXNS).
+/// Maximum number of resolvers for one query, as in C libraries (resolv.conf(5), MAXNS).
 const RESOLVERS_MAX: usize = 3;
 /// Time before the next resolver is tried. Clients wait 5 s.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -100,7 +100,7 @@ impl Resolvers {
                 // This resolver failed; the next one may succeed.
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(%resolver, %error, "a resolver does not answer");
+                    tracing::debug!(%resolver, %error, "an upstream resolver does not respond");
                     self.update(resolver, |upstream| {
                         upstream.silent_until = Some(Instant::now() + SILENCE)
                     });
@@ -226,7 +226,8 @@ async fn by_stream(resolver: SocketAddr, asked: &Asked, dialect: Dialect) -> io:
         .await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
-    Heard::read(&answer, asked, id).ok_or_else(|| io::Error::other("what it says is no answer"))
+    Heard::read(&answer, asked, id)
+        .ok_or_else(|| io::Error::other("the response is malformed or does not match the query"))
 }
 
 #[cfg(test)]

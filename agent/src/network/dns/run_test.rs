@@ -232,7 +232,7 @@ fn address(name: &str, last: u8) -> Option<(Rcode, Vec<String>)> {
 
 #[test]
 fn pods_have_the_names_of_services_at_both_addresses_and_both_ways() {
-    alone("pods_have_the_names", || async {
+    alone("services_resolve_at_both_addresses", || async {
         let ground = Ground::new(&[]).await;
         let web = "web.default.svc.cluster.local";
         let asked = question(web, Rtype::A, None);
@@ -266,7 +266,7 @@ fn pods_have_the_names_of_services_at_both_addresses_and_both_ways() {
 
 #[test]
 fn the_same_question_again_has_endpoints_in_another_order() {
-    alone("the_same_question_again", || async {
+    alone("repeated_query_reshuffles", || async {
         let mut ground = Ground::new(&[]).await;
         let mut headless = view("default", "db", "");
         headless.endpoints = ["10.244.1.5", "10.244.1.6"]
@@ -288,7 +288,7 @@ fn the_same_question_again_has_endpoints_in_another_order() {
 
 #[test]
 fn others_than_the_nodes_pods_are_not_answered() {
-    alone("others_than_the_nodes_pods", || async {
+    alone("only_local_pods_get_responses", || async {
         let _ground = Ground::new(&[]).await;
         let asked = question("web.default.svc.cluster.local", Rtype::A, None);
         for (from, is_answered) in [
@@ -316,7 +316,7 @@ fn others_than_the_nodes_pods_are_not_answered() {
 
 #[test]
 fn other_names_are_asked_of_the_nodes_resolvers_once_for_all() {
-    alone("other_names_are_asked", || async {
+    alone("external_queries_are_coalesced", || async {
         let count = resolver(FIRST, Manner::Right, 1).await;
         let ground = Ground::new(&[FIRST]).await;
         let asked = || ground.ask("example.com");
@@ -344,7 +344,7 @@ fn other_names_are_asked_of_the_nodes_resolvers_once_for_all() {
 #[test]
 fn a_resolver_that_is_dead_silent_or_fails_is_passed_over() {
     for manner in [None, Some(Manner::Silent), Some(Manner::Failing)] {
-        alone("a_resolver_that_is_dead", move || async move {
+        alone("unreachable_or_failing_resolver", move || async move {
             let first = match manner {
                 Some(manner) => Some(resolver(FIRST, manner, 1).await),
                 None => None,
@@ -356,7 +356,7 @@ fn a_resolver_that_is_dead_silent_or_fails_is_passed_over() {
             assert_eq!(ground.ask("example.org").await, address("example.org", 2));
             assert!(
                 began.elapsed() < Duration::from_secs(1),
-                "it is asked last from now on"
+                "the failed resolver is now tried last"
             );
             let asked = first.map(|count| count.load(Ordering::Relaxed));
             assert!(manner != Some(Manner::Silent) || asked == Some(3), "{asked:?}");
@@ -401,7 +401,7 @@ fn kube_dns_resolves_to_the_shared_address() {
 
 #[test]
 fn nobody_but_the_resolver_answers_for_it() {
-    alone("nobody_but_the_resolver", || async {
+    alone("spoofed_responses_are_ignored", || async {
         resolver(FIRST, Manner::Lying, 1).await;
         let ground = Ground::new(&[FIRST]).await;
         assert_eq!(ground.ask("example.com").await, address("example.com", 1));
@@ -410,7 +410,7 @@ fn nobody_but_the_resolver_answers_for_it() {
 
 #[test]
 fn what_is_too_long_for_a_datagram_is_fetched_by_tcp() {
-    alone("what_is_too_long", || async {
+    alone("truncated_response_is_retried", || async {
         resolver(FIRST, Manner::Short, 1).await;
         let ground = Ground::new(&[FIRST]).await;
         assert_eq!(ground.ask("example.com").await, address("example.com", 1));
@@ -419,7 +419,7 @@ fn what_is_too_long_for_a_datagram_is_fetched_by_tcp() {
 
 #[test]
 fn without_any_resolver_an_old_answer_does_for_a_minute() {
-    alone("without_any_resolver", || async {
+    alone("stale_response_is_served", || async {
         resolver(FIRST, Manner::Dying, 1).await;
         let ground = Ground::new(&[FIRST]).await;
         assert_eq!(ground.ask("example.com").await, address("example.com", 1));

@@ -90,7 +90,7 @@ impl Server {
             let questions = match inbox.receive(&socket).await {
                 Ok(questions) => questions,
                 Err(error) => {
-                    tracing::debug!(%error, "failed to receive a question");
+                    tracing::debug!(%error, "failed to receive a DNS query");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
@@ -134,13 +134,13 @@ impl Server {
                     let server = Arc::clone(&self);
                     tokio::spawn(async move {
                         if let Err(error) = server.stream(stream, from.ip()).await {
-                            tracing::debug!(%error, %from, "a connection with questions broke off");
+                            tracing::debug!(%error, %from, "a DNS connection failed");
                         }
                     });
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "failed to take a connection");
+                    tracing::debug!(%error, "failed to accept a DNS connection");
                     tokio::time::sleep(PAUSE).await;
                 }
             }
@@ -279,7 +279,7 @@ mod tests {
         let _second = places.take(one);
         assert!(first.is_some() && places.take(one).is_none());
         let _third = places.take(other);
-        assert!(places.take(other).is_none(), "there are three in all");
+        assert!(places.take(other).is_none(), "the total limit is three");
         drop(first);
         assert!(places.take(other).is_some());
         assert_eq!(places.taken.lock().unwrap().by.len(), 2);

@@ -35,7 +35,7 @@ impl Sockets {
             &format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"),
             Some(socket.as_fd()),
         ) {
-            tracing::warn!(%error, "the service manager keeps no socket: questions are lost while the agent is started again");
+            tracing::warn!(%error, "failed to store a DNS socket in systemd; queries may be lost while the agent restarts");
         }
         all.insert(name.to_owned(), socket.try_clone()?);
         Ok(socket)
@@ -47,14 +47,14 @@ impl Sockets {
         all.retain(|name, _| {
             let stays = names.contains(name);
             if !stays && let Err(error) = tell(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), None) {
-                tracing::warn!(%error, name, "the service manager keeps a socket that nobody reads");
+                tracing::warn!(%error, name, "failed to remove an unused DNS socket from systemd");
             }
             stays
         });
     }
 }
 
-/// sd_pid_notify_with_fds(3)
+/// Sends a notification to systemd, optionally with a socket (sd_pid_notify_with_fds(3)).
 fn tell(words: &str, socket: Option<BorrowedFd<'_>>) -> io::Result<()> {
     match (service::manager::socket()?, socket) {
         (Some(manager), Some(socket)) => sys::socket::send_fds(manager.as_fd(), words.as_bytes(), &[socket]),

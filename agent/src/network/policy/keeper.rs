@@ -160,10 +160,7 @@ impl Guard {
         while let Err(error) = self.follow(config, told, reached).await {
             let cause = runtime::monitor::chain(&error);
             if said.as_ref() != Some(&cause) {
-                tracing::warn!(
-                    cause,
-                    "policies of the network do not hold as they should; trying again"
-                );
+                tracing::warn!(cause, "failed to enforce NetworkPolicies; retrying");
                 said = Some(cause);
             }
             tokio::time::sleep(PAUSE).await;
@@ -194,7 +191,7 @@ impl Guard {
                 changed = told.changed() => if changed.is_err() { return Ok(()) },
                 disturbed = self.disturbed(&alarm) => {
                     disturbed.map_err(NetworkError::io(HEAR))?;
-                    tracing::info!("somebody has changed the rules of policies; putting them right");
+                    tracing::info!("another program changed the NetworkPolicy rules; restoring them");
                     tokio::time::sleep_until(begun + PAUSE).await;
                 }
             }
@@ -212,8 +209,8 @@ impl Guard {
     }
 }
 
-const HEAR: &str = "hear of changes of nftables";
-const WRITE: &str = "write which pods may be reached";
+const HEAR: &str = "read nftables notifications";
+const WRITE: &str = "write the NetworkPolicy rules";
 
 impl State {
     /// Reads the latest policies, which may be newer than the change that woke the caller.
@@ -263,7 +260,7 @@ impl State {
             }
         }
         Err(NetworkError::io(WRITE)(io::Error::other(
-            "somebody else keeps changing them",
+            "another program keeps changing them",
         )))
     }
 

@@ -115,7 +115,11 @@ mod tests {
             ..Services::default()
         };
         resting.follow(&told, "n1", now);
-        assert_eq!(resting.addresses(5, now), [ending].into(), "it is on its way out");
+        assert_eq!(
+            resting.addresses(5, now),
+            [ending].into(),
+            "the pod is terminating"
+        );
         told.revision = 8;
         told.ending.clear();
         told.gone

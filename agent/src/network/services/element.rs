@@ -7,7 +7,7 @@ use crate::network::nft::{Data, Entry, Verdict};
 
 /// The first number of this node's endpoints for `externalTrafficPolicy: Local`.
 pub(super) const NEAR: u32 = 1 << 16;
-/// Most such endpoints; far more than a node has pods.
+/// Maximum number of such endpoints; far more than a node has pods.
 pub(super) const NEAR_MAX: u32 = 4096;
 
 /// Prefix of the chains that record session affinity.
@@ -15,22 +15,22 @@ pub(super) const LEARN: &str = "learn-";
 /// Prefix of the chains that enforce source ranges.
 pub(super) const GUARD: &str = "guard-";
 
-/// A property of a front. Each variant has its own set or map.
+/// A property of a frontend. Each variant has its own set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
-    /// The front has endpoints.
+    /// The frontend has endpoints.
     Frontend,
     /// External traffic goes only to this node's endpoints.
     Outside,
-    /// The front has no endpoint, so connections are rejected.
+    /// The frontend has no endpoint, so connections are rejected.
     Refused,
     /// This node has no endpoint, so external traffic is dropped and a load balancer tries another node.
     Silent,
-    /// The front has session affinity.
+    /// The frontend has session affinity.
     Sticky,
     /// Some endpoints are outside the pod network, so their traffic must be masqueraded.
     Abroad,
-    /// The front has source ranges.
+    /// The frontend has source ranges.
     Guarded,
     /// The number of its endpoints, rounded up to a power of two.
     Size(u32),
@@ -38,7 +38,7 @@ pub(super) enum Part {
     Endpoint(u32),
 }
 
-/// The parts whose key is only the front.
+/// The parts whose key is only the frontend.
 const WHOLE: [Part; 7] = [
     Part::Frontend,
     Part::Outside,

@@ -1,6 +1,6 @@
 //! Writes the table `ip bh-svc`, and repairs it when another program changes it.
 //!
-//! At start, after a failure, and after another program has changed the table, the keeper reads the table and rewrites only the
+//! At start, after a failure, and after another program has changed the table, the reconciler reads the table and rewrites only the
 //! chains and elements that differ. Afterwards it writes only what a change of a Service requires.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::objects::Services;
 
 /// Pause between two attempts. It also limits repairs while another program keeps changing the table.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Elements per transaction, so that other tasks are not delayed for long. A front is never split.
+/// Elements per transaction, so that other tasks are not delayed for long. A frontend is never split.
 const TRANSACTION_ELEMENTS: usize = 1000;
 
 /// Runs `keep` on the node's current network, which may appear later or be replaced.
@@ -62,7 +62,7 @@ pub async fn keep(
     while let Err(error) = follow(config, node, &mut services, reached).await {
         let cause = runtime::monitor::chain(&error);
         if said.as_ref() != Some(&cause) {
-            tracing::warn!(cause, "services do not lead where they should; trying again");
+            tracing::warn!(cause, "failed to write the Service rules; retrying");
             said = Some(cause);
         }
         tokio::time::sleep(PAUSE).await;
@@ -83,8 +83,7 @@ async fn follow(
     }
     loop {
         let begun = Instant::now();
-        let mut keeper =
-            Keeper::new(config, node).map_err(NetworkError::io("speak with the packet filter"))?;
+        let mut keeper = Keeper::new(config, node).map_err(NetworkError::io("open a netfilter socket"))?;
         loop {
             let revision = {
                 let wanted = services.borrow_and_update();
@@ -98,14 +97,14 @@ async fn follow(
             tokio::select! {
                 changed = services.changed() => if changed.is_err() { return Ok(()) },
                 changed = keeper.disturbed() => {
-                    changed.map_err(NetworkError::io("hear of changes of nftables"))?;
-                    tracing::info!("somebody has changed how services are reached; putting it right");
+                    changed.map_err(NetworkError::io("read nftables notifications"))?;
+                    tracing::info!("another program changed the Service rules; restoring them");
                     tokio::time::sleep_until(begun + PAUSE).await;
                     break;
                 }
                 () = tokio::time::sleep_until(choices_due.unwrap_or(begun)), if choices_due.is_some() => {
                     keeper.choices_due = None;
-                    keeper.forget_choices().map_err(NetworkError::io("end clients' affinities"))?;
+                    keeper.forget_choices().map_err(NetworkError::io("delete stale session affinities"))?;
                 }
             }
         }
@@ -308,7 +307,7 @@ impl<'a> Keeper<'a> {
 }
 
 fn failed() -> impl FnOnce(io::Error) -> NetworkError {
-    NetworkError::io("change how services are reached")
+    NetworkError::io("update the Service rules")
 }
 
 /// Parses an element of the map `affinity`.

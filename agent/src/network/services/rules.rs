@@ -11,14 +11,14 @@ use crate::network::forward::FORWARDED;
 use crate::network::node::VXLAN_PORT;
 use crate::network::{NetworkConfig, gateway};
 
-/// How often a number is drawn, of which over half are taken, before it is one of the lower half, which all are. So endpoints
-/// there get at most a 31st part more than the others.
+/// Random draws for an endpoint number. Each draw hits an endpoint with a probability above one half. After the last miss, the number is
+/// drawn from the lower half, which has no gaps. Endpoints in that half therefore get at most 1/31 more traffic than the others.
 const TRIES: usize = 5;
 
-/// A front, as a packet names it; and one at each address of the node.
+/// The `nft` expression for a packet's frontend, and the same with the wildcard address, which node ports use.
 const FRONT: &str = "ip daddr . meta l4proto . th dport";
 const PORT: &str = "ip daddr & 0.0.0.0 . meta l4proto . th dport";
-/// The same for a connection whose destination has been changed.
+/// The same expressions for a connection after DNAT, built from its original destination.
 const ASKED_FRONT: &str = "ct original ip daddr . meta l4proto . ct original proto-dst";
 const ASKED_PORT: &str = "ct original ip daddr & 0.0.0.0 . meta l4proto . ct original proto-dst";
 
@@ -222,7 +222,7 @@ fn translations(config: &NetworkConfig) -> [Chain; 6] {
     ]
 }
 
-/// Returns the chain that finds the number of a front's endpoints, rounded up to a power of two. It searches twice, because the
+/// Returns the chain that finds the number of a frontend's endpoints, rounded up to a power of two. It searches twice, because the
 /// number can change during a search.
 fn sizes(name: &str, front: &str, choice: &str) -> Chain {
     // nft accepts no literal in a concatenation; `numgen random mod 1 offset N` is the constant N.
@@ -230,7 +230,7 @@ fn sizes(name: &str, front: &str, choice: &str) -> Chain {
     Chain::new(name, &powers_of_two(NEAR).map(test).collect::<String>().repeat(2))
 }
 
-/// The chains that look for an endpoint, one for each power of two.
+/// Returns the chains that pick a random endpoint, one for each power of two.
 fn choices() -> Vec<Chain> {
     let mut chains = Vec::new();
     for (name, front, first, most) in [
@@ -248,7 +248,7 @@ fn choices() -> Vec<Chain> {
         for count in powers_of_two(most) {
             let rules = match count {
                 1 => lookup(1).repeat(2),
-                // One step down and no more: the kernel follows sixteen.
+                // Fall back by only one size, because the kernel limits the depth of chain calls to 16.
                 _ => format!(
                     "{}{}goto {name}-1",
                     lookup(count).repeat(TRIES),
