@@ -1,8 +1,9 @@
 //! The node agent. It receives the desired state through its session, writes it to the ledger, and reconciles it with one task
 //! per pod.
 //!
-//! `run` starts everything, `session` communicates with the controllers, `pods` manages the pods' actors (`pod`), and `calls` executes
-//! client requests. `ledger` is the persistent state. `image` and `network` provide images and the pod network. The agent makes no
+//! `run` starts everything, `session` communicates with the controllers, `pod_manager` manages the pods' actors (`pod`), and `calls`
+//! executes client requests. `ledger` is the persistent state. `network` provides the pod network, and `ingress` supervises the
+//! ingress proxy. The image store and the proxy itself are the crates `agent-image` and `agent-ingress`. The agent makes no
 //! cluster-wide decisions, and leaves creating containers to the runtime.
 //!
 //! Invariants: the desired state is in the ledger before an actor receives it. Stopping the agent stops no container, unless the
@@ -13,10 +14,14 @@
 mod account;
 mod address;
 mod calls;
+mod cluster;
 mod configs;
+mod cri;
 mod desired;
+mod disk_usage;
 mod durable;
 pub mod events;
+mod fs_util;
 mod garbage;
 mod halt;
 mod health;
@@ -29,7 +34,7 @@ pub mod ledger;
 mod link;
 mod metrics;
 pub mod network;
-pub mod node;
+mod node;
 mod node_status;
 #[cfg(test)]
 mod node_test;
@@ -47,6 +52,7 @@ pub mod share;
 #[path = "../runtime/oci/tests/skip/mod.rs"]
 mod skip;
 mod subsystems;
+mod thresholds;
 pub mod volumes;
 mod wiring;
 

@@ -51,7 +51,7 @@ pub(crate) async fn run(
     mut services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let directory = node.settings.run_dir.join("ingress");
+    let directory = node.context.settings.run_dir.join("ingress");
     loop {
         let cause = match follow(&node, &directory, &mut services, &reached).await {
             Ok(()) => return, // the agent exits, and the proxy keeps running
@@ -59,7 +59,7 @@ pub(crate) async fn run(
         };
         if trouble(&node, Some(&cause)) {
             tracing::error!(cause, "the ingress proxy is unavailable on this node; retrying");
-            node.events.warn_of_node(
+            node.context.events.warn_of_node(
                 NODE_TROUBLE,
                 format!("the ingress proxy is unavailable on this node: {cause}"),
             );
@@ -87,12 +87,12 @@ async fn follow(
 ) -> io::Result<()> {
     let mut proxy: Option<(Process, Updates)> = None;
     let mut resolver = Resolver::default();
-    let mut lease = node.lease.clone();
+    let mut lease = node.context.lease.clone();
     loop {
         // A controller grants the first lease after it has sent all certificates, so this is read before them.
         let has_certificates = *lease.borrow_and_update() > 0;
         let now = services.borrow_and_update().clone();
-        let is_out = now.excluded.contains(&format!("Node/{}", node.name));
+        let is_out = now.excluded.contains(&format!("Node/{}", node.context.name));
         // At revision 0 the Ingresses are unknown, and a running proxy keeps serving.
         if now.revision > 0 {
             if now.ingresses.is_empty() || is_out {
@@ -106,7 +106,7 @@ async fn follow(
                 if process.is_outdated() && has_certificates {
                     (process, updates) = (process.replace(directory).await?, Updates::default());
                 }
-                let facts = node.cluster.borrow().clone();
+                let facts = node.context.cluster.borrow().clone();
                 if let Some(facts) = &facts {
                     resolver.cluster_ranges = vec![facts.cluster_range];
                     resolver.cluster_ranges.extend(facts.service_range);
@@ -139,7 +139,7 @@ async fn follow(
             Ok(()) = lease.changed(), if !has_certificates => {}
             warning = resolver.refresh(is_needed) => if let Some(warning) = warning {
                 tracing::warn!("{warning}");
-                node.events.warn_of_node("ExternalNameUnresolved", warning);
+                node.context.events.warn_of_node("ExternalNameUnresolved", warning);
             },
             () = exited => {
                 tracing::warn!("the ingress proxy has exited; restarting it");

@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::{gateway, name_server};
-use crate::node::ClusterFacts;
+use crate::cluster::ClusterFacts;
 use crate::objects::Services;
 use control::Client;
 use listen::Listeners;
