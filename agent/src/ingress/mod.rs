@@ -8,18 +8,15 @@
 //! | file | job |
 //! |---|---|
 //! | `updates.rs` | computes the messages to the proxy; pure |
-//! | `external.rs`, `resolver.rs` | the endpoints of ExternalName backends |
+//! | `external_name.rs`, `resolver.rs` | the endpoints of ExternalName backends |
 //! | `process.rs` | starts, adopts and replaces the proxy |
-//! | `words.rs` | the protocol between agent and proxy |
-//! | `proxy/` | the proxy |
+//!
+//! The proxy itself and its control protocol are in the crate `agent-ingress`.
 
 mod external;
 mod process;
-pub(crate) mod proxy;
-mod references;
 mod resolver;
 mod updates;
-mod words;
 
 use std::io;
 use std::path::Path;
@@ -39,8 +36,6 @@ use process::Process;
 use resolver::Resolver;
 use updates::Updates;
 
-pub use proxy::{ServeError, serve};
-
 /// The delay between two attempts to open the ports or to start the proxy.
 const PAUSE: Duration = Duration::from_secs(5);
 /// The delay before a proxy that has exited is replaced. It prevents a tight crash loop.
@@ -56,16 +51,18 @@ pub(crate) async fn run(
     mut services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let directory = node.settings.run_dir.join("ingress");
+    let directory = node.context.settings.run_dir.join("ingress");
     loop {
         let cause = match follow(&node, &directory, &mut services, &reached).await {
             Ok(()) => return, // the agent exits, and the proxy keeps running
             Err(cause) => cause.to_string(),
         };
         if trouble(&node, Some(&cause)) {
-            tracing::error!(cause, "no Ingress is served here; trying again");
-            node.events
-                .warn_of_node(NODE_TROUBLE, format!("no Ingress is served here: {cause}"));
+            tracing::error!(cause, "the ingress proxy is unavailable on this node; retrying");
+            node.context.events.warn_of_node(
+                NODE_TROUBLE,
+                format!("the ingress proxy is unavailable on this node: {cause}"),
+            );
         }
         // No requests are routed, so terminating pods need not wait for the proxy.
         let begun = tokio::time::Instant::now();
@@ -90,12 +87,12 @@ async fn follow(
 ) -> io::Result<()> {
     let mut proxy: Option<(Process, Updates)> = None;
     let mut resolver = Resolver::default();
-    let mut lease = node.lease.clone();
+    let mut lease = node.context.lease.clone();
     loop {
         // A controller grants the first lease after it has sent all certificates, so this is read before them.
         let has_certificates = *lease.borrow_and_update() > 0;
         let now = services.borrow_and_update().clone();
-        let is_out = now.excluded.contains(&format!("Node/{}", node.name));
+        let is_out = now.excluded.contains(&format!("Node/{}", node.context.name));
         // At revision 0 the Ingresses are unknown, and a running proxy keeps serving.
         if now.revision > 0 {
             if now.ingresses.is_empty() || is_out {
@@ -109,7 +106,7 @@ async fn follow(
                 if process.is_outdated() && has_certificates {
                     (process, updates) = (process.replace(directory).await?, Updates::default());
                 }
-                let facts = node.cluster.borrow().clone();
+                let facts = node.context.cluster.borrow().clone();
                 if let Some(facts) = &facts {
                     resolver.cluster_ranges = vec![facts.cluster_range];
                     resolver.cluster_ranges.extend(facts.service_range);
@@ -142,7 +139,7 @@ async fn follow(
             Ok(()) = lease.changed(), if !has_certificates => {}
             warning = resolver.refresh(is_needed) => if let Some(warning) = warning {
                 tracing::warn!("{warning}");
-                node.events.warn_of_node("ExternalNameUnresolved", warning);
+                node.context.events.warn_of_node("ExternalNameUnresolved", warning);
             },
             () = exited => {
                 tracing::warn!("the ingress proxy has exited; restarting it");
@@ -156,7 +153,7 @@ async fn follow(
 async fn send(process: &mut Process, message: &Desired) -> io::Result<()> {
     let objects = u32::try_from(message.items.len() + message.secrets.len()).unwrap_or(u32::MAX);
     let sent = timeout(ANSWER_MAX + ANSWER_EACH_MAX * objects, process.tell(message)).await;
-    sent.map_err(|_| io::Error::other("the process that serves them does not answer"))?
+    sent.map_err(|_| io::Error::other("the ingress proxy does not respond"))?
 }
 
 /// Returns the DNS names outside the cluster that the backends in a message refer to.

@@ -19,9 +19,9 @@ use model::encryption::{DEFAULT_PORTS, NAMESPACE, PORT};
 use proto::v1::{Condition, NodeStatus};
 use tokio::sync::watch;
 
+use super::Network;
 use super::wireguard::{Change, Device, Key, Peer, Secret, Wireguard};
 use super::{Backend, NetworkError};
-use crate::node::Node;
 use crate::objects::Services;
 
 /// What WireGuard adds to a packet: outer IPv4 and UDP headers, its own header of 16 bytes, and an authentication tag of 16.
@@ -29,7 +29,7 @@ pub(super) const OVERHEAD: u32 = 60;
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Names of the interfaces that go with a bridge.
+/// Returns the names of the two WireGuard interfaces that belong to a bridge.
 pub(super) fn interfaces(bridge: &str) -> [String; 2] {
     // Interface names have at most fifteen characters.
     let bridge: String = bridge.chars().take(12).collect();
@@ -60,7 +60,7 @@ pub struct Told {
     pub sends: bool,
     /// Unencrypted packets are dropped on arrival.
     pub closed: bool,
-    /// The interface to send by.
+    /// The index of the interface through which packets are sent.
     pub key: usize,
     /// The UDP port of every node's first interface; `None` for the default ports.
     pub port: Option<u16>,
@@ -113,7 +113,7 @@ impl Said {
             if found.is_none() {
                 tracing::warn!(
                     node = tunnel.node,
-                    "nothing can be sent to a node: its keys or addresses are none"
+                    "cannot reach a node's pods: its WireGuard keys or addresses are invalid"
                 );
             }
             found
@@ -297,8 +297,8 @@ impl Travel {
                 r#type: "NetworkUnavailable".to_owned(),
                 status: "True".to_owned(),
                 reason: "NoWireGuard".to_owned(),
-                message: "the cluster encrypts what pods send, and this node's kernel has no WireGuard: install a kernel \
-                          that has the module `wireguard`, and start the agent again"
+                message: "the cluster encrypts pod traffic, but this node's kernel has no WireGuard: install a kernel \
+                          that has the module `wireguard`, and restart the agent"
                     .to_owned(),
                 ..Condition::default()
             });
@@ -308,19 +308,20 @@ impl Travel {
 
 /// Applies the cluster's encryption settings until the agent stops.
 pub(crate) async fn run(
-    node: Arc<Node>,
+    node_name: String,
+    mut network: watch::Receiver<Option<Arc<Network>>>,
+    mut settled: watch::Receiver<u64>,
+    transport: watch::Sender<Travel>,
     mut services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
-    let mut network = node.network_changes();
-    let mut settled = node.settled.clone();
     let mut trouble = None;
     // The selected interface, and the revision at which it was selected.
     let mut sends_by = (None, 0);
     loop {
         let (said, revision) = {
             let services = services.borrow_and_update();
-            (Said::of(&services, &node.name), services.revision)
+            (Said::of(&services, &node_name), services.revision)
         };
         let way = said.told().map(|told| (told.key, told.closed));
         if sends_by.0 != way {
@@ -335,8 +336,7 @@ pub(crate) async fn run(
         let failed = match done {
             Ok(travel) => {
                 if let Some(travel) = travel {
-                    node.travel
-                        .send_if_modified(|known| std::mem::replace(known, travel.clone()) != travel);
+                    transport.send_if_modified(|known| std::mem::replace(known, travel.clone()) != travel);
                     reached.send_replace(revision);
                 }
                 None
@@ -346,7 +346,7 @@ pub(crate) async fn run(
         if let Some(cause) = failed.as_ref().filter(|cause| trouble.as_ref() != Some(*cause)) {
             tracing::warn!(
                 cause,
-                "pods do not reach other nodes as they should; trying again"
+                "failed to apply the encryption settings; pods may not reach other nodes; retrying"
             );
         }
         let has_failed = failed.is_some();

@@ -1,0 +1,357 @@
+//! Imports an OCI image layout, a `docker save` archive or a root file system tarball. The archive may be uncompressed, gzip or
+//! zstd.
+//!
+//! The caller spools the archive to a file, so its members can be read in place and in any order.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde_json::json;
+
+use super::below::Below;
+use super::bounded::Capped;
+use super::layer::{Compression, decompress, kind_of};
+use super::layers::{Expected, Stack, all_places, check_layers};
+use super::manifest::{DEPTH_MAX, Descriptor, Manifest, Platform, TRIED_MAX, candidates};
+use super::parts::{Part, Parts, blob_path, rewound};
+use super::{Digest, Document, Image, ImageError, Record, Store, document, normalize, now_ms, unpack};
+
+/// An import failed. It leaves nothing behind.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// The input is not an archive, or is corrupt.
+    #[error("the archive is not readable")]
+    Archive {
+        /// Cause.
+        source: io::Error,
+    },
+    /// Neither the archive nor the caller names the image.
+    #[error("the archive names no image; give a name: `ctl image import FILE NAME`")]
+    Nameless,
+    /// A name from the caller or the archive is not a valid image reference.
+    #[error("`{name}` is not an image name: {reason}")]
+    Name {
+        /// The invalid name.
+        name: String,
+        /// The reason why it is invalid.
+        reason: String,
+    },
+    /// The archive references a file that it does not contain.
+    #[error("the archive has no {part}")]
+    Missing {
+        /// The missing file.
+        part: String,
+    },
+    /// A file of the archive could not be added to the store.
+    #[error(transparent)]
+    Image(#[from] ImageError),
+}
+
+/// The container defaults for an image imported from a root file system.
+#[derive(Clone, Debug, Default)]
+pub struct RootDefaults {
+    /// The default command.
+    pub cmd: Vec<String>,
+}
+
+impl Store {
+    /// Creates a temporary file in the store for spooling an archive. Dropping it removes the file.
+    pub fn spool(&self) -> Result<Spool, ImageError> {
+        let path = self.temporary();
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path);
+        Ok(Spool {
+            file: file.map_err(ImageError::io("create", &path))?,
+            path,
+        })
+    }
+
+    /// Imports a spooled archive. `name` names the archive's only image. Without it, the names in the archive are used.
+    pub fn import(
+        &self,
+        archive: &File,
+        name: Option<&str>,
+        defaults: &RootDefaults,
+    ) -> Result<Vec<Image>, ImportError> {
+        let failed = |source| ImportError::Archive { source };
+        let plain;
+        let archive = match compression(archive).map_err(failed)? {
+            Compression::None => archive,
+            _ => {
+                let size = archive.metadata().map_err(failed)?.len();
+                plain = self.decompressed(archive, unpack::bytes_max(size))?;
+                &plain.file
+            }
+        };
+        let parts = Parts::read(archive)?;
+        if parts.files.contains_key(Path::new("oci-layout"))
+            && parts.files.contains_key(Path::new("index.json"))
+        {
+            return self.import_oci(&parts, name);
+        }
+        if parts.files.contains_key(Path::new("manifest.json")) {
+            return self.import_docker(&parts, name);
+        }
+        Ok(vec![self.import_root(
+            archive,
+            name.ok_or(ImportError::Nameless)?,
+            defaults,
+        )?])
+    }
+
+    /// Decompresses an archive to a temporary file. Fails if the result exceeds `most` bytes.
+    pub(super) fn decompressed(&self, archive: &File, most: u64) -> Result<Spool, ImportError> {
+        let failed = |source| ImportError::Archive { source };
+        let reader = decompress(rewound(archive).map_err(failed)?).map_err(failed)?;
+        let plain = self.spool()?;
+        io::copy(&mut Capped::new(reader, most), &mut &plain.file)
+            .map_err(ImageError::io("write", &plain.path))?;
+        Ok(plain)
+    }
+
+    fn import_oci(&self, parts: &Parts, name: Option<&str>) -> Result<Vec<Image>, ImportError> {
+        let what = || "index.json".to_owned();
+        let Manifest::Index(entries) = Manifest::parse(&parts.bytes("index.json")?, "", what)? else {
+            return Err(ImageError::Invalid {
+                what: what(),
+                reason: "it is not an image index".to_owned(),
+            }
+            .into());
+        };
+        // Entries with the same name are platform variants of one image.
+        let mut found: Vec<(Option<String>, Vec<Descriptor>)> = Vec::new();
+        for entry in entries {
+            let own = own_name(&entry);
+            match found.iter_mut().find(|(name, _)| *name == own) {
+                Some((_, same)) => same.push(entry),
+                None => found.push((own, vec![entry])),
+            }
+        }
+        let several = found.len() > 1;
+        let mut images = Vec::new();
+        for (own, entries) in found {
+            let reference = match (name, own) {
+                (Some(name), own) if !several || own.as_deref() == Some(name) => name_of(name)?,
+                (Some(_), _) => continue,
+                (None, Some(own)) => name_of(&own)?,
+                (None, None) if several => continue,
+                (None, None) => return Err(ImportError::Nameless),
+            };
+            images.push(self.import_one(parts, &reference, entries)?);
+        }
+        if images.is_empty() {
+            Err(ImportError::Nameless)
+        } else {
+            Ok(images)
+        }
+    }
+
+    /// Imports the image for this platform from the entries of an index, including nested indexes.
+    fn import_one(
+        &self,
+        parts: &Parts,
+        reference: &str,
+        entries: Vec<Descriptor>,
+    ) -> Result<Image, ImportError> {
+        // The name resolves to the top-level entry's digest, as in a registry. A single entry is accepted without a platform.
+        let (entries, only) = match entries.len() {
+            1 => (entries, true),
+            _ => (candidates(entries), false),
+        };
+        let mut left: Vec<_> = entries
+            .into_iter()
+            .rev()
+            .map(|entry| (entry.digest.clone(), entry, 0))
+            .collect();
+        for _ in 0..TRIED_MAX {
+            let Some((digest, entry, depth)) = left.pop() else {
+                break;
+            };
+            let bytes = parts.blob(&entry)?;
+            match Manifest::parse(&bytes, &entry.media_type, || format!("manifest {}", entry.digest))? {
+                Manifest::Index(entries) if depth < DEPTH_MAX => {
+                    let entries = candidates(entries).into_iter().rev();
+                    left.extend(entries.map(|entry| (digest.clone(), entry, depth + 1)));
+                }
+                Manifest::Index(_) => {}
+                Manifest::Image(manifest) => {
+                    let config = parts.blob(&manifest.config)?;
+                    let says = entry.platform.is_some() || (only && depth == 0);
+                    if !says
+                        && !document::<Platform>(&config, || format!("configuration of {reference}"))?.fits()
+                    {
+                        continue;
+                    }
+                    let layers: Vec<Part> = manifest
+                        .layers
+                        .iter()
+                        .map(|layer| parts.part(&blob_path(&layer.digest)))
+                        .collect::<Result<_, _>>()?;
+                    let expected: Vec<Digest> =
+                        manifest.layers.into_iter().map(|layer| layer.digest).collect();
+                    return self.take(reference, digest.to_string(), &config, &layers, Some(&expected));
+                }
+            }
+        }
+        Err(not_for_this_machine(reference).into())
+    }
+
+    fn import_docker(&self, parts: &Parts, name: Option<&str>) -> Result<Vec<Image>, ImportError> {
+        let manifests: Vec<DockerManifest> = parts.document("manifest.json")?;
+        let several = manifests.len() > 1;
+        let mut images = Vec::new();
+        for manifest in &manifests {
+            let own = manifest.repo_tags.clone().unwrap_or_default();
+            let names: Vec<String> = match name {
+                Some(name) if !several || own.iter().any(|own| own == name) => vec![name_of(name)?],
+                Some(_) => continue,
+                None => own.iter().map(|own| name_of(own)).collect::<Result<_, _>>()?,
+            };
+            let config = parts.bytes(&manifest.config)?;
+            let layers: Vec<Part> = manifest
+                .layers
+                .iter()
+                .map(|layer| parts.part(Path::new(layer)))
+                .collect::<Result<_, _>>()?;
+            for reference in names {
+                // The format has no manifest digest, so the configuration's digest identifies the image, like Docker's image ID.
+                images.push(self.take(
+                    &reference,
+                    Digest::of(&config).to_string(),
+                    &config,
+                    &layers,
+                    None,
+                )?);
+            }
+        }
+        if images.is_empty() {
+            Err(ImportError::Nameless)
+        } else {
+            Ok(images)
+        }
+    }
+
+    /// Imports a root file system as an image with one layer.
+    fn import_root(&self, archive: &File, name: &str, defaults: &RootDefaults) -> Result<Image, ImportError> {
+        let reference = name_of(name)?;
+        let failed = |source| ImportError::Archive { source };
+        let size = archive.metadata().map_err(failed)?.len();
+        let layer = self.add_layer(rewound(archive).map_err(failed)?, size, None)?;
+        let _hold = self.hold(std::slice::from_ref(&layer.name));
+        let config = json!({
+            "architecture": "amd64", "os": "linux",
+            "config": { "Cmd": defaults.cmd, "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"] },
+            "rootfs": { "type": "layers", "diff_ids": [layer.name] },
+        });
+        let config = config.to_string().into_bytes();
+        let digest = Digest::of(&config);
+        let record = Record {
+            digest: digest.to_string(),
+            config: digest,
+            layers: vec![layer.name],
+            size_bytes: layer.bytes,
+            id_max: layer.id_max,
+            created_ms: now_ms(),
+        };
+        self.sync_layers()?;
+        Ok(self.add(&reference, record, &config)?)
+    }
+
+    /// Unpacks an image's layers from the archive and records the image.
+    fn take(
+        &self,
+        reference: &str,
+        digest: String,
+        config: &[u8],
+        layers: &[Part],
+        expected: Option<&[Digest]>,
+    ) -> Result<Image, ImportError> {
+        let parsed: Document = document(config, || format!("configuration of {reference}"))?;
+        let diff_ids = parsed.rootfs.diff_ids;
+        check_layers(reference, diff_ids.len(), layers.len())?;
+        let _hold = self.hold(&all_places(&diff_ids));
+        let mut stack = Stack::default();
+        for (number, part) in layers.iter().enumerate() {
+            let blob = expected.and_then(|expected| expected.get(number));
+            let upto = diff_ids.get(..=number).unwrap_or_default();
+            let layer = match self.find_layer(upto)? {
+                Some(layer) => layer,
+                None => {
+                    let reader = part.open().map_err(|source| ImportError::Archive { source })?;
+                    let below = stack.names.iter().rev().map(|name| self.layer(name));
+                    let expected = Expected {
+                        blob,
+                        diff_ids: upto,
+                        below: &Below::new(below.collect()),
+                    };
+                    self.add_layer(reader, part.size, Some(expected))?
+                }
+            };
+            stack.push(layer);
+        }
+        let record = self.record(digest, Digest::of(config), stack)?;
+        // An imported image cannot be fetched again, so it must be durable before the import is acknowledged.
+        self.sync_layers()?;
+        Ok(self.add(reference, record, config)?)
+    }
+}
+
+/// A temporary file in the store.
+#[derive(Debug)]
+pub struct Spool {
+    /// Open for reading and writing.
+    pub file: File,
+    path: PathBuf,
+}
+
+impl Drop for Spool {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_file(&self.path) {
+            tracing::warn!(path = %self.path.display(), %error, "failed to remove a spooled archive");
+        }
+    }
+}
+
+/// Returns the image name from an index entry's annotations: containerd's, or the standard one (annotations.md).
+fn own_name(entry: &Descriptor) -> Option<String> {
+    let annotations = entry.annotations.as_ref()?;
+    ["io.containerd.image.name", "org.opencontainers.image.ref.name"]
+        .iter()
+        .find_map(|key| annotations.get(*key))
+        .filter(|own| name_of(own).is_ok())
+        .cloned()
+}
+
+/// Builds the error for an index that has no image for this platform.
+pub(super) fn not_for_this_machine(reference: &str) -> ImageError {
+    ImageError::Invalid {
+        what: reference.to_owned(),
+        reason: "it has no image for linux/amd64".to_owned(),
+    }
+}
+
+fn name_of(name: &str) -> Result<String, ImportError> {
+    normalize(name).map_err(|reason| ImportError::Name {
+        name: name.to_owned(),
+        reason,
+    })
+}
+
+fn compression(file: &File) -> io::Result<Compression> {
+    let mut magic = Vec::new();
+    rewound(file)?.take(4).read_to_end(&mut magic)?;
+    Ok(kind_of(&magic))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DockerManifest {
+    config: String,
+    repo_tags: Option<Vec<String>>,
+    layers: Vec<String>,
+}

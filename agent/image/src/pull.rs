@@ -1,0 +1,529 @@
+//! Pulls images from registries that implement the OCI distribution specification.
+//!
+//! Downloads are verified against the digests and sizes in the manifest. Layers are unpacked from a file, so a registry cannot
+//! control the agent's memory usage. Content that is already in the store is not downloaded again.
+
+use std::fs;
+use std::io::{self, Seek};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http::StatusCode;
+use runtime::monitor::chain;
+use tokio::sync::OwnedMutexGuard;
+
+use super::credentials::Credentials;
+use super::http::{Http, HttpError, speaks_no_tls};
+use super::import::not_for_this_machine;
+use super::layers::{all_places, check_layers};
+use super::login::Login;
+use super::manifest::{self, DEPTH_MAX, Descriptor, Manifest, Platform, TRIED_MAX, candidates};
+use super::mirrors::{Endpoint, Transport};
+use super::reference::Reference;
+use super::registries::Registries;
+use super::registry::{Registry, RegistryError};
+use super::{DOCUMENT_BYTES_MAX, Digest, Document, Image, ImageError, Store, document, lock, now_ms};
+
+/// Timeout for a buffered response (manifest, token or error), and for the next part of a blob.
+const PATIENCE: Duration = Duration::from_secs(90);
+/// Upper limit on a registry's `Retry-After`. It equals the longest rate-limit window that a registry uses.
+const LATER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// A pull failed. It leaves behind only complete layers and partial downloads, which later pulls can reuse.
+#[derive(Debug, thiserror::Error)]
+pub enum PullError {
+    /// The image reference is invalid.
+    #[error("`{reference}` is not an image name: {reason}")]
+    Name {
+        /// The invalid reference.
+        reference: String,
+        /// The reason why it is invalid.
+        reason: String,
+    },
+    /// A file of the node's registry settings is invalid.
+    #[error("{}: {reason}", .path.display())]
+    Credentials {
+        /// The file.
+        path: PathBuf,
+        /// The reason why it is invalid.
+        reason: String,
+    },
+    /// The registry denied access.
+    #[error(
+        "{registry} denied access: not authorized to pull {reference}; name a Secret with credentials in imagePullSecrets, or add them \
+         to registries/config.json of the node"
+    )]
+    Unauthorized {
+        /// Host.
+        registry: String,
+        /// Image.
+        reference: String,
+        /// The error from the registry or its token service.
+        source: Box<RegistryError>,
+    },
+    /// There is no such image.
+    #[error("{reference} not found in {registry}")]
+    NotFound {
+        /// Host.
+        registry: String,
+        /// Image.
+        reference: String,
+    },
+    /// The registry is unreachable or sent an unexpected response.
+    #[error("failed to pull {reference} from {registry}")]
+    Registry {
+        /// Host.
+        registry: String,
+        /// Image.
+        reference: String,
+        /// Cause.
+        source: Box<RegistryError>,
+    },
+    /// The registry expects plain HTTP, which the node's settings do not allow for it.
+    #[error(
+        "{registry} does not use TLS; to pull over plain HTTP, add the endpoint http://{registry} under mirrors.\"{registry}\" in \
+         registries/registries.yaml of the node"
+    )]
+    NoTls {
+        /// Host.
+        registry: String,
+        /// The failed handshake.
+        source: Box<RegistryError>,
+    },
+    /// The registry refused a pull for which the credential helper had failed.
+    #[error("{refusal}; the node's credentials were unavailable")]
+    HelperFailed {
+        /// The error of the registry.
+        refusal: String,
+        /// The error of the helper.
+        source: Box<PullError>,
+    },
+    /// Every mirror failed, and then the registry.
+    #[error("{failures}; fallback to the registry")]
+    Mirrors {
+        /// The error of each mirror.
+        failures: String,
+        /// The error of the registry.
+        source: Box<PullError>,
+    },
+    /// The downloaded content is invalid or could not be stored.
+    #[error(transparent)]
+    Image(#[from] ImageError),
+}
+
+impl PullError {
+    /// Returns the Kubernetes reason for the container status.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Self::Name { .. } => "InvalidImageName",
+            _ => "ErrImagePull",
+        }
+    }
+
+    /// Whether other credentials may succeed. Some registries answer 404 to hide private images.
+    fn is_refusal(&self) -> bool {
+        matches!(self, Self::Unauthorized { .. } | Self::NotFound { .. })
+    }
+
+    /// Attributes a refusal to the credential helper, if that failed.
+    fn or_helper_failure(self, helper_failure: Option<Self>) -> Self {
+        match helper_failure {
+            Some(cause) if self.is_refusal() => Self::HelperFailed {
+                refusal: chain(&self),
+                source: Box::new(cause),
+            },
+            _ => self,
+        }
+    }
+}
+
+/// The time until which a registry has rate-limited requests with this login.
+#[derive(Debug)]
+pub(super) struct Later {
+    until: Instant,
+    login: Login,
+}
+
+/// The lock of a reference or blob. For a reference, it stores the credentials of the last successful pull.
+pub(super) type Turn = Arc<tokio::sync::Mutex<Vec<Login>>>;
+
+/// A pull in progress.
+pub(super) struct Pull<'a> {
+    pub store: &'a Arc<Store>,
+    pub registry: Registry,
+    /// The registry or mirror, as errors name it.
+    server: &'a str,
+    reference: &'a Reference,
+}
+
+impl Store {
+    /// Pulls an image from its mirrors, or else from its registry. Concurrent callers with the same reference wait for the first, and
+    /// each layer is downloaded once.
+    pub async fn pull(
+        self: &Arc<Self>,
+        reference: &str,
+        registries: &Registries,
+        credentials: &Credentials,
+    ) -> Result<Image, PullError> {
+        let parsed = Reference::parse(reference).map_err(|reason| PullError::Name {
+            reference: reference.to_owned(),
+            reason,
+        })?;
+        let name = parsed.to_string();
+        let mut logins = credentials.logins(&parsed);
+        let (mirrors, origin) = registries.endpoints(&parsed)?;
+        let own = registries.login(&parsed.registry).await?;
+        // As in Kubernetes, a pod with credentials does not fall back to an anonymous pull.
+        if logins.is_empty() || (own.login != Login::Anonymous && !logins.contains(&own.login)) {
+            logins.push(own.login);
+        }
+        let began = now_ms();
+        let mut turn = self.turn(&name).await;
+        // The previous holder of the lock has just pulled the image with the same credentials.
+        if *turn == logins
+            && let Ok(Some(image)) = self.resolve(&name)
+            && image.created_ms >= began
+        {
+            return Ok(image);
+        }
+        let mut failures: Vec<String> = Vec::new();
+        for mirror in &mirrors {
+            match self.pull_from_mirror(&parsed, registries, mirror).await {
+                Ok(image) => {
+                    *turn = logins;
+                    return Ok(image);
+                }
+                Err(error) => {
+                    let error = chain(&error);
+                    tracing::warn!(
+                        image = name,
+                        mirror = mirror.host,
+                        error,
+                        "a registry mirror failed"
+                    );
+                    failures.push(format!("mirror {}: {error}", mirror.host));
+                }
+            }
+        }
+        let pulled = self.pull_with_any(&parsed, registries, &origin, &logins).await;
+        match pulled.map_err(|error| error.or_helper_failure(own.helper_failure)) {
+            Ok(image) => {
+                *turn = logins;
+                Ok(image)
+            }
+            Err(error) if failures.is_empty() => Err(error),
+            Err(error) => Err(PullError::Mirrors {
+                failures: failures.join("; "),
+                source: Box::new(error),
+            }),
+        }
+    }
+
+    /// A mirror receives only the node's credentials for its own host, never those for the registry.
+    async fn pull_from_mirror(
+        self: &Arc<Self>,
+        reference: &Reference,
+        registries: &Registries,
+        mirror: &Endpoint,
+    ) -> Result<Image, PullError> {
+        let own = registries.login(&mirror.host).await?;
+        let pulled = self.pull_as(reference, registries, mirror, &own.login).await;
+        pulled.map_err(|error| error.or_helper_failure(own.helper_failure))
+    }
+
+    /// Tries the credentials in order until the registry accepts one.
+    async fn pull_with_any(
+        self: &Arc<Self>,
+        reference: &Reference,
+        registries: &Registries,
+        endpoint: &Endpoint,
+        logins: &[Login],
+    ) -> Result<Image, PullError> {
+        let (last, earlier) = logins.split_last().unwrap_or((&Login::Anonymous, &[]));
+        for login in earlier {
+            match self.pull_as(reference, registries, endpoint, login).await {
+                Err(error) if error.is_refusal() => {}
+                result => return result,
+            }
+        }
+        self.pull_as(reference, registries, endpoint, last).await
+    }
+
+    async fn pull_as(
+        self: &Arc<Self>,
+        reference: &Reference,
+        registries: &Registries,
+        endpoint: &Endpoint,
+        login: &Login,
+    ) -> Result<Image, PullError> {
+        // The name that users know: `docker.io`, not the host of its API.
+        let server = match endpoint.mirror_of {
+            Some(_) => &endpoint.host,
+            None => &reference.registry,
+        };
+        self.check_rate_limit(server, login)
+            .map_err(|error| failure(server, reference, error))?;
+        // Reading the machine's CAs takes several milliseconds.
+        let (settings, host) = (registries.clone(), server.clone());
+        let tls = blocking(self, move || Ok(settings.tls(&host))).await??;
+        let attempt = |scheme: &str| Pull {
+            store: self,
+            registry: Registry::new(Http::new(tls.clone(), PATIENCE), scheme, endpoint, login.clone()),
+            server,
+            reference,
+        };
+        let scheme = match endpoint.transport {
+            Transport::Http => "http",
+            Transport::Https | Transport::HttpsOrHttp => "https",
+        };
+        let pulled = match attempt(scheme).run().await {
+            Err(PullError::Registry { source, .. }) if lacks_tls(endpoint, &source) => {
+                match endpoint.transport {
+                    Transport::HttpsOrHttp => attempt("http").run().await,
+                    Transport::Https | Transport::Http => Err(PullError::NoTls {
+                        registry: server.clone(),
+                        source,
+                    }),
+                }
+            }
+            other => other,
+        };
+        // Also after a failure, which may leave complete layers for the next attempt.
+        self.sync_layers_in_background();
+        if let Err(PullError::Registry { source, .. }) = &pulled
+            && let RegistryError::Later { wait, .. } = **source
+        {
+            let until = Instant::now() + wait.min(LATER_MAX);
+            let login = login.clone();
+            lock(&self.later).insert(server.clone(), Later { until, login });
+        }
+        pulled
+    }
+
+    /// Locks a reference or a blob.
+    pub(super) async fn turn(&self, name: &str) -> OwnedMutexGuard<Vec<Login>> {
+        let turn = {
+            let mut turns = self.turns.lock().await;
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+            Arc::clone(turns.entry(name.to_owned()).or_default())
+        };
+        turn.lock_owned().await
+    }
+
+    /// Fails until the `Retry-After` time of a server's last 429 response has passed.
+    fn check_rate_limit(&self, server: &str, login: &Login) -> Result<(), RegistryError> {
+        let now = Instant::now();
+        let mut later = lock(&self.later);
+        later.retain(|_, later| later.until > now);
+        match later.get(server).filter(|later| later.login == *login) {
+            Some(later) => Err(RegistryError::Later {
+                host: server.to_owned(),
+                wait: later.until - now,
+            }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether an endpoint answered the TLS handshake as a plain HTTP server does.
+fn lacks_tls(endpoint: &Endpoint, error: &RegistryError) -> bool {
+    let RegistryError::Http(error @ HttpError::Tls { host, source }) = error else {
+        return false;
+    };
+    // Away from the loopback, a closed connection is more likely a firewall than a server without TLS.
+    let is_certain =
+        endpoint.transport == Transport::HttpsOrHttp || source.kind() == io::ErrorKind::InvalidData;
+    speaks_no_tls(error) && is_certain && *host == endpoint.host
+}
+
+fn failure(server: &str, reference: &Reference, error: RegistryError) -> PullError {
+    let registry = server.to_owned();
+    let (reference, status) = (reference.to_string(), error.status());
+    let source = Box::new(error);
+    match status {
+        Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => PullError::Unauthorized {
+            registry,
+            reference,
+            source,
+        },
+        Some(StatusCode::NOT_FOUND) => PullError::NotFound { registry, reference },
+        _ => PullError::Registry {
+            registry,
+            reference,
+            source,
+        },
+    }
+}
+
+/// Runs work that would block the agent's other tasks.
+pub(super) async fn blocking<T: Send + 'static>(
+    store: &Store,
+    work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
+) -> Result<T, ImageError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| ImageError::io("update", &store.dir)(io::Error::other(error)))?
+}
+
+impl Pull<'_> {
+    async fn run(&self) -> Result<Image, PullError> {
+        let name = self.reference.to_string();
+        let wanted = self.reference.wanted();
+        let told = self
+            .registry
+            .digest(wanted)
+            .await
+            .map_err(|error| self.failure(error))?;
+        if let Some(digest) = &told
+            && let Some(image) = self.reuse(vec![digest.clone()]).await?
+        {
+            return Ok(image);
+        }
+        // Fetch by digest, so that the tag cannot move in between. A digest in the reference is used and verified as written.
+        let wanted = match (&self.reference.digest, &told) {
+            (None, Some(digest)) => digest.to_string(),
+            _ => wanted.to_owned(),
+        };
+        let (bytes, media_type) = self.manifest(&wanted).await?;
+        let digest = Digest::of(&bytes);
+        let manifest = Manifest::parse(&bytes, &media_type, || format!("manifest of {name}"))?;
+        let (own, manifest, config) = match manifest {
+            Manifest::Image(image) => {
+                let config = self.config(&image.config).await?;
+                (digest.clone(), image, config)
+            }
+            Manifest::Index(entries) => self.choose(entries).await?,
+        };
+        // Earlier releases recorded the digest of the platform's manifest, and other tags may resolve to the same manifest.
+        if let Some(image) = self.reuse(vec![digest.clone(), own]).await? {
+            return Ok(image);
+        }
+        let parsed: Document = document(&config, || format!("configuration of {name}"))?;
+        let diff_ids = parsed.rootfs.diff_ids;
+        check_layers(&name, diff_ids.len(), manifest.layers.len())?;
+        let _hold = self.store.hold(&all_places(&diff_ids));
+        let stack = self.layers(&manifest.layers, diff_ids).await?;
+        let store = Arc::clone(self.store);
+        let add = move || {
+            // Cancelling the pull releases its own pin while this closure still runs.
+            let _hold = store.hold(&stack.names);
+            let record = store.record(digest.to_string(), Digest::of(&config), stack)?;
+            store.add(&name, record, &config)
+        };
+        Ok(blocking(self.store, add).await?)
+    }
+
+    async fn reuse(&self, digests: Vec<Digest>) -> Result<Option<Image>, ImageError> {
+        let (store, name) = (Arc::clone(self.store), self.reference.to_string());
+        blocking(self.store, move || store.reuse(&name, &digests)).await
+    }
+
+    /// Selects this platform's image from an index, including nested indexes. Returns its manifest digest, manifest and
+    /// configuration.
+    async fn choose(
+        &self,
+        entries: Vec<Descriptor>,
+    ) -> Result<(Digest, manifest::Image, Vec<u8>), PullError> {
+        let below = |entries, depth| {
+            candidates(entries)
+                .into_iter()
+                .rev()
+                .map(move |entry| (entry, depth))
+        };
+        let mut left: Vec<_> = below(entries, 1).collect();
+        for _ in 0..TRIED_MAX {
+            let Some((entry, depth)) = left.pop() else {
+                break;
+            };
+            let (bytes, _) = self.manifest(&entry.digest.to_string()).await?;
+            let what = || format!("manifest {}", entry.digest);
+            match Manifest::parse(&bytes, &entry.media_type, what)? {
+                Manifest::Index(entries) if depth < DEPTH_MAX => left.extend(below(entries, depth + 1)),
+                Manifest::Index(_) => {}
+                Manifest::Image(image) => {
+                    let config = self.config(&image.config).await?;
+                    if entry.platform.is_some() || document::<Platform>(&config, what)?.fits() {
+                        return Ok((entry.digest, image, config));
+                    }
+                }
+            }
+        }
+        Err(not_for_this_machine(&self.reference.to_string()).into())
+    }
+
+    /// Fetches a manifest. If `wanted` is a digest, verifies the manifest against it.
+    async fn manifest(&self, wanted: &str) -> Result<(Vec<u8>, String), PullError> {
+        let (bytes, media_type) = self
+            .registry
+            .manifest(wanted)
+            .await
+            .map_err(|error| self.failure(error))?;
+        let found = match wanted.split_once(':') {
+            Some(("sha512", _)) => format!(
+                "sha512:{}",
+                hex::encode(<sha2::Sha512 as sha2::Digest>::digest(&bytes))
+            ),
+            Some(_) => Digest::of(&bytes).to_string(),
+            None => return Ok((bytes, media_type)),
+        };
+        if found != wanted {
+            let (what, expected) = ("the manifest".to_owned(), wanted.to_owned());
+            return Err(ImageError::Mismatch {
+                what,
+                found,
+                expected,
+            }
+            .into());
+        }
+        Ok((bytes, media_type))
+    }
+
+    /// Returns an image configuration from the store or the registry, verified against its digest.
+    async fn config(&self, descriptor: &Descriptor) -> Result<Vec<u8>, PullError> {
+        let known = fs::read(self.store.blob(&descriptor.digest)).unwrap_or_default();
+        if Digest::of(&known) == descriptor.digest {
+            return Ok(known);
+        }
+        let size = announced(descriptor, DOCUMENT_BYTES_MAX)?;
+        let spool = self.store.spool()?;
+        let file = spool
+            .file
+            .try_clone()
+            .map_err(ImageError::io("open", &self.store.dir))?;
+        let mut file = tokio::fs::File::from_std(file);
+        let fetched = self.registry.blob(descriptor, size, &mut file).await;
+        fetched.map_err(|error| self.failure(error))?;
+        let mut bytes = Vec::new();
+        let mut file = &spool.file;
+        file.rewind()
+            .and_then(|()| io::Read::read_to_end(&mut file, &mut bytes))
+            .map_err(ImageError::io("read", &self.store.dir))?;
+        let found = Digest::of(&bytes);
+        if found != descriptor.digest {
+            return Err(ImageError::Mismatch {
+                what: "the configuration".to_owned(),
+                found: found.to_string(),
+                expected: descriptor.digest.to_string(),
+            }
+            .into());
+        }
+        Ok(bytes)
+    }
+
+    pub(super) fn failure(&self, error: RegistryError) -> PullError {
+        failure(self.server, self.reference, error)
+    }
+}
+
+/// Returns the size in a descriptor. Fails if it is negative or exceeds `limit`.
+pub(super) fn announced(descriptor: &Descriptor, limit: u64) -> Result<u64, ImageError> {
+    let size = u64::try_from(descriptor.size).ok().filter(|size| *size <= limit);
+    size.ok_or_else(|| ImageError::Invalid {
+        what: format!("blob {}", descriptor.digest),
+        reason: format!("its size {} is not between 0 and {limit}", descriptor.size),
+    })
+}
+
+#[cfg(test)]
+#[path = "pull_test.rs"]
+mod tests;

@@ -1,0 +1,124 @@
+//! Copies of layers with shifted owners, for kernels and file systems without idmapped mounts.
+//!
+//! Each ID range has its own copy, which is created on first use and removed with the range.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+use rustix::io::Errno;
+
+use super::{ImageError, Store};
+
+/// Maximum directory depth of the walk.
+const DEPTH_MAX: usize = 1_000;
+
+impl Store {
+    /// Returns a copy of a layer in which the IDs `0..count` are shifted to `start..start + count`.
+    pub fn shifted(&self, layer: &Path, start: u32, count: u32) -> Result<PathBuf, ImageError> {
+        let name = layer.file_name().unwrap_or_default();
+        let range = self.dir.join("shifted").join(format!("{start}-{count}"));
+        let target = range.join(name);
+        if target.is_dir() {
+            return Ok(target);
+        }
+        fs::create_dir_all(&range).map_err(ImageError::io("create", &range))?;
+        let temporary = self.temporary();
+        // cp(1) preserves hard links, extended attributes, sparse files and timestamps, and copies whiteouts as device nodes.
+        let status = Command::new("cp")
+            .args(["--archive", "--no-target-directory"])
+            .arg(layer)
+            .arg(&temporary)
+            .status();
+        let status = status.map_err(ImageError::io("copy", layer))?;
+        if !status.success() {
+            remove(&temporary)?;
+            return Err(ImageError::io("copy", layer)(io::Error::other(format!(
+                "cp failed with {status}"
+            ))));
+        }
+        shift(&temporary, start, count, 0)?;
+        // A pod keeps its range of ids across a power cut, and would reuse a copy that lost content.
+        fs::File::open(&temporary)
+            .and_then(|copy| Ok(rustix::fs::syncfs(copy)?))
+            .map_err(ImageError::io("sync", &temporary))?;
+        fs::rename(&temporary, &target).map_err(ImageError::io("publish", &target))?;
+        Ok(target)
+    }
+
+    /// Removes the copies for an ID range. Succeeds if there are none.
+    pub fn remove_shifted(&self, start: u32, count: u32) -> Result<(), ImageError> {
+        remove(&self.dir.join("shifted").join(format!("{start}-{count}")))
+    }
+}
+
+fn remove(path: &Path) -> Result<(), ImageError> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("remove", path)(error)),
+        _ => Ok(()),
+    }
+}
+
+const CAPABILITIES: &str = "security.capability";
+/// linux/capability.h: `struct vfs_cap_data` is revision 2. Revision 3, `struct vfs_ns_cap_data`, appends the root user ID of the
+/// namespace. The revision is in the highest byte of the first field.
+const REVISION_2_BYTES: usize = 20;
+const REVISION_3_BYTES: usize = 24;
+
+/// Returns a file's capabilities, converted for the user namespace whose root is `root`. Returns `None` if it has none.
+fn capabilities(path: &Path, root: u32) -> io::Result<Option<[u8; REVISION_3_BYTES]>> {
+    let mut value = [0; REVISION_3_BYTES];
+    match lgetxattr(path, CAPABILITIES, &mut value) {
+        Ok(REVISION_2_BYTES) => {
+            value[3] = 3;
+            value[REVISION_2_BYTES..].copy_from_slice(&root.to_le_bytes());
+            Ok(Some(value))
+        }
+        // Capabilities for another namespace's root have no effect here.
+        Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Shifts the owners of a tree. The tree is private to the store, so it cannot change during the walk.
+fn shift(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageError> {
+    let failed = || ImageError::io("shift the owner of", path);
+    let meta = fs::symlink_metadata(path).map_err(failed())?;
+    if depth > DEPTH_MAX {
+        let message = format!("directories are nested deeper than {DEPTH_MAX} levels");
+        return Err(failed()(io::Error::other(message)));
+    }
+    let shifted = |id: u32| {
+        id.checked_sub(start)
+            .filter(|id| *id < count)
+            .map_or(id.saturating_add(start), |id| id + start)
+    };
+    // Skip a hard link to a file that has already been shifted: its IDs are in the target range.
+    let (uid, gid) = (shifted(meta.uid()), shifted(meta.gid()));
+    if (uid, gid) != (meta.uid(), meta.gid()) {
+        let capabilities = capabilities(path, start).map_err(failed())?;
+        lchown(path, Some(uid), Some(gid)).map_err(failed())?;
+        // Restore the setuid and setgid bits and the capabilities, which chown(2) clears.
+        if meta.is_file() {
+            fs::set_permissions(path, meta.permissions()).map_err(failed())?;
+        }
+        if let Some(value) = capabilities {
+            lsetxattr(path, CAPABILITIES, &value, XattrFlags::empty())
+                .map_err(|error| failed()(error.into()))?;
+        }
+    }
+    if meta.is_dir() {
+        for entry in fs::read_dir(path).map_err(ImageError::io("list", path))? {
+            shift(
+                &entry.map_err(ImageError::io("list", path))?.path(),
+                start,
+                count,
+                depth + 1,
+            )?;
+        }
+    }
+    Ok(())
+}

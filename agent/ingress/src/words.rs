@@ -1,0 +1,110 @@
+//! The protocol between agent and proxy, on a Unix socket. A connection begins with a one-byte greeting. Length-prefixed messages
+//! follow, and the proxy acknowledges each with one byte after it has applied the message.
+//!
+//! Greetings and messages must stay compatible: a new agent updates the proxy of an older version until it takes over the ports.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use proto::Message;
+use rpc::v1::Desired;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+
+/// The size limit of a message. It fits all Ingresses, Services and certificates of a large cluster.
+const MESSAGE_BYTES_MAX: usize = 256 << 20;
+/// The acknowledgement of a message.
+const DONE: u8 = b'.';
+/// The number of listening sockets in a handover: HTTP and HTTPS.
+const PORTS: usize = 2;
+
+/// The first byte of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Greeting {
+    /// Serve the attached listening sockets.
+    Serve,
+    /// Keep serving the current sockets.
+    GoOn,
+    /// Return the listening sockets, and exit after the last connection.
+    HandOver,
+}
+
+impl Greeting {
+    fn letter(self) -> u8 {
+        match self {
+            Self::Serve => b's',
+            Self::GoOn => b'g',
+            Self::HandOver => b'h',
+        }
+    }
+
+    fn of(letter: u8) -> io::Result<Self> {
+        let all = [Self::Serve, Self::GoOn, Self::HandOver];
+        let found = all.into_iter().find(|greeting| greeting.letter() == letter);
+        found.ok_or_else(|| io::Error::other("unknown greeting; the peer may run another version"))
+    }
+}
+
+/// Sends a greeting, with `ports` attached as file descriptors.
+pub async fn greet(stream: &UnixStream, greeting: Greeting, ports: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let letter = [greeting.letter()];
+    let send = || match ports.is_empty() {
+        true => sys::socket::send(stream.as_fd(), &letter),
+        false => sys::socket::send_fds(stream.as_fd(), &letter, ports),
+    };
+    stream.async_io(Interest::WRITABLE, send).await
+}
+
+/// Receives a greeting and its attached sockets.
+pub async fn greeted(stream: &UnixStream) -> io::Result<(Greeting, Vec<OwnedFd>)> {
+    let mut letter = [0];
+    let receive = || sys::socket::recv_fds(stream.as_fd(), &mut letter);
+    let (count, ports) = stream.async_io(Interest::READABLE, receive).await?;
+    if count == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok((Greeting::of(letter[0])?, ports))
+}
+
+/// Returns the sockets for HTTP and HTTPS, in this order.
+pub fn both(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
+    <[OwnedFd; PORTS]>::try_from(ports)
+        .map_err(|_| io::Error::other("the handover did not contain exactly two sockets"))
+}
+
+/// Sends a message, and waits for its acknowledgement.
+pub async fn tell(stream: &mut UnixStream, message: &Desired) -> io::Result<()> {
+    let bytes = message.encode_to_vec();
+    let length = u32::try_from(bytes.len()).ok();
+    let length = length.filter(|_| bytes.len() <= MESSAGE_BYTES_MAX);
+    let length = length.ok_or_else(|| {
+        io::Error::other(format!(
+            "Ingresses, their Services and certificates total {} bytes, the limit is {MESSAGE_BYTES_MAX}",
+            bytes.len()
+        ))
+    })?;
+    stream.write_all(&length.to_be_bytes()).await?;
+    stream.write_all(&bytes).await?;
+    stream.read_u8().await.map(drop)
+}
+
+/// Receives the next message. Returns `None` if the agent has closed the connection.
+pub async fn hear(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
+    let length = match stream.read_u32().await {
+        Ok(length) => length as usize,
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    if length > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other("the agent's message exceeds the size limit"));
+    }
+    let mut bytes = vec![0; length];
+    stream.read_exact(&mut bytes).await?;
+    let message = Desired::decode(&bytes).map_err(io::Error::other)?;
+    Ok(Some(message))
+}
+
+/// Acknowledges a message that the proxy has applied.
+pub async fn done(stream: &mut UnixStream) -> io::Result<()> {
+    stream.write_u8(DONE).await
+}

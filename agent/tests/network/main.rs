@@ -1,0 +1,432 @@
+//! Tests the pod network with real packets. Two nodes are network namespaces, joined by a bridge in a third namespace.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use agent::network::policy::Identity;
+use agent::network::{Backend, Bandwidth, HostPort, Network, Peer, PodNet, Protocol};
+use lab::{Netns, Node, nodes, pod};
+use nix::mount::MsFlags;
+use nix::sched::CloneFlags;
+
+mod chains;
+mod clients;
+mod connect;
+mod encryption;
+mod exchanges;
+mod forward;
+mod lab;
+mod mending;
+mod names;
+mod policy;
+mod sctp;
+mod services;
+#[path = "../../runtime/oci/tests/skip/mod.rs"]
+mod skip;
+
+impl Node {
+    /// Opens the network, adds a route to `peer` and attaches one pod. It does so twice, like a restarted agent.
+    fn bring_up(&self, peer: Peer, spec: PodNet) {
+        let config = self.config.clone();
+        self.netns.block_on(move || async move {
+            for _ in 0..2 {
+                let network = Network::open(config.clone()).await.expect("open");
+                network
+                    .set_peers(std::slice::from_ref(&peer))
+                    .await
+                    .expect("peers");
+                network.attach(&spec).await.expect("attach");
+            }
+        });
+    }
+}
+
+/// Returns a host port that forwards 8080 to the pod's port 80.
+fn web_port() -> HostPort {
+    HostPort {
+        host_ip: None,
+        host_port: 8080,
+        container_port: 80,
+        protocol: Protocol::Tcp,
+    }
+}
+
+/// Starts a TCP server in the namespace that sends each client its own address, for the rest of the test.
+fn serve(netns: &Netns, port: u16) {
+    netns.run(move || {
+        let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).expect("listen");
+        std::thread::spawn(move || {
+            for stream in listener.incoming() {
+                let mut stream = stream.expect("accept");
+                let caller = stream.peer_addr().expect("caller").ip().to_string();
+                // The caller may hang up early.
+                drop(stream.write_all(caller.as_bytes()));
+            }
+        });
+    });
+}
+
+/// Connects to `to` and returns the server's response.
+fn ask(netns: &Netns, to: SocketAddrV4) -> std::io::Result<String> {
+    netns.run(move || {
+        let mut stream = TcpStream::connect_timeout(&to.into(), Duration::from_secs(5))?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer)?;
+        Ok(answer)
+    })
+}
+
+fn pods_reach_each_other(backend: Backend) {
+    let (_link, [one, two]) = nodes(backend);
+    let (a, b, c) = (Netns::new(), Netns::new(), Netns::new());
+    let (at_a, at_b, at_c) = (
+        Ipv4Addr::new(10, 244, 1, 2),
+        Ipv4Addr::new(10, 244, 2, 2),
+        Ipv4Addr::new(10, 244, 1, 3),
+    );
+    one.bring_up(two.peer(), pod(&a, "uid-a", at_a));
+    one.bring_up(two.peer(), pod(&c, "uid-c", at_c));
+    two.bring_up(one.peer(), pod(&b, "uid-b", at_b));
+    for netns in [&a, &b, &c] {
+        serve(netns, 80);
+    }
+    for (from, own, to) in [
+        (&a, at_a, at_b),
+        (&b, at_b, at_a),
+        (&a, at_a, at_c),
+        (&c, at_c, at_a),
+        (&c, at_c, at_b),
+    ] {
+        // The server sees the pod's own address: nothing between pods is masqueraded.
+        assert_eq!(
+            ask(from, SocketAddrV4::new(to, 80)).expect("an answer"),
+            own.to_string(),
+            "{own} to {to}"
+        );
+    }
+    // The node itself reaches its pods.
+    assert!(ask(&one.netns, SocketAddrV4::new(at_a, 80)).is_ok());
+    let mtu = if backend == Backend::Vxlan {
+        "mtu 1450"
+    } else {
+        "mtu 1500"
+    };
+    assert!(a.sh("ip link show eth0").contains(mtu));
+}
+
+#[test]
+fn pods_reach_each_other_over_vxlan() {
+    pods_reach_each_other(Backend::Vxlan);
+}
+
+#[test]
+fn pods_reach_each_other_by_routes() {
+    pods_reach_each_other(Backend::HostGateway);
+}
+
+#[test]
+fn a_port_of_the_node_leads_to_its_pod() {
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let a = Netns::new();
+    let spec = PodNet {
+        ports: vec![web_port()],
+        ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
+    };
+    one.bring_up(two.peer(), spec);
+    serve(&a, 80);
+    let from_outside =
+        ask(&two.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect("from another host");
+    assert_eq!(from_outside, "192.0.2.2", "the caller's address is kept");
+    ask(&one.netns, SocketAddrV4::new(one.config.node_address, 8080)).expect("from the node by its address");
+    ask(&one.netns, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 8080)).expect("from the node by 127.0.0.1");
+    ask(&a, SocketAddrV4::new(one.config.node_address, 8080))
+        .expect("the pod reaches itself by the node's port");
+}
+
+#[test]
+fn a_port_stays_until_a_new_agent_has_looked_after_its_pod() {
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let a = Netns::new();
+    let spec = PodNet {
+        ports: vec![web_port()],
+        ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
+    };
+    one.bring_up(two.peer(), spec);
+    serve(&a, 80);
+    let at = SocketAddrV4::new(one.config.node_address, 8080);
+    let config = one.config.clone();
+    let network = one
+        .netns
+        .block_on(move || async move { Network::open(config).await.expect("open") });
+    ask(&two.netns, at).expect("a restarted agent keeps the host port");
+    one.netns
+        .block_on(move || async move { network.settle().await.expect("settle") });
+    ask(&two.netns, at).expect_err("its pod was not attached again");
+}
+
+/// The host port rules of the first release.
+const TABLE_OF_THE_FIRST_VERSION: &str = "
+table inet bulkhead
+delete table inet bulkhead
+table inet bulkhead {
+  chain ports {
+    fib daddr type local tcp dport 8080 dnat ip to 10.244.1.2:80
+    fib daddr type local ip daddr 192.0.2.1 udp dport 53 dnat ip to 10.244.1.2:53
+  }
+  chain prerouting {
+    type nat hook prerouting priority -100;
+    jump ports
+  }
+  chain postrouting {
+    type nat hook postrouting priority 100;
+    oifname \"bulkhead0\" ct status dnat iifname \"bulkhead0\" masquerade
+  }
+}
+";
+
+#[test]
+fn a_port_stays_when_the_agent_of_the_first_version_is_replaced() {
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let a = Netns::new();
+    one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
+    serve(&a, 80);
+    one.netns
+        .sh(&format!("nft -f - <<'END'{TABLE_OF_THE_FIRST_VERSION}END"));
+    let config = one.config.clone();
+    one.netns
+        .block_on(move || async move { Network::open(config).await.expect("open") });
+    let at = SocketAddrV4::new(one.config.node_address, 8080);
+    assert_eq!(ask(&two.netns, at).expect("it leads to its pod"), "192.0.2.2");
+    let map = one.netns.sh("nft list map inet bulkhead ports");
+    assert!(map.contains("192.0.2.1 . udp . 53 : 10.244.1.2 . 53"), "{map}");
+}
+
+/// Replaces the program at `path` for processes that the calling thread starts.
+fn replace_program(path: &str, other: &Path) {
+    nix::sched::unshare(CloneFlags::CLONE_NEWNS).expect("unshare");
+    let mount = |from: Option<&Path>, to: &str, flags| {
+        nix::mount::mount(from, to, None::<&str>, flags, None::<&str>).expect("mount");
+    };
+    mount(None, "/", MsFlags::MS_REC | MsFlags::MS_PRIVATE);
+    mount(Some(other), path, MsFlags::MS_BIND);
+}
+
+#[test]
+fn a_port_ends_although_the_kernel_did_not_take_it_at_first() {
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let a = Netns::new();
+    let spec = PodNet {
+        ports: vec![web_port()],
+        ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
+    };
+    serve(&a, 80);
+    let at = SocketAddrV4::new(one.config.node_address, 8080);
+    let config = one.config.clone();
+    let network = one.netns.block_on(move || async move {
+        let network = Network::open(config).await.expect("open");
+        network.attach(&spec).await.expect("attach");
+        let flushed = Command::new("nft")
+            .args(["flush", "map", "inet", "bulkhead", "ports"])
+            .status();
+        assert!(flushed.unwrap().success());
+        network
+            .detach("uid-a")
+            .await
+            .expect_err("the flushed map lacks the element to delete");
+        network
+    });
+    one.netns
+        .sh("nft 'add element inet bulkhead ports { 0.0.0.0 . tcp . 8080 : 10.244.1.2 . 80 }'");
+    ask(&two.netns, at).expect("the port leads to the pod still");
+    one.netns
+        .block_on(move || async move { network.detach("uid-a").await.expect("detach") });
+    ask(&two.netns, at).expect_err("the host port was removed");
+}
+
+#[test]
+fn a_node_with_another_range_than_before_has_a_network() {
+    let (_link, [mut one, two]) = nodes(Backend::Vxlan);
+    let (old, new) = (Netns::new(), Netns::new());
+    let at_old = Ipv4Addr::new(10, 244, 1, 2);
+    one.bring_up(two.peer(), pod(&old, "uid-old", at_old));
+    one.config.range = "10.244.3.0/24".parse().unwrap();
+    one.bring_up(two.peer(), pod(&new, "uid-new", Ipv4Addr::new(10, 244, 3, 2)));
+    // The pod keeps its address.
+    one.bring_up(two.peer(), pod(&old, "uid-old", at_old));
+    serve(&one.netns, 9000);
+    for netns in [&new, &old] {
+        ask(netns, SocketAddrV4::new(one.config.node_address, 9000)).expect("the pod reaches its node");
+    }
+}
+
+#[test]
+fn pods_reach_neither_the_nodes_loopback_nor_its_end_of_tunnels() {
+    // Without VXLAN, so that the test can listen on its port.
+    let (_link, [one, two]) = nodes(Backend::HostGateway);
+    let a = Netns::new();
+    one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
+    let listen = |port: u16| {
+        one.netns.run(move || {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).expect("bind");
+            socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            socket
+        })
+    };
+    let (service, tunnels) = (listen(9000), listen(4789));
+    // Otherwise the packets would stay on the pod's own loopback.
+    a.sh("ip addr del 127.0.0.1/8 dev lo; ip route add 127.0.0.1 via 10.244.1.1 dev eth0 onlink");
+    a.run(|| {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
+        for (to, port) in [
+            ("127.0.0.1", 9000),
+            ("192.0.2.1", 4789),
+            ("10.244.1.1", 4789),
+            ("192.0.2.1", 9000),
+        ] {
+            socket.send_to(to.as_bytes(), (to, port)).expect("send");
+        }
+    });
+    let mut text = [0; 32];
+    let length = service.recv(&mut text).expect("what was sent last");
+    assert_eq!(String::from_utf8_lossy(&text[..length]), "192.0.2.1");
+    tunnels.set_nonblocking(true).unwrap();
+    tunnels.recv(&mut text).expect_err("nothing came before it");
+}
+
+#[test]
+fn a_firewall_that_drops_what_is_forwarded_spares_pods() {
+    if Command::new("iptables").arg("--version").output().is_err() {
+        skip::skip(
+            "pod_traffic_passes_an_iptables_drop_policy",
+            "needs the program iptables",
+        );
+        return;
+    }
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    one.netns
+        .sh("iptables -w -P FORWARD DROP; iptables -w -P INPUT DROP");
+    let a = Netns::new();
+    one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
+    serve(&one.netns, 53);
+    ask(&a, SocketAddrV4::new(Ipv4Addr::new(10, 244, 1, 1), 53)).expect("the node's name server answers");
+    serve(&two.netns, 9000);
+    ask(&a, SocketAddrV4::new(two.config.node_address, 9000)).expect("an answer");
+    let rules = one.netns.sh("iptables -w -S FORWARD");
+    assert_eq!(
+        rules.lines().count(),
+        4,
+        "the policy, a rule each way and one for the mark: {rules}"
+    );
+}
+
+#[test]
+fn what_leaves_the_cluster_has_the_nodes_address() {
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let a = Netns::new();
+    one.bring_up(two.peer(), pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2)));
+    serve(&two.netns, 9000);
+    let seen = ask(&a, SocketAddrV4::new(two.config.node_address, 9000)).expect("an answer");
+    assert_eq!(seen, "192.0.2.1");
+}
+
+#[test]
+fn bandwidth_is_held_within_fifteen_percent() {
+    const BPS: u64 = 40_000_000;
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let (a, b) = (Netns::new(), Netns::new());
+    let limited = PodNet {
+        bandwidth: Bandwidth {
+            ingress_bps: Some(BPS),
+            egress_bps: Some(BPS),
+        },
+        ..pod(&a, "uid-a", Ipv4Addr::new(10, 244, 1, 2))
+    };
+    one.bring_up(two.peer(), limited);
+    two.bring_up(one.peer(), pod(&b, "uid-b", Ipv4Addr::new(10, 244, 2, 2)));
+    for (server, client, to) in [(&a, &b, [10, 244, 1, 2]), (&b, &a, [10, 244, 2, 2])] {
+        let rate = throughput(server, client, SocketAddrV4::new(to.into(), 5000));
+        let ratio = rate / BPS as f64;
+        assert!((0.85..1.15).contains(&ratio), "{rate} bits a second of {BPS}");
+    }
+}
+
+/// Measures one TCP stream for two seconds after its start, in bits per second.
+fn throughput(server: &Netns, client: &Netns, to: SocketAddrV4) -> f64 {
+    let listener = server.run(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, to.port())).expect("listen"));
+    let reader = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().expect("accept");
+        let mut buffer = vec![0; 1 << 16];
+        let read_for = |stream: &mut TcpStream, buffer: &mut [u8], time: Duration| {
+            let start = Instant::now();
+            let mut total = 0;
+            while start.elapsed() < time {
+                total += stream.read(buffer).expect("read");
+            }
+            total as f64 * 8.0 / start.elapsed().as_secs_f64()
+        };
+        // The bucket's first burst and TCP slow start are excluded.
+        read_for(&mut stream, &mut buffer, Duration::from_millis(700));
+        read_for(&mut stream, &mut buffer, Duration::from_secs(2))
+    });
+    client.run(move || {
+        let mut stream = TcpStream::connect_timeout(&to.into(), Duration::from_secs(5)).expect("connect");
+        let block = vec![0; 1 << 16];
+        while stream.write_all(&block).is_ok() {}
+    });
+    reader.join().expect("reader")
+}
+
+#[test]
+fn nothing_is_left_after_the_pods_and_the_node_have_gone() {
+    let (_link, [one, two]) = nodes(Backend::Vxlan);
+    let before = one
+        .netns
+        .sh("ip -o link | wc -l; ip route; nft list ruleset; bridge fdb | wc -l");
+    let config = one.config.clone();
+    let peer = two.peer();
+    one.netns.block_on(move || async move {
+        let network = Network::open(config).await.expect("open");
+        network.set_peers(&[peer]).await.expect("peers");
+        for number in 2..12u8 {
+            let netns = Netns::new();
+            let port = HostPort {
+                host_ip: None,
+                host_port: 8000 + u16::from(number),
+                container_port: 80,
+                protocol: Protocol::Udp,
+            };
+            let uid = format!("uid-{number}");
+            let spec = PodNet {
+                bandwidth: Bandwidth {
+                    ingress_bps: None,
+                    egress_bps: Some(1_000_000),
+                },
+                ports: vec![port],
+                ..pod(&netns, &uid, Ipv4Addr::new(10, 244, 1, number))
+            };
+            network.attach(&spec).await.expect("attach");
+            drop(spec);
+            drop(netns);
+            network.detach(&uid).await.expect("detach");
+        }
+        network.set_peers(&[]).await.expect("no peers");
+        network.close().await.expect("close");
+    });
+    // The kernel removes namespaces asynchronously.
+    let end = Instant::now() + Duration::from_secs(10);
+    loop {
+        let after = one
+            .netns
+            .sh("ip -o link | wc -l; ip route; nft list ruleset; bridge fdb | wc -l");
+        if after == before {
+            return;
+        }
+        assert!(Instant::now() < end, "before:\n{before}\nafter:\n{after}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
