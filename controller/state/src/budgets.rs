@@ -14,8 +14,8 @@ use proto::state::v1::Key;
 use proto::v1::int_or_string::Value;
 use proto::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 
+use crate::int_or_percent::share;
 use crate::key::ObjectKey;
-use crate::loops::share;
 use crate::record::{PodRecord, Record, controller};
 use crate::store::State;
 
@@ -265,7 +265,7 @@ impl State {
     }
 
     /// Returns, for pods that would be evicted together in this order, whether a budget blocks each.
-    pub(crate) fn kept_of(&self, pods: &[(&ObjectKey, &Arc<PodRecord>)]) -> Vec<bool> {
+    pub fn kept_of(&self, pods: &[(&ObjectKey, &Arc<PodRecord>)]) -> Vec<bool> {
         let budgets = &self.indices.budgets;
         if budgets.sums.is_empty() {
             return vec![false; pods.len()];
@@ -342,7 +342,7 @@ fn reason(spec: &PodDisruptionBudgetSpec, standing: Standing, is_ready: bool) ->
 }
 
 /// Whether budgets read the desired replicas from objects of this kind.
-pub(crate) fn is_counted_by(kind: Kind) -> bool {
+pub fn is_counted_by(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::Deployment

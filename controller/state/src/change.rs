@@ -61,7 +61,7 @@ pub struct Change {
 }
 
 /// The old and new value of a change; `None` where the object does not exist.
-pub(crate) enum Sides<'a> {
+pub enum Sides<'a> {
     Pod {
         key: &'a ObjectKey,
         before: Option<&'a PodRecord>,
@@ -197,7 +197,7 @@ impl Change {
     }
 
     /// Returns the old and new value in their stored form.
-    pub(crate) fn sides(&self) -> Sides<'_> {
+    pub fn sides(&self) -> Sides<'_> {
         let (before, after) = match self.happened {
             Happened::Deleted => (Some(&self.object), None),
             Happened::Added | Happened::Modified => (self.before.as_ref(), Some(&self.object)),

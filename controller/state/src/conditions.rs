@@ -4,15 +4,15 @@ use proto::Timestamp;
 use proto::v1::Condition;
 
 /// The condition of a pod that is terminated through no fault of its own (KEP-3329).
-pub(crate) const DISRUPTED: &str = "DisruptionTarget";
+pub const DISRUPTED: &str = "DisruptionTarget";
 
 /// Returns `new` as the whole list, keeping `lastTransitionTime` where the status is unchanged.
-pub(crate) fn replaced(old: &[Condition], new: &[Condition], time: &Timestamp) -> Vec<Condition> {
+pub fn replaced(old: &[Condition], new: &[Condition], time: &Timestamp) -> Vec<Condition> {
     new.iter().map(|condition| timed(old, condition, time)).collect()
 }
 
 /// Returns `old` with the conditions of `new` replaced or added.
-pub(crate) fn with(old: &[Condition], new: &[Condition], time: &Timestamp) -> Vec<Condition> {
+pub fn with(old: &[Condition], new: &[Condition], time: &Timestamp) -> Vec<Condition> {
     let mut merged = old.to_vec();
     for condition in new {
         let condition = timed(old, condition, time);
@@ -25,12 +25,12 @@ pub(crate) fn with(old: &[Condition], new: &[Condition], time: &Timestamp) -> Ve
 }
 
 /// Returns the condition of this type.
-pub(crate) fn get<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition> {
+pub fn get<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition> {
     conditions.iter().find(|condition| condition.r#type == kind)
 }
 
 /// Whether a condition is True.
-pub(crate) fn holds(conditions: &[Condition], kind: &str) -> bool {
+pub fn holds(conditions: &[Condition], kind: &str) -> bool {
     get(conditions, kind).is_some_and(|condition| condition.status == "True")
 }
 

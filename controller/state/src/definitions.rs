@@ -86,7 +86,7 @@ impl State {
     }
 
     /// The objects of a definition.
-    pub(crate) fn objects_of<'a>(
+    pub fn objects_of<'a>(
         &'a self,
         definition: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {

@@ -12,15 +12,15 @@ use crate::level::{ENCRYPTION, of_node};
 use crate::store::State;
 
 /// The condition that says how far it is: its reason.
-pub(crate) const ENCRYPTED: &str = "PodTrafficEncrypted";
+pub const ENCRYPTED: &str = "PodTrafficEncrypted";
 /// The condition that says which keys are in use.
-pub(crate) const KEYS: &str = "PodTrafficKeys";
+pub const KEYS: &str = "PodTrafficKeys";
 /// Keys of a node: one to send with, and the next one.
-pub(crate) const KEYS_OF_NODE: u32 = 2;
+pub const KEYS_OF_NODE: u32 = 2;
 
 /// What nodes do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub enum Phase {
     /// They send as their agents are set to.
     #[default]
     Plain,
@@ -33,10 +33,10 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
-    pub(crate) const ALL: [Self; 4] = [Self::Plain, Self::Prepared, Self::Switching, Self::Closed];
+    pub const ALL: [Self; 4] = [Self::Plain, Self::Prepared, Self::Switching, Self::Closed];
 
     /// The reason of the condition.
-    pub(crate) fn word(self) -> &'static str {
+    pub fn word(self) -> &'static str {
         match self {
             Self::Plain => "Waiting",
             Self::Prepared => "Preparing",
@@ -48,14 +48,14 @@ impl Phase {
 
 /// What the conditions say.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
-    pub(crate) phase: Phase,
+pub struct Standing {
+    pub phase: Phase,
     /// Which of its keys a node sends with.
-    pub(crate) key: u32,
+    pub key: u32,
 }
 
 impl Standing {
-    pub(crate) fn of(conditions: &[Condition]) -> Self {
+    pub fn of(conditions: &[Condition]) -> Self {
         let reason = |name| conditions::get(conditions, name).map(|condition| condition.reason.as_str());
         let phase = reason(ENCRYPTED);
         let phase = Phase::ALL.into_iter().find(|known| phase == Some(known.word()));
@@ -67,7 +67,7 @@ impl Standing {
 }
 
 /// The reason of the condition that says which keys are in use.
-pub(crate) fn key_word(key: u32) -> &'static str {
+pub fn key_word(key: u32) -> &'static str {
     match key {
         0 => "First",
         _ => "Second",
@@ -82,12 +82,12 @@ impl State {
 }
 
 /// What a node said of itself; none before its agent has spoken.
-pub(crate) fn info(node: &Node) -> Option<&NodeSystemInfo> {
+pub fn info(node: &Node) -> Option<&NodeSystemInfo> {
     let info = node.status.as_ref()?.node_info.as_ref()?;
     (!info.agent_version.is_empty()).then_some(info)
 }
 
 /// Whether a node is able to encrypt.
-pub(crate) fn is_able(node: &Node) -> bool {
+pub fn is_able(node: &Node) -> bool {
     of_node(node) >= ENCRYPTION && info(node).is_some_and(|info| info.wireguard)
 }

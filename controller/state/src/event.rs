@@ -17,7 +17,7 @@ const SCHEDULER: &str = "scheduler";
 
 /// An event that is recorded once its step is applied. A turn holds thousands of them, and this form is a fifth of an `Event`.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Notice {
+pub struct Notice {
     key: ObjectKey,
     uid: SmolStr,
     version: SmolStr,
@@ -58,27 +58,27 @@ impl From<Notice> for Event {
 
 /// The object and the time of an event.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Subject<'a> {
-    pub(crate) key: &'a ObjectKey,
-    pub(crate) uid: &'a str,
+pub struct Subject<'a> {
+    pub key: &'a ObjectKey,
+    pub uid: &'a str,
     /// Its resourceVersion.
-    pub(crate) version: &'a str,
-    pub(crate) now: i64,
+    pub version: &'a str,
+    pub now: i64,
 }
 
 impl Subject<'_> {
     /// Creates an event of type Normal.
-    pub(crate) fn normal(self, reason: &str, message: String) -> Notice {
+    pub fn normal(self, reason: &str, message: String) -> Notice {
         self.event("Normal", reason, message, CONTROLLER)
     }
 
     /// Creates an event of type Warning.
-    pub(crate) fn warning(self, reason: &str, message: String) -> Notice {
+    pub fn warning(self, reason: &str, message: String) -> Notice {
         self.event("Warning", reason, message, CONTROLLER)
     }
 
     /// Creates the events for pods that the object has created or deleted.
-    pub(crate) fn pods<'a>(
+    pub fn pods<'a>(
         self,
         reason: &str,
         verb: &str,
@@ -106,12 +106,12 @@ impl Subject<'_> {
 }
 
 /// Creates the event for a binding.
-pub(crate) fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Notice {
+pub fn placed(key: &ObjectKey, pod: &PodRecord, node: &str, now: i64) -> Notice {
     of_pod(key, pod, now, |pod| scheduled(pod, node))
 }
 
 /// Creates the event for a pod that is scheduled at creation.
-pub(crate) fn born(namespace: &str, pod: &NewPod, now: i64) -> Notice {
+pub fn born(namespace: &str, pod: &NewPod, now: i64) -> Notice {
     let subject = Subject {
         key: &ObjectKey::new(Kind::Pod, namespace, &pod.name),
         uid: &pod.uid,
@@ -128,14 +128,14 @@ fn scheduled(pod: Subject<'_>, node: &str) -> Notice {
 }
 
 /// Creates the event for an unschedulable pod.
-pub(crate) fn unplaced(key: &ObjectKey, pod: &PodRecord, message: &str, now: i64) -> Notice {
+pub fn unplaced(key: &ObjectKey, pod: &PodRecord, message: &str, now: i64) -> Notice {
     of_pod(key, pod, now, |pod| {
         pod.event("Warning", "FailedScheduling", message.to_owned(), SCHEDULER)
     })
 }
 
 /// Creates the event for a preemption victim.
-pub(crate) fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> Notice {
+pub fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> Notice {
     let message = format!(
         "Preempted by {}/{} on node {}",
         by.namespace(),
@@ -148,7 +148,7 @@ pub(crate) fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i
 }
 
 /// Creates an event whose subject is a pod.
-pub(crate) fn of_pod(
+pub fn of_pod(
     key: &ObjectKey,
     pod: &PodRecord,
     now: i64,

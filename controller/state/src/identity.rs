@@ -3,27 +3,24 @@
 use sha2::{Digest, Sha256};
 
 /// A uid from parts that are unique together.
-pub(crate) fn uid(parts: &[&str]) -> String {
+pub fn uid(parts: &[&str]) -> String {
     model::name::uid(first(&digest(parts)))
 }
 
 /// `prefix` with a suffix of five letters and digits, cut so that it is still a name.
-pub(crate) fn name(prefix: &str, parts: &[&str]) -> String {
+pub fn name(prefix: &str, parts: &[&str]) -> String {
     model::name::generate(prefix, first(&digest(parts)))
 }
 
 /// Both of the same parts.
-pub(crate) fn name_and_uid(prefix: &str, parts: &[&str]) -> (String, String) {
+pub fn name_and_uid(prefix: &str, parts: &[&str]) -> (String, String) {
     let digest = digest(parts);
     let name = model::name::generate(prefix, first(&digest));
     (name, model::name::uid(first(&digest)))
 }
 
 /// As many as anybody wants, of one digest: no uid comes twice, a name may.
-pub(crate) fn names_and_uids(
-    prefix: String,
-    parts: &[&str],
-) -> impl Iterator<Item = (String, String)> + use<> {
+pub fn names_and_uids(prefix: String, parts: &[&str]) -> impl Iterator<Item = (String, String)> + use<> {
     /// 2^128 over the golden ratio, made odd: its multiples lie evenly apart (Knuth, TAOCP 3, section 6.4).
     const STEP: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     let begin = u128::from_be_bytes(first(&digest(parts)));

@@ -18,10 +18,10 @@ use self::finished::Phase;
 use crate::budgets::Budgets;
 use crate::cidr::first_address;
 use crate::definitions;
+use crate::fit::Slots;
 use crate::key::ObjectKey;
 use crate::level;
 use crate::load::Load;
-use crate::place::Slots;
 use crate::quota::Quotas;
 use crate::record::{PodRecord, Record, Template, controller};
 use crate::select::RequestedNodes;
@@ -83,8 +83,10 @@ impl Indices {
 }
 
 impl State {
-    /// Stores a record and returns the previous one.
-    pub(crate) fn insert(&mut self, key: ObjectKey, record: Record) -> Option<Record> {
+    /// Stores a record and returns the previous one. It bypasses validation and the revision, so only tests may call it from outside
+    /// [`State::apply`].
+    #[doc(hidden)]
+    pub fn insert(&mut self, key: ObjectKey, record: Record) -> Option<Record> {
         self.exchange(&key, Some(record))
     }
 
@@ -313,7 +315,7 @@ impl State {
 }
 
 /// Whether controllers adopt orphans of this kind: pods, and kinds that only the cluster creates.
-pub(crate) fn is_taken(kind: Kind) -> bool {
+pub fn is_taken(kind: Kind) -> bool {
     kind == Kind::Pod || !kind.applicable()
 }
 

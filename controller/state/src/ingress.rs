@@ -101,7 +101,7 @@ impl State {
     }
 
     /// Which Ingress is in the way of pods that have such ports of their node.
-    pub(crate) fn blocks(&self, ports: &[HostPort]) -> Option<String> {
+    pub fn blocks(&self, ports: &[HostPort]) -> Option<String> {
         match Services::blocks_the_entrance(ports) {
             true => self.at_entrance(),
             false => None,

@@ -4,7 +4,8 @@ mod count;
 mod index;
 
 pub(crate) use count::{DISCARDED, End, POLICY, count};
-pub(crate) use index::{due, hostname, identify, is_indexed, pending, strip, succeeded_by_policy, trim};
+pub use index::{due, is_indexed, succeeded_by_policy, trim};
+pub(crate) use index::{hostname, identify, pending, strip};
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ const RETRY_MS_MAX: i64 = 600_000;
 pub(crate) const DECIDED: [&str; 4] = ["SuccessCriteriaMet", "FailureTarget", "Complete", "Failed"];
 
 /// Returns how many pods a Job should run at once, given its number of active pods.
-pub(crate) fn wanted(job: &Job, active: i32) -> i32 {
+pub fn wanted(job: &Job, active: i32) -> i32 {
     let Some(spec) = &job.spec else { return 0 };
     let none = JobStatus::default();
     let status = job.status.as_ref().unwrap_or(&none);
@@ -48,13 +49,13 @@ pub(crate) fn wanted(job: &Job, active: i32) -> i32 {
 }
 
 /// Whether a pod blocks the creation of another. Depending on `podReplacementPolicy`, a terminating pod does until it has finished.
-pub(crate) fn has_its_place(spec: Option<&JobSpec>, pod: &PodRecord) -> bool {
+pub fn has_its_place(spec: Option<&JobSpec>, pod: &PodRecord) -> bool {
     let waits = spec.is_some_and(replaces_ended) && !pod.status.finished;
     pod.active() || pod.holds_its_place() || waits
 }
 
 /// Returns how many pods may fail.
-pub(crate) fn backoff_limit(spec: &JobSpec) -> i32 {
+pub fn backoff_limit(spec: &JobSpec) -> i32 {
     spec.backoff_limit.unwrap_or(BACKOFF_LIMIT)
 }
 
@@ -73,7 +74,7 @@ fn wait_after(failures: i32, last: i64, now: i64) -> Option<i64> {
 }
 
 /// Returns the template of a Job's pods, with the labels that name the Job.
-pub(crate) fn template(job: &Job) -> PodTemplateSpec {
+pub fn template(job: &Job) -> PodTemplateSpec {
     let template = job.spec.as_ref().and_then(|spec| spec.template.clone());
     let mut template = template.unwrap_or_default();
     let spec = job.spec.as_ref();

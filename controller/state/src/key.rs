@@ -22,8 +22,8 @@ const HEAD_BYTES: usize = 37;
 /// Keys are compared constantly, and following a pointer in each comparison would miss the cache. So most keys are entirely inline, and
 /// are built, copied and compared as a few integers.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ObjectKey {
-    pub(crate) kind: Kind,
+pub struct ObjectKey {
+    pub kind: Kind,
     /// The first bytes of the string, padded with zeros.
     head: [u8; HEAD_BYTES],
     /// The length of an inline string; `split` is that of its namespace.
@@ -63,13 +63,14 @@ impl Ord for ObjectKey {
 }
 
 impl PartialOrd for ObjectKey {
+    #[inline]
     fn partial_cmp(&self, other: &ObjectKey) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
 impl ObjectKey {
-    pub(crate) fn new(kind: Kind, namespace: &str, name: &str) -> ObjectKey {
+    pub fn new(kind: Kind, namespace: &str, name: &str) -> ObjectKey {
         let namespace = if kind.namespaced() { namespace } else { "" };
         let (split, length) = (namespace.len(), namespace.len() + 1 + name.len());
         let mut key = ObjectKey {
@@ -105,19 +106,22 @@ impl ObjectKey {
         u64::from_be_bytes(bytes)
     }
 
+    #[inline]
     fn part(&self, from: u8, to: u8) -> &str {
         str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` has copied it from a text")
     }
 
     /// Empty for cluster-scoped kinds.
-    pub(crate) fn namespace(&self) -> &str {
+    #[inline]
+    pub fn namespace(&self) -> &str {
         match &self.long {
             Some(long) => &long.text[..long.split],
             None => self.part(0, self.split),
         }
     }
 
-    pub(crate) fn name(&self) -> &str {
+    #[inline]
+    pub fn name(&self) -> &str {
         match &self.long {
             Some(long) => &long.text[long.split + 1..],
             None => self.part(self.split + 1, self.length),
@@ -125,19 +129,19 @@ impl ObjectKey {
     }
 
     /// Returns `None` for an unknown kind.
-    pub(crate) fn from_proto(key: &Key) -> Option<ObjectKey> {
+    pub fn from_proto(key: &Key) -> Option<ObjectKey> {
         let kind = Kind::named(&key.kind)?;
         Some(ObjectKey::new(kind, &key.namespace, &key.name))
     }
 
     /// `None` for an empty `Object`.
-    pub(crate) fn of(object: &Object) -> Option<ObjectKey> {
+    pub fn of(object: &Object) -> Option<ObjectKey> {
         let kind = object::try_kind(object)?;
         let meta = object::meta(object);
         Some(ObjectKey::new(kind, &meta.namespace, &meta.name))
     }
 
-    pub(crate) fn to_proto(&self) -> Key {
+    pub fn to_proto(&self) -> Key {
         Key {
             kind: self.kind.as_str().to_owned(),
             namespace: self.namespace().to_owned(),

@@ -29,7 +29,7 @@ pub const LEVELS_OF_AGENTS: u32 = 4;
 /// The level of changes of the CA, and of what a node's status says of who signed its certificate.
 pub const CHANGES_OF_THE_CA: u32 = 6;
 /// The level of ClusterRoles whose rules are those of others.
-pub(crate) const AGGREGATED_ROLES: u32 = 6;
+pub const AGGREGATED_ROLES: u32 = 6;
 /// From this level on the history has what was said of each form, an undo brings it back, and a namespace that is made again
 /// begins without the history of the one before.
 pub const UNDO_OF_APPLIES: u32 = 7;
@@ -51,7 +51,7 @@ pub const INGRESS_FEATURES_BY_CLASS: u32 = 16;
 /// The level of evictions that ask budgets.
 pub const BUDGETS: u32 = 10;
 /// From this level on pods end for more important ones.
-pub(crate) const PREEMPTION: u32 = 11;
+pub const PREEMPTION: u32 = 11;
 /// The level of ephemeral containers: older agents start none.
 pub const EPHEMERAL_CONTAINERS: u32 = 11;
 /// The level of HorizontalPodAutoscalers.
@@ -91,7 +91,7 @@ pub const IMAGES: u32 = 14;
 /// From this level on, `metadata.generation` rises when the deletion of an object begins.
 pub(crate) const GENERATION_ON_DELETION: u32 = 16;
 /// The level of pods that are made with their node.
-pub(crate) const BORN_BOUND: u32 = 15;
+pub const BORN_BOUND: u32 = 15;
 /// From this level on a node's status has its certificate's expiry time, and a node's revocation outlasts the renewal window.
 pub const EXPIRED_CERTIFICATES: u32 = 16;
 /// The level of tokens that remember who used them, and of nodes that join in the same step.
@@ -167,6 +167,7 @@ fn is_share(volume: &PersistentVolume) -> bool {
 
 impl State {
     /// The highest level that every member can apply, as they have agreed: nothing above it is proposed.
+    #[inline]
     pub fn level(&self) -> u32 {
         self.level.max(SCHEMA_LEVEL_MIN)
     }
@@ -194,7 +195,7 @@ impl State {
     }
 
     /// Whether a pod that is given up can end and stay: it has a node, whose agent knows how.
-    pub(crate) fn keeps_given_up(&self, pod: &PodRecord) -> bool {
+    pub fn keeps_given_up(&self, pod: &PodRecord) -> bool {
         let knows = |node| of_node(node) >= GIVING_UP;
         self.level() >= GIVING_UP && self.node(&pod.node).is_some_and(knows)
     }

@@ -3,53 +3,52 @@
 //! The crate is pure: it has no I/O, clock or randomness. The same commands always produce the same state, so one seed replays a whole
 //! cluster. Replication, storage and networking are in `controller`.
 //!
-//! Start at [`State::apply`], which applies one Raft command atomically or rejects it. [`Board::next`] computes the leader's next
-//! proposals: `loops` has the reconcilers and [`place`] the scheduler.
+//! Start at [`State::apply`], which applies one Raft command atomically or rejects it. Every member runs this code, so all
+//! versions at one schema level must behave identically. The leader's reconcilers and scheduler are in the `reconcile` crate.
 //!
 //! [`invariant::check`] verifies the invariants that hold after every command, even a malformed one.
 
 pub mod advice;
 mod apply;
-pub mod autoscaler;
-mod board;
-mod budgets;
+pub mod budgets;
 mod by_text;
 mod by_uid;
 mod change;
 mod cidr;
-mod conditions;
+pub mod conditions;
 mod definitions;
-mod encryption;
-mod event;
+pub mod encryption;
+pub mod event;
+pub mod fit;
 mod history;
-mod identity;
+pub mod identity;
 mod index;
 mod ingress;
+pub mod int_or_percent;
 pub mod invariant;
 pub mod job;
-mod key;
+pub mod key;
 pub mod level;
 mod limit_range;
-mod load;
-mod loops;
+pub mod load;
 pub mod namespace_content;
 pub mod namespaces;
-mod ordinal;
-pub mod place;
+pub mod nodes;
+pub mod ordinal;
 pub mod pod_security;
 mod priority;
 mod qos;
-mod quantity;
+pub mod quantity;
 mod quota;
 pub mod rbac;
-mod record;
+pub mod record;
 mod recovery;
 mod replies;
 mod said;
 mod select;
 pub mod services;
 mod snapshot;
-mod storage;
+pub mod storage;
 mod store;
 mod token;
 pub mod view;
@@ -57,14 +56,13 @@ pub mod view;
 pub use apply::Outcome;
 pub use apply::restore::{RESTORE_BYTES_MAX, REVISION_JUMP};
 pub use apply::rotation;
-pub use board::{Batch, Board, TERMINATED_POD_GC_THRESHOLD, World};
 pub use budgets::{Kept, Standing};
-pub use change::{Began, Change, Happened};
+pub use change::{Began, Change, Happened, Sides};
 pub use history::{ALL_BYTES_MAX, ALL_FORMS_MAX, FORMS_MAX};
-pub use index::PodVersions;
+pub use index::{PodVersions, is_taken};
 pub use ingress::IngressHosts;
-pub use loops::{Lease, offer_encryption};
 pub use quantity::show_bytes;
+pub use quota::Allowance;
 pub use said::{MANAGER_BYTES_MAX, MANAGERS_MAX};
 pub use select::{Names, Scope, Stored};
 pub use snapshot::{CHUNK_BYTES_MAX, DecodeError};

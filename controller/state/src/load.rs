@@ -7,7 +7,7 @@ use crate::quantity::{HostPort, Requests};
 
 /// Of those that have not finished; a pod on its way out still holds what it has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Load {
+pub struct Load {
     /// Wide enough for any number of pods: what was added can be taken off again.
     cpu: i128,
     memory: i128,
@@ -30,7 +30,7 @@ pub(crate) static NONE: Load = Load {
 };
 
 impl Load {
-    pub(crate) fn add(&mut self, requests: &Requests) {
+    pub fn add(&mut self, requests: &Requests) {
         self.cpu += i128::from(requests.cpu);
         self.memory += i128::from(requests.memory);
         self.storage += i128::from(requests.storage);
@@ -44,7 +44,7 @@ impl Load {
     }
 
     /// As often as there are such pods.
-    pub(crate) fn add_all(&mut self, requests: &Requests, pods: u32) {
+    pub fn add_all(&mut self, requests: &Requests, pods: u32) {
         let times = i128::from(pods);
         self.cpu += i128::from(requests.cpu) * times;
         self.memory += i128::from(requests.memory) * times;
@@ -78,7 +78,7 @@ impl Load {
     }
 
     /// Takes off what was added before.
-    pub(crate) fn take_off(&mut self, requests: &Requests) {
+    pub fn take_off(&mut self, requests: &Requests) {
         self.cpu -= i128::from(requests.cpu);
         self.memory -= i128::from(requests.memory);
         self.storage -= i128::from(requests.storage);
@@ -105,38 +105,45 @@ impl Load {
     }
 
     /// How many of an extended resource.
+    #[inline]
     pub(crate) fn extended(&self, name: &str) -> i64 {
         let sum = self.extended.get(name);
         sum.map_or(0, |sum| i64::try_from(*sum).unwrap_or(i64::MAX))
     }
 
     /// Whether more of an extended resource was taken before than is now.
+    #[inline]
     pub(crate) fn has_less_extended_than(&self, before: &Load) -> bool {
         let mut sums = before.extended.iter();
         sums.any(|(name, sum)| self.extended.get(name).is_none_or(|now| now < sum))
     }
 
     /// Thousandths of a CPU.
+    #[inline]
     pub(crate) fn cpu(&self) -> i64 {
         i64::try_from(self.cpu).unwrap_or(i64::MAX)
     }
 
     /// Bytes.
+    #[inline]
     pub(crate) fn memory(&self) -> i64 {
         i64::try_from(self.memory).unwrap_or(i64::MAX)
     }
 
     /// Bytes of the node's disk.
+    #[inline]
     pub(crate) fn storage(&self) -> i64 {
         i64::try_from(self.storage).unwrap_or(i64::MAX)
     }
 
     /// How many pods.
-    pub(crate) fn pods(&self) -> i64 {
+    #[inline]
+    pub fn pods(&self) -> i64 {
         self.pods
     }
 
     /// Whether a port was taken before that is not now.
+    #[inline]
     pub(crate) fn lacks_ports_of(&self, before: &Load) -> bool {
         before.ports.keys().any(|port| !self.ports.contains_key(port))
     }

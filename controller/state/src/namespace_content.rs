@@ -48,7 +48,7 @@ impl State {
         held.map(|(key, record)| record.object(key))
     }
 
-    pub(crate) fn content<'a>(
+    pub fn content<'a>(
         &'a self,
         namespace: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
@@ -59,7 +59,7 @@ impl State {
 
 impl Remaining<'_> {
     /// The five conditions of a terminating namespace. The three failures cannot occur here, but clients wait for the conditions.
-    pub(crate) fn conditions(&self) -> Vec<Condition> {
+    pub fn conditions(&self) -> Vec<Condition> {
         let resources = self.resources.iter();
         let resources = resources
             .map(|((resource, group), count)| format!("{resource}.{group} has {count} resource instances"));

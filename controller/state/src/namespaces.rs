@@ -20,7 +20,7 @@ const ALL: [&str; 4] = [
 const STAYING: usize = 3;
 
 /// Their names, in a cluster of this level.
-pub(crate) fn of_every_cluster(level: u32) -> &'static [&'static str] {
+pub fn of_every_cluster(level: u32) -> &'static [&'static str] {
     match level >= SYSTEM_NAMESPACES {
         true => &ALL,
         false => &ALL[..1],
@@ -37,14 +37,14 @@ pub fn stays(level: u32, name: &str) -> bool {
 
 /// The labels by which a namespace is selected: with its name, which Kubernetes gives each as a label. Those that come with a cluster were
 /// stored without it.
-pub(crate) fn labels(namespace: &ObjectMeta) -> BTreeMap<String, String> {
+pub fn labels(namespace: &ObjectMeta) -> BTreeMap<String, String> {
     let mut labels = namespace.labels.clone();
     labels.insert(NAMESPACE_NAME.to_owned(), namespace.name.clone());
     labels
 }
 
 /// One without a uid.
-pub(crate) fn namespace(name: &str) -> Object {
+pub fn namespace(name: &str) -> Object {
     object::from(Namespace {
         metadata: Some(ObjectMeta {
             name: name.to_owned(),

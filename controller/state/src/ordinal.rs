@@ -8,17 +8,17 @@ use proto::v1::PodSpec;
 use proto::v1::volume::Source;
 
 /// The name of a set's pod.
-pub(crate) fn name(set: &str, ordinal: i32) -> String {
+pub fn name(set: &str, ordinal: i32) -> String {
     format!("{set}-{ordinal}")
 }
 
 /// The name of the claim that a pod has of its own for a volume.
-pub(crate) fn claim(volume: &str, pod: &str) -> String {
+pub fn claim(volume: &str, pod: &str) -> String {
     format!("{volume}-{pod}")
 }
 
 /// The sets of whose pods a claim of this name may be: names may have hyphens too.
-pub(crate) fn sets_of_claim(claim: &str) -> impl Iterator<Item = &str> {
+pub fn sets_of_claim(claim: &str) -> impl Iterator<Item = &str> {
     let pods = claim.match_indices('-').map(|(at, _)| &claim[at + 1..]);
     pods.filter_map(set)
 }
@@ -50,7 +50,7 @@ pub(crate) fn strip_claims(spec: &mut PodSpec, template: &PodSpec, pod: &str) {
 }
 
 /// The set whose pod may have this name.
-pub(crate) fn set(pod: &str) -> Option<&str> {
+pub fn set(pod: &str) -> Option<&str> {
     let (set, ordinal) = pod.rsplit_once('-')?;
     ordinal.parse::<i32>().is_ok().then_some(set)
 }

@@ -34,7 +34,7 @@ impl State {
     }
 
     /// The error that stops a workload from creating pods with this template, if any.
-    pub(crate) fn pod_security_error(
+    pub fn pod_security_error(
         &self,
         namespace: &str,
         owner: &str,
@@ -47,7 +47,7 @@ impl State {
 
     /// The template in a ControllerRevision. A partitioned StatefulSet creates pods from an earlier revision, so a check of its
     /// current template is not enough.
-    pub(crate) fn revision_template(&self, namespace: &str, revision: &str) -> Option<&PodTemplateSpec> {
+    pub fn revision_template(&self, namespace: &str, revision: &str) -> Option<&PodTemplateSpec> {
         let key = ObjectKey::new(Kind::ControllerRevision, namespace, revision);
         let revision = self.records.get(&key)?.typed::<ControllerRevision>()?;
         revision.data.as_ref()?.template.as_ref()

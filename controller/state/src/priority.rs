@@ -44,7 +44,7 @@ impl State {
     }
 
     /// The class of a new pod; none where it has none and its priority is 0. Err: why there can't be such a pod.
-    pub(crate) fn class_of(&self, spec: &PodSpec) -> Result<Option<&PriorityClass>, String> {
+    pub fn class_of(&self, spec: &PodSpec) -> Result<Option<&PriorityClass>, String> {
         let name = spec.priority_class_name.as_str();
         let class = match name {
             "" => self.default_class(),

@@ -11,7 +11,7 @@ const ALL_ADDRESSES: &str = "0.0.0.0";
 
 /// What a pod asks of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Requests {
+pub struct Requests {
     /// Thousandths of a CPU.
     pub(crate) cpu: i64,
     /// Bytes.
@@ -26,7 +26,7 @@ pub(crate) struct Requests {
 
 /// A port of a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct HostPort {
+pub struct HostPort {
     pub(crate) protocol: String,
     pub(crate) port: i32,
     /// The node's address that it is taken on; empty: all of them.
@@ -35,7 +35,7 @@ pub(crate) struct HostPort {
 
 impl HostPort {
     /// Those that a pod asks for, each once.
-    pub(crate) fn of(spec: &PodSpec) -> Vec<HostPort> {
+    pub fn of(spec: &PodSpec) -> Vec<HostPort> {
         let ports = sidecar::lasting(spec).flat_map(|container| &container.ports);
         let mut ports: Vec<HostPort> = ports
             .filter_map(|port| {
@@ -157,7 +157,7 @@ pub fn show_bytes(bytes: i64) -> String {
 }
 
 /// CPU as people write it: whole, or in thousandths.
-pub(crate) fn show_cpu(thousandths: i64) -> String {
+pub fn show_cpu(thousandths: i64) -> String {
     match thousandths % 1000 {
         0 => (thousandths / 1000).to_string(),
         _ => format!("{thousandths}m"),

@@ -246,10 +246,10 @@ impl Sums {
 
 /// How many pods of a template may be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Allowance {
-    pub(crate) pods: usize,
+pub struct Allowance {
+    pub pods: usize,
     /// The reason why fewer than requested are allowed.
-    pub(crate) why: Option<String>,
+    pub why: Option<String>,
     /// The same reason, with the current usage.
     now: Option<String>,
 }
@@ -353,7 +353,7 @@ impl State {
     }
 
     /// Returns how many pods of a template the quotas allow.
-    pub(crate) fn allowance(&self, namespace: &str, template: &PodTemplateSpec, wanted: usize) -> Allowance {
+    pub fn allowance(&self, namespace: &str, template: &PodTemplateSpec, wanted: usize) -> Allowance {
         let all = Allowance {
             pods: wanted,
             why: None,

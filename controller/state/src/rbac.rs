@@ -3,7 +3,7 @@
 //! Rules only allow; what no rule allows is refused. Nothing is cached: a decision walks the bindings of the cluster and of
 //! one namespace, so a change of a role holds from the next call on.
 
-pub(crate) mod aggregate;
+pub mod aggregate;
 mod cover;
 pub mod defaults;
 
@@ -330,14 +330,14 @@ fn matches(rule: &PolicyRule, access: &Access) -> bool {
 
 impl State {
     /// Whether pods of a namespace may name this service account: it is there, or the one that each namespace has.
-    pub(crate) fn has_account(&self, namespace: &str, name: &str) -> bool {
+    pub fn has_account(&self, namespace: &str, name: &str) -> bool {
         ["", default::SERVICE_ACCOUNT].contains(&name)
             || self.has_record(Kind::ServiceAccount, namespace, name)
     }
 }
 
 /// What is said of a pod that names a service account which is not there.
-pub(crate) fn no_account(namespace: &str, name: &str) -> String {
+pub fn no_account(namespace: &str, name: &str) -> String {
     format!("the service account {name} does not exist in namespace {namespace}: create it first")
 }
 

@@ -14,49 +14,51 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec, Toleration};
 use smol_str::SmolStr;
 
+use crate::fit::Wishes;
 use crate::key::ObjectKey;
 use crate::ordinal;
-use crate::place::Wishes;
 use crate::quantity::Requests;
 use crate::{SCHEMA_LEVEL_MIN, conditions, job, level};
 
 /// Longest time that a ready pod waits for all nodes to route to it, in milliseconds.
-pub(crate) const SETTLED_MS_MAX: i64 = 5_000;
+pub const SETTLED_MS_MAX: i64 = 5_000;
 
 /// Whether a pod has been ready for less than `wait` milliseconds. `ready_since` comes from the node's clock, which may be ahead, so no
 /// times are compared when `wait` is 0.
-pub(crate) fn is_new(ready_since: i64, wait: i64, now: i64) -> bool {
+#[inline]
+pub fn is_new(ready_since: i64, wait: i64, now: i64) -> bool {
     wait > 0 && ready_since.saturating_add(wait) > now
 }
 
 /// Whether a pod became ready so recently that some node may not route to it yet. A time far in the future comes from a wrong clock.
-pub(crate) fn may_be_unknown(ready_since: i64, now: i64) -> bool {
+#[inline]
+pub fn may_be_unknown(ready_since: i64, now: i64) -> bool {
     ready_since.abs_diff(now) < SETTLED_MS_MAX.unsigned_abs()
 }
 
 /// The parts that pods of one origin share: labels, annotations, owners, finalizers and spec.
 #[derive(Debug)]
-pub(crate) struct Template {
+pub struct Template {
     /// A hash of the content, used only for lookups.
-    pub(crate) hash: u64,
+    pub hash: u64,
     /// Of the metadata, only labels, annotations, owner references and finalizers are used.
-    pub(crate) content: PodTemplateSpec,
+    pub content: PodTemplateSpec,
     /// The uid of the pods' controller.
-    pub(crate) manager: Option<Arc<str>>,
+    pub manager: Option<Arc<str>>,
     /// The resource requests for scheduling.
-    pub(crate) requests: Requests,
+    pub requests: Requests,
     /// The lowest schema level of an agent that can run these pods.
     pub(crate) level: u32,
     /// The pods are at-most-once: one is replaced only after it is known to have stopped.
-    pub(crate) fenced: bool,
+    pub fenced: bool,
     /// Affinity and spread constraints, if any.
-    pub(crate) wishes: Option<Box<Wishes>>,
+    pub wishes: Option<Box<Wishes>>,
     /// The encoded size of the content.
     bytes: usize,
 }
 
 impl Template {
-    pub(crate) fn new(content: PodTemplateSpec) -> Template {
+    pub fn new(content: PodTemplateSpec) -> Template {
         let mut hasher = DefaultHasher::new();
         let encoded = content.encode_to_vec();
         encoded.hash(&mut hasher);
@@ -82,18 +84,21 @@ impl Template {
         }
     }
 
-    pub(crate) fn labels(&self) -> &BTreeMap<String, String> {
+    #[inline]
+    pub fn labels(&self) -> &BTreeMap<String, String> {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
         self.content.metadata.as_ref().map_or(&NONE, |meta| &meta.labels)
     }
 
-    pub(crate) fn owners(&self) -> &[OwnerReference] {
+    #[inline]
+    pub fn owners(&self) -> &[OwnerReference] {
         self.content
             .metadata
             .as_ref()
             .map_or(&[], |meta| &meta.owner_references)
     }
 
+    #[inline]
     pub(crate) fn finalizers(&self) -> &[String] {
         self.content
             .metadata
@@ -102,62 +107,66 @@ impl Template {
     }
 
     /// Whether containers restart until they succeed, so that the owner has to count their restarts.
-    pub(crate) fn is_tried_again(&self) -> bool {
+    #[inline]
+    pub fn is_tried_again(&self) -> bool {
         self.spec().is_some_and(|spec| spec.restart_policy == "OnFailure")
     }
 
     /// Returns the pods' priority.
-    pub(crate) fn priority(&self) -> i32 {
+    #[inline]
+    pub fn priority(&self) -> i32 {
         self.spec().map_or(0, |spec| spec.priority)
     }
 
-    pub(crate) fn tolerations(&self) -> &[Toleration] {
+    #[inline]
+    pub fn tolerations(&self) -> &[Toleration] {
         self.spec().map_or(&[], |spec| &spec.tolerations)
     }
 
-    pub(crate) fn spec(&self) -> Option<&PodSpec> {
+    #[inline]
+    pub fn spec(&self) -> Option<&PodSpec> {
         self.content.spec.as_ref()
     }
 }
 
 /// The fields of a pod that are not in its template. Namespace and name are in its key.
 #[derive(Clone, Debug)]
-pub(crate) struct PodRecord {
-    pub(crate) template: Arc<Template>,
-    pub(crate) uid: Arc<str>,
-    pub(crate) resource_version: u64,
+pub struct PodRecord {
+    pub template: Arc<Template>,
+    pub uid: Arc<str>,
+    pub resource_version: u64,
     /// The revision of the last change that its node must receive, which excludes status changes.
-    pub(crate) desired_revision: u64,
+    pub desired_revision: u64,
     /// The revision at which its readiness last changed or its deletion began. Nodes that have reached it route accordingly.
-    pub(crate) turned_revision: u64,
-    pub(crate) generation: i32,
-    pub(crate) created: Option<Timestamp>,
-    pub(crate) deleted: Option<Timestamp>,
-    pub(crate) grace: Option<i32>,
+    pub turned_revision: u64,
+    pub generation: i32,
+    pub created: Option<Timestamp>,
+    pub deleted: Option<Timestamp>,
+    pub grace: Option<i32>,
     /// The node that it is bound to, or empty. Most names are short enough to be stored inline, here and as map keys.
-    pub(crate) node: SmolStr,
+    pub node: SmolStr,
     /// Its ordinal in a StatefulSet, which determines its hostname and some labels.
-    pub(crate) ordinal: Option<i32>,
+    pub ordinal: Option<i32>,
     /// Its index in an Indexed Job, which does the same.
-    pub(crate) index: Option<i32>,
+    pub index: Option<i32>,
     /// The only node that a DaemonSet's pod may run on, even while that node has no capacity.
-    pub(crate) pinned: Option<Arc<str>>,
-    pub(crate) status: Status,
+    pub pinned: Option<Arc<str>>,
+    pub status: Status,
 }
 
 /// A pod's status in encoded form, a tenth of the decoded size, plus the fields that reconcilers read.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Status {
+pub struct Status {
     bytes: Arc<[u8]>,
-    pub(crate) finished: bool,
+    pub finished: bool,
     /// The Ready condition is True.
-    pub(crate) ready: bool,
+    pub ready: bool,
     /// When the pod became ready, in milliseconds since 1970.
-    pub(crate) ready_since: i64,
+    pub ready_since: i64,
     /// The sum of the containers' restart counts.
-    pub(crate) restarts: i32,
+    pub restarts: i32,
     /// Its node must terminate it and keep its logs.
-    pub(crate) given_up: bool,
+    pub given_up: bool,
     /// The pod's IP address, which may be its node's.
     pub(crate) address: Option<Ipv4Addr>,
     /// The pod has a nominated node, where victims are being preempted.
@@ -165,7 +174,7 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    pub(crate) fn new(status: &PodStatus) -> Status {
+    pub fn new(status: &PodStatus) -> Status {
         let ready = status
             .conditions
             .iter()
@@ -187,11 +196,13 @@ impl Status {
     }
 
     /// Whether it equals `status`. The other fields derive from the bytes.
+    #[inline]
     pub(crate) fn says(&self, status: &PodStatus) -> bool {
         status.encode_to_vec() == *self.bytes
     }
 
-    pub(crate) fn decoded(&self) -> PodStatus {
+    #[inline]
+    pub fn decoded(&self) -> PodStatus {
         PodStatus::decode(self.bytes.as_ref()).expect("encoded by `new`")
     }
 }
@@ -202,7 +213,8 @@ pub(crate) fn is_finished(phase: &str) -> bool {
 }
 
 /// Milliseconds since 1970; 0 for none.
-pub(crate) fn millis(time: Option<&Timestamp>) -> i64 {
+#[inline]
+pub fn millis(time: Option<&Timestamp>) -> i64 {
     time.map_or(0, |time| {
         time.seconds
             .saturating_mul(1000)
@@ -211,7 +223,7 @@ pub(crate) fn millis(time: Option<&Timestamp>) -> i64 {
 }
 
 /// Converts milliseconds since 1970 to a timestamp.
-pub(crate) fn timestamp(millis: i64) -> Timestamp {
+pub fn timestamp(millis: i64) -> Timestamp {
     let nanos = i32::try_from(millis.rem_euclid(1000) * 1_000_000).expect("below a thousand million");
     Timestamp {
         seconds: millis.div_euclid(1000),
@@ -220,32 +232,38 @@ pub(crate) fn timestamp(millis: i64) -> Timestamp {
 }
 
 impl PodRecord {
-    pub(crate) fn bound(&self) -> bool {
+    #[inline]
+    pub fn bound(&self) -> bool {
         !self.node.is_empty()
     }
 
     /// Returns the nominated node while the pod waits for preemption.
-    pub(crate) fn nominated(&self) -> Option<SmolStr> {
+    #[inline]
+    pub fn nominated(&self) -> Option<SmolStr> {
         let waits = self.status.is_nominated && self.active() && !self.bound();
         waits.then(|| self.status.decoded().nominated_node_name.into())
     }
 
     /// Returns the requests that it holds on its node. A terminating pod keeps them, and a finished pod has none.
-    pub(crate) fn requests(&self) -> Option<&Requests> {
+    #[inline]
+    pub fn requests(&self) -> Option<&Requests> {
         (!self.status.finished).then_some(&self.template.requests)
     }
 
     /// Whether it is neither finished nor terminating.
-    pub(crate) fn active(&self) -> bool {
+    #[inline]
+    pub fn active(&self) -> bool {
         !self.status.finished && self.deleted.is_none()
     }
 
     /// Whether it is at-most-once and may still be running, so that it must not be replaced yet.
-    pub(crate) fn holds_its_place(&self) -> bool {
+    #[inline]
+    pub fn holds_its_place(&self) -> bool {
         self.template.fenced && self.bound() && !self.status.finished
     }
 
     /// Whether a deletion only has to wait for finalizers.
+    #[inline]
     pub(crate) fn goes_at_once(&self, grace: i32) -> bool {
         // Without a grace period a pod is removed before its node stops it. An at-most-once pod is killed at once, but removed only
         // afterwards.
@@ -253,11 +271,13 @@ impl PodRecord {
     }
 
     /// Whether it is deleted and finished, and only finalizers keep it.
-    pub(crate) fn is_kept(&self) -> bool {
+    #[inline]
+    pub fn is_kept(&self) -> bool {
         self.deleted.is_some() && self.status.finished && !self.template.finalizers().is_empty()
     }
 
     /// Returns the encoded size of the whole pod, without its names.
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
         self.template.bytes + self.status.bytes.len()
     }
@@ -279,6 +299,7 @@ impl PodRecord {
     }
 
     /// Whether it has labels and a hostname in addition to its template's.
+    #[inline]
     pub(crate) fn is_one_of_many(&self) -> bool {
         self.ordinal.is_some() || self.index.is_some()
     }
@@ -302,7 +323,7 @@ impl PodRecord {
         meta
     }
 
-    pub(crate) fn assemble(&self, key: &ObjectKey) -> Pod {
+    pub fn assemble(&self, key: &ObjectKey) -> Pod {
         let mut spec = self.template.content.spec.clone();
         let content = spec.get_or_insert_default();
         if content.service_account_name.is_empty() {
@@ -331,14 +352,14 @@ impl PodRecord {
 
 /// A stored object.
 #[derive(Clone, Debug)]
-pub(crate) enum Record {
+pub enum Record {
     Pod(Arc<PodRecord>),
     /// Any other kind. The `Object` is never empty and always has metadata, apiVersion and kind.
     Whole(Arc<Object>),
 }
 
 impl Record {
-    pub(crate) fn object(&self, key: &ObjectKey) -> Object {
+    pub fn object(&self, key: &ObjectKey) -> Object {
         match self {
             Record::Pod(pod) => Object {
                 object: Some(Any::Pod(Box::new(pod.assemble(key)))),
@@ -347,34 +368,39 @@ impl Record {
         }
     }
 
-    pub(crate) fn uid(&self) -> &str {
+    #[inline]
+    pub fn uid(&self) -> &str {
         match self {
             Record::Pod(pod) => &pod.uid,
             Record::Whole(object) => &object::meta(object).uid,
         }
     }
 
-    pub(crate) fn owners(&self) -> &[OwnerReference] {
+    #[inline]
+    pub fn owners(&self) -> &[OwnerReference] {
         match self {
             Record::Pod(pod) => pod.template.owners(),
             Record::Whole(object) => &object::meta(object).owner_references,
         }
     }
 
-    pub(crate) fn finalizers(&self) -> &[String] {
+    #[inline]
+    pub fn finalizers(&self) -> &[String] {
         match self {
             Record::Pod(pod) => pod.template.finalizers(),
             Record::Whole(object) => &object::meta(object).finalizers,
         }
     }
 
-    pub(crate) fn resource_version(&self) -> u64 {
+    #[inline]
+    pub fn resource_version(&self) -> u64 {
         match self {
             Record::Pod(pod) => pod.resource_version,
             Record::Whole(object) => object::meta(object).resource_version.parse().unwrap_or(0),
         }
     }
 
+    #[inline]
     pub(crate) fn created(&self) -> Option<Timestamp> {
         match self {
             Record::Pod(pod) => pod.created,
@@ -382,7 +408,8 @@ impl Record {
         }
     }
 
-    pub(crate) fn deleting(&self) -> bool {
+    #[inline]
+    pub fn deleting(&self) -> bool {
         match self {
             Record::Pod(pod) => pod.deleted.is_some(),
             Record::Whole(object) => object::meta(object).deletion_timestamp.is_some(),
@@ -391,6 +418,7 @@ impl Record {
 }
 
 /// Returns the owner reference that is marked as the controller.
-pub(crate) fn controller(owners: &[OwnerReference]) -> Option<&OwnerReference> {
+#[inline]
+pub fn controller(owners: &[OwnerReference]) -> Option<&OwnerReference> {
     owners.iter().find(|owner| owner.controller == Some(true))
 }

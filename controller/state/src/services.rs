@@ -6,14 +6,14 @@
 
 mod entrance;
 mod holders;
-pub(crate) mod written;
+pub mod written;
 
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 use model::kinds::service::{
-    EXTERNAL_NAME, HEADLESS, LOAD_BALANCER, NODE_PORTS, has_address, has_node_ports,
+    EXTERNAL_NAME, HEADLESS, LOAD_BALANCER, LOCAL, NODE_PORTS, has_address, has_node_ports,
 };
 use model::{Kind, object};
 use proto::state::v1::ClusterSettings;
@@ -95,14 +95,14 @@ impl Services {
     }
 
     /// Returns a namespace's LoadBalancer Services with `externalTrafficPolicy: Local`.
-    pub(crate) fn local_balancers<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a ObjectKey> {
+    pub fn local_balancers<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a ObjectKey> {
         let first = ObjectKey::new(Kind::Service, namespace, "");
         let rest = self.local_balancers.range(first..);
         rest.take_while(move |key| key.namespace() == namespace)
     }
 
     fn change(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
-        match new.is_some_and(crate::loops::is_local_balancer) {
+        match new.is_some_and(is_local_balancer) {
             true => self.local_balancers.insert(key.clone()),
             false => self.local_balancers.remove(key),
         };
@@ -250,7 +250,7 @@ impl Services {
     }
 
     /// What speaks against a new pod with these ports of its node: the name of the Service that is reached there.
-    pub(crate) fn refuses(&self, ports: &[HostPort]) -> Option<String> {
+    pub fn refuses(&self, ports: &[HostPort]) -> Option<String> {
         ports.iter().filter(|port| is_outward(port)).find_map(|port| {
             let claim = Claim::AtNodes(u16::try_from(port.port).ok()?, port.protocol.clone());
             let holder = self.claims.get(&claim)?;
@@ -450,6 +450,12 @@ impl State {
     pub fn services(&self) -> &Services {
         &self.indices.services
     }
+}
+
+/// Whether a Service is a LoadBalancer with `externalTrafficPolicy: Local`.
+pub fn is_local_balancer(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    spec.is_some_and(|spec| spec.r#type == LOAD_BALANCER && spec.external_traffic_policy == LOCAL)
 }
 
 #[cfg(test)]

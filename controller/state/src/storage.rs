@@ -4,8 +4,8 @@
 //! on every pod that names it goes there. The order to remove a volume is the volume itself, as long as it stands here, to go and
 //! without a claim ([`is_to_be_removed`]): it is in no list that could be incomplete.
 
-mod offer;
-pub(crate) mod reattach;
+pub mod offer;
+pub mod reattach;
 
 use std::collections::BTreeSet;
 
@@ -29,18 +29,18 @@ use crate::store::State;
 
 /// Where the claims of a pod let it go.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reach {
+pub struct Reach {
     /// None: anywhere.
-    pub(crate) only: Option<Only>,
+    pub only: Option<Only>,
     /// One of them gets its volume with the pod: others that name it follow the pod to its node.
-    pub(crate) binds: bool,
+    pub binds: bool,
 }
 
 /// The nodes that have the data of a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Only {
-    pub(crate) nodes: BTreeSet<String>,
-    pub(crate) claim: String,
+pub struct Only {
+    pub nodes: BTreeSet<String>,
+    pub claim: String,
 }
 
 /// The claim that a volume of a pod names. Where it names none, it is the pod's own, as those of a StatefulSet are.
@@ -61,18 +61,18 @@ pub(crate) fn ephemeral_claim(volume: &Volume, pod: &str) -> String {
 }
 
 /// Names of the claims that a pod of this name has, each once.
-pub(crate) fn claims(spec: &PodSpec, pod: &str) -> BTreeSet<String> {
+pub fn claims(spec: &PodSpec, pod: &str) -> BTreeSet<String> {
     let names = spec.volumes.iter().filter_map(|volume| claim_of(volume, pod));
     names.collect()
 }
 
 /// Whether pods of a template have claims.
-pub(crate) fn has_claims(spec: &PodSpec) -> bool {
+pub fn has_claims(spec: &PodSpec) -> bool {
     spec.volumes.iter().any(|volume| claim_of(volume, "").is_some())
 }
 
 /// Whether each pod of a template has claims of its own.
-pub(crate) fn has_own_claims(spec: &PodSpec) -> bool {
+pub fn has_own_claims(spec: &PodSpec) -> bool {
     let mut sources = spec.volumes.iter().filter_map(|volume| volume.source.as_ref());
     sources.any(|source| match source {
         Source::PersistentVolumeClaim(claim) => claim.claim_name.is_empty(),
@@ -82,7 +82,7 @@ pub(crate) fn has_own_claims(spec: &PodSpec) -> bool {
 }
 
 /// Whether the node of a volume is to remove it with its data.
-pub(crate) fn is_to_be_removed(volume: &PersistentVolume) -> bool {
+pub fn is_to_be_removed(volume: &PersistentVolume) -> bool {
     let meta = volume.metadata.as_ref();
     let going = meta.is_some_and(|meta| meta.deletion_timestamp.is_some());
     going && !is_bound(volume) && !stays(volume)
@@ -97,37 +97,37 @@ pub(crate) fn stays(volume: &PersistentVolume) -> bool {
     policy == RETAIN || !is_own(volume)
 }
 
-pub(crate) fn is_bound(volume: &PersistentVolume) -> bool {
+pub fn is_bound(volume: &PersistentVolume) -> bool {
     volume.status.as_ref().is_some_and(|status| status.phase == BOUND)
 }
 
 /// Bytes that a volume was made for; 0 where it says nothing that can be read.
-pub(crate) fn size_of(volume: &PersistentVolume) -> i64 {
+pub fn size_of(volume: &PersistentVolume) -> i64 {
     let size = volume.spec.as_ref().and_then(|spec| spec.capacity.get(STORAGE));
     size.and_then(|size| quantity::of(size).ok())
         .map_or(0, |size| size.bytes())
 }
 
 impl State {
-    pub(crate) fn claim(&self, namespace: &str, name: &str) -> Option<&PersistentVolumeClaim> {
+    pub fn claim(&self, namespace: &str, name: &str) -> Option<&PersistentVolumeClaim> {
         let key = ObjectKey::new(Kind::PersistentVolumeClaim, namespace, name);
         self.records.get(&key)?.typed()
     }
 
-    pub(crate) fn volume(&self, name: &str) -> Option<&PersistentVolume> {
+    pub fn volume(&self, name: &str) -> Option<&PersistentVolume> {
         let key = ObjectKey::new(Kind::PersistentVolume, "", name);
         self.records.get(&key)?.typed()
     }
 
     /// The volume that a claim has.
-    pub(crate) fn volume_of(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
+    pub fn volume_of(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
         let volume = self.volume(&claim.spec.as_ref()?.volume_name)?;
         let owner = volume.spec.as_ref()?.claim_ref.as_ref()?;
         (is_bound(volume) && owner.uid == claim.metadata.as_ref()?.uid).then_some(volume)
     }
 
     /// The nodes that have a volume; none where every node does.
-    pub(crate) fn nodes_of(&self, volume: &PersistentVolume) -> Option<BTreeSet<String>> {
+    pub fn nodes_of(&self, volume: &PersistentVolume) -> Option<BTreeSet<String>> {
         if let Some(home) = home(volume) {
             return Some([home.to_owned()].into()); // also where it is no node any more
         }
@@ -143,7 +143,7 @@ impl State {
     }
 
     /// Where a pod may go by its claims; else why it can go nowhere.
-    pub(crate) fn reach_of_claims(&self, pod: &ObjectKey, spec: &PodSpec) -> Result<Reach, String> {
+    pub fn reach_of_claims(&self, pod: &ObjectKey, spec: &PodSpec) -> Result<Reach, String> {
         let mut reach = Reach::default();
         for name in claims(spec, pod.name()) {
             let nowhere = |why: String| format!("pvc/{name}: {why}");
@@ -193,7 +193,7 @@ impl State {
     }
 
     /// Pods that keep a claim: those that have a node and have not finished.
-    pub(crate) fn users_of_claim(&self, claim: &PersistentVolumeClaim) -> Vec<&ObjectKey> {
+    pub fn users_of_claim(&self, claim: &PersistentVolumeClaim) -> Vec<&ObjectKey> {
         let meta = claim.metadata.as_ref();
         let (namespace, name) = meta.map_or(("", ""), |meta| (&meta.namespace, &meta.name));
         let volume = self.volume_of(claim);
@@ -209,7 +209,7 @@ impl State {
     }
 
     /// Whether a pod has data on its node that no other one has, and that outlive it: it could go on nowhere else.
-    pub(crate) fn has_data_on_its_node(&self, key: &ObjectKey, pod: &PodRecord) -> bool {
+    pub fn has_data_on_its_node(&self, key: &ObjectKey, pod: &PodRecord) -> bool {
         let Some(spec) = pod.template.spec() else {
             return false;
         };
@@ -327,7 +327,7 @@ impl Only {
 }
 
 /// Nodes for people: the first, and how many others.
-pub(crate) fn listed(nodes: &BTreeSet<String>) -> String {
+pub fn listed(nodes: &BTreeSet<String>) -> String {
     match (nodes.first(), nodes.len()) {
         (None, _) => "no node".to_owned(),
         (Some(first), 1) => first.clone(),

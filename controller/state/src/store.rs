@@ -12,6 +12,7 @@ use model::{Kind, object};
 use proto::state::v1::{CaRotation, ClusterSettings, CommandReply, Key, Past, Revocation, Token};
 use proto::v1::object::Object as Any;
 use proto::v1::{Deployment, Job, LabelSelector, Namespace, Node, Object, Pod, PodTemplateSpec, ReplicaSet};
+use smol_str::SmolStr;
 
 use crate::LEASE_MS;
 use crate::apply::restore::Stage;
@@ -21,7 +22,6 @@ use crate::history::History;
 use crate::index::{Indices, KeysByPhase, Tenants};
 use crate::key::ObjectKey;
 use crate::load::{self, Load};
-use crate::loops;
 use crate::record::{PodRecord, Record, Template};
 use crate::replies::Replies;
 use crate::said::Said;
@@ -75,6 +75,7 @@ impl State {
     }
 
     /// Returns the revision of the last change.
+    #[inline]
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -102,6 +103,51 @@ impl State {
     /// Whether there is an object under this key.
     pub fn contains(&self, key: &Key) -> bool {
         ObjectKey::from_proto(key).is_some_and(|key| self.records.contains_key(&key))
+    }
+
+    /// Returns the stored records of all objects, by key.
+    #[inline]
+    pub fn records(&self) -> &OrdMap<ObjectKey, Record> {
+        &self.records
+    }
+
+    /// Whether an object with this uid exists.
+    #[inline]
+    pub fn has_uid(&self, uid: &str) -> bool {
+        self.by_uid.contains_key(uid)
+    }
+
+    /// Like [`State::key_by_uid`], without a conversion to protobuf.
+    #[inline]
+    pub fn object_key_by_uid(&self, uid: &str) -> Option<&ObjectKey> {
+        self.by_uid.get(uid)
+    }
+
+    /// Returns the uids that owner references name but that no object has.
+    #[inline]
+    pub fn missing_owners(&self) -> &OrdSet<Arc<str>> {
+        &self.ownerless
+    }
+
+    /// Returns the objects that have a deletion timestamp.
+    #[inline]
+    pub fn terminating_keys(&self) -> &OrdSet<ObjectKey> {
+        &self.deleting
+    }
+
+    /// Returns the pods and ReplicaSets that have no controller.
+    pub fn unmanaged_keys(&self) -> &OrdSet<ObjectKey> {
+        &self.unmanaged
+    }
+
+    /// Returns the names of all nodes that pods are bound to, including deleted nodes.
+    pub fn nodes_with_pods(&self) -> impl Iterator<Item = &SmolStr> {
+        self.by_node.keys()
+    }
+
+    /// Returns the distinct templates of all pods.
+    pub fn pod_templates(&self) -> impl Iterator<Item = &Template> {
+        self.templates.values().flatten().map(|(template, _)| &**template)
     }
 
     /// The object with this uid.
@@ -140,7 +186,7 @@ impl State {
     /// Whether a node exists and is not marked lost. A lease is valid only while this is true, because at-most-once pods are replaced only
     /// on other nodes.
     pub fn is_heard(&self, node: &str) -> bool {
-        self.node(node).is_some_and(|node| !loops::is_lost(node))
+        self.node(node).is_some_and(|node| !crate::nodes::is_lost(node))
     }
 
     /// Returns an at-most-once pod that may still run on a deleted node. No machine may take the node's name until the pod is removed.
@@ -245,7 +291,7 @@ impl State {
         }
     }
 
-    pub(crate) fn entries<'a>(
+    pub fn entries<'a>(
         &'a self,
         kind: Kind,
         namespace: Option<&'a str>,
@@ -265,7 +311,7 @@ impl State {
             })
     }
 
-    pub(crate) fn owned<'a>(&'a self, uid: &str) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
+    pub fn owned<'a>(&'a self, uid: &str) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
         self.records_of(self.by_owner.get(uid).into_iter().flat_map(KeysByPhase::iter))
     }
 
@@ -291,7 +337,7 @@ impl State {
         })
     }
 
-    pub(crate) fn pod_records_on<'a>(
+    pub fn pod_records_on<'a>(
         &'a self,
         node: &str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<PodRecord>)> + 'a {
@@ -304,26 +350,27 @@ impl State {
     }
 
     /// Returns the total requests of the pods on a node.
-    pub(crate) fn load_of(&self, node: &str) -> &Load {
+    #[inline]
+    pub fn load_of(&self, node: &str) -> &Load {
         self.by_node.get(node).map_or(&load::NONE, |there| &there.load)
     }
 
-    pub(crate) fn has_record(&self, kind: Kind, namespace: &str, name: &str) -> bool {
+    pub fn has_record(&self, kind: Kind, namespace: &str, name: &str) -> bool {
         self.records.contains_key(&ObjectKey::new(kind, namespace, name))
     }
 
-    pub(crate) fn node(&self, name: &str) -> Option<&Node> {
+    pub fn node(&self, name: &str) -> Option<&Node> {
         self.records.get(&ObjectKey::new(Kind::Node, "", name))?.node()
     }
 
-    pub(crate) fn namespace(&self, name: &str) -> Option<&Namespace> {
+    pub fn namespace(&self, name: &str) -> Option<&Namespace> {
         self.records
             .get(&ObjectKey::new(Kind::Namespace, "", name))?
             .namespace()
     }
 
     /// Returns the existing shared template with this content, or a new one.
-    pub(crate) fn intern(&self, content: PodTemplateSpec) -> Arc<Template> {
+    pub fn intern(&self, content: PodTemplateSpec) -> Arc<Template> {
         let template = Template::new(content);
         let same = self.templates.get(&template.hash).into_iter().flatten();
         let same = same
@@ -341,7 +388,8 @@ fn first_after(first: Bound<ObjectKey>, after: ObjectKey) -> Bound<ObjectKey> {
 }
 
 impl Record {
-    pub(crate) fn pod(&self) -> Option<&Arc<PodRecord>> {
+    #[inline]
+    pub fn pod(&self) -> Option<&Arc<PodRecord>> {
         match self {
             Record::Pod(pod) => Some(pod),
             Record::Whole(_) => None,
@@ -355,28 +403,28 @@ impl Record {
         }
     }
 
-    pub(crate) fn namespace(&self) -> Option<&Namespace> {
+    pub fn namespace(&self) -> Option<&Namespace> {
         match self.whole()? {
             Any::Namespace(namespace) => Some(namespace),
             _ => None,
         }
     }
 
-    pub(crate) fn deployment(&self) -> Option<&Deployment> {
+    pub fn deployment(&self) -> Option<&Deployment> {
         match self.whole()? {
             Any::Deployment(deployment) => Some(deployment),
             _ => None,
         }
     }
 
-    pub(crate) fn replica_set(&self) -> Option<&ReplicaSet> {
+    pub fn replica_set(&self) -> Option<&ReplicaSet> {
         match self.whole()? {
             Any::ReplicaSet(set) => Some(set),
             _ => None,
         }
     }
 
-    pub(crate) fn job(&self) -> Option<&Job> {
+    pub fn job(&self) -> Option<&Job> {
         match self.whole()? {
             Any::Job(job) => Some(job),
             _ => None,
@@ -384,7 +432,7 @@ impl Record {
     }
 
     /// Returns the selector by which a workload adopts pods.
-    pub(crate) fn selector(&self) -> Option<Cow<'_, LabelSelector>> {
+    pub fn selector(&self) -> Option<Cow<'_, LabelSelector>> {
         let selector = match self.whole()? {
             Any::ReplicaSet(set) => set.spec.as_ref()?.selector.as_ref(),
             Any::StatefulSet(set) => set.spec.as_ref()?.selector.as_ref(),
@@ -407,7 +455,7 @@ impl Record {
     }
 
     /// Returns the desired number of pods, for workload kinds that have one.
-    pub(crate) fn replicas(&self) -> Option<i32> {
+    pub fn replicas(&self) -> Option<i32> {
         match self.whole()? {
             Any::Deployment(it) => Some(it.spec.as_ref()?.replicas.unwrap_or(1)),
             Any::ReplicaSet(it) => Some(it.spec.as_ref()?.replicas.unwrap_or(1)),
@@ -419,7 +467,7 @@ impl Record {
     }
 
     /// Returns the object if it has this type; always `None` for a pod.
-    pub(crate) fn typed<T: Typed>(&self) -> Option<&T> {
+    pub fn typed<T: Typed>(&self) -> Option<&T> {
         match self {
             Record::Pod(_) => None,
             Record::Whole(object) => object::of(object),
@@ -433,7 +481,7 @@ impl Record {
         }
     }
 
-    pub(crate) fn labels(&self, key: &ObjectKey) -> Cow<'_, BTreeMap<String, String>> {
+    pub fn labels(&self, key: &ObjectKey) -> Cow<'_, BTreeMap<String, String>> {
         match self {
             Record::Pod(pod) => pod.labels(key),
             Record::Whole(object) => Cow::Borrowed(&object::meta(object).labels),

@@ -5,7 +5,7 @@
 
 mod certificates;
 mod ending;
-pub(crate) mod endpoints;
+pub mod endpoints;
 mod ingress;
 pub(crate) mod policies;
 pub(crate) mod selectors;

@@ -5,7 +5,7 @@ use model::object;
 use proto::v1::{Object, Service};
 
 use super::Said;
-use crate::loops::entrance;
+use crate::nodes::entrance;
 use crate::store::State;
 
 pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {

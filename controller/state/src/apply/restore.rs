@@ -29,7 +29,7 @@ use super::{Reason, Refusal, Trial, refuse};
 use crate::cidr::{Ranges, first_address};
 use crate::key::ObjectKey;
 use crate::level::UNDO_OF_APPLIES;
-use crate::loops::SILENT;
+use crate::nodes::SILENT;
 use crate::rbac::defaults;
 use crate::record::{PodRecord, Record, millis};
 use crate::snapshot::REVISION_MAX;

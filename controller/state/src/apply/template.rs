@@ -19,7 +19,7 @@ use crate::store::State;
 
 impl State {
     /// Returns the owner and the shared template of the pods that an operation would create; `None` if the template would be rejected.
-    pub(crate) fn foresee(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
+    pub fn foresee(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
         let owner = ObjectKey::from_proto(create.owner.as_ref()?)?;
         let record = self.records.get(&owner)?;
         let content = self.template_of(&owner, record, &create.revision).ok()?;

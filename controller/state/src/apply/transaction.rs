@@ -9,12 +9,12 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Object};
 
 use super::{Reason, Refusal, Trial, refuse};
+use crate::fit::Slot;
 use crate::history::Change;
 use crate::key::ObjectKey;
-use crate::place::Slot;
 use crate::record::{PodRecord, Record, Status};
 use crate::store::State;
-use crate::{OPERATIONS_MAX, conditions, level, place, rbac, storage};
+use crate::{OPERATIONS_MAX, conditions, fit, level, rbac, storage};
 use model::{Kind, object};
 
 impl Trial {
@@ -198,7 +198,7 @@ impl Trial {
         }
         // Whoever decided may have seen an older state, without the pods that another leader placed.
         if self.state.level() >= level::ROOM_WHEN_BOUND
-            && let Some(why) = place::misfit(&node, pod)
+            && let Some(why) = fit::misfit(&node, pod)
         {
             return refuse(
                 Reason::Conflict,
@@ -208,7 +208,7 @@ impl Trial {
         // Who names a node gets it, cordoned or not, as in Kubernetes.
         let spec = pod.template.spec();
         let named = pod.pinned.is_some() || spec.is_some_and(|spec| spec.node_name == name);
-        let bears_it = named || place::bears_cordon(&pod.template);
+        let bears_it = named || fit::bears_cordon(&pod.template);
         if !bears_it && node.cordoned {
             return refuse(Reason::Conflict, format!("Node {name} is cordoned"));
         }

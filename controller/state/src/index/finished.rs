@@ -63,7 +63,7 @@ impl State {
     }
 
     /// Returns the dependents of an owner, except finished pods.
-    pub(crate) fn owned_unfinished<'a>(
+    pub fn owned_unfinished<'a>(
         &'a self,
         uid: &str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + use<'a> {
@@ -76,7 +76,7 @@ impl State {
     }
 
     /// Returns the pods that are bound to a node and have not finished.
-    pub(crate) fn unfinished_pods_on<'a>(
+    pub fn unfinished_pods_on<'a>(
         &'a self,
         node: &str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<PodRecord>)> + use<'a> {

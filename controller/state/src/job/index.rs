@@ -13,7 +13,7 @@ use crate::record::millis;
 /// The environment variable with a container's index.
 const VARIABLE: &str = "JOB_COMPLETION_INDEX";
 
-pub(crate) fn is_indexed(spec: &JobSpec) -> bool {
+pub fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode == INDEXED
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn hostname(pod: &str) -> &str {
 }
 
 /// Drops the indexes that a scaled-down Job no longer has.
-pub(crate) fn trim(spec: &JobSpec, status: &mut JobStatus) {
+pub fn trim(spec: &JobSpec, status: &mut JobStatus) {
     let end = spec.completions.unwrap_or(0);
     let done = Indexes::of(&status.completed_indexes).below(end);
     status.succeeded = done.count();
@@ -73,7 +73,7 @@ pub(crate) fn pending(spec: &JobSpec, status: &JobStatus) -> impl Fn(i32) -> boo
 }
 
 /// Returns up to `most` of the lowest indexes that may get a pod now, and when the next backoff expires. `taken`: indexes with a pod.
-pub(crate) fn due(
+pub fn due(
     spec: &JobSpec,
     status: &JobStatus,
     taken: &BTreeSet<i32>,
@@ -107,7 +107,7 @@ pub(crate) fn due(
 }
 
 /// Returns the message for the first success policy rule that is met, as in Kubernetes (pkg/controller/job/success_policy.go).
-pub(crate) fn succeeded_by_policy(spec: &JobSpec, status: &JobStatus) -> Option<String> {
+pub fn succeeded_by_policy(spec: &JobSpec, status: &JobStatus) -> Option<String> {
     let policy = spec.success_policy.as_ref()?;
     let end = spec.completions.unwrap_or(0);
     let done = Indexes::of(&status.completed_indexes).below(end);

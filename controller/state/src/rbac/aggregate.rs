@@ -10,7 +10,7 @@ use crate::record::Record;
 use crate::store::State;
 
 /// The rules of every other ClusterRole that this one selects, each once; none: it has rules of its own.
-pub(crate) fn aggregated(state: &State, role: &ClusterRole) -> Option<Vec<PolicyRule>> {
+pub fn aggregated(state: &State, role: &ClusterRole) -> Option<Vec<PolicyRule>> {
     let selectors = &role.aggregation_rule.as_ref()?.cluster_role_selectors;
     // What is no selector was refused before.
     let selectors: Vec<Labels> = selectors
@@ -47,7 +47,7 @@ pub(crate) fn with_rules(state: &State, role: &Object) -> Option<Object> {
 }
 
 /// Whether the rules of a role are no longer those of the roles that it selects.
-pub(crate) fn is_outdated(state: &State, role: &ClusterRole) -> bool {
+pub fn is_outdated(state: &State, role: &ClusterRole) -> bool {
     let Some(rules) = aggregated(state, role) else {
         return false;
     };

@@ -46,7 +46,7 @@ pub fn objects() -> &'static [Object] {
 }
 
 /// The same where some member does not know aggregated roles yet.
-pub(crate) fn plain_objects() -> &'static [Object] {
+pub fn plain_objects() -> &'static [Object] {
     static OBJECTS: LazyLock<Vec<Object>> = LazyLock::new(|| {
         let plain = objects().iter().filter(|object| !is_part(object)).cloned();
         let plain = plain.map(|mut object| {
@@ -65,7 +65,7 @@ fn is_part(object: &Object) -> bool {
 }
 
 /// Where rules of an aggregated role of the cluster's own stand that people gave it before it was one.
-pub(crate) fn part_of(role: &str) -> String {
+pub fn part_of(role: &str) -> String {
     format!("{PART}{role}")
 }
 

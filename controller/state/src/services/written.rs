@@ -55,7 +55,7 @@ impl Written {
 }
 
 /// The Service that an EndpointSlice or Endpoints are for.
-pub(crate) fn service_of(object: &Object) -> Option<ObjectKey> {
+pub fn service_of(object: &Object) -> Option<ObjectKey> {
     let meta = object::meta(object);
     let name = match object::try_kind(object)? {
         Kind::EndpointSlice => meta.labels.get(SERVICE)?,

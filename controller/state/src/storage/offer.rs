@@ -18,17 +18,17 @@ use crate::store::State;
 const CLASSES_TOLD_MAX: usize = 8;
 
 /// What a claim has, or may get. Never nothing at all.
-pub(crate) struct Offer<'a> {
+pub struct Offer<'a> {
     /// Volumes that are there, the best first. One that it has already is the only one.
-    pub(crate) there: Vec<&'a PersistentVolume>,
+    pub there: Vec<&'a PersistentVolume>,
     /// It has its volume.
-    pub(crate) is_bound: bool,
+    pub is_bound: bool,
     /// Makes one where none of those can be had.
-    pub(crate) class: Option<&'a StorageClass>,
+    pub class: Option<&'a StorageClass>,
     /// Existing data of the claim. The class creates the PersistentVolume for this data instead of provisioning an empty one.
-    pub(crate) orphan: Option<Orphan<'a>>,
+    pub orphan: Option<Orphan<'a>>,
     /// It is to have one before it has pods.
-    pub(crate) is_immediate: bool,
+    pub is_immediate: bool,
 }
 
 impl Offer<'_> {
@@ -50,7 +50,7 @@ impl Offer<'_> {
 
 impl State {
     /// What a claim has or may get; else what it waits for.
-    pub(crate) fn offer(&self, claim: &PersistentVolumeClaim) -> Result<Offer<'_>, String> {
+    pub fn offer(&self, claim: &PersistentVolumeClaim) -> Result<Offer<'_>, String> {
         let of = |volume, is_bound| Offer {
             there: vec![volume],
             is_bound,
@@ -101,7 +101,7 @@ impl State {
     }
 
     /// Whether claims of a class may ask for more. Of one that is gone nobody says no.
-    pub(crate) fn may_grow(&self, class: &str) -> bool {
+    pub fn may_grow(&self, class: &str) -> bool {
         self.class(class).is_none_or(|class| class.allow_volume_expansion)
     }
 

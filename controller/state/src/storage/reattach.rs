@@ -22,13 +22,13 @@ const UID_BYTES_MAX: usize = 128;
 
 /// A volume on a node's disk that has no PersistentVolume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Orphan<'a> {
-    pub(crate) node: &'a str,
+pub struct Orphan<'a> {
+    pub node: &'a str,
     pub(crate) uid: &'a str,
 }
 
 /// Whether a change of a Node may change the result of [`State::orphan_for`].
-pub(crate) fn affects_claims(before: Option<&Object>, after: Option<&Object>) -> bool {
+pub fn affects_claims(before: Option<&Object>, after: Option<&Object>) -> bool {
     let [before, after] = [before, after].map(|side| side.and_then(object::of::<Node>));
     let [old, new] = [before, after].map(|node| {
         let volumes = node.into_iter().flat_map(inherited);

@@ -175,7 +175,7 @@ impl Endpoints {
 }
 
 /// Whether a Service selects a pod, ready or not. It costs no look at all Services.
-pub(crate) fn is_served(state: &State, key: &ObjectKey, pod: &PodRecord) -> bool {
+pub fn is_served(state: &State, key: &ObjectKey, pod: &PodRecord) -> bool {
     let labels = pod.labels(key);
     let mut services = state.services().selectors.of(key.namespace(), &labels);
     services.next().is_some()
@@ -192,7 +192,7 @@ pub(super) fn counts_alike(before: &PodRecord, after: &PodRecord) -> bool {
 }
 
 /// What is stored of a Service.
-pub(crate) fn service(record: &Record) -> Option<&Service> {
+pub fn service(record: &Record) -> Option<&Service> {
     match record {
         Record::Whole(object) => object::of(object),
         Record::Pod(_) => None,
@@ -210,7 +210,7 @@ pub fn selected(state: &State, service: &Service) -> Vec<Pod> {
 }
 
 /// Returns the nodes whose endpoints receive a Service's traffic: ready ones, or terminating ones while none is ready.
-pub(crate) fn serving_nodes(state: &State, key: &ObjectKey, spec: &ServiceSpec) -> BTreeSet<String> {
+pub fn serving_nodes(state: &State, key: &ObjectKey, spec: &ServiceSpec) -> BTreeSet<String> {
     let keys = keys(state, key.namespace(), spec);
     let pods = keys
         .iter()

@@ -1,0 +1,390 @@
+//! The leader's cache and work queue: pod counts by class, the capacity of each node, and when to reconcile each object. With it a
+//! reconcile costs in proportion to the change. It is pure, derived only from the state, and not part of snapshots.
+//!
+//! ```text
+//! Board::of(state)          a new leader: every object is due
+//! follow(change)            updates the counts and queues the affected objects
+//! hear(world)               the same for node leases
+//! next(state, now)          reconciles the due objects or schedules pods, alternately
+//! refused(batch, now)       retries the batch's objects with backoff, each in commands of its own
+//! due()                     the time of the next call
+//! ```
+//!
+//! Invariant (`tests/state/board.rs`): an incrementally updated board equals a new one, and if nothing is due, a full reconcile
+//! produces no step. A caller that has missed a change therefore rebuilds the board.
+
+mod batch;
+mod births;
+pub(crate) mod classes;
+mod finished;
+mod news;
+mod places;
+mod preempt;
+mod queue;
+pub(crate) mod relations;
+pub(crate) mod retries;
+
+pub use batch::Batch;
+pub use finished::TERMINATED_POD_GC_THRESHOLD;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use model::Kind;
+use smol_str::SmolStr;
+
+use self::batch::{Batches, Origin};
+use self::classes::{Classes, Fixed};
+use self::finished::FinishedPods;
+use self::news::News;
+use self::places::Places;
+use self::queue::Queue;
+use self::retries::Retries;
+use crate::controllers::{self, LOOPS, Lease, Look, Replacement, View};
+use crate::scheduler::Fleet;
+use crate::scheduler::preempt::Loads;
+use state::State;
+use state::key::ObjectKey;
+use state::record::Record;
+
+/// After a write for an object, changes that only affect its counts wait this long, so one status update covers hundreds of pods.
+const GATHER_MS: i64 = 100;
+
+/// The leader's knowledge outside the replicated state.
+#[derive(Clone, Debug, Default)]
+pub struct World {
+    /// Leases by node. No decision is made about a node that is missing here.
+    pub leases: BTreeMap<String, Lease>,
+    /// The revision up to which every node with a lease has programmed its Services.
+    pub settled: u64,
+}
+
+impl World {
+    /// Returns the nodes that need a lease entry: existing nodes, and deleted nodes that still have pods.
+    pub fn nodes(state: &State) -> impl Iterator<Item = &str> {
+        let there = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
+        let deleted = state.nodes_with_pods().map(SmolStr::as_str);
+        there.chain(deleted.filter(|name| state.node(name).is_none()))
+    }
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub struct Board {
+    /// The revision of the last change that was followed.
+    revision: u64,
+    /// The schema level, and whether the cluster had settings, at the last full reconcile.
+    basis: Option<(u32, bool)>,
+    now: i64,
+    queue: Queue,
+    classes: Classes,
+    nodes: Fleet,
+    leases: BTreeMap<String, Lease>,
+    is_any_lost: bool,
+    settled: u64,
+    /// Objects that wait for all nodes to reach a revision.
+    unsettled: BTreeSet<(u64, ObjectKey)>,
+    /// Workloads that lack pods because a quota is exhausted.
+    short: BTreeSet<ObjectKey>,
+    replacement: Replacement,
+    news: News,
+    places: Places,
+    /// Pods that wait for their preemption victims to exit.
+    nominated: BTreeSet<ObjectKey>,
+    /// Requests per node and priority; cached only while preemption may be needed.
+    loads: Option<Loads>,
+    /// Objects whose reconciler's steps were rejected.
+    refused: Retries,
+    /// Pods whose scheduling steps were rejected. The oldest waiting pod represents its class, unless each pod has its own claims.
+    unscheduled: Retries,
+    finished: FinishedPods,
+    /// When each object last had a step, within `GATHER_MS`.
+    lately: HashMap<ObjectKey, i64, Fixed>,
+    /// The scheduler has the next turn.
+    is_placing_next: bool,
+}
+
+impl Board {
+    /// Builds the board for a state, with every object due.
+    pub fn of(state: &State) -> Board {
+        let mut board = Board {
+            revision: state.revision(),
+            ..Board::default()
+        };
+        let classes = Classes::count(state);
+        for (_, key) in classes.iter().flat_map(|(_, class)| &class.waiting) {
+            let pod = state.records().get(key).and_then(Record::pod);
+            board.note_nominated(key, None, pod.map(AsRef::as_ref));
+        }
+        for key in classes.iter().flat_map(|(_, class)| &class.finished) {
+            let pod = state.records().get(key).and_then(Record::pod);
+            board.news.is_pod_gc_due |= board.finished.update(key, None, pod.map(AsRef::as_ref));
+        }
+        board.classes = classes;
+        board.news.is_node_new = true;
+        board
+    }
+
+    /// Sets how many finished pods the cluster keeps; 0 keeps all. The default is [`TERMINATED_POD_GC_THRESHOLD`].
+    pub fn set_terminated_pod_gc_threshold(&mut self, threshold: usize) {
+        self.finished.set_threshold(threshold);
+        self.news.is_pod_gc_due = true;
+    }
+
+    /// Returns the revision of the last change that was followed.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the schema level of its decisions; `None` before the first decision.
+    pub fn level(&self) -> Option<u32> {
+        self.basis.map(|(level, _)| level)
+    }
+
+    /// Whether nodes were added or deleted since the last call of [`Board::hear`].
+    pub fn asks_for_leases(&self) -> bool {
+        self.news.is_node_new
+    }
+
+    /// Returns the leases that it last received.
+    pub fn world(&self) -> World {
+        World {
+            leases: self.leases.clone(),
+            settled: self.settled,
+        }
+    }
+
+    /// All nodes with a lease have reached this revision.
+    pub fn settle(&mut self, revision: u64) {
+        self.settled = revision;
+        while self
+            .unsettled
+            .first()
+            .is_some_and(|(until, _)| *until <= revision)
+            && let Some((_, key)) = self.unsettled.pop_first()
+        {
+            self.news.keys.insert(key);
+        }
+    }
+
+    /// Updates the node leases.
+    pub fn hear(&mut self, world: World) {
+        self.settle(world.settled);
+        let is_live = |lease: Option<&Lease>| lease.map(|lease| *lease == Lease::Live);
+        let (old, new) = (&self.leases, &world.leases);
+        let gone = old.keys().filter(|name| !new.contains_key(*name));
+        let other = new
+            .iter()
+            .filter(|(name, lease)| is_live(old.get(*name)) != is_live(Some(*lease)));
+        for name in gone.chain(other.map(|(name, _)| name)) {
+            self.news.keys.insert(ObjectKey::new(Kind::Node, "", name));
+        }
+        self.leases = world.leases;
+        self.is_any_lost = self.leases.values().any(|lease| *lease != Lease::Live);
+        self.news.is_node_new = false;
+        self.news.is_verdict_due |= self.is_any_lost || self.replacement != Replacement::Goes;
+    }
+
+    /// Returns the time of the next work in milliseconds since 1970; a past time means now. `None`: idle until the next change.
+    pub fn due(&self) -> Option<i64> {
+        if self.basis.is_none() || !self.news.is_empty() {
+            return Some(i64::MIN);
+        }
+        let times = [self.queue.next(), self.places.due(), self.unscheduled.next()];
+        times.into_iter().flatten().min()
+    }
+
+    /// Returns the batches to propose, in order. Reconcilers and the scheduler alternate, because each depends on the other's results.
+    /// `state` must have this board's revision. An empty result means that nothing is due.
+    pub fn next(&mut self, state: &State, now: i64) -> Vec<Batch> {
+        for _ in 0..2 {
+            let is_placing = self.is_placing_next;
+            self.is_placing_next = !is_placing;
+            let batches = match is_placing {
+                true => self.place(state, now),
+                false => self.plan(state, now),
+            };
+            if !batches.is_empty() {
+                return batches;
+            }
+        }
+        self.is_placing_next = false; // a node becomes Ready before pods report that it is not
+        Vec::new()
+    }
+
+    /// Reconciles the due objects. New pods may be scheduled in the same step (`births`).
+    pub fn plan(&mut self, state: &State, now: i64) -> Vec<Batch> {
+        self.take_in(state, now);
+        let due = self.take_due(now);
+        let surplus_pods = self.finished.surplus().cloned().collect();
+        let mut steps = Vec::new();
+        let view = View {
+            state,
+            classes: &self.classes,
+            nodes: &self.nodes,
+            leases: &self.leases,
+            refused: &self.refused,
+            surplus_pods: &surplus_pods,
+            settled: self.settled,
+            replacement: &self.replacement,
+            now,
+        };
+        // Objects that this turn's steps change. Other reconciles of these objects wait until the steps are applied.
+        let mut changed: HashSet<ObjectKey, Fixed> = HashSet::default();
+        let (mut again, mut unsettled, mut short) = (Vec::new(), Vec::new(), Vec::new());
+        let mut postponed = BTreeSet::new();
+        for one in LOOPS {
+            for key in due.iter().filter(|key| one.looks_at(key.kind)) {
+                if changed.contains(key) {
+                    postponed.insert(key);
+                    continue;
+                }
+                let look: Look = (one.look)(&view, key);
+                again.extend(look.again.map(|time| (key, time)));
+                unsettled.extend(look.settles.map(|revision| (revision, key.clone())));
+                short.extend(look.is_short.then(|| key.clone()));
+                if look.steps.is_empty() {
+                    continue;
+                }
+                if look.changed.iter().any(|other| changed.contains(other)) {
+                    postponed.insert(key);
+                    continue;
+                }
+                changed.insert(key.clone());
+                changed.extend(look.changed);
+                steps.extend(look.steps.into_iter().map(|step| (key, step)));
+            }
+        }
+        self.unsettled.extend(unsettled);
+        self.short.extend(short);
+        for (key, time) in again.into_iter().chain(postponed.iter().map(|key| (*key, now))) {
+            self.queue.add(key.clone(), time);
+        }
+        // An object that waits for another one's steps has not had its retry yet.
+        let reconciled = due.iter().filter(|key| !postponed.contains(key));
+        for key in reconciled.chain(steps.iter().map(|(key, _)| *key)) {
+            self.refused.mark_attempted(key);
+        }
+        self.place_new(state, &mut steps);
+        let mut batches = Batches::new(now, Origin::Reconcilers, &self.refused);
+        steps.into_iter().for_each(|(key, step)| batches.add(key, step));
+        let batches = batches.done();
+        let written = due.into_iter().filter(|key| changed.contains(key));
+        self.lately.extend(written.map(|key| (key, now)));
+        batches
+    }
+
+    /// Records that a batch was not applied, for an unknown reason: all of its objects back off.
+    pub fn refused(&mut self, batch: &Batch, now: i64) {
+        self.retry(batch, None, now);
+    }
+
+    /// Records that the state machine rejected a batch at the operation with this index: only that operation's object backs off.
+    pub fn refused_at(&mut self, batch: &Batch, index: u32, now: i64) {
+        let begun = batch.keys.partition_point(|(first, _)| *first <= index as usize);
+        let cause = batch.keys[..begun].last().map(|(_, key)| key);
+        self.retry(batch, cause, now);
+    }
+
+    fn retry(&mut self, batch: &Batch, cause: Option<&ObjectKey>, now: i64) {
+        let retries = match batch.origin {
+            Origin::Reconcilers => &mut self.refused,
+            Origin::Scheduler => &mut self.unscheduled,
+        };
+        for (_, key) in &batch.keys {
+            let time = match cause.is_none_or(|cause| cause == key) {
+                true => retries.back_off(key, now),
+                false => retries.isolate(key, now),
+            };
+            if batch.origin == Origin::Reconcilers {
+                self.queue.add(key.clone(), time);
+            }
+        }
+        // Other pods may have found no node only because the rejected bindings took its capacity.
+        if batch.origin == Origin::Scheduler {
+            self.places.wake_all();
+        }
+    }
+
+    /// Takes the objects that are due out of the queue, except those in backoff.
+    fn take_due(&mut self, now: i64) -> Vec<ObjectKey> {
+        let mut due = self.queue.take(now);
+        due.retain(|key| match self.refused.paused_until(key, now) {
+            Some(time) => {
+                self.queue.add(key.clone(), time);
+                false
+            }
+            None => true,
+        });
+        due
+    }
+
+    /// Returns the part that differs from a new board for this state, if any.
+    pub fn differs(&self, state: &State) -> Option<&'static str> {
+        let [one, other] = [self.clone(), Board::of(state)].map(|mut board| {
+            board.take_in(state, self.now);
+            board
+        });
+        let same = [
+            ("revision", one.revision == other.revision),
+            ("classes", one.classes == other.classes),
+            ("nodes", one.nodes == other.nodes),
+            ("finished", one.finished.has_same_pods(&other.finished)),
+            ("nominated", one.nominated == other.nominated),
+            (
+                "loads",
+                one.loads
+                    .as_ref()
+                    .is_none_or(|loads| *loads == Loads::of(&other.classes)),
+            ),
+        ];
+        same.iter().find(|(_, same)| !same).map(|(part, _)| *part)
+    }
+
+    /// Turns the recorded changes into due objects.
+    fn take_in(&mut self, state: &State, now: i64) {
+        if now < self.now {
+            // The clock was set back, so the stored times may be far in the future.
+            self.queue.hasten(now);
+            self.places.hasten(now);
+            self.refused.hasten(now);
+            self.unscheduled.hasten(now);
+            self.lately.clear();
+        }
+        self.refused.forget_succeeded();
+        self.unscheduled.forget_succeeded();
+        self.now = now;
+        self.lately
+            .retain(|_, said| *said > now.saturating_sub(GATHER_MS));
+        let basis = Some((state.level(), state.settings().is_some()));
+        if self.basis != basis {
+            self.basis = basis;
+            self.everything(state);
+        }
+        self.take_news(state);
+    }
+
+    /// Queues every object that a reconciler handles.
+    fn everything(&mut self, state: &State) {
+        let watched = Kind::ALL
+            .into_iter()
+            .filter(|kind| controllers::is_watched(*kind));
+        let watched = watched.flat_map(|kind| state.entries(kind, None, None));
+        let left = state.missing_owners().iter().flat_map(|uid| state.owned(uid));
+        let keys = watched.chain(left).map(|(key, _)| key.clone());
+        let keys = keys.chain(state.terminating_keys().iter().cloned());
+        self.news
+            .keys
+            .extend(keys.chain(controllers::default_keys(state)));
+        self.news.nodes.extend(state.nodes_with_pods().cloned());
+        let nodes = state.entries(Kind::Node, None, None);
+        self.news.nodes.extend(nodes.map(|(key, _)| key.name().into()));
+        self.places.add(self.classes.waiting());
+    }
+
+    /// Queues an object. Unless `at_once` is set, a recently written object waits for further changes.
+    fn soon(&mut self, key: ObjectKey, at_once: bool) {
+        let said = self.lately.get(&key).filter(|_| !at_once);
+        let due = said.map_or(self.now, |said| said.saturating_add(GATHER_MS));
+        self.queue.add(key, due);
+    }
+}

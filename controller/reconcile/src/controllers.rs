@@ -1,0 +1,292 @@
+//! The reconcilers. Each is a pure function that returns the steps for one object, their events, and the time of the next reconcile.
+//! They are level-triggered: a reconcile assumes nothing about the previous one, so repeating it is safe, and an object in its desired
+//! state produces no step.
+//!
+//! **To add a reconciler**, with DaemonSets as the example:
+//! 1. Write `loops/daemon_set.rs` with `pub(super) fn look(view: &View, key: &ObjectKey) -> Look`. The object may be deleted.
+//! 2. Add it to [`LOOPS`]. It then runs when the object, one of its dependents or the counts of its pods change.
+//! 3. Count pods with [`View::classes`], whose cost does not depend on the number of pods.
+//! 4. Set [`Look::again`] for timers, and add other triggers to `board/news.rs`.
+//! 5. `tests/state/board.rs` compares the result with a full reconcile: add the kind to its random steps (`board/incident.rs`).
+
+mod budget;
+mod cron_job;
+mod daemon_set;
+mod default_objects;
+mod definition;
+mod deployment;
+mod encryption;
+mod fence;
+mod garbage;
+mod ingress;
+mod job;
+mod namespace;
+mod node;
+mod pod_gc;
+mod replica_set;
+mod revisions;
+mod service;
+mod stateful_set;
+mod storage;
+mod victims;
+
+pub(crate) use default_objects::keys as default_keys;
+pub(crate) use encryption::counts as counts_for_encryption;
+pub use encryption::offer as offer_encryption;
+pub(crate) use ingress::ingress_entrance;
+pub(crate) use node::{Replacement, replacement};
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::Kind;
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::precondition::Expect;
+use proto::state::v1::{DeleteOp, Key, Precondition, Put, SetStatus};
+use proto::v1::Object;
+
+use crate::cache::classes::{Class, Classes};
+use crate::cache::retries::Retries;
+use crate::scheduler::Fleet;
+use state::State;
+use state::event::Notice;
+use state::key::ObjectKey;
+use state::record::Template;
+
+/// Operations per command: log entries stay small, and a conflict rejects little work.
+pub(crate) const BATCH_MAX: usize = 500;
+/// Operations per reconcile. The rest waits for the next one, so that other objects are not starved.
+pub(crate) const OPERATIONS_MAX: usize = 4 * BATCH_MAX;
+
+/// One reconciler.
+pub(crate) struct Loop {
+    /// The kinds that it reconciles; empty: all kinds.
+    kinds: &'static [Kind],
+    pub(crate) look: fn(&View, &ObjectKey) -> Look,
+}
+
+/// All reconcilers, in the order in which their steps are proposed.
+pub(crate) const LOOPS: &[Loop] = &[
+    Loop {
+        kinds: &[
+            Kind::Namespace,
+            Kind::ClusterRole,
+            Kind::ClusterRoleBinding,
+            Kind::PriorityClass,
+            Kind::StorageClass,
+            Kind::IngressClass,
+        ],
+        look: default_objects::look,
+    },
+    Loop {
+        kinds: &[Kind::Node],
+        look: node::look,
+    },
+    Loop {
+        kinds: &[Kind::Namespace],
+        look: namespace::look,
+    },
+    Loop {
+        kinds: &[Kind::CustomResourceDefinition],
+        look: definition::look,
+    },
+    Loop {
+        kinds: &[Kind::Namespace],
+        look: encryption::look,
+    },
+    Loop {
+        kinds: &[], // of every kind
+        look: garbage::look,
+    },
+    Loop {
+        kinds: &[], // naming `Kind::Pod` would wake it for every pod
+        look: pod_gc::look,
+    },
+    Loop {
+        kinds: &[Kind::PersistentVolumeClaim, Kind::PersistentVolume],
+        look: storage::look,
+    },
+    Loop {
+        kinds: &[Kind::Deployment],
+        look: deployment::look,
+    },
+    Loop {
+        kinds: &[Kind::ReplicaSet, Kind::ReplicationController],
+        look: replica_set::look,
+    },
+    Loop {
+        kinds: &[Kind::Service],
+        look: service::look,
+    },
+    Loop {
+        kinds: &[Kind::Job],
+        look: job::look,
+    },
+    Loop {
+        kinds: &[Kind::StatefulSet],
+        look: stateful_set::look,
+    },
+    Loop {
+        kinds: &[Kind::DaemonSet],
+        look: daemon_set::look,
+    },
+    Loop {
+        kinds: &[Kind::CronJob],
+        look: cron_job::look,
+    },
+    Loop {
+        kinds: &[Kind::PodDisruptionBudget],
+        look: budget::look,
+    },
+    Loop {
+        kinds: &[Kind::Ingress],
+        look: ingress::look,
+    },
+];
+
+impl Loop {
+    pub(crate) fn looks_at(&self, kind: Kind) -> bool {
+        self.kinds.is_empty() || self.kinds.contains(&kind)
+    }
+}
+
+/// Whether every change of this kind triggers a reconcile. For other kinds only creation, deletion and changes of owners do.
+pub(crate) fn is_watched(kind: Kind) -> bool {
+    LOOPS.iter().any(|one| one.kinds.contains(&kind))
+}
+
+/// The input of a reconciler.
+pub(crate) struct View<'a> {
+    pub(crate) state: &'a State,
+    /// Sums of the pods.
+    pub(crate) classes: &'a Classes,
+    /// Every node.
+    pub(crate) nodes: &'a Fleet,
+    pub(crate) leases: &'a BTreeMap<String, Lease>,
+    /// Objects whose last steps were rejected.
+    pub(crate) refused: &'a Retries,
+    /// Finished pods above the cluster's threshold.
+    pub(crate) surplus_pods: &'a BTreeSet<ObjectKey>,
+    /// The revision that all nodes have reached.
+    pub(crate) settled: u64,
+    /// Whether the pods of lost nodes are replaced.
+    pub(crate) replacement: &'a Replacement,
+    /// Milliseconds since 1970.
+    pub(crate) now: i64,
+}
+
+impl<'a> View<'a> {
+    /// The pods that an object manages, by class.
+    fn classes(&self, uid: &str) -> impl Iterator<Item = (&'a Template, &'a Class)> + use<'a> {
+        self.classes.of(uid)
+    }
+
+    /// Whether a namespace is missing or terminating.
+    fn is_leaving(&self, namespace: &str) -> bool {
+        self.state.namespace(namespace).is_none_or(|namespace| {
+            let meta = namespace.metadata.as_ref();
+            meta.is_some_and(|meta| meta.deletion_timestamp.is_some())
+        })
+    }
+}
+
+/// Whether a node's agent sends heartbeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lease {
+    /// Heartbeats arrive in time.
+    Live,
+    /// No heartbeat arrived for the length of a lease.
+    Lost {
+        /// When the lease ended, in milliseconds since 1970.
+        since: i64,
+        /// Milliseconds since then, by the monotonic clock.
+        past_ms: i64,
+    },
+}
+
+/// The result of a reconcile.
+#[derive(Debug, Default)]
+pub(crate) struct Look {
+    pub(crate) steps: Vec<Step>,
+    /// When to reconcile again even without a change.
+    pub(crate) again: Option<i64>,
+    /// Reconcile again once all nodes have reached this revision.
+    pub(crate) settles: Option<u64>,
+    /// A quota blocks some pods; reconcile again when the quota changes.
+    pub(crate) is_short: bool,
+    /// A `FailedCreate` event. It is sent with the next status update, so a blocked workload does not repeat it at every reconcile.
+    failed_create: Option<Notice>,
+    /// Other objects that the steps change. They are not reconciled until the steps are applied.
+    pub(crate) changed: Vec<ObjectKey>,
+}
+
+/// Operations that are applied atomically.
+#[derive(Debug, Default)]
+pub(crate) struct Step {
+    pub(crate) preconditions: Vec<Precondition>,
+    pub(crate) operations: Vec<Op>,
+    /// The events to record once it is applied.
+    pub(crate) events: Vec<Notice>,
+    /// The schema level that applying it needs; 0: any level.
+    pub(crate) level: u32,
+}
+
+impl Look {
+    fn step(&mut self, preconditions: Vec<Precondition>, operations: Vec<Op>, mut events: Vec<Notice>) {
+        if matches!(operations.first(), Some(Op::SetStatus(_))) {
+            events.extend(self.failed_create.take());
+        }
+        self.steps.push(Step {
+            preconditions,
+            operations,
+            events,
+            level: 0,
+        });
+    }
+
+    /// Adds an operation without preconditions, which may share a command with other objects' steps.
+    fn alone(&mut self, operation: Op, events: Vec<Notice>) {
+        self.step(Vec::new(), vec![operation], events);
+    }
+
+    /// Replaces the object if its resourceVersion is still `seen`.
+    fn put(&mut self, key: &ObjectKey, seen: &str, object: Object) {
+        let put = Op::Put(Box::new(Put { object: Some(object) }));
+        self.step(vec![unchanged(key, seen)], vec![put], Vec::new());
+    }
+
+    /// Sets the next reconcile; the earliest time wins.
+    fn again(&mut self, time: Option<i64>) {
+        self.again = self.again.into_iter().chain(time).min();
+    }
+}
+
+/// Returns the precondition that an object has this resourceVersion.
+pub(crate) fn unchanged(key: &ObjectKey, resource_version: &str) -> Precondition {
+    Precondition {
+        key: Some(key.to_proto()),
+        expect: Some(Expect::ResourceVersion(resource_version.to_owned())),
+    }
+}
+
+fn absent(key: Key) -> Precondition {
+    Precondition {
+        key: Some(key),
+        expect: Some(Expect::Absent(true)),
+    }
+}
+
+fn delete(key: &ObjectKey, uid: &str, propagation: &str) -> Op {
+    Op::Delete(DeleteOp {
+        key: Some(key.to_proto()),
+        uid: uid.to_owned(),
+        propagation: propagation.to_owned(),
+        grace_period_seconds: None,
+    })
+}
+
+pub(crate) fn set_status(object: Object, remove_conditions: Vec<String>) -> Op {
+    Op::SetStatus(Box::new(SetStatus {
+        object: Some(object),
+        remove_conditions,
+    }))
+}

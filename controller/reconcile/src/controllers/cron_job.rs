@@ -1,0 +1,327 @@
+//! The CronJob controller: it creates a Job at each scheduled time.
+//!
+//! Only the latest missed time runs, however many were missed (Kubernetes gives up after a hundred, kubernetes#42649). A new, changed or
+//! resumed schedule ignores earlier times (kubernetes#63371). A Job is named after its time and is created in the step that records the
+//! time, so a time never gets two Jobs.
+
+use model::kinds::cron_job::{FAILED, FORBID, REPLACE, SUCCESSFUL};
+use model::schedule::{self, Schedule};
+use model::{Kind, object};
+use proto::state::v1::Put;
+use proto::state::v1::operation::Operation as Op;
+use proto::v1::{
+    CronJob, CronJobSpec, CronJobStatus, Job, JobTemplateSpec, Object, ObjectMeta, ObjectReference,
+};
+
+use super::replica_set::reference;
+use super::{BATCH_MAX, Look, View, absent, delete, set_status, unchanged};
+use state::event::{Notice, Subject};
+use state::key::ObjectKey;
+use state::record::{controller, millis, timestamp};
+use state::{conditions, identity};
+
+/// The annotation with a Job's scheduled time.
+const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+/// A recorded time that is further in the future always comes from a wrong clock (cron(8) uses the same 3 hours).
+const SET_BACK_SECONDS_MAX: i64 = 3 * 3600;
+/// The clocks of two controllers may differ by this much without one of them being wrong.
+const CLOCK_SKEW_SECONDS_MAX: i64 = 30;
+/// Newest Jobs listed in `status.active`; the limit bounds the replicated status.
+const ACTIVE_MAX: usize = 100;
+
+pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
+    let mut look = Look::default();
+    let Some(record) = view.state.records().get(key) else {
+        return look;
+    };
+    if let Some(cron) = record.typed::<CronJob>()
+        && let (Some(meta), Some(spec)) = (&cron.metadata, &cron.spec)
+        && let Some(template) = &spec.job_template
+        && !record.deleting()
+        && !view.is_leaving(key.namespace())
+    {
+        let turn = Turn {
+            view,
+            key,
+            cron,
+            meta,
+            spec,
+            template,
+            now: view.now.div_euclid(1000),
+        };
+        turn.run(&mut look);
+    }
+    look
+}
+
+/// One reconcile of a CronJob. Times are seconds since 1970.
+struct Turn<'a> {
+    view: &'a View<'a>,
+    key: &'a ObjectKey,
+    cron: &'a CronJob,
+    meta: &'a ObjectMeta,
+    spec: &'a CronJobSpec,
+    template: &'a JobTemplateSpec,
+    now: i64,
+}
+
+/// A Job that the CronJob owns.
+struct Made<'a> {
+    key: &'a ObjectKey,
+    meta: &'a ObjectMeta,
+    /// Its final condition: Complete or Failed.
+    ended: Option<&'static str>,
+    completed: Option<proto::Timestamp>,
+    is_going: bool,
+}
+
+impl Turn<'_> {
+    fn run(&self, look: &mut Look) {
+        let jobs = self.jobs();
+        let before = self.cron.status.clone().unwrap_or_default();
+        let mut status = self.counted(&before);
+        let mut events = self.ends(&before, &jobs);
+        let completed = jobs.iter().filter_map(|job| job.completed);
+        status.last_successful_time = completed
+            .chain(before.last_successful_time)
+            .max_by_key(|time| millis(Some(time)));
+        let active: Vec<&Made> = jobs.iter().filter(|job| job.ended.is_none()).collect();
+        let newest = active.iter().rev().take(ACTIVE_MAX);
+        status.active = newest.map(|job| reference_to(job.key, &job.meta.uid)).collect();
+        let mut operations = Vec::new();
+        let mut preconditions = Vec::new();
+        if let Some((time, shown)) = self.due(look, &mut status, &active, &mut events) {
+            let job = self.job(time, shown);
+            let meta = object::meta(&job);
+            let made = ObjectKey::new(Kind::Job, self.key.namespace(), &meta.name);
+            status.last_schedule_time = Some(timestamp(time * 1000));
+            match self.view.state.records().get(&made) {
+                // This time ran before the clock was set back.
+                Some(_) if jobs.iter().any(|job| *job.key == made) => {}
+                // Another Job has this name, so the time is skipped.
+                Some(_) => {
+                    let message = format!("{} is there already and is not its own", made.name());
+                    events.push(self.subject().warning("FailedCreate", message));
+                }
+                None => {
+                    status.active.insert(0, reference_to(&made, &meta.uid));
+                    events.push(
+                        self.subject()
+                            .normal("SuccessfulCreate", format!("Created job {}", made.name())),
+                    );
+                    preconditions.push(absent(made.to_proto()));
+                    operations.push(Op::Put(Box::new(Put { object: Some(job) })));
+                }
+            }
+        }
+        self.forget(look, &jobs);
+        if status == before {
+            return;
+        }
+        preconditions.push(unchanged(self.key, &self.meta.resource_version));
+        let object = CronJob {
+            metadata: Some(ObjectMeta {
+                uid: self.meta.uid.clone(),
+                name: self.meta.name.clone(),
+                namespace: self.meta.namespace.clone(),
+                ..ObjectMeta::default()
+            }),
+            status: Some(status),
+            ..CronJob::default()
+        };
+        operations.push(set_status(object::from(object), Vec::new()));
+        look.step(preconditions, operations, events);
+    }
+
+    /// Returns the CronJob's Jobs, the oldest first.
+    fn jobs(&self) -> Vec<Made<'_>> {
+        let uid = self.meta.uid.as_str();
+        let owned = self.view.state.owned(uid).filter_map(|(key, record)| {
+            controller(record.owners()).filter(|owner| owner.uid == uid)?;
+            let job = record.job()?;
+            let status = job.status.as_ref();
+            let conditions = status.map_or(&[][..], |status| &status.conditions);
+            let mut ends = ["Complete", "Failed"].into_iter();
+            Some(Made {
+                key,
+                meta: job.metadata.as_ref()?,
+                ended: ends.find(|end| conditions::holds(conditions, end)),
+                completed: status.and_then(|status| status.completion_time),
+                is_going: record.deleting(),
+            })
+        });
+        let mut jobs: Vec<Made> = owned.collect();
+        jobs.sort_by_key(|job| (millis(job.meta.creation_timestamp.as_ref()), job.key));
+        jobs
+    }
+
+    /// Returns the status with the time from which the schedule counts.
+    fn counted(&self, before: &CronJobStatus) -> CronJobStatus {
+        let mut status = before.clone();
+        let counts_for = match self.spec.suspend {
+            true => String::new(),
+            false => format!("{} {}", self.spec.schedule, self.spec.time_zone)
+                .trim_end()
+                .to_owned(),
+        };
+        let now = timestamp(self.now * 1000);
+        if status.counts_from.is_none() {
+            status.counts_from = self.meta.creation_timestamp.or(Some(now));
+        } else if status.counts_for != counts_for {
+            status.counts_from = Some(now);
+        }
+        status.counts_for = counts_for;
+        let marks = [status.last_schedule_time, status.counts_from];
+        if marks
+            .into_iter()
+            .flatten()
+            .any(|mark| self.is_from_wrong_clock(mark.seconds))
+        {
+            status.last_schedule_time = None;
+            status.counts_from = Some(now);
+        }
+        status
+    }
+
+    /// Whether a time in the status was written by a clock that ran ahead, and would suppress runs until it is reached.
+    /// A time that suppresses only its own run stays, so a daily Job does not run twice when the clock is set back.
+    fn is_from_wrong_clock(&self, time: i64) -> bool {
+        if time <= self.now + CLOCK_SKEW_SECONDS_MAX {
+            return false;
+        }
+        // Validation has accepted both.
+        let schedule = Schedule::parse(&self.spec.schedule).ok();
+        let zone = schedule::zone(&self.spec.time_zone).ok();
+        let next = schedule
+            .zip(zone)
+            .and_then(|(schedule, zone)| schedule.next(self.now, &zone));
+        time > self.now + SET_BACK_SECONDS_MAX || next.is_some_and(|next| next < time)
+    }
+
+    /// Returns the scheduled time that is due now, and its text in the CronJob's time zone.
+    fn due(
+        &self,
+        look: &mut Look,
+        status: &mut CronJobStatus,
+        active: &[&Made],
+        events: &mut Vec<Notice>,
+    ) -> Option<(i64, String)> {
+        if self.spec.suspend {
+            return None;
+        }
+        // Validation has accepted both; an unparsable schedule never runs.
+        let schedule = Schedule::parse(&self.spec.schedule).ok()?;
+        let zone = schedule::zone(&self.spec.time_zone).ok()?;
+        let marks = [status.last_schedule_time, status.counts_from];
+        let last = marks.into_iter().flatten().map(|time| time.seconds).max()?;
+        let time = schedule.latest(last, self.now, &zone);
+        let next = schedule.next(time.unwrap_or(last), &zone);
+        look.again(next.map(|next| next.saturating_mul(1000)));
+        let time = time?;
+        let shown = schedule::text(time, &zone);
+        if let Some(seconds) = self.spec.starting_deadline_seconds {
+            let deadline = time.saturating_add(i64::from(seconds));
+            if self.now > deadline {
+                let message =
+                    format!("Missed scheduled time to start a job: {shown}, more than {seconds} s ago");
+                events.push(self.subject().warning("MissSchedule", message));
+                status.counts_from = Some(timestamp(time * 1000));
+                return None;
+            }
+            look.again(Some(deadline.saturating_add(1).saturating_mul(1000)));
+        }
+        match self.spec.concurrency_policy.as_str() {
+            FORBID | REPLACE if active.is_empty() => Some((time, shown)),
+            FORBID => None,
+            // Foreground deletion keeps its pods from running beside the next Job's.
+            REPLACE => {
+                let running: Vec<&Made> = active.iter().filter(|job| !job.is_going).copied().collect();
+                self.delete(look, &running, "Foreground");
+                None
+            }
+            _ => Some((time, shown)),
+        }
+    }
+
+    fn job(&self, time: i64, shown: String) -> Object {
+        let name = format!("{}-{}", self.meta.name, time.div_euclid(60));
+        let mut meta = self.template.metadata.clone().unwrap_or_default();
+        meta.annotations.insert(SCHEDULED_AT.to_owned(), shown);
+        let revision = self.view.state.revision().to_string();
+        object::from(Job {
+            metadata: Some(ObjectMeta {
+                uid: identity::uid(&[&self.meta.uid, &name, &revision]),
+                name,
+                namespace: self.meta.namespace.clone(),
+                labels: meta.labels,
+                annotations: meta.annotations,
+                finalizers: meta.finalizers,
+                owner_references: vec![reference(Kind::CronJob, self.meta)],
+                ..ObjectMeta::default()
+            }),
+            spec: self.template.spec.clone(),
+            ..Job::default()
+        })
+    }
+
+    /// Returns the events for active Jobs that have finished.
+    fn ends(&self, before: &CronJobStatus, jobs: &[Made]) -> Vec<Notice> {
+        let was_active = |job: &&Made| before.active.iter().any(|active| active.uid == job.meta.uid);
+        let told = jobs.iter().filter(was_active).filter_map(|job| {
+            let message = format!("Saw completed job: {}, condition: {}", job.key.name(), job.ended?);
+            Some(self.subject().normal("SawCompletedJob", message))
+        });
+        told.collect()
+    }
+
+    /// Deletes the oldest finished Jobs above the history limits.
+    fn forget(&self, look: &mut Look, jobs: &[Made]) {
+        for (end, limit) in [
+            (
+                "Complete",
+                self.spec.successful_jobs_history_limit.unwrap_or(SUCCESSFUL),
+            ),
+            ("Failed", self.spec.failed_jobs_history_limit.unwrap_or(FAILED)),
+        ] {
+            let ended = jobs.iter().filter(|job| job.ended == Some(end) && !job.is_going);
+            let mut ended: Vec<&Made> = ended.collect();
+            // A Job that a fast clock created would otherwise displace the history of later runs.
+            let latest = (self.now + CLOCK_SKEW_SECONDS_MAX) * 1000;
+            ended.sort_by_key(|job| millis(job.meta.creation_timestamp.as_ref()) <= latest);
+            let surplus = ended.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+            self.delete(look, &ended[..surplus], "Background");
+        }
+    }
+
+    fn delete(&self, look: &mut Look, jobs: &[&Made], propagation: &str) {
+        for jobs in jobs.chunks(BATCH_MAX) {
+            let deletes = jobs.iter().map(|job| delete(job.key, &job.meta.uid, propagation));
+            let told = jobs.iter().map(|job| {
+                let message = format!("Deleted job {}", job.key.name());
+                self.subject().normal("SuccessfulDelete", message)
+            });
+            look.step(Vec::new(), deletes.collect(), told.collect());
+            look.changed.extend(jobs.iter().map(|job| job.key.clone()));
+        }
+    }
+
+    fn subject(&self) -> Subject<'_> {
+        Subject {
+            key: self.key,
+            uid: &self.meta.uid,
+            version: &self.meta.resource_version,
+            now: self.view.now,
+        }
+    }
+}
+
+fn reference_to(key: &ObjectKey, uid: &str) -> ObjectReference {
+    ObjectReference {
+        api_version: key.kind.api_version().to_owned(),
+        kind: key.kind.as_str().to_owned(),
+        namespace: key.namespace().to_owned(),
+        name: key.name().to_owned(),
+        uid: uid.to_owned(),
+        ..ObjectReference::default()
+    }
+}

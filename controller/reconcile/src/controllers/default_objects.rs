@@ -1,0 +1,181 @@
+//! What every cluster has: namespaces, roles, priority classes and storage classes that come with it. And the rules of roles that have
+//! those of others.
+
+use model::{Kind, object};
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{Precondition, Put};
+use proto::v1::object::Object as Any;
+use proto::v1::{ClusterRole, Object, PolicyRule};
+
+use super::{Look, Step, View, absent, unchanged};
+use state::State;
+use state::identity;
+use state::key::ObjectKey;
+use state::level::{self, AGGREGATED_ROLES};
+use state::namespaces;
+use state::rbac::aggregate::{aggregated, is_outdated};
+use state::rbac::defaults::{self, AUTOUPDATE};
+use state::rbac::rules;
+use state::record::Record;
+
+/// The schema level that these kinds came with.
+const LEVEL: u32 = 3;
+
+/// Keys of what comes with a cluster, whether it is there or not.
+pub(crate) fn keys(state: &State) -> impl Iterator<Item = ObjectKey> {
+    let namespaces = namespaces::of_every_cluster(state.level()).iter();
+    let namespaces = namespaces.map(|name| ObjectKey::new(Kind::Namespace, "", name));
+    namespaces.chain(objects(state).filter_map(ObjectKey::of))
+}
+
+/// Those that members of the cluster's level know.
+fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
+    let objects = match state.level() >= AGGREGATED_ROLES {
+        true => defaults::objects(),
+        false => defaults::plain_objects(),
+    };
+    let level = state.level();
+    objects
+        .iter()
+        .filter(move |object| level::of_object(object) <= level)
+}
+
+pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
+    let mut look = Look::default();
+    let state = view.state;
+    if state.settings().is_none() {
+        return look;
+    }
+    let there = state.records().get(key);
+    if key.kind == Kind::Namespace {
+        let comes = namespaces::of_every_cluster(state.level()).contains(&key.name());
+        match there {
+            None if comes => make(&mut look, state, namespaces::namespace(key.name()), "namespace"),
+            Some(record @ Record::Whole(there)) if !record.deleting() => name(&mut look, key, there),
+            _ => {}
+        }
+        return look;
+    }
+    let is_it = |wanted: &&Object| {
+        object::try_kind(wanted) == Some(key.kind) && object::meta(wanted).name == key.name()
+    };
+    let wanted = objects(state).find(is_it);
+    match (there, wanted) {
+        (None, Some(wanted)) => make(&mut look, state, wanted.clone(), defaults::LABEL.1),
+        (Some(Record::Whole(there)), Some(wanted)) => complete(&mut look, state, there, wanted),
+        _ => {}
+    }
+    if look.steps.is_empty()
+        && let Some(Record::Whole(object)) = there
+        && state.level() >= AGGREGATED_ROLES
+        && let Some(Any::ClusterRole(role)) = &object.object
+        && is_outdated(state, role)
+    {
+        // The state puts the rules in.
+        let seen = &object::meta(object).resource_version;
+        look.put(key, seen, object.as_ref().clone());
+    }
+    look
+}
+
+/// Gives a namespace the label by which it is selected, as Kubernetes does: those of a new cluster come without.
+fn name(look: &mut Look, key: &ObjectKey, there: &Object) {
+    let meta = object::meta(there);
+    let labels = namespaces::labels(meta);
+    if labels != meta.labels {
+        let mut named = there.clone();
+        object::meta_mut(&mut named).labels = labels;
+        look.put(key, &meta.resource_version, named);
+    }
+}
+
+/// Its uid comes from what it belongs to and the revision: one that was deleted comes again as another.
+pub(super) fn make(look: &mut Look, state: &State, mut wanted: Object, owner: &str) {
+    let key = object::key(&wanted);
+    let revision = state.revision().to_string();
+    let parts = [owner, &key.kind, &key.namespace, &key.name, &revision];
+    object::meta_mut(&mut wanted).uid = identity::uid(&parts);
+    put_new(look, absent(key), wanted);
+}
+
+/// Adds what a newer version gives to a role, unless the object says that it is to be left alone. What people added stays.
+fn complete(look: &mut Look, state: &State, there: &Object, wanted: &Object) {
+    let annotations = &object::meta(there).annotations;
+    if annotations.get(AUTOUPDATE).is_some_and(|said| said == "false") {
+        return;
+    }
+    let mut completed = there.clone();
+    match (&mut completed.object, &wanted.object) {
+        (Some(Any::ClusterRole(there)), Some(Any::ClusterRole(_))) if there.aggregation_rule.is_some() => {}
+        (Some(Any::ClusterRole(there)), Some(Any::ClusterRole(wanted)))
+            if wanted.aggregation_rule.is_some() =>
+        {
+            if keeps_rules_of(look, state, there, wanted) {
+                return;
+            }
+            there.aggregation_rule.clone_from(&wanted.aggregation_rule);
+            let labels = wanted.metadata.as_ref().map(|meta| meta.labels.clone());
+            let meta = there.metadata.get_or_insert_default();
+            meta.labels.extend(labels.unwrap_or_default());
+        }
+        (Some(Any::ClusterRole(there)), Some(Any::ClusterRole(wanted))) => {
+            let missing = wanted.rules.iter().filter(|rule| !there.rules.contains(rule));
+            let missing: Vec<_> = missing.cloned().collect();
+            there.rules.extend(missing);
+        }
+        (Some(Any::ClusterRoleBinding(there)), Some(Any::ClusterRoleBinding(wanted))) => {
+            let missing = wanted.subjects.iter().filter(|one| !there.subjects.contains(one));
+            let missing: Vec<_> = missing.cloned().collect();
+            there.subjects.extend(missing);
+        }
+        _ => {}
+    }
+    if completed != *there {
+        put_new(look, seen(there), completed);
+    }
+}
+
+/// A role of an older version is to have the rules of others: what people added to it goes into the one that is there for
+/// that. Whether there still is something to keep.
+fn keeps_rules_of(look: &mut Look, state: &State, there: &ClusterRole, wanted: &ClusterRole) -> bool {
+    let name = wanted.metadata.as_ref().map_or("", |meta| &meta.name);
+    let part_key = ObjectKey::new(Kind::ClusterRole, "", &defaults::part_of(name));
+    let Some(Record::Whole(part)) = state.records().get(&part_key) else {
+        return true; // it is made first
+    };
+    let coming = aggregated(state, wanted).unwrap_or_default();
+    // Without its label the part gives nothing, and would be given the same again and again.
+    let known: [&[PolicyRule]; 3] = [&coming, &wanted.rules, rules(part).unwrap_or_default()];
+    let kept = there
+        .rules
+        .iter()
+        .filter(|rule| !known.iter().any(|rules| rules.contains(rule)));
+    let kept: Vec<PolicyRule> = kept.cloned().collect();
+    if kept.is_empty() {
+        return false;
+    }
+    let seen = seen(part);
+    let mut part = part.as_ref().clone();
+    if let Some(Any::ClusterRole(part)) = &mut part.object {
+        part.rules.extend(kept);
+    }
+    look.changed.push(part_key);
+    put_new(look, seen, part);
+    true
+}
+
+fn seen(object: &Object) -> Precondition {
+    let meta = object::meta(object);
+    let key = ObjectKey::new(object::kind(object), &meta.namespace, &meta.name);
+    unchanged(&key, &meta.resource_version)
+}
+
+/// As a command that older members, which would drop what they do not know, do not apply.
+fn put_new(look: &mut Look, precondition: Precondition, object: Object) {
+    look.steps.push(Step {
+        preconditions: vec![precondition],
+        operations: vec![Op::Put(Box::new(Put { object: Some(object) }))],
+        events: Vec::new(),
+        level: LEVEL,
+    });
+}

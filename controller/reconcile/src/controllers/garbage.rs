@@ -1,0 +1,120 @@
+//! The garbage collector: it deletes objects whose owners are deleted, and implements foreground deletion.
+
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+
+use model::Kind;
+use model::object::{self, FOREGROUND};
+use proto::state::v1::Remove;
+use proto::state::v1::operation::Operation as Op;
+use proto::v1::OwnerReference;
+
+use super::{Look, OPERATIONS_MAX, View, delete};
+use state::State;
+use state::key::ObjectKey;
+use state::namespaces;
+use state::record::Record;
+
+pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
+    let mut look = Look::default();
+    let state = view.state;
+    let Some(record) = state.records().get(key) else {
+        return look;
+    };
+    if !record.deleting() {
+        if !stays(state, key) {
+            left_behind(&mut look, state, key, record);
+        }
+    } else if !waits_for_others(key.kind) && is_foreground(record) {
+        owned_first(&mut look, state, key, record);
+    }
+    look
+}
+
+/// Deletes an object whose owners are all deleted. One existing owner keeps it.
+fn left_behind(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
+    let lives = |owner: &OwnerReference| state.has_uid(owner.uid.as_str());
+    let living = record.owners().iter().filter(|owner| lives(owner)).count();
+    if living == record.owners().len() {
+        return;
+    }
+    if living == 0 {
+        look.alone(delete(key, record.uid(), "Background"), Vec::new());
+        return;
+    }
+    // Like Kubernetes' garbage collector, drop the references to deleted owners.
+    let mut object = record.object(key);
+    let meta = object::meta_mut(&mut object);
+    meta.owner_references.retain(lives);
+    let seen = meta.resource_version.clone();
+    look.put(key, &seen, object);
+}
+
+/// Whether another reconciler decides when objects of this kind are removed.
+fn waits_for_others(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::Pod
+            | Kind::Namespace
+            | Kind::PersistentVolumeClaim
+            | Kind::PersistentVolume
+            | Kind::CustomResourceDefinition
+    )
+}
+
+fn is_foreground(record: &Record) -> bool {
+    let finalizers = record.finalizers();
+    // Below level 5, only foreground deletion keeps a deleted object.
+    finalizers.is_empty() || finalizers.iter().any(|finalizer| finalizer == FOREGROUND)
+}
+
+/// Foreground deletion: deletes the dependents, then removes the object.
+fn owned_first(look: &mut Look, state: &State, key: &ObjectKey, record: &Record) {
+    let dependents = state
+        .owned(record.uid())
+        .filter(|(key, owned)| !stays(state, key) && !is_kept(state, owned));
+    let (ending, staying): (Vec<_>, Vec<_>) = dependents.partition(|(_, owned)| owned.deleting());
+    // Owners in a cycle would wait for each other.
+    let above = LazyCell::new(|| owners_above(state, record));
+    if !staying.is_empty() {
+        for (key, owned) in staying.into_iter().take(OPERATIONS_MAX) {
+            look.changed.push(key.clone());
+            look.alone(delete(key, owned.uid(), "Foreground"), Vec::new());
+        }
+    } else if ending.iter().all(|(_, owned)| above.contains(owned.uid())) {
+        let remove = Remove {
+            key: Some(key.to_proto()),
+            uid: record.uid().to_owned(),
+        };
+        look.alone(Op::Remove(remove), Vec::new());
+    }
+}
+
+/// Whether this is a namespace that cannot be deleted.
+fn stays(state: &State, key: &ObjectKey) -> bool {
+    key.kind == Kind::Namespace && namespaces::stays(state.level(), key.name())
+}
+
+/// Whether an object has an owner that exists and is not being deleted.
+fn is_kept(state: &State, record: &Record) -> bool {
+    record.owners().iter().any(|owner| {
+        let key = state.object_key_by_uid(owner.uid.as_str());
+        let owner = key.and_then(|key| state.records().get(key));
+        owner.is_some_and(|owner| !owner.deleting())
+    })
+}
+
+/// Returns the uids of an object's direct and indirect owners.
+fn owners_above<'a>(state: &'a State, record: &'a Record) -> BTreeSet<&'a str> {
+    let mut above = BTreeSet::new();
+    let mut next = vec![record];
+    while let Some(record) = next.pop() {
+        for owner in record.owners() {
+            if above.insert(owner.uid.as_str()) {
+                let key = state.object_key_by_uid(owner.uid.as_str());
+                next.extend(key.and_then(|key| state.records().get(key)));
+            }
+        }
+    }
+    above
+}

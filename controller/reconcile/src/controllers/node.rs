@@ -1,0 +1,359 @@
+//! The node controller: readiness from leases, the pods of lost nodes, and eviction by taints.
+
+use std::collections::BTreeMap;
+
+use model::taint::{self, NO_EXECUTE, Stay, UNREACHABLE};
+use model::{Kind, object};
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{Precondition, Remove};
+use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
+
+use super::{Lease, Look, OPERATIONS_MAX, View, delete, fence, set_status, unchanged};
+use state::conditions;
+use state::event::{self, Notice, Subject};
+use state::key::ObjectKey;
+use state::level::BUDGETS;
+use state::nodes::{SILENT, is_lost};
+use state::record::{PodRecord, controller, millis};
+
+/// Nodes lost within this time count as lost together, probably by one cause such as a switch or the leader's own network.
+const AT_ONCE_MS: i64 = 60_000;
+
+/// The reason of a pod that is unready because its node is lost.
+const LOST: &str = "NodeLost";
+
+/// Whether the pods of lost nodes are replaced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Replacement {
+    /// Pods of lost nodes are replaced on other nodes.
+    #[default]
+    Goes,
+    /// More than half of the nodes were lost together. A network failure is the likelier cause, so no pod is replaced.
+    Paused { message: String },
+}
+
+/// Reconciles a node, which may be deleted and still have pods.
+pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
+    let mut look = Look::default();
+    let name = key.name();
+    let lease = view.leases.get(name);
+    let Some(node) = view.state.node(name) else {
+        // No agent will confirm that these pods have stopped. No machine can join under this name meanwhile.
+        let past_ms = match lease {
+            Some(Lease::Lost { past_ms, .. }) => *past_ms,
+            Some(Lease::Live) | None => 0,
+        };
+        let (sure, rest) = ended(view, &mut look, name, past_ms);
+        let rest = rest.into_iter().filter(|(_, pod)| !pod.holds_its_place());
+        for (key, pod) in rest.chain(sure).take(OPERATIONS_MAX) {
+            remove(&mut look, Vec::new(), key, pod, view.now);
+        }
+        return look;
+    };
+    let Some(lease) = lease else { return look };
+    readiness(&mut look, view, key, node, *lease);
+    if *lease == Lease::Live {
+        evict(&mut look, view, name, node);
+    }
+    if let Lease::Lost { past_ms, since } = *lease {
+        let since = lost_since(node).unwrap_or(since);
+        // An at-most-once pod is removed only while the node is marked lost. The node is marked ready before it gets a new lease, so a
+        // late removal fails its precondition.
+        let past_ms = if is_lost(node) { past_ms } else { 0 };
+        let (sure, rest) = ended(view, &mut look, name, past_ms);
+        for (key, pod) in rest {
+            lost_pod(&mut look, view, key, pod, since);
+        }
+        let version = node.metadata.as_ref().map_or("", |meta| &meta.resource_version);
+        for (pod_key, pod) in sure {
+            if !goes(&mut look, view, pod_key, pod, since) {
+                continue;
+            }
+            remove(&mut look, vec![unchanged(key, version)], pod_key, pod, view.now);
+        }
+    }
+    look
+}
+
+type Pods<'a> = Vec<(&'a ObjectKey, &'a PodRecord)>;
+
+/// Splits the pods of a node whose lease expired `past_ms` ago into at-most-once pods that have certainly stopped, and the rest.
+fn ended<'a>(view: &View<'a>, look: &mut Look, node: &str, past_ms: i64) -> (Pods<'a>, Pods<'a>) {
+    let lease_ms = view.state.lease_ms();
+    let pods = view.state.pod_records_on(node);
+    let pods = pods.map(|(key, pod)| (key, pod.as_ref()));
+    pods.filter(|(_, pod)| !pod.is_kept()).partition(|(_, pod)| {
+        let left = fence::ended_after(pod, lease_ms) - past_ms;
+        if pod.holds_its_place() && left > 0 {
+            look.again(Some(view.now.saturating_add(left)));
+        }
+        pod.holds_its_place() && left <= 0
+    })
+}
+
+pub(crate) fn replacement<'a>(
+    nodes: impl Iterator<Item = &'a Node>,
+    leases: &BTreeMap<String, Lease>,
+) -> Replacement {
+    let (mut count, mut lost) = (0, Vec::new());
+    for node in nodes {
+        let name = node.metadata.as_ref().map_or("", |meta| meta.name.as_str());
+        let Some(lease) = leases.get(name) else {
+            continue;
+        };
+        count += 1;
+        if let Lease::Lost { since, .. } = lease {
+            lost.push(lost_since(node).unwrap_or(*since));
+        }
+    }
+    lost.sort_unstable();
+    // Check the window before each loss, so that a later single loss does not end the pause after a mass loss.
+    let losses = lost.iter().filter_map(|last| {
+        let from = last.saturating_sub(AT_ONCE_MS);
+        // Nodes that were lost long before do not count towards the total.
+        let long_ago = lost.partition_point(|since| *since < from);
+        let at_once = lost.partition_point(|since| since <= last) - long_ago;
+        let before = count - long_ago;
+        (at_once * 2 > before).then_some((at_once, before))
+    });
+    let Some((at_once, before)) = losses.max() else {
+        return Replacement::Goes;
+    };
+    let message = format!(
+        "{at_once} of {before} nodes were lost at once; their pods stay until some are back or deleted"
+    );
+    Replacement::Paused { message }
+}
+
+/// Returns the committed time of a node's loss. A new leader sees the leases of all silent nodes expire together, so this is more
+/// accurate.
+fn lost_since(node: &Node) -> Option<i64> {
+    let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    let ready = conditions::get(conditions, "Ready").filter(|ready| ready.reason == SILENT)?;
+    Some(millis(ready.last_transition_time.as_ref()))
+}
+
+/// Deletes pods that do not tolerate the node's NoExecute taints, or whose `tolerationSeconds` have passed.
+fn evict(look: &mut Look, view: &View, name: &str, node: &Node) {
+    let taints = node.spec.as_ref().map_or(&[][..], |spec| &spec.taints);
+    let ending: Vec<&Taint> = taints.iter().filter(|taint| taint.effect == NO_EXECUTE).collect();
+    if ending.is_empty() {
+        return;
+    }
+    let mut leaving = Vec::new();
+    for (key, pod) in view
+        .state
+        .unfinished_pods_on(name)
+        .filter(|(_, pod)| pod.active())
+    {
+        let until = ending.iter().filter_map(|taint| {
+            // For a pod that is newer than the taint, the time counts from its creation.
+            let since = millis(taint.time_added.as_ref()).max(millis(pod.created.as_ref()));
+            stays_until(taint, pod, since)
+        });
+        match until.min() {
+            None => {}
+            Some(until) if until > view.now => look.again(Some(until)),
+            Some(_) => leaving.push((key, pod)),
+        }
+    }
+    for (key, pod) in leaving.into_iter().take(OPERATIONS_MAX) {
+        let message = format!("Deleted the pod: it does not tolerate a taint of node {name}");
+        let event = event::of_pod(key, pod, view.now, |pod| {
+            pod.normal("TaintManagerEviction", message)
+        });
+        look.changed.push(key.clone());
+        let mut operations = Vec::new();
+        if view.state.level() >= BUDGETS {
+            // Reason and message as in Kubernetes (pkg/controller/tainteviction).
+            operations.push(tell(
+                key,
+                pod,
+                Condition {
+                    r#type: conditions::DISRUPTED.to_owned(),
+                    status: "True".to_owned(),
+                    reason: "DeletionByTaintManager".to_owned(),
+                    message: "Taint manager: deleting due to NoExecute taint".to_owned(),
+                    ..Default::default()
+                },
+            ));
+        }
+        operations.push(delete(key, &pod.uid, "Background"));
+        look.step(Vec::new(), operations, vec![event]);
+    }
+}
+
+/// Returns the operation that adds a condition to a pod's status.
+fn tell(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
+    let status = Pod {
+        metadata: Some(ObjectMeta {
+            name: key.name().to_owned(),
+            namespace: key.namespace().to_owned(),
+            uid: pod.uid.as_ref().to_owned(),
+            ..Default::default()
+        }),
+        status: Some(PodStatus {
+            conditions: vec![condition],
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    set_status(object::from(status), Vec::new())
+}
+
+/// Returns until when a pod tolerates a taint that was added at `since`; `None`: forever.
+fn stays_until(taint: &Taint, pod: &PodRecord, since: i64) -> Option<i64> {
+    match taint::stay(taint, pod.template.tolerations()) {
+        Stay::No => Some(since),
+        Stay::For(seconds) => Some(since.saturating_add(i64::from(seconds.max(0)) * 1000)),
+        Stay::Always => None,
+    }
+}
+
+/// Updates the node's conditions.
+fn readiness(look: &mut Look, view: &View, key: &ObjectKey, node: &Node, lease: Lease) {
+    let there = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    let condition = |kind: &str, status: &str, reason: &str, message: &str| Condition {
+        r#type: kind.to_owned(),
+        status: status.to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        ..Default::default()
+    };
+    let mut wanted = vec![match lease {
+        Lease::Live => condition("Ready", "True", "AgentReady", "the agent answers"),
+        Lease::Lost { .. } => {
+            // A node that never joined already has a message with the cause.
+            let told = conditions::get(there, "Ready").filter(|ready| ready.reason == SILENT);
+            let message = told.map_or("the agent stopped sending heartbeats", |ready| &ready.message);
+            condition("Ready", "Unknown", SILENT, message)
+        }
+    }];
+    let mut removed = Vec::new();
+    match (lease, view.replacement) {
+        (Lease::Lost { .. }, Replacement::Paused { message }) => {
+            wanted.push(condition("ReplacementPaused", "True", "MassNodeLoss", message));
+        }
+        _ if conditions::get(there, "ReplacementPaused").is_some() => {
+            removed.push("ReplacementPaused".to_owned())
+        }
+        _ => {}
+    }
+    wanted.retain(|wanted| {
+        conditions::get(there, &wanted.r#type).is_none_or(|there| {
+            (&there.status, &there.reason, &there.message)
+                != (&wanted.status, &wanted.reason, &wanted.message)
+        })
+    });
+    if wanted.is_empty() && removed.is_empty() {
+        return;
+    }
+    let meta = node.metadata.clone().unwrap_or_default();
+    let subject = Subject {
+        key,
+        uid: &meta.uid,
+        version: &meta.resource_version,
+        now: view.now,
+    };
+    let events = wanted.iter().map(|it| told(subject, it)).collect();
+    let object = Node {
+        metadata: Some(ObjectMeta {
+            name: meta.name.clone(),
+            uid: meta.uid.clone(),
+            ..Default::default()
+        }),
+        status: Some(NodeStatus {
+            conditions: wanted,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    look.alone(set_status(object::from(object), removed), events);
+}
+
+fn told(node: Subject, condition: &Condition) -> Notice {
+    let (name, text) = (node.key.name(), &condition.message);
+    match (condition.r#type.as_str(), condition.status.as_str()) {
+        ("Ready", "True") => node.normal("NodeReady", format!("Node {name} is ready: {text}")),
+        ("Ready", _) => node.warning("NodeNotReady", format!("Node {name} is not ready: {text}")),
+        _ => node.warning("ReplacementPaused", text.clone()),
+    }
+}
+
+/// Whether to remove a pod from a node that was lost at `since`. Terminating pods are removed, and so are pods that a controller replaces,
+/// unless their data is only on that node. A StatefulSet's pod stays while it may run, because its replacement has the same name. A pod
+/// that tolerates the loss stays as long as its toleration specifies.
+fn goes(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i64) -> bool {
+    if pod.ordinal.is_some() && !pod.template.fenced && !pod.status.finished {
+        return false;
+    }
+    let owner = controller(pod.template.owners()).map(|owner| owner.kind.as_str());
+    let replacing = [
+        Kind::ReplicaSet,
+        Kind::Job,
+        Kind::StatefulSet,
+        Kind::ReplicationController,
+    ]
+    .map(Kind::as_str);
+    let replaced = owner.is_some_and(|owner| replacing.contains(&owner));
+    let replaced = matches!(view.replacement, Replacement::Goes) && replaced && !pod.status.finished;
+    if pod.deleted.is_some() || !replaced {
+        return pod.deleted.is_some();
+    }
+    if view.state.has_data_on_its_node(key, pod) {
+        return false;
+    }
+    if pod.template.tolerations().is_empty() {
+        return true;
+    }
+    match stays_until(&taint::own(UNREACHABLE, NO_EXECUTE), pod, since) {
+        Some(until) if until > view.now => look.again(Some(until)),
+        Some(_) => return true,
+        None => {}
+    }
+    false
+}
+
+/// Removes a pod from a lost node, or marks it unready. A bare pod stays because nothing would replace it, and an at-most-once pod stays
+/// until it has certainly stopped.
+fn lost_pod(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, since: i64) {
+    if goes(look, view, key, pod, since) && !pod.holds_its_place() {
+        remove(look, Vec::new(), key, pod, view.now);
+        return;
+    }
+    let told = || {
+        let conditions = pod.status.decoded().conditions;
+        conditions::get(&conditions, "Ready").is_some_and(|ready| ready.reason == LOST)
+    };
+    if pod.status.finished || told() {
+        return;
+    }
+    let unknown = match (view.state.has_data_on_its_node(key, pod), pod.holds_its_place()) {
+        (true, _) => "the pod cannot move, as its data are there",
+        (_, true) => "the pod must not run twice, and nothing follows it before it has ended for certain",
+        _ => "what became of the pod is not known",
+    };
+    let message = format!("node {} is lost; {unknown}", pod.node);
+    let lost = Condition {
+        r#type: "Ready".to_owned(),
+        status: "False".to_owned(),
+        reason: LOST.to_owned(),
+        message: message.clone(),
+        ..Default::default()
+    };
+    look.changed.push(key.clone());
+    let event = event::of_pod(key, pod, view.now, |pod| pod.warning("NodeNotReady", message));
+    look.alone(tell(key, pod, lost), vec![event]);
+}
+
+/// Removes a pod without waiting for its node, which is lost or deleted.
+fn remove(look: &mut Look, preconditions: Vec<Precondition>, key: &ObjectKey, pod: &PodRecord, now: i64) {
+    let message = format!("Removed the pod: its node {} is lost or was deleted", pod.node);
+    let event = event::of_pod(key, pod, now, |pod| pod.warning("NodeLost", message));
+    let remove = Op::Remove(Remove {
+        key: Some(key.to_proto()),
+        uid: pod.uid.as_ref().to_owned(),
+    });
+    look.changed.push(key.clone());
+    look.step(preconditions, vec![remove], vec![event]);
+}

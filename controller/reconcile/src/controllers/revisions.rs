@@ -1,0 +1,137 @@
+//! Stores the current and past templates of a StatefulSet or DaemonSet as ControllerRevisions.
+
+use model::name::SUBDOMAIN_MAX;
+use model::{Kind, object, same, template_hash};
+use proto::state::v1::Put;
+use proto::state::v1::operation::Operation as Op;
+use proto::v1::{ControllerRevision, ControllerRevisionData, ObjectMeta, PodTemplateSpec};
+
+use super::replica_set::reference;
+use super::{Look, View, absent, delete};
+use state::identity;
+use state::key::ObjectKey;
+use state::record::controller;
+
+/// The user's note on the cause of a change. The revision keeps it for `rollout history`.
+const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+/// The default of `revisionHistoryLimit`.
+const HISTORY: i32 = 10;
+
+/// A workload that has revisions.
+pub(super) struct Owner<'a> {
+    pub(super) view: &'a View<'a>,
+    pub(super) key: &'a ObjectKey,
+    pub(super) meta: &'a ObjectMeta,
+    /// The template for new pods.
+    pub(super) template: &'a PodTemplateSpec,
+    /// Its `revisionHistoryLimit`.
+    pub(super) limit: Option<i32>,
+}
+
+/// The revisions of a workload.
+pub(super) struct Revisions<'a> {
+    /// All revisions, oldest first.
+    all: Vec<(&'a ObjectKey, &'a ControllerRevision)>,
+    /// The name of the revision that all pods should have.
+    pub(super) update: &'a str,
+    /// The name of the last revision that all pods had.
+    pub(super) current: &'a str,
+}
+
+impl<'a> Revisions<'a> {
+    /// Returns `None` and adds a step to store the template if it has no revision yet. `told` is the last revision that all pods had, if
+    /// known.
+    pub(super) fn of(owner: &Owner<'a>, look: &mut Look, told: Option<&str>) -> Option<Revisions<'a>> {
+        let (template, uid) = (owner.template, &owner.meta.uid);
+        let owned = owner.view.state.owned(uid).filter(|(_, record)| {
+            let manager = controller(record.owners());
+            !record.deleting() && manager.is_some_and(|manager| manager.uid == *uid)
+        });
+        let mut all: Vec<_> = owned
+            .filter_map(|(key, record)| Some((key, record.typed::<ControllerRevision>()?)))
+            .collect();
+        all.sort_by_key(|(key, kept)| (kept.revision, *key));
+        let newest = all.last().map_or(0, |(_, kept)| kept.revision);
+        let kept = |kept: &ControllerRevision, is: fn(&PodTemplateSpec, &PodTemplateSpec) -> bool| {
+            let made = kept.data.as_ref().and_then(|data| data.template.as_ref());
+            made.is_some_and(|made| is(made, template))
+        };
+        // Prefer an exact match to an equivalent template, which would replace the running pods.
+        let exact = all.iter().rev().find(|(_, one)| kept(one, PartialEq::eq));
+        let found = exact.or_else(|| all.iter().rev().find(|(_, one)| kept(one, same::templates)));
+        let Some((key, update)) = found.copied() else {
+            make(owner, look, newest.saturating_add(1));
+            return None;
+        };
+        if update.revision < newest {
+            // After a rollback the revision gets the newest number.
+            let mut again = update.clone();
+            again.revision = newest.saturating_add(1);
+            let seen = update.metadata.as_ref().map_or("", |meta| &meta.resource_version);
+            look.changed.push(key.clone());
+            look.put(key, seen, object::from(again));
+        }
+        let update = key.name();
+        let current = told.and_then(|told| all.iter().find(|(key, _)| key.name() == told));
+        Some(Revisions {
+            current: current.map_or(update, |(key, _)| key.name()),
+            update,
+            all,
+        })
+    }
+
+    /// Deletes the oldest unused revisions above the history limit.
+    pub(super) fn forget(&self, owner: &Owner, look: &mut Look, is_used: impl Fn(&str) -> bool) {
+        let limit = owner.limit.unwrap_or(HISTORY);
+        let is_idle = |name: &str| ![self.update, self.current].contains(&name) && !is_used(name);
+        let idle: Vec<_> = self.all.iter().filter(|(key, _)| is_idle(key.name())).collect();
+        let surplus = idle.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+        for (key, kept) in idle.into_iter().take(surplus) {
+            let uid = kept.metadata.as_ref().map_or("", |meta| &meta.uid);
+            look.changed.push((*key).clone());
+            look.alone(delete(key, uid, "Background"), Vec::new());
+        }
+    }
+}
+
+/// Stores the template as a revision. It is named after the template's hash, unless that name is taken.
+fn make(owner: &Owner, look: &mut Look, number: i32) {
+    let (state, set, template) = (owner.view.state, owner.key.name(), owner.template);
+    let hash = template_hash::of(template);
+    let room = SUBDOMAIN_MAX - 1 - hash.len();
+    let mut name = format!("{}-{hash}", set.get(..room).unwrap_or(set));
+    for counter in 0_u64.. {
+        if !state.has_record(Kind::ControllerRevision, owner.key.namespace(), &name) {
+            break;
+        }
+        let parts = [owner.meta.uid.as_str(), hash.as_str(), &counter.to_string()];
+        name = identity::name(&format!("{set}-"), &parts);
+    }
+    let key = ObjectKey::new(Kind::ControllerRevision, owner.key.namespace(), &name);
+    let labels = template.metadata.as_ref().map(|meta| meta.labels.clone());
+    let causes = owner
+        .meta
+        .annotations
+        .iter()
+        .filter(|(name, _)| *name == CHANGE_CAUSE);
+    let kept = ControllerRevision {
+        metadata: Some(ObjectMeta {
+            namespace: owner.meta.namespace.clone(),
+            uid: identity::uid(&[&owner.meta.uid, &name, &state.revision().to_string()]),
+            name,
+            labels: labels.unwrap_or_default(),
+            annotations: causes.map(|(name, text)| (name.clone(), text.clone())).collect(),
+            owner_references: vec![reference(owner.key.kind, owner.meta)],
+            ..Default::default()
+        }),
+        data: Some(ControllerRevisionData {
+            template: Some(template.clone()),
+        }),
+        revision: number,
+        ..Default::default()
+    };
+    let put = Op::Put(Box::new(Put {
+        object: Some(object::from(kept)),
+    }));
+    look.step(vec![absent(key.to_proto())], vec![put], Vec::new());
+}

@@ -1,0 +1,70 @@
+//! Writes the addresses of a LoadBalancer Service to its status: all ready nodes, or with `externalTrafficPolicy: Local` only
+//! the nodes that have an endpoint, because the other nodes drop its external traffic.
+
+use model::kinds::service::LOAD_BALANCER;
+use model::object;
+use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
+
+use super::{Look, View, set_status};
+use state::State;
+use state::key::ObjectKey;
+use state::nodes::entrance;
+use state::services::is_local_balancer;
+use state::view::endpoints::{service, serving_nodes};
+
+/// Most addresses in one status: enough for DNS records and external load balancers, and few enough that a node change does not
+/// write long lists for thousands of Services.
+pub(super) const ADDRESSES_MAX: usize = 100;
+/// The `ipMode` for traffic that reaches the node with the listed address as its destination.
+const AS_ADDRESSED: &str = "VIP";
+
+pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
+    let mut look = Look::default();
+    let Some(service) = view.state.records().get(key).and_then(service) else {
+        return look;
+    };
+    let none = ServiceStatus::default();
+    let there = service.status.as_ref().unwrap_or(&none);
+    let wanted = ingress(view.state, key, service);
+    let said = there.load_balancer.as_ref().map_or(&[][..], |said| &said.ingress);
+    if said == wanted {
+        return look;
+    }
+    let meta = service.metadata.clone().unwrap_or_default();
+    let service = Service {
+        metadata: Some(ObjectMeta {
+            name: meta.name,
+            namespace: meta.namespace,
+            uid: meta.uid,
+            ..ObjectMeta::default()
+        }),
+        status: Some(ServiceStatus {
+            load_balancer: Some(LoadBalancerStatus { ingress: wanted }),
+            ..there.clone()
+        }),
+        ..Service::default()
+    };
+    look.alone(set_status(object::from(service), Vec::new()), Vec::new());
+    look
+}
+
+fn ingress(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
+    let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type == LOAD_BALANCER) else {
+        return Vec::new();
+    };
+    let serving = is_local_balancer(service).then(|| serving_nodes(state, key, spec));
+    let serves = |node: &&Node| match (&serving, &node.metadata) {
+        (Some(serving), Some(meta)) => serving.contains(&meta.name),
+        _ => true,
+    };
+    let ingress = state
+        .nodes()
+        .filter(serves)
+        .filter_map(entrance)
+        .map(|address| LoadBalancerIngress {
+            ip: address.to_owned(),
+            ip_mode: AS_ADDRESSED.to_owned(),
+            ..LoadBalancerIngress::default()
+        });
+    ingress.take(ADDRESSES_MAX).collect()
+}

@@ -1,0 +1,324 @@
+//! The StatefulSet controller: pods with ordinals, each replaced by a pod of the same name.
+//!
+//! A name is free only after its pod is deleted, and a pod on a lost node is deleted only when it cannot be running ([`super::node`]).
+//! So an ordinal never has two pods. [`order`] picks the next pods, and [`super::revisions`] stores the templates.
+
+mod claims;
+mod order;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use model::kinds::stateful_set::{PARALLEL, REVISION, is_on_delete, partition, unavailable_max};
+use model::{Kind, object};
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{CreatePods, NewPod};
+use proto::v1::{ObjectMeta, StatefulSet, StatefulSetSpec, StatefulSetStatus};
+
+use super::replica_set::{Taker, adoptable, allowed, pods, put_owned};
+use super::revisions::{Owner, Revisions};
+use super::{BATCH_MAX, Look, View, delete, set_status, unchanged};
+use order::{Rules, Seen, Stage};
+use state::event::Subject;
+use state::key::ObjectKey;
+use state::record::{PodRecord, SETTLED_MS_MAX, is_new, may_be_unknown, millis};
+use state::view::endpoints::is_served;
+use state::{identity, ordinal};
+
+/// Shortest time from the creation of a pod that has finished, for example because its node rejected it, to its replacement.
+const RETRY_MS: i64 = 10_000;
+
+pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
+    let mut look = Look::default();
+    let Some(record) = view.state.records().get(key) else {
+        return look;
+    };
+    if let Some(set) = record.typed::<StatefulSet>()
+        && let (Some(meta), Some(spec)) = (&set.metadata, &set.spec)
+        && !record.deleting()
+        && !view.is_leaving(key.namespace())
+    {
+        let turn = Turn {
+            view,
+            key,
+            set,
+            meta,
+            spec,
+        };
+        turn.run(&mut look);
+    }
+    look
+}
+
+/// The pods of a set by their ordinals.
+type Pods<'a> = BTreeMap<i32, (&'a ObjectKey, &'a PodRecord)>;
+
+/// One reconcile of a StatefulSet.
+struct Turn<'a> {
+    view: &'a View<'a>,
+    key: &'a ObjectKey,
+    set: &'a StatefulSet,
+    meta: &'a ObjectMeta,
+    spec: &'a StatefulSetSpec,
+}
+
+impl Turn<'_> {
+    fn run(&self, look: &mut Look) {
+        if self.adopt(look) {
+            return; // pods are counted once the change of ownership is applied
+        }
+        let pods = self.pods();
+        let Some(template) = &self.spec.template else {
+            return;
+        };
+        let owner = Owner {
+            view: self.view,
+            key: self.key,
+            meta: self.meta,
+            template,
+            limit: self.spec.revision_history_limit,
+        };
+        let lowest = pods.values().next().map(|(_, pod)| revision_of(pod));
+        let told = self
+            .set
+            .status
+            .as_ref()
+            .map(|status| status.current_revision.as_str());
+        let told = told.filter(|told| !told.is_empty()).or(lowest);
+        let Some(revisions) = Revisions::of(&owner, look, told) else {
+            return; // the template must be stored as a revision before pods are created from it
+        };
+        let seen: BTreeMap<i32, Seen> = pods
+            .iter()
+            .map(|(ordinal, (key, pod))| {
+                let seen = Seen {
+                    stage: self.stage(look, key, pod),
+                    outdated: revision_of(pod) != revisions.update,
+                };
+                (*ordinal, seen)
+            })
+            .collect();
+        let rules = self.rules();
+        let next = rules.next(&seen);
+        if self.keep_claims(look, &rules, &pods, &next) {
+            return; // the claims' owners must be updated before their pods are deleted
+        }
+        self.delete(look, &next.deleted, &pods);
+        let (old, new): (Vec<i32>, Vec<i32>) = next
+            .made
+            .into_iter()
+            .partition(|ordinal| !is_on_delete(self.spec) && *ordinal < rules.updated.start);
+        self.create(look, &old, revisions.current);
+        self.create(look, &new, revisions.update);
+        let used: BTreeSet<&str> = pods.values().map(|(_, pod)| revision_of(pod)).collect();
+        revisions.forget(&owner, look, |name| used.contains(name));
+        self.status(look, &rules, &seen, &pods, &revisions);
+    }
+
+    fn rules(&self) -> Rules {
+        let start = self.spec.ordinals.as_ref().map_or(0, |ordinals| ordinals.start);
+        let end = start.saturating_add(self.spec.replicas.unwrap_or(1).max(0));
+        let kept = start.saturating_add(partition(self.spec)).min(end);
+        let updated: Range<i32> = match is_on_delete(self.spec) {
+            true => end..end,
+            false => kept..end,
+        };
+        Rules {
+            wanted: start..end,
+            ordered: self.spec.pod_management_policy != PARALLEL,
+            updated,
+            unavailable_max: usize::try_from(unavailable_max(self.spec)).unwrap_or(1),
+        }
+    }
+
+    /// Returns the set's pods. Owned pods without an ordinal or with another set's name are ignored.
+    fn pods(&self) -> Pods<'_> {
+        let owned = pods(self.view.state, &self.meta.uid);
+        let numbered = owned.filter_map(|(key, pod)| Some((self.ordinal(key, pod)?, (key, pod))));
+        numbered.collect()
+    }
+
+    fn ordinal(&self, key: &ObjectKey, pod: &PodRecord) -> Option<i32> {
+        pod.ordinal
+            .filter(|number| key.name() == ordinal::name(self.key.name(), *number))
+    }
+
+    fn stage(&self, look: &mut Look, key: &ObjectKey, pod: &PodRecord) -> Stage {
+        if pod.deleted.is_some() {
+            return Stage::Leaving;
+        }
+        if pod.status.finished {
+            let made = millis(pod.created.as_ref());
+            let next = made.saturating_add(RETRY_MS);
+            // A creation time in the future means that the clock was set back.
+            let due = next <= self.view.now || made > self.view.now;
+            if !due {
+                look.again(Some(next));
+            }
+            return Stage::Ended { due };
+        }
+        if !pod.status.ready {
+            // The first change of readiness sets this revision.
+            return match pod.turned_revision {
+                0 => Stage::Starting,
+                _ => Stage::Unready,
+            };
+        }
+        let since = pod.status.ready_since;
+        let wait = i64::from(self.spec.min_ready_seconds.max(0)) * 1000;
+        if is_new(since, wait, self.view.now) {
+            look.again(Some(since.saturating_add(wait)));
+            return Stage::Ready;
+        }
+        // As for a Deployment, the pod is not available until every node routes to it.
+        let is_on_its_way = pod.turned_revision > self.view.settled && may_be_unknown(since, self.view.now);
+        if is_on_its_way && is_served(self.view.state, key, pod) {
+            look.again(Some(since.saturating_add(SETTLED_MS_MAX)));
+            look.settles = look.settles.into_iter().chain([pod.turned_revision]).min();
+            return Stage::Ready;
+        }
+        Stage::Available
+    }
+
+    fn subject(&self) -> Subject<'_> {
+        Subject {
+            key: self.key,
+            uid: &self.meta.uid,
+            version: &self.meta.resource_version,
+            now: self.view.now,
+        }
+    }
+
+    fn delete(&self, look: &mut Look, ordinals: &[i32], pods: &Pods) {
+        let gone: Vec<_> = ordinals.iter().filter_map(|ordinal| pods.get(ordinal)).collect();
+        for gone in gone.chunks(BATCH_MAX) {
+            let names = gone.iter().map(|(key, _)| key.name());
+            let events = self.subject().pods("SuccessfulDelete", "Deleted", names);
+            let deletes = gone.iter().map(|(key, pod)| delete(key, &pod.uid, "Background"));
+            let unchanged = unchanged(self.key, &self.meta.resource_version);
+            look.step(vec![unchanged], deletes.collect(), events);
+            look.changed.extend(gone.iter().map(|(key, _)| (*key).clone()));
+        }
+    }
+
+    /// Creates pods from a revision if their names are free. Uids derive from the set, the ordinal and the state's revision, so a late
+    /// command of an old leader creates no duplicate.
+    fn create(&self, look: &mut Look, ordinals: &[i32], revision: &str) {
+        let state = self.view.state;
+        let spec = self
+            .spec
+            .template
+            .as_ref()
+            .and_then(|template| template.spec.as_ref());
+        let account = spec.map_or("", |spec| &spec.service_account_name);
+        if !state.has_account(self.key.namespace(), account) {
+            return; // `why` reports this, and creating the ServiceAccount wakes the set
+        }
+        let now = state.revision().to_string();
+        let named = ordinals
+            .iter()
+            .map(|number| (*number, ordinal::name(self.key.name(), *number)));
+        let free = named.filter(|(_, name)| !state.has_record(Kind::Pod, self.key.namespace(), name));
+        let mut new: Vec<NewPod> = free
+            .map(|(number, name)| NewPod {
+                uid: identity::uid(&[&self.meta.uid, &now, &name]),
+                name,
+                ordinal: Some(number),
+                ..NewPod::default()
+            })
+            .collect();
+        let template = state.revision_template(self.key.namespace(), revision);
+        let (leave, _) = allowed(self.view, self.key, template, look, new.len());
+        new.truncate(leave); // `why` reports the quota that blocks the rest
+        for pods in new.chunks(BATCH_MAX) {
+            let names = pods.iter().map(|pod| pod.name.as_str());
+            let events = self.subject().pods("SuccessfulCreate", "Created", names);
+            let create = CreatePods {
+                owner: Some(self.key.to_proto()),
+                uid: self.meta.uid.clone(),
+                pods: pods.to_vec(),
+                revision: revision.to_owned(),
+            };
+            let unchanged = unchanged(self.key, &self.meta.resource_version);
+            look.step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
+        }
+    }
+
+    /// Adopts orphaned pods and revisions, and releases pods that no longer match the selector (Kubernetes,
+    /// pkg/controller/statefulset/stateful_set.go, getPodsForStatefulSet). Returns whether there were any.
+    fn adopt(&self, look: &mut Look) -> bool {
+        let Some(selector) = &self.spec.selector else {
+            return false;
+        };
+        let state = self.view.state;
+        let prefix = format!("{}-", self.key.name());
+        let revisions = adoptable(state, Kind::ControllerRevision, self.key.namespace(), selector)
+            .into_iter()
+            .filter(|(key, _)| key.name().starts_with(&prefix));
+        let pods = adoptable(state, Kind::Pod, self.key.namespace(), selector)
+            .into_iter()
+            .filter(|(key, record)| record.pod().is_some_and(|pod| self.ordinal(key, pod).is_some()));
+        let orphans: Vec<_> = revisions.chain(pods).collect();
+        for (orphan, record) in &orphans {
+            put_owned(look, orphan, record.object(orphan), Kind::StatefulSet, self.meta);
+        }
+        let taker = Taker {
+            view: self.view,
+            key: self.key,
+            meta: self.meta,
+            selector: Some(selector),
+            template: self.spec.template.as_ref(),
+        };
+        taker.release(look) || !orphans.is_empty()
+    }
+
+    fn status(
+        &self,
+        look: &mut Look,
+        rules: &Rules,
+        seen: &BTreeMap<i32, Seen>,
+        pods: &Pods,
+        revisions: &Revisions,
+    ) {
+        let count = |counts: &dyn Fn(&PodRecord) -> bool| {
+            let active = pods.values().filter(|(_, pod)| pod.active() && counts(pod));
+            i32::try_from(active.count()).unwrap_or(i32::MAX)
+        };
+        let of = |revision: &str| count(&|pod| revision_of(pod) == revision);
+        let available = seen.values().filter(|pod| pod.stage == Stage::Available);
+        let mut status = StatefulSetStatus {
+            observed_generation: self.meta.generation,
+            replicas: count(&|_| true),
+            ready_replicas: count(&|pod| pod.status.ready),
+            available_replicas: i32::try_from(available.count()).unwrap_or(i32::MAX),
+            updated_replicas: of(revisions.update),
+            current_replicas: of(revisions.current),
+            current_revision: revisions.current.to_owned(),
+            update_revision: revisions.update.to_owned(),
+        };
+        let wanted = i32::try_from(rules.wanted.len()).unwrap_or(i32::MAX);
+        if [status.replicas, status.updated_replicas, status.ready_replicas] == [wanted; 3] {
+            status.current_revision.clone_from(&status.update_revision);
+            status.current_replicas = status.updated_replicas;
+        }
+        if self.set.status.as_ref() == Some(&status) {
+            return;
+        }
+        let object = StatefulSet {
+            metadata: Some(ObjectMeta {
+                uid: self.meta.uid.clone(),
+                name: self.meta.name.clone(),
+                namespace: self.meta.namespace.clone(),
+                ..Default::default()
+            }),
+            status: Some(status),
+            ..Default::default()
+        };
+        look.alone(set_status(object::from(object), Vec::new()), Vec::new());
+    }
+}
+
+/// Returns the name of the revision that a pod was created from.
+fn revision_of(pod: &PodRecord) -> &str {
+    pod.template.labels().get(REVISION).map_or("", String::as_str)
+}

@@ -1,0 +1,155 @@
+//! The per-pod PersistentVolumeClaims of a StatefulSet. An existing claim is reused, and a missing one is created while its pod is wanted.
+//! The retention policy is expressed by owner references, so deletion does not depend on the timing of this reconciler.
+
+use std::collections::BTreeSet;
+
+use model::kinds::persistent_volume::is_own;
+use model::kinds::persistent_volume_claim::bytes;
+use model::kinds::stateful_set::deletes_claims;
+use model::{Kind, object};
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{Precondition, Put};
+use proto::v1::{ObjectMeta, OwnerReference, PersistentVolumeClaim};
+
+use super::order::{Next, Rules};
+use super::{Pods, Turn};
+use crate::controllers::{BATCH_MAX, Look, absent, unchanged};
+use state::key::ObjectKey;
+use state::{identity, ordinal};
+
+impl Turn<'_> {
+    /// Creates missing claims and updates existing ones. Returns whether pod deletions must wait for an update of their claims.
+    pub(super) fn keep_claims(&self, look: &mut Look, rules: &Rules, pods: &Pods, next: &Next) -> bool {
+        let (mut missing, mut waits) = (Vec::new(), false);
+        let ordinals: BTreeSet<i32> = pods.keys().chain(&next.made).copied().collect();
+        let templates = &self.spec.volume_claim_templates;
+        for (number, template) in ordinals
+            .into_iter()
+            .flat_map(|number| templates.iter().map(move |template| (number, template)))
+        {
+            let is_wanted = rules.wanted.contains(&number);
+            let pod = ordinal::name(self.key.name(), number);
+            let volume = template.metadata.as_ref().map_or("", |meta| &meta.name);
+            let name = ordinal::claim(volume, &pod);
+            let key = ObjectKey::new(Kind::PersistentVolumeClaim, self.key.namespace(), &name);
+            let uid = pods.get(&number).map(|(_, pod)| pod.uid.as_ref());
+            let owners = self.owners(&pod, uid.filter(|_| !is_wanted));
+            match self.view.state.claim(key.namespace(), key.name()) {
+                None if is_wanted => missing.push((key, self.claim(template, &name, owners))),
+                None => {}
+                Some(claim) => {
+                    waits |=
+                        self.follow(look, &key, claim, template, owners) && next.deleted.contains(&number);
+                }
+            }
+        }
+        for new in missing.chunks(BATCH_MAX) {
+            self.make(look, new);
+        }
+        waits
+    }
+
+    fn make(&self, look: &mut Look, new: &[(ObjectKey, PersistentVolumeClaim)]) {
+        let mut preconditions: Vec<Precondition> =
+            new.iter().map(|(key, _)| absent(key.to_proto())).collect();
+        preconditions.push(unchanged(self.key, &self.meta.resource_version));
+        let puts = new.iter().map(|(_, claim)| {
+            let object = Some(object::from(claim.clone()));
+            Op::Put(Box::new(Put { object }))
+        });
+        let events = new.iter().map(|(key, _)| {
+            let message = format!("Created the claim {}", key.name());
+            self.subject().normal("SuccessfulCreate", message)
+        });
+        look.step(preconditions, puts.collect(), events.collect());
+        look.changed.extend(new.iter().map(|(key, _)| key.clone()));
+    }
+
+    /// Builds a pod's claim from its template.
+    fn claim(
+        &self,
+        template: &PersistentVolumeClaim,
+        name: &str,
+        owners: Vec<OwnerReference>,
+    ) -> PersistentVolumeClaim {
+        let written = template.metadata.clone().unwrap_or_default();
+        let mut labels = written.labels;
+        if let Some(selector) = &self.spec.selector {
+            labels.extend(selector.match_labels.clone());
+        }
+        let revision = self.view.state.revision().to_string();
+        PersistentVolumeClaim {
+            metadata: Some(ObjectMeta {
+                name: name.to_owned(),
+                namespace: self.key.namespace().to_owned(),
+                uid: identity::uid(&["claim", &self.meta.uid, name, &revision]),
+                labels,
+                annotations: written.annotations,
+                owner_references: owners,
+                ..ObjectMeta::default()
+            }),
+            spec: template.spec.clone(),
+            ..PersistentVolumeClaim::default()
+        }
+    }
+
+    /// Returns the owners of a pod's claims under the retention policy: the set, a surplus pod, or none.
+    fn owners(&self, pod: &str, surplus: Option<&str>) -> Vec<OwnerReference> {
+        let (with_set, with_pod) = deletes_claims(self.spec);
+        let owner = |kind: Kind, name: &str, uid: &str| OwnerReference {
+            api_version: kind.api_version().to_owned(),
+            kind: kind.as_str().to_owned(),
+            name: name.to_owned(),
+            uid: uid.to_owned(),
+            ..OwnerReference::default()
+        };
+        match surplus.filter(|_| with_pod) {
+            Some(uid) => vec![owner(Kind::Pod, pod, uid)],
+            None if with_set => vec![owner(Kind::StatefulSet, self.key.name(), &self.meta.uid)],
+            None => Vec::new(),
+        }
+    }
+
+    /// Updates a claim's owners and size. Returns whether it has changed.
+    fn follow(
+        &self,
+        look: &mut Look,
+        key: &ObjectKey,
+        claim: &PersistentVolumeClaim,
+        template: &PersistentVolumeClaim,
+        owners: Vec<OwnerReference>,
+    ) -> bool {
+        let mut wanted = claim.clone();
+        let meta = wanted.metadata.get_or_insert_default();
+        if meta.deletion_timestamp.is_some() {
+            return false;
+        }
+        // Keep owners of other kinds.
+        let mut all = meta.owner_references.clone();
+        all.retain(|owner| ![Kind::Pod.as_str(), Kind::StatefulSet.as_str()].contains(&owner.kind.as_str()));
+        all.extend(owners);
+        meta.owner_references = all;
+        let seen = meta.resource_version.clone();
+        if let (Some(spec), Some(asked)) = (&mut wanted.spec, &template.spec)
+            && bytes(asked) > bytes(spec)
+            && self.may_grow(claim)
+        {
+            spec.resources.clone_from(&asked.resources);
+        }
+        if wanted == *claim {
+            return false;
+        }
+        look.changed.push(key.clone());
+        look.put(key, &seen, object::from(wanted));
+        true
+    }
+
+    fn may_grow(&self, claim: &PersistentVolumeClaim) -> bool {
+        let state = self.view.state;
+        let volume = state.volume_of(claim);
+        volume.is_none_or(|volume| {
+            let class = volume.spec.as_ref().map_or("", |spec| &spec.storage_class_name);
+            is_own(volume) && state.may_grow(class)
+        })
+    }
+}

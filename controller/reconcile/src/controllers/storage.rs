@@ -1,0 +1,97 @@
+//! Claims and volumes: a claim that is not to wait for a pod gets its volume; on their way out a claim waits for its pods, and a volume
+//! for its node.
+
+use std::collections::BTreeMap;
+
+use model::Kind;
+use model::kinds::persistent_volume::home;
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{BindClaim, Remove};
+use proto::v1::{PersistentVolume, PersistentVolumeClaim};
+
+use super::{Look, View};
+use state::fit::Slot;
+use state::key::ObjectKey;
+use state::storage;
+
+/// A claim that found no node for its volume looks again after this time.
+const AGAIN_MS: i64 = 10_000;
+
+pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
+    let mut look = Look::default();
+    let state = view.state;
+    let Some(record) = state.records().get(key) else {
+        return look;
+    };
+    if !record.deleting() {
+        if let Some(claim) = record.typed::<PersistentVolumeClaim>() {
+            bind(&mut look, view, key, claim);
+        }
+        return look;
+    }
+    let goes = match key.kind {
+        Kind::PersistentVolumeClaim => state
+            .claim(key.namespace(), key.name())
+            .is_some_and(|claim| state.users_of_claim(claim).is_empty()),
+        // Of a node that was deleted nobody will ever say that the data are gone: if it comes back they are there, and stay.
+        _ => state.volume(key.name()).is_some_and(|volume| {
+            let is_node_there = home(volume).is_some_and(|node| state.node(node).is_some());
+            !(storage::is_bound(volume) || storage::is_to_be_removed(volume) && is_node_there)
+        }),
+    };
+    if goes && record.finalizers().is_empty() {
+        let remove = Remove {
+            key: Some(key.to_proto()),
+            uid: record.uid().to_owned(),
+        };
+        look.alone(Op::Remove(remove), Vec::new());
+    }
+    look
+}
+
+/// Of a class that waits for no pod, and where people have written the volume.
+fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeClaim) {
+    let Ok(offer) = view.state.offer(claim) else {
+        return; // `why` says what it waits for, and that wakes it
+    };
+    if offer.is_bound || !offer.is_immediate {
+        return;
+    }
+    let node = match offer.orphan {
+        Some(orphan) => orphan.node.to_owned(),
+        None if !offer.there.is_empty() => String::new(), // wherever that is
+        None => match roomiest(view) {
+            Some(node) => node,
+            None => return look.again(Some(view.now.saturating_add(AGAIN_MS))),
+        },
+    };
+    let bind = BindClaim {
+        claim: Some(key.to_proto()),
+        uid: claim.metadata.as_ref().map_or("", |meta| &meta.uid).to_owned(),
+        node,
+    };
+    look.alone(Op::BindClaim(bind), Vec::new());
+}
+
+/// Of the nodes that take pods, the one with most room on its disk beside what its volumes were made for.
+fn roomiest(view: &View) -> Option<String> {
+    let state = view.state;
+    let volumes = state.entries(Kind::PersistentVolume, None, None);
+    let mut promised: BTreeMap<&str, i64> = BTreeMap::new();
+    for volume in volumes.filter_map(|(_, record)| record.typed::<PersistentVolume>()) {
+        if let Some(sum) = home(volume).map(|home| promised.entry(home).or_default()) {
+            *sum = sum.saturating_add(storage::size_of(volume));
+        }
+    }
+    let nodes = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
+    let open = nodes.filter_map(|name| Some((name, Slot::of(state, name).filter(Slot::is_open)?)));
+    let lack = |name: &str, slot: &Slot| {
+        promised
+            .get(name)
+            .copied()
+            .unwrap_or(0)
+            .saturating_sub(slot.storage)
+    };
+    let best = open.min_by_key(|(name, slot)| (lack(name, slot), *name));
+    best.map(|(name, _)| name.to_owned())
+}

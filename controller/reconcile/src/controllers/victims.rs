@@ -1,0 +1,215 @@
+//! Chooses the pods to delete when a workload scales down.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use model::wellknown;
+use proto::v1::ObjectMeta;
+
+use super::View;
+use super::replica_set::active_pods;
+use crate::cache::classes::Manager;
+use state::key::ObjectKey;
+use state::record::{PodRecord, controller, millis};
+
+/// The facts about a pod that decide its rank.
+#[derive(Clone, Copy, Debug)]
+struct Candidate<'a> {
+    bound: bool,
+    phase: u8,
+    ready: bool,
+    /// The value of its deletion cost annotation.
+    cost: i32,
+    /// Pods of the same workload on its node.
+    neighbours: u32,
+    /// Milliseconds since 1970; 0 if it is not ready.
+    ready_since: i64,
+    restarts: i32,
+    created: i64,
+    name: &'a str,
+}
+
+impl<'a> Candidate<'a> {
+    fn of(key: &'a ObjectKey, pod: &PodRecord, neighbours: u32) -> Self {
+        let status = pod.status.decoded();
+        let annotations = pod
+            .template
+            .content
+            .metadata
+            .as_ref()
+            .map(|meta| &meta.annotations);
+        let restarts = status.container_statuses.iter().map(|one| one.restart_count);
+        Candidate {
+            bound: pod.bound(),
+            phase: match status.phase.as_str() {
+                "Running" => 2,
+                "Unknown" => 1,
+                _ => 0,
+            },
+            ready: pod.status.ready,
+            cost: annotations.map_or(0, wellknown::deletion_cost),
+            neighbours,
+            ready_since: if pod.status.ready {
+                pod.status.ready_since
+            } else {
+                0
+            },
+            restarts: restarts.max().unwrap_or(0),
+            created: millis(pod.created.as_ref()),
+            name: key.name(),
+        }
+    }
+
+    /// The smallest rank is deleted first, as in Kubernetes (pkg/controller/controller_utils.go, ActivePodsWithRanks): unscheduled,
+    /// pending, unready, low deletion cost, many on one node, recently ready, often restarted, new. Ages are compared by magnitude, so one
+    /// second does not outweigh the later criteria.
+    ///
+    /// Kubernetes breaks remaining ties at random. Here the newest pod is deleted, so that the result is deterministic.
+    fn order(self, now: i64) -> impl Ord + use<'a> {
+        let state = (
+            self.bound,
+            self.phase,
+            self.ready,
+            self.cost,
+            Reverse(self.neighbours),
+        );
+        let age = (
+            magnitude(self.ready_since, now),
+            Reverse(self.restarts),
+            magnitude(self.created, now),
+        );
+        (
+            state,
+            age,
+            Reverse(self.ready_since),
+            Reverse(self.created),
+            self.name,
+        )
+    }
+}
+
+/// Returns the binary logarithm of an age in nanoseconds, as in Kubernetes. An unset time ranks lowest.
+fn magnitude(time: i64, now: i64) -> i64 {
+    if time == 0 {
+        return -2;
+    }
+    let age = i128::from(now - time) * 1_000_000;
+    age.checked_ilog2().map_or(-1, i64::from)
+}
+
+/// Returns the first `count` pods to delete.
+pub(super) fn of<'a>(
+    view: &View<'a>,
+    set: &'a ObjectMeta,
+    count: usize,
+) -> Vec<(&'a ObjectKey, &'a PodRecord)> {
+    if count == 0 {
+        return Vec::new();
+    }
+    let on_node = neighbours(view, set);
+    let mut active: Vec<_> = active_pods(view.state, &set.uid).collect();
+    active.sort_by_cached_key(|(key, pod)| {
+        let neighbours = on_node.get(pod.node.as_str()).copied().unwrap_or(0);
+        Candidate::of(key, pod, neighbours).order(view.now)
+    });
+    active.truncate(count);
+    active
+}
+
+/// Counts, per node, the pods of this ReplicaSet and of its Deployment's other ReplicaSets.
+fn neighbours<'a>(view: &View<'a>, set: &'a ObjectMeta) -> BTreeMap<&'a str, u32> {
+    let owner = controller(&set.owner_references);
+    let siblings = owner.into_iter().flat_map(|owner| view.state.owned(&owner.uid));
+    let siblings = siblings
+        .map(|(_, record)| record.uid())
+        .filter(|uid| *uid != set.uid);
+    let mut on_node: BTreeMap<&str, u32> = BTreeMap::new();
+    for uid in siblings.chain([set.uid.as_str()]) {
+        for (node, here) in view.classes.on_node(&Manager::Uid(uid.into())).flatten() {
+            *on_node.entry(node).or_default() += here.active;
+        }
+    }
+    on_node
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_rule_decides_where_those_before_it_do_not() {
+        const HOUR: i64 = 3_600_000;
+        let now = 1000 * HOUR;
+        // The last to go: whatever a rule says, it says it for this one.
+        let last = Candidate {
+            bound: true,
+            phase: 2,
+            ready: true,
+            cost: 10,
+            neighbours: 1,
+            ready_since: now - 100 * HOUR,
+            restarts: 0,
+            created: now - 200 * HOUR,
+            name: "a",
+        };
+        let newest = Candidate {
+            created: now - 190 * HOUR,
+            ..last
+        };
+        let new = Candidate {
+            created: now - HOUR,
+            ..last
+        };
+        let restarted = Candidate { restarts: 3, ..last };
+        let ready_lately = Candidate {
+            ready_since: now - HOUR,
+            ..last
+        };
+        let crowded = Candidate {
+            neighbours: 2,
+            ..last
+        };
+        let cheap = Candidate { cost: -1, ..last };
+        let not_ready = Candidate {
+            ready: false,
+            cost: 99,
+            ..last
+        };
+        let unknown = Candidate {
+            phase: 1,
+            cost: 99,
+            ..last
+        };
+        let pending = Candidate {
+            phase: 0,
+            cost: 99,
+            ..last
+        };
+        let unbound = Candidate {
+            bound: false,
+            cost: 99,
+            ..last
+        };
+        let wanted = [
+            unbound,
+            pending,
+            unknown,
+            not_ready,
+            cheap,
+            crowded,
+            ready_lately,
+            restarted,
+            new,
+            newest,
+            last,
+        ];
+        for pair in wanted.windows(2) {
+            assert!(pair[0].order(now) < pair[1].order(now), "{pair:#?}");
+        }
+        let a_second_later = Candidate {
+            ready_since: last.ready_since + 1000,
+            ..last
+        };
+        assert!(restarted.order(now) < a_second_later.order(now));
+    }
+}

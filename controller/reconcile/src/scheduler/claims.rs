@@ -1,0 +1,155 @@
+//! PersistentVolumeClaims and PersistentVolumes for which pods compete.
+//!
+//! Binding a pod also binds its claims (`apply/storage.rs`). All bindings of one scheduling turn are decided on the same state, so the
+//! turn has to remember what its earlier bindings will take. kube-scheduler keeps an assume cache for the same reason
+//! (pkg/scheduler/framework/plugins/volumebinding).
+
+use std::collections::BTreeSet;
+
+use model::Kind;
+use model::kinds::persistent_volume_claim::ONE_POD;
+use proto::v1::{PersistentVolumeClaim, PodSpec};
+
+use state::State;
+use state::key::ObjectKey;
+use state::storage::{self, Only, Reach};
+
+/// The claims and volumes that the bindings of one turn take.
+#[derive(Debug, Default)]
+pub(crate) struct Reservations {
+    /// Claims that get their volume in this turn, or their only pod.
+    claims: BTreeSet<ObjectKey>,
+    /// Names of existing volumes that get their claim in this turn.
+    volumes: BTreeSet<String>,
+}
+
+/// An unbound claim that existing volumes match.
+struct Demand<'a> {
+    claim: String,
+    /// Names of the volumes in the order of preference, each with its nodes; `None`: every node.
+    volumes: Vec<(&'a str, Option<BTreeSet<String>>)>,
+    /// Its StorageClass creates a volume if none of these is free.
+    is_provisioned: bool,
+}
+
+impl Reservations {
+    /// Returns the nodes that a pod's claims allow, or the reason why they allow none. Returns `None` if the answer depends on a
+    /// binding of this turn: the pod then waits for the next turn.
+    pub(crate) fn reach(
+        &self,
+        state: &State,
+        pod: &ObjectKey,
+        spec: &PodSpec,
+    ) -> Option<Result<Reach, String>> {
+        if claims(state, pod, spec).any(|(key, _)| self.claims.contains(&key)) {
+            return None;
+        }
+        let reach = match state.reach_of_claims(pod, spec) {
+            Ok(reach) if reach.binds => reach,
+            other => return Some(other),
+        };
+        let demands = demands(state, pod, spec);
+        let mut wanted = demands.iter().flat_map(|demand| &demand.volumes);
+        let is_contested = wanted.any(|(name, _)| self.volumes.contains(*name));
+        if !is_contested && demands.len() < 2 {
+            return Some(Ok(reach));
+        }
+        let mut nodes = match &reach.only {
+            Some(only) => only.nodes.clone(),
+            None => state
+                .entries(Kind::Node, None, None)
+                .map(|(key, _)| key.name().to_owned())
+                .collect(),
+        };
+        let candidates = nodes.len();
+        nodes.retain(|node| self.assign(&demands, node).is_some());
+        if nodes.len() == candidates {
+            return Some(Ok(reach));
+        }
+        if nodes.is_empty() {
+            let names: Vec<String> = demands
+                .iter()
+                .map(|demand| format!("pvc/{}", demand.claim))
+                .collect();
+            let message = format!(
+                "{}: no node has a free PersistentVolume for each of these claims",
+                names.join(", ")
+            );
+            return (!is_contested).then_some(Err(message));
+        }
+        let claim = demands.first()?.claim.clone();
+        Some(Ok(Reach {
+            only: Some(Only { nodes, claim }),
+            ..reach
+        }))
+    }
+
+    /// Records that a pod is bound to a node in this turn.
+    pub(crate) fn reserve(&mut self, state: &State, pod: &ObjectKey, spec: &PodSpec, node: &str) {
+        let demands = demands(state, pod, spec);
+        let volumes = self.assign(&demands, node).into_iter().flatten();
+        self.volumes.extend(volumes.map(str::to_owned));
+        let exclusive = claims(state, pod, spec).filter(|(_, claim)| is_exclusive(state, claim));
+        self.claims.extend(exclusive.map(|(key, _)| key));
+    }
+
+    /// Returns the volumes that binding takes on a node, chosen in the same order; `None` if a claim gets no volume there.
+    fn assign<'a>(&self, demands: &[Demand<'a>], node: &str) -> Option<Vec<&'a str>> {
+        let mut taken = Vec::new();
+        for demand in demands {
+            let free = demand.volumes.iter().find(|(name, nodes)| {
+                let is_near = nodes.as_ref().is_none_or(|nodes| nodes.contains(node));
+                is_near && !self.volumes.contains(*name) && !taken.contains(name)
+            });
+            match free {
+                Some((name, _)) => taken.push(*name),
+                None if demand.is_provisioned => {}
+                None => return None,
+            }
+        }
+        Some(taken)
+    }
+}
+
+/// Whether binding this pod changes where other pods with the same claims may run.
+pub(crate) fn has_exclusive_claim(state: &State, pod: &ObjectKey, spec: &PodSpec) -> bool {
+    claims(state, pod, spec).any(|(_, claim)| is_exclusive(state, claim))
+}
+
+fn is_exclusive(state: &State, claim: &PersistentVolumeClaim) -> bool {
+    let mut modes = claim.spec.iter().flat_map(|spec| &spec.access_modes);
+    state.volume_of(claim).is_none() || modes.any(|mode| mode == ONE_POD)
+}
+
+/// Returns the existing claims of a pod, in the order in which they are bound.
+fn claims<'a>(
+    state: &'a State,
+    pod: &'a ObjectKey,
+    spec: &PodSpec,
+) -> impl Iterator<Item = (ObjectKey, &'a PersistentVolumeClaim)> + use<'a> {
+    storage::claims(spec, pod.name())
+        .into_iter()
+        .filter_map(move |name| {
+            let key = ObjectKey::new(Kind::PersistentVolumeClaim, pod.namespace(), &name);
+            Some((key, state.claim(pod.namespace(), &name)?))
+        })
+}
+
+fn demands<'a>(state: &'a State, pod: &'a ObjectKey, spec: &PodSpec) -> Vec<Demand<'a>> {
+    let demands = claims(state, pod, spec).filter_map(|(key, claim)| {
+        // `reach_of_claims` reports a claim without an offer.
+        let offer = state.offer(claim).ok()?;
+        if offer.is_bound || offer.there.is_empty() {
+            return None;
+        }
+        let volumes = offer.there.iter().copied();
+        let volumes = volumes
+            .filter_map(|volume| Some((volume.metadata.as_ref()?.name.as_str(), state.nodes_of(volume))));
+        Some(Demand {
+            claim: key.name().to_owned(),
+            volumes: volumes.collect(),
+            is_provisioned: offer.class.is_some(),
+        })
+    });
+    demands.collect()
+}

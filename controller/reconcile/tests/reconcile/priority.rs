@@ -1,0 +1,343 @@
+//! Who goes first where there is not room for all.
+
+use model::object::{self, from};
+use proptest::prelude::*;
+use proto::v1::object::Object as Any;
+use proto::v1::{Object, ObjectMeta, Pod, PodSpec, PriorityClass, ReplicaSet};
+use reconcile::Board;
+use state::{SCHEMA_LEVEL, State};
+
+use crate::board::Leader;
+use crate::budget::{Bound, budget};
+use crate::simulation::Cluster;
+use crate::support::*;
+
+pub(crate) fn class(name: &str, value: i32, global_default: bool) -> Object {
+    from(PriorityClass {
+        metadata: Some(ObjectMeta {
+            namespace: String::new(),
+            ..meta(name)
+        }),
+        value,
+        global_default,
+        preemption_policy: "PreemptLowerPriority".to_owned(),
+        ..PriorityClass::default()
+    })
+}
+
+fn of_class(name: &str, class: &str, priority: i32) -> Pod {
+    let mut pod = pod(name);
+    let spec = pod.spec.insert(pod_spec("web:1", &[("cpu", "1")]));
+    class.clone_into(&mut spec.priority_class_name);
+    spec.priority = priority;
+    pod
+}
+
+fn said(state: &State, name: &str) -> (String, i32) {
+    let spec = get_pod(state, name).spec.unwrap();
+    (spec.priority_class_name, spec.priority)
+}
+
+#[test]
+fn a_pod_has_the_number_that_its_class_had_when_it_was_made() {
+    let mut state = cluster();
+    run(&mut state, 1, vec![put(class("high", 1000, false))]);
+    run(&mut state, 1, vec![put(from(of_class("a", "high", 0)))]);
+    run(&mut state, 1, vec![put(from(of_class("b", "", 0)))]);
+    run(&mut state, 1, vec![put(class("usual", 10, true))]);
+    run(&mut state, 1, vec![put(from(of_class("c", "", 0)))]);
+    run(&mut state, 1, vec![put(from(of_class("d", "high", 1000)))]);
+    run(&mut state, 1, vec![delete("PriorityClass", "high")]);
+    let all = ["a", "b", "c", "d"].map(|name| said(&state, name));
+    let high = ("high".to_owned(), 1000);
+    assert_eq!(
+        all,
+        [high.clone(), (String::new(), 0), ("usual".to_owned(), 10), high]
+    );
+    for (pod, part) in [
+        (of_class("e", "high", 0), "priority class high does not exist"),
+        (of_class("e", "usual", 11), "11 is not 10"),
+        (of_class("e", "", 7), "7 is not 10"),
+    ] {
+        let (reason, message) = refused(&state.apply(&transaction(1, vec![put(from(pod))])));
+        assert!(
+            reason == "Forbidden" && message.contains(part),
+            "{reason}: {message}"
+        );
+    }
+}
+
+#[test]
+fn the_most_important_pods_get_the_room_that_there_is() {
+    let mut state = cluster();
+    applied(&state.apply(&join(0, "n1")));
+    applied(&state.apply(&node_status(0, "n1", &[("cpu", "2"), ("memory", "1Gi")])));
+    make_ready(&mut state, "n1");
+    run(
+        &mut state,
+        1,
+        vec![put(class("high", 1000, false)), put(class("low", -1, false))],
+    );
+    let pods = [("a", "low"), ("b", ""), ("c", "high"), ("d", "")];
+    for (time, (name, class)) in pods.into_iter().enumerate() {
+        let time = 1 + i64::try_from(time).unwrap();
+        run(&mut state, 1000 * time, vec![put(from(of_class(name, class, 0)))]);
+    }
+    for command in placed(&state, 9000).0 {
+        applied(&state.apply(&command));
+    }
+    let placed = pods.map(|(name, _)| !get_pod(&state, name).spec.unwrap().node_name.is_empty());
+    assert_eq!(placed, [false, true, true, false], "of equal ones the older");
+}
+
+/// Nodes with room for two pods of one CPU each, and classes.
+fn small(nodes: &[&str]) -> Cluster {
+    let mut state = cluster();
+    raise(&mut state, SCHEMA_LEVEL);
+    let mut cluster = Cluster::of(state, &[]);
+    for name in nodes {
+        cluster.apply(&join(cluster.now, name));
+        let amounts = [("cpu", "2"), ("memory", "1Gi"), ("pods", "9")];
+        cluster.apply(&node_status(cluster.now, name, &amounts));
+    }
+    cluster.end_ms = 5_000;
+    for (name, value) in [("high", 1000), ("middle", 10), ("low", -1)] {
+        cluster.put(class(name, value, false));
+    }
+    let mut modest = class("modest", 2000, false);
+    if let Some(Any::PriorityClass(class)) = &mut modest.object {
+        "Never".clone_into(&mut class.preemption_policy);
+    }
+    cluster.put(modest);
+    cluster
+}
+
+/// The names of the pods that each node has, `-` for those that wait.
+fn places(cluster: &Cluster) -> Vec<String> {
+    let pods = cluster.pods().into_iter().map(|pod| {
+        let (name, node) = (pod.metadata.unwrap().name, pod.spec.unwrap().node_name);
+        format!("{} {name}", if node.is_empty() { "-" } else { &node })
+    });
+    let mut places: Vec<String> = pods.collect();
+    places.sort();
+    places
+}
+
+#[test]
+fn the_least_important_pods_end_for_one_that_has_no_room_and_nobody_else_gets_it() {
+    let mut cluster = small(&["n1", "n2"]);
+    for (name, class) in [("a", "middle"), ("b", "low"), ("c", "middle"), ("d", "middle")] {
+        cluster.put(from(of_class(name, class, 0)));
+        cluster.settle(|_| {});
+    }
+    let node = get_pod(&cluster.state, "b").spec.unwrap().node_name;
+    // One that is no more important than those that run waits, and would fit once one of them has ended.
+    cluster.put(from(of_class("waits", "low", 0)));
+    cluster.settle(|_| {});
+    cluster.put(from(of_class("new", "high", 0)));
+    cluster.step();
+    let status = get_pod(&cluster.state, "new").status.unwrap();
+    assert_eq!(status.nominated_node_name, node);
+    let victim = get_pod(&cluster.state, "b");
+    assert!(victim.metadata.unwrap().deletion_timestamp.is_some());
+    let conditions = victim.status.unwrap().conditions;
+    assert!(
+        conditions
+            .iter()
+            .any(|condition| condition.reason == "PreemptionByScheduler")
+    );
+    cluster.settle(|cluster| assert!(cluster.pods().len() >= 5, "one ends and no other"));
+    let places = places(&cluster);
+    assert_eq!(places[0], "- waits");
+    assert!(places.contains(&format!("{node} new")), "{places:?}");
+    assert_eq!(
+        get_pod(&cluster.state, "new").status.unwrap().nominated_node_name,
+        ""
+    );
+}
+
+#[test]
+fn a_new_leader_keeps_the_room_that_others_give_up() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.run(vec![put(class("high", 1000, false))]);
+    leader.run(["a", "b"].map(|name| put(from(of_class(name, "", 0)))).into());
+    leader.rest();
+    let mut large = of_class("large", "high", 0);
+    large.spec.as_mut().unwrap().containers = pod_spec("web:1", &[("cpu", "2")]).containers;
+    leader.run(vec![put(from(large))]);
+    leader.rest();
+    let (mut state, now) = (leader.state, leader.now);
+    applied(&state.apply(&gone(now, "a", "n1")));
+    run(&mut state, now, vec![put(from(of_class("late", "", 0)))]);
+    let mut board = Board::of(&state);
+    for batch in board.place(&state, now) {
+        applied(&state.apply(&batch.command));
+    }
+    assert_eq!(get_pod(&state, "late").spec.unwrap().node_name, "");
+    assert_eq!(get_pod(&state, "large").status.unwrap().nominated_node_name, "n1");
+}
+
+#[test]
+fn nobody_ends_for_a_pod_whose_class_says_so_or_where_that_would_not_help() {
+    let mut cluster = small(&["n1"]);
+    for name in ["a", "b"] {
+        cluster.put(from(of_class(name, "low", 0)));
+    }
+    cluster.settle(|_| {});
+    cluster.put(from(of_class("meek", "modest", 0)));
+    let mut large = of_class("large", "high", 0);
+    large.spec = Some(PodSpec {
+        priority_class_name: "high".to_owned(),
+        ..pod_spec("web:1", &[("cpu", "3")])
+    });
+    cluster.put(from(large));
+    let mut elsewhere = of_class("elsewhere", "high", 0);
+    let selector = &mut elsewhere.spec.as_mut().unwrap().node_selector;
+    selector.insert("disk".to_owned(), "ssd".to_owned());
+    cluster.put(from(elsewhere));
+    cluster.settle(|_| {});
+    assert_eq!(
+        places(&cluster),
+        ["- elsewhere", "- large", "- meek", "n1 a", "n1 b"]
+    );
+}
+
+#[test]
+fn a_deployment_waits_for_its_class_and_says_so() {
+    let mut cluster = Cluster::new(&["n1"]);
+    let mut web = deployment("web", 2, "web:1");
+    let template = web.spec.as_mut().unwrap().template.as_mut().unwrap();
+    "high".clone_into(&mut template.spec.as_mut().unwrap().priority_class_name);
+    cluster.put(from(web));
+    cluster.settle(|_| {});
+    assert_eq!(cluster.counts(), (0, 0));
+    let sets: Vec<Object> = cluster.state.list(model::Kind::ReplicaSet, None, None).collect();
+    let set = object::of::<ReplicaSet>(&sets[0]).unwrap();
+    let condition = &set.status.as_ref().unwrap().conditions[0];
+    assert_eq!(condition.r#type, "ReplicaFailure");
+    assert!(condition.message.contains("priority class high"), "{condition:?}");
+    cluster.put(class("high", 1000, false));
+    cluster.settle(|_| {});
+    assert_eq!(cluster.counts(), (2, 2));
+}
+
+/// Thousandths of a CPU that a pod asks for, and how important it is.
+fn weight(pod: &Pod) -> (i64, i32) {
+    let spec = pod.spec.as_ref().unwrap();
+    let requests = &spec.containers[0].resources.as_ref().unwrap().requests;
+    let cpu = model::quantity::of(&requests["cpu"]).unwrap().cpu_millis();
+    (cpu, spec.priority)
+}
+
+fn is_going(pod: &Pod) -> bool {
+    pod.metadata.as_ref().unwrap().deletion_timestamp.is_some()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// Whatever Deployments there are and in whatever order they come: pods end for more important ones alone, none of which waits in the end
+    /// where less important ones have the room; and their successors do not take it back, so that the cluster comes to rest.
+    #[test]
+    fn the_important_have_their_room_and_nobody_ends_others_in_turn(
+        sets in prop::collection::vec((0..4_usize, 1..4_i32, 1..5_i32), 1..7),
+        end_s in 0..20_i64,
+    ) {
+        let mut cluster = small(&["n1", "n2", "n3"]);
+        cluster.end_ms = 1000 * end_s;
+        for (number, (class, cpu, replicas)) in sets.iter().enumerate() {
+            let mut set = deployment(&format!("web-{number}"), *replicas, "web:1");
+            let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
+            template.spec = Some(PodSpec {
+                priority_class_name: ["low", "middle", "high", "modest"][*class].to_owned(),
+                ..pod_spec("web:1", &[("cpu", &format!("{}m", cpu * 500))])
+            });
+            cluster.put(from(set));
+            for _ in 0..number * 3 {
+                cluster.step();
+            }
+        }
+        cluster.settle(|_| {});
+        let pods = cluster.pods();
+        for pod in &pods {
+            prop_assert!(!is_going(pod), "all that was to end has ended");
+        }
+        let of = |node: &'static str| pods.iter().filter(move |pod| pod.spec.as_ref().unwrap().node_name == node).map(weight);
+        for (cpu, priority) in of("").filter(|(_, priority)| *priority < 2000) {
+            for node in ["n1", "n2", "n3"] {
+                let above: i64 = of(node).filter(|(_, other)| *other >= priority).map(|(cpu, _)| cpu).sum();
+                prop_assert!(above + cpu > 2000, "{priority} waits for {cpu}m though {node} has only {above}m of its like");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_budget_keeps_its_pods_where_others_can_end_instead() {
+    let mut cluster = small(&["n1", "n2"]);
+    for (name, app) in [("a", "web"), ("b", "web"), ("c", "shop"), ("d", "shop")] {
+        let mut pod = of_class(name, "low", 0);
+        pod.metadata
+            .as_mut()
+            .unwrap()
+            .labels
+            .insert("app".to_owned(), app.to_owned());
+        cluster.put(from(pod));
+        cluster.settle(|_| {});
+    }
+    cluster.put(from(budget("web", "web", Bound::Least("2"))));
+    for name in ["new-1", "new-2"] {
+        cluster.put(from(of_class(name, "high", 0)));
+        cluster.settle(|_| {});
+    }
+    let left = |cluster: &Cluster| {
+        let names = cluster.pods().into_iter().map(|pod| pod.metadata.unwrap().name);
+        let mut names: Vec<String> = names.collect();
+        names.sort();
+        names.join(" ")
+    };
+    assert_eq!(left(&cluster), "a b new-1 new-2");
+    cluster.put(from(of_class("new-3", "high", 0)));
+    cluster.settle(|_| {});
+    assert_eq!(
+        left(&cluster).split(' ').count(),
+        4,
+        "where nothing else would do a budget is broken"
+    );
+}
+
+#[test]
+fn room_is_made_where_the_least_important_then_the_fewest_then_the_youngest_end() {
+    // Node, class and CPUs of each pod, the oldest first. The one to be taken is n2.
+    let cases: [&[(&str, &str, &str)]; 4] = [
+        &[("n2", "low", "1"), ("n2", "low", "1"), ("n1", "middle", "2")],
+        &[
+            ("n2", "middle", "1"),
+            ("n2", "low", "1"),
+            ("n1", "middle", "1"),
+            ("n1", "middle", "1"),
+        ],
+        &[("n2", "low", "2"), ("n1", "low", "1"), ("n1", "low", "1")],
+        &[("n1", "low", "2"), ("n2", "low", "2")],
+    ];
+    for pods in cases {
+        let mut leader = Leader::with_nodes(&["n1", "n2"]);
+        let classes = [("high", 1000), ("middle", 10), ("low", -1)];
+        leader.run(classes.map(|(name, value)| put(class(name, value, false))).into());
+        for (number, (node, class, cpu)) in pods.iter().chain(&[("", "high", "2")]).enumerate() {
+            let mut pod = of_class(&format!("p{number}"), class, 0);
+            let spec = pod.spec.as_mut().unwrap();
+            spec.containers = pod_spec("web:1", &[("cpu", cpu)]).containers;
+            if !node.is_empty() {
+                spec.node_selector = [("kubernetes.io/hostname".to_owned(), (*node).to_owned())].into();
+            }
+            leader.now += 2000;
+            assert!(leader.run(vec![put(from(pod))]));
+            leader.rest();
+        }
+        let status = get_pod(&leader.state, &format!("p{}", pods.len()))
+            .status
+            .unwrap();
+        assert_eq!(status.nominated_node_name, "n2", "{pods:?}");
+    }
+}

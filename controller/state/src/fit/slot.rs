@@ -1,0 +1,326 @@
+//! The scheduler's view of a node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use model::taint::NO_EXECUTE;
+use model::{Kind, object};
+use proto::v1::{ContainerImage, Node, Object, ObjectMeta, Quantity, Taint};
+
+use super::labels::Labels;
+use super::pressure::Pressure;
+use super::reason::Misfit;
+use super::{RULES, affinity, selector, taint};
+use crate::by_text::ByNode;
+use crate::key::ObjectKey;
+use crate::load::Load;
+use crate::quantity::{Requests, amount, bytes, cpu};
+use crate::record::{Record, Template};
+use crate::store::State;
+use crate::{conditions, level};
+
+/// The pod capacity of a node that reports none (Kubernetes' default).
+const PODS: i64 = 110;
+
+/// A node's usage: the combined shares of CPU and memory, then the number of pods. Smaller is emptier.
+pub type Use = (i64, i64);
+
+/// One node.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Slot {
+    node: Arc<Labelled>,
+    pub(super) ready: bool,
+    pub(crate) cordoned: bool,
+    /// Its pod network is unavailable, for example because it cannot encrypt as the cluster requires.
+    pub(super) cut_off: bool,
+    /// Its pressure conditions.
+    pub(super) pressure: Pressure,
+    /// Most nodes have no taint, and this saves reading the Node.
+    is_tainted: bool,
+    /// Schema level of its agent.
+    pub(super) level: u32,
+    cpu: i64,
+    memory: i64,
+    pub storage: i64,
+    pub(super) pods_max: i64,
+    /// The total requests of its pods.
+    pub load: Load,
+    /// The sum of the requested shares of CPU and memory, in thousandths.
+    used: i64,
+    /// Host ports are taken per `hostIP`. Below that schema level a port is taken on all addresses.
+    pub(super) by_address: bool,
+}
+
+/// A stored Node with an index of its labels.
+#[derive(Debug, PartialEq)]
+struct Labelled {
+    object: Arc<Object>,
+    labels: Labels,
+}
+
+/// All nodes without their pods, by name. Every member uses them to check each binding.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Slots(ByNode<Arc<Slot>>);
+
+impl Slots {
+    /// Updates the index after an object was created, changed or removed.
+    pub(crate) fn exchange(&mut self, key: &ObjectKey, new: Option<&Record>) {
+        if key.kind != Kind::Node {
+            return;
+        }
+        if let Some(Record::Whole(node)) = new
+            && let Some(slot) = Slot::empty(node)
+        {
+            self.0.insert(key.name().into(), Arc::new(slot));
+        } else {
+            self.0.remove(key.name());
+        }
+    }
+}
+
+impl Slot {
+    /// Returns `None` if the node does not exist.
+    pub fn of(state: &State, name: &str) -> Option<Slot> {
+        let mut slot = Slot::clone(state.indices.slots.0.get(name)?);
+        if state.level() < level::PRESSURE {
+            slot.pressure = Pressure::default();
+        }
+        slot.by_address = state.level() >= level::PORTS_BY_ADDRESS;
+        slot.set_load(state.load_of(name).clone());
+        Some(slot)
+    }
+
+    /// Builds the slot from only the Node, without its pods.
+    fn empty(object: &Arc<Object>) -> Option<Slot> {
+        let node = object::of::<Node>(object)?;
+        let none = BTreeMap::new();
+        let status = node.status.as_ref();
+        let has = status.map_or(&none, |status| &status.allocatable);
+        Some(Slot {
+            node: Arc::new(Labelled {
+                object: object.clone(),
+                labels: Labels::of(&object::meta(object).labels),
+            }),
+            ready: status.is_some_and(|status| conditions::holds(&status.conditions, "Ready")),
+            cordoned: node.spec.as_ref().is_some_and(|spec| spec.unschedulable),
+            cut_off: status.is_some_and(|status| conditions::holds(&status.conditions, "NetworkUnavailable")),
+            is_tainted: node.spec.as_ref().is_some_and(|spec| !spec.taints.is_empty()),
+            pressure: status.map_or_else(Pressure::default, |status| Pressure::of(&status.conditions)),
+            level: level::of_node(node),
+            cpu: amount(has, "cpu", cpu).unwrap_or(0),
+            memory: amount(has, "memory", bytes).unwrap_or(0),
+            storage: amount(has, "ephemeral-storage", bytes).unwrap_or(0),
+            pods_max: amount(has, "pods", bytes).unwrap_or(PODS),
+            load: Load::default(),
+            used: 0,
+            by_address: false,
+        })
+    }
+
+    #[inline]
+    pub fn set_load(&mut self, load: Load) {
+        self.load = load;
+        self.measure();
+    }
+
+    /// Whether this load leaves more of any resource free than the current one.
+    pub fn has_more_room_with(&self, load: &Load) -> bool {
+        let before = &self.load;
+        load.cpu() < before.cpu()
+            || load.memory() < before.memory()
+            || load.storage() < before.storage()
+            || load.pods() < before.pods()
+            || load.has_less_extended_than(before)
+            || load.lacks_ports_of(before)
+    }
+
+    #[inline]
+    pub fn take(&mut self, requests: &Requests) {
+        self.load.add(requests);
+        self.measure();
+    }
+
+    /// Releases a pod's requests.
+    #[inline]
+    pub fn release(&mut self, requests: &Requests) {
+        self.load.take_off(requests);
+        self.measure();
+    }
+
+    /// Releases the requests of several pods.
+    #[inline]
+    pub fn relieve(&mut self, load: &Load) {
+        self.load.take_off_all(load);
+        self.measure();
+    }
+
+    #[inline]
+    fn measure(&mut self) {
+        let share = |used: i64, all: i64| i128::from(used) * 1000 / i128::from(all.max(1));
+        let used = share(self.load.cpu(), self.cpu) + share(self.load.memory(), self.memory);
+        self.used = i64::try_from(used).unwrap_or(i64::MAX);
+    }
+
+    #[inline]
+    pub(super) fn meta(&self) -> &ObjectMeta {
+        object::meta(&self.node.object)
+    }
+
+    #[inline]
+    pub fn name(&self) -> &str {
+        &self.meta().name
+    }
+
+    #[inline]
+    pub fn labels(&self) -> &BTreeMap<String, String> {
+        &self.meta().labels
+    }
+
+    pub(super) fn taints(&self) -> &[Taint] {
+        if !self.is_tainted {
+            return &[];
+        }
+        let spec = object::of::<Node>(&self.node.object).and_then(|node| node.spec.as_ref());
+        spec.map_or(&[], |spec| &spec.taints)
+    }
+
+    /// Returns the node's images. The session has expanded their names.
+    #[inline]
+    pub fn images(&self) -> &[ContainerImage] {
+        let status = object::of::<Node>(&self.node.object).and_then(|node| node.status.as_ref());
+        status.map_or(&[], |status| &status.images)
+    }
+
+    /// Whether it has a NoExecute taint.
+    #[inline]
+    pub fn ends_pods(&self) -> bool {
+        self.taints().iter().any(|taint| taint.effect == NO_EXECUTE)
+    }
+
+    #[inline]
+    pub(super) fn free_cpu(&self) -> i64 {
+        self.cpu.saturating_sub(self.load.cpu())
+    }
+
+    #[inline]
+    pub(super) fn free_memory(&self) -> i64 {
+        self.memory.saturating_sub(self.load.memory())
+    }
+
+    #[inline]
+    pub(super) fn free_storage(&self) -> i64 {
+        self.storage.saturating_sub(self.load.storage())
+    }
+
+    #[inline]
+    fn allocatable(&self) -> Option<&BTreeMap<String, Quantity>> {
+        let status = object::of::<Node>(&self.node.object)?.status.as_ref()?;
+        Some(&status.allocatable)
+    }
+
+    /// Returns its capacity of an extended resource. Few pods request one, so the value is not cached.
+    #[inline]
+    pub(super) fn extended(&self, name: &str) -> i64 {
+        let has = self.allocatable().and_then(|has| amount(has, name, bytes));
+        has.unwrap_or(0)
+    }
+
+    #[inline]
+    pub(super) fn free_extended(&self, name: &str) -> i64 {
+        self.extended(name).saturating_sub(self.load.extended(name))
+    }
+
+    #[inline]
+    fn free_pods(&self) -> i64 {
+        self.pods_max.saturating_sub(self.load.pods())
+    }
+
+    /// Returns its position in the order of schedulable nodes; `None` if it is unready or full.
+    #[inline]
+    pub fn place(&self) -> Option<Use> {
+        (self.ready && self.free_pods() > 0).then(|| (self.used, self.load.pods()))
+    }
+
+    #[inline]
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.node.labels.get(key)
+    }
+
+    #[inline]
+    pub fn has_labels(&self, keys: &[&str]) -> bool {
+        keys.iter().all(|key| self.label(key).is_some())
+    }
+
+    /// Whether the node matches a pod's node selector and required affinity.
+    #[inline]
+    pub fn is_within(&self, template: &Template) -> bool {
+        selector::misfit(self, template).is_none() && affinity::misfit(self, template).is_none()
+    }
+
+    /// Whether it accepts pods with claims.
+    #[inline]
+    pub fn is_open(&self) -> bool {
+        self.ready && !self.cordoned && !self.cut_off && self.level >= level::VOLUMES
+    }
+
+    /// Whether the pod may run here and fits. `pinned`: the only node that it may use.
+    #[inline]
+    pub fn takes(&self, template: &Template, pinned: Option<&str>) -> bool {
+        pinned.is_none_or(|node| node == self.name())
+            && self.is_named_by(template)
+            && self.misfit(template, pinned).is_none()
+    }
+
+    /// Whether the pod would fit if the node were empty.
+    pub fn could_take(&self, template: &Template, pinned: Option<&str>) -> bool {
+        let mut empty = self.clone();
+        empty.set_load(Load::default());
+        empty.takes(template, pinned)
+    }
+
+    /// Whether the node matches the pod, ignoring capacity and readiness.
+    #[inline]
+    pub fn is_meant_by(&self, template: &Template) -> bool {
+        self.keeps(template) && taint::misfit(self, template).is_none()
+    }
+
+    /// Whether a pod that runs here may stay. NoSchedule taints do not evict it.
+    #[inline]
+    pub fn keeps(&self, template: &Template) -> bool {
+        let is_asked_for = self.is_named_by(template) && self.is_within(template);
+        is_asked_for && taint::ends(self, template).is_none()
+    }
+
+    #[inline]
+    fn is_named_by(&self, template: &Template) -> bool {
+        let named = template.spec().map_or("", |spec| spec.node_name.as_str());
+        named.is_empty() || named == self.name()
+    }
+
+    #[inline]
+    pub fn misfit(&self, template: &Template, pinned: Option<&str>) -> Option<Misfit> {
+        // A pinned pod may use a cordoned node, like a DaemonSet's pods in Kubernetes.
+        let counts = |misfit: &Misfit| pinned.is_none() || *misfit != Misfit::Cordoned;
+        let mut misfits = RULES.iter().filter_map(|misfit| misfit(self, template));
+        misfits.find(counts)
+    }
+
+    /// Whether it may fit a pod that it rejected before.
+    pub fn is_better_than(&self, before: &Slot) -> bool {
+        let more = self.free_cpu() > before.free_cpu()
+            || self.free_memory() > before.free_memory()
+            || self.free_storage() > before.free_storage()
+            || self.free_pods() > before.free_pods();
+        let open = (self.ready && !before.ready)
+            || (before.cordoned && !self.cordoned)
+            || (before.cut_off && !self.cut_off)
+            || (!before.pressure.is_none() && self.pressure != before.pressure);
+        let other = self.level > before.level || self.by_address != before.by_address;
+        let is_other_node = !Arc::ptr_eq(&self.node, &before.node);
+        let marks = is_other_node
+            && (self.labels() != before.labels()
+                || self.taints() != before.taints()
+                || self.allocatable() != before.allocatable());
+        more || open || other || marks || before.has_more_room_with(&self.load)
+    }
+}
