@@ -1,7 +1,7 @@
-//! HorizontalPodAutoscalers: how many replicas there are to be, by what pods use.
+//! The HorizontalPodAutoscaler: computes replica counts from pods' resource usage.
 //!
-//! What pods use is in no log and in no state: the leader asks for it every 15 seconds and decides here, as a pure function of the
-//! state, of those figures and of what it wished before. That is the leader's memory; another one begins with what there is.
+//! Usage is not replicated. The leader queries it every 15 seconds, and decides as a pure function of the state, the usage and its earlier
+//! recommendations. Those are kept only in its memory; a new leader starts from the current replica count.
 
 mod metric;
 mod pace;
@@ -15,34 +15,34 @@ use proto::v1::{
     Condition, Event, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec, HorizontalPodAutoscalerStatus,
     MetricSpec, MetricStatus, MetricValueStatus, ObjectMeta, ResourceMetricStatus,
 };
-
-use self::metric::Pod;
-use self::pace::{History, Paced};
-use crate::controllers::{set_status, unchanged};
 use state::State;
 use state::conditions;
 use state::event::Subject;
 use state::key::ObjectKey;
 use state::record::{Record, timestamp};
 
-/// What was measured is written again after this time, where nothing else has changed.
+use self::metric::Pod;
+use self::pace::{History, Paced};
+use crate::controllers::{set_status, unchanged};
+
+/// The shortest interval between status updates that change only the metrics.
 const TOLD_MS: i64 = 60_000;
 
-/// What a container uses.
+/// The resource usage of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figure {
-    /// Its name.
+    /// The container's name.
     pub container: String,
-    /// Microseconds of processor time in a second.
+    /// Microseconds of CPU time per second.
     pub cpu: u64,
-    /// Bytes.
+    /// Memory, in bytes.
     pub memory: u64,
 }
 
-/// What pods use, by uid.
+/// The usage of each pod's containers, by pod uid.
 pub type Figures = BTreeMap<String, Vec<Figure>>;
 
-/// What the leader knows of autoscalers from one look to the next.
+/// The leader's memory of all autoscalers between evaluations.
 #[derive(Clone, Debug, Default)]
 pub struct Autoscalers {
     known: BTreeMap<ObjectKey, Known>,
@@ -52,35 +52,35 @@ pub struct Autoscalers {
 struct Known {
     uid: String,
     history: History,
-    /// When its status was written last, in milliseconds.
+    /// When its status was last written, in milliseconds since 1970.
     told: i64,
 }
 
-/// What is to be done for one autoscaler, if all is as it was.
+/// The scaling and status update for one autoscaler.
 #[derive(Clone, Debug)]
 pub struct Decision {
-    /// To propose.
+    /// The transaction to propose. Its preconditions require unchanged objects.
     pub transaction: Transaction,
-    /// What people are told of it.
+    /// The events to record once it is applied.
     pub events: Vec<Event>,
     key: ObjectKey,
-    /// By how many replicas more, or less.
+    /// The change of the replica count.
     change: i32,
 }
 
-/// What something is scaled from and to.
+/// The result of evaluating one autoscaler.
 struct Outcome {
     current: i32,
     replicas: i32,
-    /// None: nothing was wished for.
+    /// The recommendation from the metrics, if there is one.
     wish: Option<i32>,
     metrics: Vec<MetricStatus>,
     conditions: Vec<Condition>,
-    /// Why it is another number.
+    /// The reason for rescaling.
     cause: String,
 }
 
-/// An autoscaler that there is, and what it scales.
+/// One evaluation of an autoscaler.
 struct Turn<'a> {
     state: &'a State,
     meta: &'a ObjectMeta,
@@ -89,14 +89,14 @@ struct Turn<'a> {
     now: i64,
 }
 
-/// Every autoscaler that is not on its way out.
+/// Returns all autoscalers that are not terminating.
 fn all(state: &State) -> impl Iterator<Item = (&ObjectKey, &HorizontalPodAutoscaler)> {
     let all = state.entries(Kind::HorizontalPodAutoscaler, None, None);
     all.filter(|(_, record)| !record.deleting())
         .filter_map(|(key, record)| Some((key, record.typed()?)))
 }
 
-/// What an autoscaler scales, if that is there.
+/// Resolves an autoscaler's `scaleTargetRef`.
 fn target<'a>(
     state: &'a State,
     namespace: &str,
@@ -110,7 +110,7 @@ fn target<'a>(
     }
 }
 
-/// The pods that count for something that has replicas, also by ReplicaSets of its own.
+/// Returns the active pods of a workload, including those of its ReplicaSets.
 fn pods<'a>(state: &'a State, uid: &str) -> Vec<(&'a ObjectKey, &'a Record)> {
     let mut found = Vec::new();
     for (key, record) in state.owned(uid) {
@@ -124,7 +124,7 @@ fn pods<'a>(state: &'a State, uid: &str) -> Vec<(&'a ObjectKey, &'a Record)> {
     found
 }
 
-/// Uids of the pods whose use autoscalers ask for; none where there are no autoscalers.
+/// Returns the uids of the pods whose usage the autoscalers need.
 pub fn measured(state: &State) -> Vec<String> {
     let mut uids = Vec::new();
     for (key, autoscaler) in all(state) {
@@ -140,7 +140,7 @@ pub fn measured(state: &State) -> Vec<String> {
 }
 
 impl Autoscalers {
-    /// What is to be done for each autoscaler; nothing for those where all is as it should be.
+    /// Returns a decision for each autoscaler that needs to scale or to update its status.
     pub fn decide(&mut self, state: &State, figures: &Figures, now: i64) -> Vec<Decision> {
         let mut sharing: BTreeMap<ObjectKey, u32> = BTreeMap::new();
         for (key, autoscaler) in all(state) {
@@ -170,7 +170,7 @@ impl Autoscalers {
         looked.collect()
     }
 
-    /// A decision was carried out.
+    /// Records that a decision was applied.
     pub fn done(&mut self, decision: &Decision, now: i64) {
         if let Some(known) = self.known.get_mut(&decision.key) {
             known.history.note(now, None, decision.change);
@@ -244,7 +244,7 @@ impl Turn<'_> {
         })
     }
 
-    /// All stays as it is, for a reason.
+    /// Keeps the replica count and reports the reason.
     fn nothing(&self, there: &HorizontalPodAutoscalerStatus, why: Condition) -> Outcome {
         Outcome {
             current: there.current_replicas,
@@ -317,7 +317,7 @@ impl Turn<'_> {
             }
         }
         let (wish, by) = match (wish, failed) {
-            // One that fails may ask for more than the others: it forbids to shrink.
+            // A failed metric might recommend more than the others, so it prevents scaling down.
             (Some((wish, by)), Some(_)) if wish >= current => (wish, by),
             (Some(wished), None) => wished,
             (_, failed) => {
@@ -388,7 +388,7 @@ impl Turn<'_> {
             let message = format!("New size: {}; reason: {}", outcome.replicas, outcome.cause);
             events.push(subject.normal("SuccessfulRescale", message).into());
         }
-        // Once, not every 15 seconds.
+        // Warn only when the reason changes, not at every evaluation.
         for kind in ["AbleToScale", "ScalingActive"] {
             let now = conditions::get(&status.conditions, kind).filter(|it| it.status == "False");
             let before = conditions::get(&there.conditions, kind);
@@ -403,7 +403,7 @@ impl Turn<'_> {
     }
 }
 
-/// What is said of how fast it goes.
+/// Returns the `AbleToScale` and `ScalingLimited` conditions.
 fn paces(paced: Paced, is_up: bool) -> [Condition; 2] {
     let able = match (paced.is_held, is_up) {
         (true, true) => (
@@ -438,7 +438,7 @@ fn condition(kind: &str, holds: bool, reason: &str, message: &str) -> Condition 
     }
 }
 
-/// In Kubernetes' words.
+/// Describes a metric in Kubernetes' wording.
 fn called(spec: &MetricSpec) -> String {
     let Some(source) = source(spec) else {
         return String::new();
@@ -472,15 +472,14 @@ fn metric_status(spec: &MetricSpec, value: MetricValueStatus) -> MetricStatus {
     }
 }
 
-/// Whether a status is worth an entry in the log: figures alone are only once in a while, and where they have moved by more than a
-/// twentieth of what is wanted.
+/// Whether a status is worth a log entry. A change of only the metrics is written if `is_due` and if it exceeds 5 % of the target.
 fn is_news(
     there: &HorizontalPodAutoscalerStatus,
     new: &HorizontalPodAutoscalerStatus,
     spec: &HorizontalPodAutoscalerSpec,
     is_due: bool,
 ) -> bool {
-    // What a condition says beside its reason may have figures too.
+    // Ignore messages, which may contain changing numbers.
     let conditions = |status: &HorizontalPodAutoscalerStatus| -> Vec<_> {
         let all = status.conditions.iter();
         all.map(|it| (it.r#type.clone(), it.status.clone(), it.reason.clone()))
@@ -522,7 +521,7 @@ fn is_news(
         })
 }
 
-/// Percent, or thousandths of what is used.
+/// Returns the utilization in percent, or else the average value in thousandths.
 fn figure(value: &MetricValueStatus) -> Option<i64> {
     let amount = || Some(quantity::of(value.average_value.as_ref()?).ok()?.cpu_millis());
     value.average_utilization.map(i64::from).or_else(amount)

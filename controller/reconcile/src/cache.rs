@@ -2,12 +2,12 @@
 //! reconcile costs in proportion to the change. It is pure, derived only from the state, and not part of snapshots.
 //!
 //! ```text
-//! Board::of(state)          a new leader: every object is due
-//! follow(change)            updates the counts and queues the affected objects
-//! hear(world)               the same for node leases
-//! next(state, now)          reconciles the due objects or schedules pods, alternately
-//! refused(batch, now)       retries the batch's objects with backoff, each in commands of its own
-//! due()                     the time of the next call
+//! from_state(state)            a new leader: every object is due
+//! observe(change)              updates the counts and queues the affected objects
+//! update_liveness(liveness)    the same for node leases
+//! next_batches(state, now)     reconciles the due objects or schedules pods, alternately
+//! record_failure(batch, now)   retries the batch's objects with backoff, each in commands of its own
+//! next_due()                   the time of the next call
 //! ```
 //!
 //! Invariant (`tests/state/board.rs`): an incrementally updated board equals a new one, and if nothing is due, a full reconcile
@@ -31,6 +31,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use model::Kind;
 use smol_str::SmolStr;
+use state::State;
+use state::key::ObjectKey;
+use state::record::Record;
 
 use self::batch::{Batches, Origin};
 use self::classes::{Classes, Fixed};
@@ -42,9 +45,6 @@ use self::retries::Retries;
 use crate::controllers::{self, LOOPS, Lease, Look, Replacement, View};
 use crate::scheduler::Fleet;
 use crate::scheduler::preempt::Loads;
-use state::State;
-use state::key::ObjectKey;
-use state::record::Record;
 
 /// After a write for an object, changes that only affect its counts wait this long, so one status update covers hundreds of pods.
 const GATHER_MS: i64 = 100;
@@ -67,7 +67,11 @@ impl World {
     }
 }
 
-/// See the module.
+/// The leader's incremental reconciler: a cache derived from the state, a work queue and the scheduler's queue.
+///
+/// Pass it every change with [`Board::follow`] and the node leases with [`Board::hear`]. Call [`Board::next`] at the time that
+/// [`Board::due`] returns, and report rejected batches with [`Board::refused`]. A caller that has missed a change must build a new one with
+/// [`Board::of`].
 #[derive(Clone, Debug, Default)]
 pub struct Board {
     /// The revision of the last change that was followed.
@@ -104,7 +108,7 @@ pub struct Board {
 }
 
 impl Board {
-    /// Builds the board for a state, with every object due.
+    /// Builds the reconciler for a state, with every object due.
     pub fn of(state: &State) -> Board {
         let mut board = Board {
             revision: state.revision(),
@@ -194,7 +198,7 @@ impl Board {
     }
 
     /// Returns the batches to propose, in order. Reconcilers and the scheduler alternate, because each depends on the other's results.
-    /// `state` must have this board's revision. An empty result means that nothing is due.
+    /// `state` must have the last observed revision. An empty result means that nothing is due.
     pub fn next(&mut self, state: &State, now: i64) -> Vec<Batch> {
         for _ in 0..2 {
             let is_placing = self.is_placing_next;
@@ -211,7 +215,7 @@ impl Board {
         Vec::new()
     }
 
-    /// Reconciles the due objects. New pods may be scheduled in the same step (`births`).
+    /// Reconciles the due objects. New pods may be scheduled in the same step.
     pub fn plan(&mut self, state: &State, now: i64) -> Vec<Batch> {
         self.take_in(state, now);
         let due = self.take_due(now);
@@ -318,7 +322,7 @@ impl Board {
         due
     }
 
-    /// Returns the part that differs from a new board for this state, if any.
+    /// Returns the part that differs from a newly built cache for this state, if any.
     pub fn differs(&self, state: &State) -> Option<&'static str> {
         let [one, other] = [self.clone(), Board::of(state)].map(|mut board| {
             board.take_in(state, self.now);

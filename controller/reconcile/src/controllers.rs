@@ -3,11 +3,11 @@
 //! state produces no step.
 //!
 //! **To add a reconciler**, with DaemonSets as the example:
-//! 1. Write `loops/daemon_set.rs` with `pub(super) fn look(view: &View, key: &ObjectKey) -> Look`. The object may be deleted.
+//! 1. Write `controllers/daemon_set.rs` with `pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult`. The object may be deleted.
 //! 2. Add it to [`LOOPS`]. It then runs when the object, one of its dependents or the counts of its pods change.
 //! 3. Count pods with [`View::classes`], whose cost does not depend on the number of pods.
-//! 4. Set [`Look::again`] for timers, and add other triggers to `board/news.rs`.
-//! 5. `tests/state/board.rs` compares the result with a full reconcile: add the kind to its random steps (`board/incident.rs`).
+//! 4. Set [`Look::again`] for timers, and add other triggers to `cache/triggers.rs`.
+//! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps (`incremental/incident.rs`).
 
 mod budget;
 mod cron_job;
@@ -43,14 +43,14 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{DeleteOp, Key, Precondition, Put, SetStatus};
 use proto::v1::Object;
-
-use crate::cache::classes::{Class, Classes};
-use crate::cache::retries::Retries;
-use crate::scheduler::Fleet;
 use state::State;
 use state::event::Notice;
 use state::key::ObjectKey;
 use state::record::Template;
+
+use crate::cache::classes::{Class, Classes};
+use crate::cache::retries::Retries;
+use crate::scheduler::Fleet;
 
 /// Operations per command: log entries stay small, and a conflict rejects little work.
 pub(crate) const BATCH_MAX: usize = 500;
@@ -94,7 +94,7 @@ pub(crate) const LOOPS: &[Loop] = &[
         look: encryption::look,
     },
     Loop {
-        kinds: &[], // of every kind
+        kinds: &[], // all kinds
         look: garbage::look,
     },
     Loop {
@@ -157,7 +157,7 @@ pub(crate) fn is_watched(kind: Kind) -> bool {
 /// The input of a reconciler.
 pub(crate) struct View<'a> {
     pub(crate) state: &'a State,
-    /// Sums of the pods.
+    /// The pod counts.
     pub(crate) classes: &'a Classes,
     /// Every node.
     pub(crate) nodes: &'a Fleet,

@@ -22,14 +22,14 @@ pub(crate) use reason::{REASON_MS, Said, say, summary};
 
 use model::Kind;
 use proto::state::v1::Key;
-
-use crate::cache::classes::{Classes, Shape};
-use reason::Reasons;
 use state::State;
 use state::fit::Slot;
 use state::key::ObjectKey;
 use state::record::Template;
 use state::storage::{Reach, listed};
+
+use crate::cache::classes::{Classes, Shape};
+use reason::Reasons;
 
 /// The reason why a group of nodes rejects a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,15 +91,14 @@ pub(crate) fn told_of_claims<'a>(
     if let Some(node) = pinned.filter(|node| !only.nodes.contains(*node)) {
         let there = listed(&only.nodes);
         return alone(format!(
-            "the pod is for node {node}, and the data of pvc/{} are on {there}",
+            "the pod is pinned to node {node}, and the data of pvc/{} are on {there}",
             only.claim
         ));
     }
     let mut there = nodes.filter(|(name, _)| only.nodes.contains(*name)).peekable();
     if there.peek().is_none() {
         return alone(format!(
-            "the data of pvc/{} are on {}, which is no node of the cluster any more: let it join again, or give them up and delete \
-             the claim",
+            "the data of pvc/{} are on {}, which is no longer a node of the cluster: join it again, or delete the claim and lose the data",
             only.claim,
             listed(&only.nodes)
         ));

@@ -1,5 +1,5 @@
-//! What is taken, as every manifest of Kubernetes is, and does less here than there: nothing refuses it and nothing fails, so
-//! whoever applies it is told.
+//! Warnings for applied objects that Kubernetes accepts and that have less effect in Bulkhead. Nothing rejects such an object and nothing
+//! fails later, so the warning is the user's only notice.
 
 mod ingress;
 mod pod_spec;
@@ -23,28 +23,28 @@ use crate::rbac::{self, Access, Who};
 use crate::record::{Record, controller};
 use crate::store::State;
 
-/// Advice on one request; whoever has so much wrong begins with these.
+/// Most warnings for one request.
 const ADVICE_MAX: usize = 100;
-/// Names that are told one by one.
+/// Most names that a warning lists.
 const NAMES_MAX: usize = 5;
 
-/// Whether people write objects of this kind to have pods made.
+/// Whether users apply objects of this kind to create pods.
 fn is_workload(kind: Kind) -> bool {
     kind.makes_pods() && kind.applicable()
 }
 
-/// What becomes of one object.
+/// A warning about one applied object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advice {
-    /// Its place among those that were applied.
+    /// The object's index in the request.
     pub item: usize,
-    /// Path of the field that it is about.
+    /// The path of the field.
     pub path: String,
-    /// What it does, and what to write.
+    /// The problem and its fix.
     pub message: String,
 }
 
-/// About objects that were just applied, in the state that has them. `who` is told of no others than they may see.
+/// Returns the warnings for objects that were just applied to `state`. A warning names only objects that `who` may read.
 pub fn on(state: &State, who: &Who, applied: &[Option<&Object>]) -> Vec<Advice> {
     let keys = applied.iter().flatten().copied().filter_map(ObjectKey::of);
     let look = Look {
@@ -62,15 +62,15 @@ pub fn on(state: &State, who: &Who, applied: &[Option<&Object>]) -> Vec<Advice> 
     each.take(ADVICE_MAX).collect()
 }
 
-/// About the pods of manifests where no cluster is asked, by the accounts, roles and bindings beside them.
+/// Returns the warnings for the workloads in manifests without a cluster, using the ServiceAccounts, roles and bindings among them.
 pub fn among(manifests: &[Object]) -> Vec<Advice> {
     let mut state = State::new();
-    state.level = SCHEMA_LEVEL; // a cluster that is all of this version
+    state.level = SCHEMA_LEVEL; // as in a fully upgraded cluster
     let known = defaults::objects().iter().chain(manifests);
     for (number, object) in known.enumerate() {
         if let Some(key) = ObjectKey::of(object).filter(|key| key.kind != Kind::Pod) {
             let mut object = object.clone();
-            object::meta_mut(&mut object).uid = number.to_string(); // each has its own
+            object::meta_mut(&mut object).uid = number.to_string(); // uids must be unique
             state.insert(key, Record::Whole(Arc::new(object)));
         }
     }
@@ -88,7 +88,7 @@ pub fn among(manifests: &[Object]) -> Vec<Advice> {
     )
 }
 
-/// What the pods of a workload are like.
+/// Returns the pod spec of a workload's template.
 fn spec_of_pods(object: &Object) -> Option<PodSpec> {
     let mut object = object.clone();
     PodTemplate::from(object::pods(&mut object)?.template.take()?).spec
@@ -97,16 +97,16 @@ fn spec_of_pods(object: &Object) -> Option<PodSpec> {
 /// A service account: namespace and name.
 type Account<'a> = (&'a str, &'a str);
 
-/// Which service accounts have a role, each with a binding that gives it one.
+/// The service accounts that have a role, each with one binding that grants it.
 #[derive(Default)]
 struct Rights<'a> {
     accounts: BTreeMap<Account<'a>, &'a ObjectKey>,
-    /// Those of whole namespaces; under the empty name those of all.
+    /// Bindings for all accounts of a namespace; the empty name stands for all namespaces.
     groups: BTreeMap<&'a str, &'a ObjectKey>,
 }
 
 impl<'a> Rights<'a> {
-    /// One walk over all bindings, where anything was applied that these matter to.
+    /// Scans all bindings once, unless no applied object can be affected by them.
     fn of(state: &'a State, applied: &[Option<&Object>]) -> Rights<'a> {
         let mut rights = Rights::default();
         let matters = |kind: Kind| {
@@ -160,7 +160,7 @@ fn bindings(state: &State) -> impl Iterator<Item = (&ObjectKey, &RoleRef, &[Subj
     })
 }
 
-/// The service account that a subject is.
+/// Returns the service account that a subject names.
 fn account(subject: &Subject) -> Option<Account<'_>> {
     match subject.kind.as_str() {
         "ServiceAccount" => Some((&subject.namespace, &subject.name)),
@@ -169,7 +169,7 @@ fn account(subject: &Subject) -> Option<Account<'_>> {
     }
 }
 
-/// The namespace whose accounts a subject is; empty: all accounts.
+/// Returns the namespace whose service accounts a group subject names; empty for all namespaces.
 fn namespace_of_accounts(subject: &Subject) -> Option<&str> {
     let group = subject
         .name
@@ -184,7 +184,7 @@ fn namespace_of_accounts(subject: &Subject) -> Option<&str> {
 struct Look<'a> {
     state: &'a State,
     who: &'a Who,
-    /// What was applied in one request.
+    /// The objects of the request.
     together: BTreeSet<ObjectKey>,
     rights: Rights<'a>,
 }
@@ -194,7 +194,10 @@ type Said = (String, String);
 impl Look<'_> {
     fn at(&self, object: &Object) -> Vec<Said> {
         if let Some(why) = object::try_kind(object).and_then(|kind| kind.about().idle) {
-            return vec![("kind".to_owned(), format!("is kept and does nothing yet: {why}"))];
+            return vec![(
+                "kind".to_owned(),
+                format!("is stored but has no effect yet: {why}"),
+            )];
         }
         let mut said = storage::said(self.state, object);
         said.extend(replicas::said(self.state, object));
@@ -233,31 +236,31 @@ impl Look<'_> {
         said.into_iter().flatten().collect()
     }
 
-    /// Whoever names a class counts on its pods being there when others can't be.
+    /// Warns about a missing PriorityClass, which blocks the creation of pods.
     fn priority(&self, path: &str, spec: &PodSpec) -> Option<Said> {
         let name = spec.priority_class_name.as_str();
         if name.is_empty() {
             return None;
         }
-        // Only a cluster knows which there are.
+        // Without a cluster, the existing classes are unknown.
         if self.state.settings().is_none() || self.state.priority_class(name).is_some() {
             return None;
         }
-        let message = format!("there is no priority class {name}: no pod is made until there is one");
+        let message = format!("there is no priority class {name}: no pod is created until it exists");
         Some((format!("{path}.priorityClassName"), message))
     }
 
-    /// A pod that names no account gets a token only where it or that account says so.
+    /// Warns about a pod whose service account has permissions but that gets no token.
     fn no_token(&self, namespace: &str, path: &str, spec: &PodSpec) -> Option<Said> {
         let (account, binding) = self.unused_rights(namespace, spec)?;
         let message = format!(
-            "runs as the service account {account}, which has rights ({binding}), and gets no token to use them, unlike in \
-             Kubernetes: write automountServiceAccountToken: true if it needs one, else false"
+            "runs as the service account {account}, which has permissions ({binding}), and gets no token to use them, unlike in \
+             Kubernetes: set automountServiceAccountToken: true if it needs one, otherwise false"
         );
         Some((format!("{path}.serviceAccountName"), message))
     }
 
-    /// The account that has rights which the pod can't use, and what gives it some.
+    /// Returns the pod's service account and one of its bindings, if the pod has no token to use them.
     fn unused_rights<'s>(&self, namespace: &str, spec: &'s PodSpec) -> Option<(&'s str, &ObjectKey)> {
         let name = match spec.service_account_name.as_str() {
             "" => SERVICE_ACCOUNT,
@@ -271,7 +274,7 @@ impl Look<'_> {
         Some((name, self.rights.given_to((namespace, name))?))
     }
 
-    /// The same of what was applied before the rights of its account.
+    /// Like `no_token`, for workloads that were applied before their account received permissions.
     fn without_token(&self, accounts: &[Account<'_>], path: &str) -> Option<Said> {
         let accounts: BTreeSet<_> = accounts.iter().collect();
         let workloads = accounts.into_iter().flat_map(|(namespace, name)| {
@@ -295,13 +298,13 @@ impl Look<'_> {
             .collect();
         let which = listed(&names)?;
         let message = format!(
-            "these get no token to use the rights, unlike in Kubernetes: {which}; write automountServiceAccountToken: true there \
-             or in the service account if they need one, else false"
+            "these workloads get no token to use the permissions, unlike in Kubernetes: {which}; set automountServiceAccountToken: true \
+             in them or in the service account if they need one, otherwise false"
         );
         Some((path.to_owned(), message))
     }
 
-    /// Whether it runs as this account, with rights that it can't use.
+    /// Whether the workload runs as this account and has no token for its permissions.
     fn runs_as(&self, key: &ObjectKey, account: &str) -> bool {
         let is_it = |spec: &PodSpec| {
             let unused = self.unused_rights(key.namespace(), spec);
@@ -324,9 +327,9 @@ impl Look<'_> {
             return Vec::new();
         };
         if rbac::rules_of(self.state, &object::meta(object).namespace, role).is_none() {
-            // Kubernetes takes it in silence too, but has roles of its own that are not here, as system:auth-delegator.
+            // Kubernetes accepts this silently, but it has built-in roles that Bulkhead lacks, such as system:auth-delegator.
             let message = format!(
-                "there is no {} {}: this gives nothing until there is one",
+                "there is no {} {}: the binding grants nothing until it exists",
                 role.kind, role.name
             );
             return vec![("roleRef.name".to_owned(), message)];
@@ -345,7 +348,7 @@ impl Look<'_> {
                 .collect();
             let nothing: Vec<String> = nothing.into_iter().collect();
             said.extend(listed(&nothing).map(|nothing| {
-                let message = format!("gives nothing of {nothing}: Bulkhead has no such resources");
+                let message = format!("grants nothing for {nothing}: Bulkhead has no such resources");
                 ("rules".to_owned(), message)
             }));
         }
@@ -364,7 +367,7 @@ impl Look<'_> {
     }
 }
 
-/// What a rule names that there is not here, as `leases.coordination.k8s.io`.
+/// Returns the resources of a rule that Bulkhead does not have, such as `leases.coordination.k8s.io`.
 fn without_effect(rule: &PolicyRule) -> Vec<String> {
     let is_here = |group: &str, resource: &str| {
         let kind = |kind: &Kind| kind.plural() == resource && (kind.group() == group || group == "*");
@@ -381,7 +384,7 @@ fn without_effect(rule: &PolicyRule) -> Vec<String> {
             group => names.push(format!("{resource}.{group}")),
         }
     }
-    // Of Kubernetes' API; `*` is said by whoever may do everything.
+    // Non-resource URLs belong to Kubernetes' API. `*` is normal in an administrator's role.
     names.extend(
         rule.non_resource_ur_ls
             .iter()
@@ -391,7 +394,7 @@ fn without_effect(rule: &PolicyRule) -> Vec<String> {
     names
 }
 
-/// `a, b and 3 more`; none: there is nothing to tell.
+/// Formats names as `a, b and 3 more`; `None` if there are none.
 fn listed(names: &[String]) -> Option<String> {
     let shown = names.get(..names.len().min(NAMES_MAX))?.join(", ");
     match names.len().saturating_sub(NAMES_MAX) {

@@ -184,7 +184,7 @@ impl State {
                 Some(savepoint) => savepoint.restore(self),
                 None => assert!(
                     outcome.changes.is_empty(),
-                    "what is never half done is refused first"
+                    "a command without a savepoint was rejected after a change"
                 ),
             }
             outcome.changes.clear();
@@ -274,8 +274,8 @@ impl Trial {
                 self.label_nodes();
                 Ok(())
             }
-            Some(Body::Batch(_)) => refuse(Reason::Invalid, "a batch is carried out command by command"),
-            None => refuse(Reason::Invalid, "the command says nothing"),
+            Some(Body::Batch(_)) => refuse(Reason::Invalid, "a batch must be applied one command at a time"),
+            None => refuse(Reason::Invalid, "the command is empty"),
         }
     }
 
@@ -386,7 +386,7 @@ impl Trial {
         if !uid.is_empty() && record.uid() != uid {
             return refuse(
                 Reason::Conflict,
-                format!("{key} is another one: its uid is {}", record.uid()),
+                format!("{key} is a different object: its uid is {}", record.uid()),
             );
         }
         Ok(record.clone())

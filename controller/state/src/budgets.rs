@@ -185,7 +185,11 @@ pub struct Kept {
 impl std::fmt::Display for Kept {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = Kind::PodDisruptionBudget.singular();
-        write!(f, "{kind}/{} keeps it: {}", self.budget.name, self.reason)
+        write!(
+            f,
+            "{kind}/{} blocks the eviction: {}",
+            self.budget.name, self.reason
+        )
     }
 }
 
@@ -331,11 +335,11 @@ fn reason(spec: &PodDisruptionBudgetSpec, standing: Standing, is_ready: bool) ->
     } = standing;
     let mut text = format!("{healthy} of {replicas} pods are ready, and {desired} have to be ({field})");
     if standing.is_never_met() {
-        text.push_str(", so it never lets one go");
+        text.push_str(", so it never allows an eviction");
     }
     if !is_ready {
         text.push_str(
-            "; the pod is not ready itself: unhealthyPodEvictionPolicy: AlwaysAllow lets such pods go",
+            "; the pod is not ready itself: unhealthyPodEvictionPolicy: AlwaysAllow allows evicting such pods",
         );
     }
     text

@@ -1,7 +1,7 @@
-//! Where each object is, by its uid.
+//! The index from uids to object keys.
 //!
-//! Uids are scattered, so each new pod is put into a part of this tree that no cache has. The tree has nothing but their first bytes and
-//! a pointer: a search reads a fifth of the memory, and an insertion moves as little.
+//! Uids are random, so each insertion touches a part of the tree that is not in the CPU cache. The tree therefore stores only a uid's first
+//! bytes and a pointer: a search reads, and an insertion moves, a fifth of the memory.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -32,12 +32,12 @@ impl ByUid {
         self.0.contains_key(uid)
     }
 
-    /// Of a uid that is not in here.
+    /// The uid must not be in the index.
     pub(crate) fn insert(&mut self, uid: Arc<str>, key: ObjectKey) {
         self.0.insert(Entry(Arc::new((uid, key))), ());
     }
 
-    /// The uid as it was stored.
+    /// Removes an entry and returns its stored uid.
     pub(crate) fn remove(&mut self, uid: &str) -> Option<Arc<str>> {
         self.0.remove(uid).map(|entry| entry.0.0.clone())
     }

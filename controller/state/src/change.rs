@@ -62,13 +62,20 @@ pub struct Change {
 
 /// The old and new value of a change; `None` where the object does not exist.
 pub enum Sides<'a> {
+    /// A pod, in its compact form.
     Pod {
+        /// The pod's key.
         key: &'a ObjectKey,
+        /// The old value.
         before: Option<&'a PodRecord>,
+        /// The new value.
         after: Option<&'a PodRecord>,
     },
+    /// An object of any other kind.
     Whole {
+        /// The old value.
         before: Option<&'a Object>,
+        /// The new value.
         after: Option<&'a Object>,
     },
 }

@@ -1,25 +1,25 @@
-//! Ranges of pod addresses, one a node.
+//! Allocates one pod CIDR to each node.
 
 use std::net::Ipv4Addr;
 
 use proto::state::v1::ClusterSettings;
 
-/// Prefix length of a node's range when the settings do not say.
+/// The default prefix length of a node's pod CIDR.
 const NODE_PREFIX: u32 = 24;
-/// A node's range needs a network, a gateway and a broadcast address and some pods.
+/// A node's CIDR needs network, gateway and broadcast addresses, and some for pods.
 const NODE_PREFIX_MAX: u32 = 28;
 
-/// How the cluster's range is cut.
+/// The division of the cluster's pod CIDR into node CIDRs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ranges {
     base: u32,
     node_prefix: u32,
-    /// How many there are.
+    /// The number of node CIDRs.
     count: u64,
 }
 
 impl Ranges {
-    /// Err: what is wrong with the settings.
+    /// The error explains why the settings are invalid.
     pub(crate) fn of(settings: &ClusterSettings) -> Result<Ranges, String> {
         let text = &settings.pod_cidr;
         let Some((base, prefix)) = parse(text) else {
@@ -42,7 +42,7 @@ impl Ranges {
         })
     }
 
-    /// The first range that is not taken; `None` when all are. `taken`: first addresses, in ascending order.
+    /// Returns the first free CIDR; `None` if all are taken. `taken`: their first addresses, in ascending order.
     pub(crate) fn free(&self, taken: impl Iterator<Item = u32>) -> Option<String> {
         let mut free = 0;
         for place in taken.filter_map(|address| self.place(address)) {
@@ -54,14 +54,14 @@ impl Ranges {
         (free < self.count).then(|| self.at(free))
     }
 
-    /// Whether this is one of them.
+    /// Whether this is one of the node CIDRs.
     pub(crate) fn has(&self, text: &str) -> bool {
         let place = first_address(text).and_then(|address| self.place(address));
         place.is_some_and(|place| self.at(place) == text)
     }
 
     fn at(&self, place: u64) -> String {
-        // Fits: `place` is below `count`, and the whole lies in 32 bits.
+        // Cannot overflow: `place` is below `count`, and the cluster's CIDR lies within 32 bits.
         let address = u64::from(self.base) + (place << (32 - self.node_prefix));
         let address = Ipv4Addr::from(u32::try_from(address).unwrap_or(u32::MAX));
         format!("{address}/{}", self.node_prefix)
@@ -73,12 +73,12 @@ impl Ranges {
     }
 }
 
-/// Where a range begins; `None` for what is none.
+/// Returns the first address of a CIDR; `None` if it is invalid.
 pub(crate) fn first_address(range: &str) -> Option<u32> {
     parse(range).map(|(address, _)| address)
 }
 
-/// Address and prefix length of an IPv4 network; prefix 0 is refused with the rest.
+/// Parses an IPv4 network into address and prefix length. Prefix length 0 is rejected.
 pub(crate) fn parse(text: &str) -> Option<(u32, u32)> {
     let (address, prefix) = text.split_once('/')?;
     let address = u32::from(address.parse::<Ipv4Addr>().ok()?);

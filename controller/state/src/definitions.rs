@@ -1,4 +1,4 @@
-//! Kinds that programs bring along: which there are, whose names they may have, and the objects of each.
+//! CustomResourceDefinitions: their index, name conflicts and custom resources.
 
 use model::custom::{self, Definition, Definitions, ESTABLISHED, NAMES_ACCEPTED};
 use model::{Kind, object};
@@ -11,7 +11,7 @@ use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::store::State;
 
-/// Keeps what is known of all definitions true to the records.
+/// Updates the index after an object was created, changed or removed.
 pub(crate) fn exchange(definitions: &mut Definitions, key: &ObjectKey, new: Option<&Record>) {
     if key.kind != Kind::CustomResourceDefinition {
         return;
@@ -23,7 +23,7 @@ pub(crate) fn exchange(definitions: &mut Definitions, key: &ObjectKey, new: Opti
     definitions.put(key.name(), definition);
 }
 
-/// Says of a definition that is written whether it has its names. It is there from then on.
+/// Sets the `NamesAccepted` and `Established` conditions of a CRD that is being written.
 pub(crate) fn accept(state: &State, object: &mut Object, time: &Timestamp) {
     let name = object::meta(object).name.clone();
     let Some(Any::CustomResourceDefinition(definition)) = &mut object.object else {
@@ -39,7 +39,7 @@ pub(crate) fn accept(state: &State, object: &mut Object, time: &Timestamp) {
         message: conflict.clone().unwrap_or_else(|| message.to_owned()),
         ..Condition::default()
     };
-    // In Kubernetes' words (apiextensions-apiserver, pkg/controller/{status,establish}).
+    // Reasons and messages as in Kubernetes (apiextensions-apiserver, pkg/controller/{status,establish}).
     let new = [
         condition(
             NAMES_ACCEPTED,
@@ -63,7 +63,7 @@ pub(crate) fn accept(state: &State, object: &mut Object, time: &Timestamp) {
     }
 }
 
-/// Definitions that waited for names which nobody has any more, as they are with them.
+/// Returns the updated CRDs whose name conflicts have been resolved.
 pub(crate) fn freed(state: &State, time: &Timestamp) -> Vec<(ObjectKey, Object)> {
     let all = state.entries(Kind::CustomResourceDefinition, None, None);
     let waiting = all.filter(|(key, _)| {
@@ -80,12 +80,12 @@ pub(crate) fn freed(state: &State, time: &Timestamp) -> Vec<(ObjectKey, Object)>
 }
 
 impl State {
-    /// Kinds that programs have brought along.
+    /// Returns all CustomResourceDefinitions.
     pub fn definitions(&self) -> &Definitions {
         &self.indices.definitions
     }
 
-    /// The objects of a definition.
+    /// Returns the custom resources of a CRD.
     pub fn objects_of<'a>(
         &'a self,
         definition: &'a str,
@@ -95,7 +95,7 @@ impl State {
         all.filter(move |(key, _)| custom::split(key.name()).0 == definition)
     }
 
-    /// Why an object of a program's kind can't be made.
+    /// Returns why a custom resource cannot be created, if its CRD is missing or terminating.
     pub(crate) fn lacks_definition(&self, key: &ObjectKey) -> Option<String> {
         let name = custom::split(key.name()).0;
         match self.definitions().get(name) {

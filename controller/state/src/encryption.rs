@@ -1,8 +1,7 @@
-//! How far the cluster is with encrypting what pods send to other nodes.
+//! The progress of enabling encryption for pod traffic between nodes.
 //!
-//! The namespace `kube-system` is asked for it by an annotation, and says by conditions how far it is. `loops/encryption.rs` takes one
-//! step after the other, each once all nodes have done the one before, so that no packet is lost on the way there, nor on the way
-//! back.
+//! An annotation on the `kube-system` namespace requests encryption, and the namespace's conditions report the progress. The encryption
+//! controller advances one phase at a time, after all nodes have completed the previous one, so enabling or disabling it loses no packet.
 
 use model::encryption::NAMESPACE;
 use proto::v1::{Condition, Node, NodeSystemInfo};
@@ -11,31 +10,32 @@ use crate::conditions;
 use crate::level::{ENCRYPTION, of_node};
 use crate::store::State;
 
-/// The condition that says how far it is: its reason.
+/// The condition whose reason is the current phase.
 pub const ENCRYPTED: &str = "PodTrafficEncrypted";
-/// The condition that says which keys are in use.
+/// The condition whose reason names the keys in use.
 pub const KEYS: &str = "PodTrafficKeys";
-/// Keys of a node: one to send with, and the next one.
+/// The number of keys per node: the current one and the next one.
 pub const KEYS_OF_NODE: u32 = 2;
 
-/// What nodes do.
+/// How nodes send and accept pod traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// They send as their agents are set to.
+    /// Nodes send as their agents are configured.
     #[default]
     Plain,
-    /// The same, but they have keys and know those of the others.
+    /// Like `Plain`, but nodes have keys and know each other's.
     Prepared,
-    /// They send encrypted, and take what comes in either way.
+    /// Nodes send encrypted traffic and accept both kinds.
     Switching,
-    /// They take nothing else.
+    /// Nodes accept only encrypted traffic.
     Closed,
 }
 
 impl Phase {
+    /// All phases, in order.
     pub const ALL: [Self; 4] = [Self::Plain, Self::Prepared, Self::Switching, Self::Closed];
 
-    /// The reason of the condition.
+    /// Returns the condition's reason for this phase.
     pub fn word(self) -> &'static str {
         match self {
             Self::Plain => "Waiting",
@@ -46,15 +46,17 @@ impl Phase {
     }
 }
 
-/// What the conditions say.
+/// The encryption status, parsed from the conditions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
+    /// The current phase.
     pub phase: Phase,
-    /// Which of its keys a node sends with.
+    /// The index of the key with which nodes send.
     pub key: u32,
 }
 
 impl Standing {
+    /// Parses the conditions of the `kube-system` namespace.
     pub fn of(conditions: &[Condition]) -> Self {
         let reason = |name| conditions::get(conditions, name).map(|condition| condition.reason.as_str());
         let phase = reason(ENCRYPTED);
@@ -66,7 +68,7 @@ impl Standing {
     }
 }
 
-/// The reason of the condition that says which keys are in use.
+/// Returns the reason of the [`KEYS`] condition for a key index.
 pub fn key_word(key: u32) -> &'static str {
     match key {
         0 => "First",
@@ -81,7 +83,7 @@ impl State {
     }
 }
 
-/// What a node said of itself; none before its agent has spoken.
+/// Returns the node's system info; `None` before its agent's first report.
 pub fn info(node: &Node) -> Option<&NodeSystemInfo> {
     let info = node.status.as_ref()?.node_info.as_ref()?;
     (!info.agent_version.is_empty()).then_some(info)

@@ -59,10 +59,13 @@ impl From<Notice> for Event {
 /// The object and the time of an event.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
+    /// The object's key.
     pub key: &'a ObjectKey,
+    /// Its uid.
     pub uid: &'a str,
     /// Its resourceVersion.
     pub version: &'a str,
+    /// The time, in milliseconds since 1970.
     pub now: i64,
 }
 

@@ -75,7 +75,7 @@ impl Entry {
             actor: self.actor.to_string(),
             verb: self.verb.to_string(),
             created: self.created,
-            object: form.map(|form| Object::decode(form.as_ref()).expect("it was encoded before")),
+            object: form.map(|form| Object::decode(form.as_ref()).expect("the history encoded this version")),
             said: self.said.as_ref().map(|said| LastApplies {
                 said: said::decoded(said),
             }),

@@ -1,27 +1,27 @@
-//! Names and uids that are decided without chance: from what they belong to.
+//! Deterministic names and uids, derived from a hash of their origin.
 
 use sha2::{Digest, Sha256};
 
-/// A uid from parts that are unique together.
+/// Derives a uid from parts that are unique together.
 pub fn uid(parts: &[&str]) -> String {
     model::name::uid(first(&digest(parts)))
 }
 
-/// `prefix` with a suffix of five letters and digits, cut so that it is still a name.
+/// Returns `prefix` with a suffix of five letters and digits, truncated to a valid name.
 pub fn name(prefix: &str, parts: &[&str]) -> String {
     model::name::generate(prefix, first(&digest(parts)))
 }
 
-/// Both of the same parts.
+/// Derives a name and a uid from the same parts.
 pub fn name_and_uid(prefix: &str, parts: &[&str]) -> (String, String) {
     let digest = digest(parts);
     let name = model::name::generate(prefix, first(&digest));
     (name, model::name::uid(first(&digest)))
 }
 
-/// As many as anybody wants, of one digest: no uid comes twice, a name may.
+/// Derives an endless sequence from one digest. The uids are unique, but a name may repeat.
 pub fn names_and_uids(prefix: String, parts: &[&str]) -> impl Iterator<Item = (String, String)> + use<> {
-    /// 2^128 over the golden ratio, made odd: its multiples lie evenly apart (Knuth, TAOCP 3, section 6.4).
+    /// 2^128 divided by the golden ratio, made odd, so that its multiples are evenly spaced (Knuth, TAOCP 3, section 6.4).
     const STEP: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     let begin = u128::from_be_bytes(first(&digest(parts)));
     (0..).map(move |counter| {
@@ -40,7 +40,7 @@ fn first<const N: usize>(digest: &[u8]) -> [u8; N] {
 fn digest(parts: &[&str]) -> [u8; 32] {
     let mut hasher = Sha256::new();
     for part in parts {
-        // The length first: ["ab", "c"] and ["a", "bc"] differ.
+        // The length prefix distinguishes ["ab", "c"] from ["a", "bc"].
         hasher.update((part.len() as u64).to_be_bytes());
         hasher.update(part.as_bytes());
     }

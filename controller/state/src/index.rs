@@ -83,8 +83,8 @@ impl Indices {
 }
 
 impl State {
-    /// Stores a record and returns the previous one. It bypasses validation and the revision, so only tests may call it from outside
-    /// [`State::apply`].
+    /// Stores a record and returns the previous one. It bypasses validation and does not raise the revision, so it is public only for
+    /// tests.
     #[doc(hidden)]
     pub fn insert(&mut self, key: ObjectKey, record: Record) -> Option<Record> {
         self.exchange(&key, Some(record))

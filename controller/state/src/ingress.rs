@@ -1,4 +1,4 @@
-//! Ingresses: who serves them, and who gets in their way.
+//! Which Ingresses the built-in controller serves, and their conflicts over the ingress ports 80 and 443.
 
 mod hosts;
 
@@ -47,7 +47,7 @@ impl State {
         let name = class(ingress);
         if name.is_empty() {
             return Err(
-                "it names no ingressClassName, and no class was the default when it was made".to_owned(),
+                "it names no ingressClassName, and no class was the default when it was created".to_owned(),
             );
         }
         let key = ObjectKey::new(Kind::IngressClass, "", name);
@@ -62,18 +62,18 @@ impl State {
             Some(class) => {
                 let controller = class.spec.as_ref().map_or("", |spec| &spec.controller);
                 Err(format!(
-                    "the IngressClass {name} is that of {controller}, and the nodes serve those of {CONTROLLER}"
+                    "the IngressClass {name} belongs to {controller}, and the built-in controller is {CONTROLLER}"
                 ))
             }
         }
     }
 
-    /// An Ingress that names no class gets the default one, of several the newest, as in Kubernetes.
+    /// Returns an Ingress without a class with the default class filled in. Of several defaults the newest wins, as in Kubernetes.
     pub(crate) fn with_class(&self, object: &Object) -> Option<Object> {
         let ingress = object::of::<Ingress>(object).filter(|ingress| class(ingress).is_empty())?;
         let annotations = ingress.metadata.as_ref().map(|meta| &meta.annotations);
         if annotations.is_some_and(|annotations| annotations.contains_key(CLASS)) {
-            return None; // somebody's who serves those of no class
+            return None; // the legacy annotation names a class
         }
         let classes = self.entries(Kind::IngressClass, None, None);
         let defaults = classes
@@ -86,7 +86,7 @@ impl State {
         Some(object::from(ingress))
     }
 
-    /// Who is in the way of an Ingress, or which Ingress is in that of a Service.
+    /// Returns the conflict over the ingress ports that an Ingress or a Service would cause.
     pub(crate) fn blocked(&self, object: &Object) -> Option<String> {
         match &object.object {
             Some(Any::Ingress(ingress)) if self.has_built_in_class(ingress) => {
@@ -100,7 +100,7 @@ impl State {
         }
     }
 
-    /// Which Ingress is in the way of pods that have such ports of their node.
+    /// Returns the conflict with an Ingress that a pod with these host ports would cause.
     pub fn blocks(&self, ports: &[HostPort]) -> Option<String> {
         match Services::blocks_the_entrance(ports) {
             true => self.at_entrance(),
@@ -115,7 +115,7 @@ impl State {
             ingress.is_some_and(|ingress| self.has_built_in_class(ingress))
         })?;
         Some(format!(
-            "the ports 80 and 443 of the nodes are taken by ingress {}/{}, and all others",
+            "the ports 80 and 443 of the nodes are taken by ingress {}/{}, and shared by all Ingresses",
             key.namespace(),
             key.name()
         ))

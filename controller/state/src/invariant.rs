@@ -39,22 +39,22 @@ pub fn check(state: &State) -> Result<(), Violation> {
                 .map(|spec| spec.pod_cidr.clone())
                 .unwrap_or_default();
             if range.is_empty() || ranges.insert(range, key).is_some() {
-                return fail(key, "its range of addresses is missing or another node's");
+                return fail(key, "its pod CIDR is missing or belongs to another node");
             }
         }
     }
     if let Some(key) = state.said.keys().find(|key| !state.records.contains_key(*key)) {
-        return fail(key, "somebody's word on it is kept, yet it is gone");
+        return fail(key, "it is deleted but has a last applied configuration");
     }
     if !state.history.is_sound() {
-        return fail("history", "it is above its bounds, or its maps do not agree");
+        return fail("history", "it exceeds its limits, or its maps disagree");
     }
     if state
         .rotation
         .as_ref()
         .is_some_and(|rotation| !is_sound(rotation))
     {
-        return fail("change of the CA", "it cannot be");
+        return fail("CA rotation", "it is inconsistent");
     }
     check_indices(state)
 }
@@ -62,7 +62,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
 fn check_object(state: &State, key: &ObjectKey, record: &Record) -> Result<(), Violation> {
     let version = record.resource_version();
     if version == 0 || version > state.revision {
-        return fail(key, "its resourceVersion is not one that was");
+        return fail(key, "its resourceVersion is 0 or above the revision");
     }
     if key.kind.namespaced() && state.namespace(key.namespace()).is_none() {
         return fail(key, "its namespace does not exist");
@@ -73,18 +73,21 @@ fn check_object(state: &State, key: &ObjectKey, record: &Record) -> Result<(), V
                 return fail(key, "a pod under another kind");
             }
             if pod.desired_revision == 0 || pod.desired_revision > version {
-                return fail(key, "its desired form changed at no revision of its own");
+                return fail(key, "its desired revision is 0 or above its resourceVersion");
             }
             if pod.deleted.is_some() && !pod.bound() && pod.template.finalizers().is_empty() {
-                return fail(key, "it is being deleted, yet no node and no finalizer has it");
+                return fail(key, "it is terminating but has no node and no finalizer");
             }
             let named = |ordinal: i32| key.name().ends_with(&format!("-{ordinal}"));
             if pod.ordinal.is_some_and(|ordinal| !named(ordinal)) {
-                return fail(key, "its name is not that of its ordinal: there may be two of it");
+                return fail(
+                    key,
+                    "its name does not match its ordinal, so it may have a duplicate",
+                );
             }
             let phase = pod.status.decoded().phase;
             if !["Pending", "Running", "Succeeded", "Failed", "Unknown"].contains(&phase.as_str()) {
-                return fail(key, "its phase is none");
+                return fail(key, "its phase is invalid");
             }
         }
         Record::Whole(object) => {
@@ -93,7 +96,7 @@ fn check_object(state: &State, key: &ObjectKey, record: &Record) -> Result<(), V
                 return fail(key, "stored under a key that is not its own");
             }
             if object::meta(object).creation_timestamp.is_none() {
-                return fail(key, "it was never created");
+                return fail(key, "it has no creation timestamp");
             }
         }
     }
@@ -120,7 +123,7 @@ fn check_indices(state: &State) -> Result<(), Violation> {
         ("indices", state.indices == fresh.indices),
     ];
     if let Some((index, _)) = same.iter().find(|(_, same)| !same) {
-        return fail(index, "the index is not what the objects say");
+        return fail(index, "the index does not match the objects");
     }
     let managed = state
         .unmanaged
@@ -130,7 +133,7 @@ fn check_indices(state: &State) -> Result<(), Violation> {
         .into_iter()
         .find(|(_, record)| controller(record.owners()).is_some())
     {
-        return fail(key, "counted as unmanaged, yet it has a manager");
+        return fail(key, "counted as unmanaged, but it has a controller");
     }
     check_templates(state, &fresh)
 }

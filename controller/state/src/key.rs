@@ -23,6 +23,7 @@ const HEAD_BYTES: usize = 37;
 /// are built, copied and compared as a few integers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ObjectKey {
+    /// The object's kind.
     pub kind: Kind,
     /// The first bytes of the string, padded with zeros.
     head: [u8; HEAD_BYTES],
@@ -70,6 +71,7 @@ impl PartialOrd for ObjectKey {
 }
 
 impl ObjectKey {
+    /// Creates a key. The namespace is ignored for cluster-scoped kinds.
     pub fn new(kind: Kind, namespace: &str, name: &str) -> ObjectKey {
         let namespace = if kind.namespaced() { namespace } else { "" };
         let (split, length) = (namespace.len(), namespace.len() + 1 + name.len());
@@ -108,10 +110,10 @@ impl ObjectKey {
 
     #[inline]
     fn part(&self, from: u8, to: u8) -> &str {
-        str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` has copied it from a text")
+        str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` copied valid UTF-8")
     }
 
-    /// Empty for cluster-scoped kinds.
+    /// Returns the namespace; empty for cluster-scoped kinds.
     #[inline]
     pub fn namespace(&self) -> &str {
         match &self.long {
@@ -120,6 +122,7 @@ impl ObjectKey {
         }
     }
 
+    /// Returns the name.
     #[inline]
     pub fn name(&self) -> &str {
         match &self.long {
@@ -134,13 +137,14 @@ impl ObjectKey {
         Some(ObjectKey::new(kind, &key.namespace, &key.name))
     }
 
-    /// `None` for an empty `Object`.
+    /// Returns an object's key; `None` for an empty `Object`.
     pub fn of(object: &Object) -> Option<ObjectKey> {
         let kind = object::try_kind(object)?;
         let meta = object::meta(object);
         Some(ObjectKey::new(kind, &meta.namespace, &meta.name))
     }
 
+    /// Converts the key to its protobuf form.
     pub fn to_proto(&self) -> Key {
         Key {
             kind: self.kind.as_str().to_owned(),
@@ -174,7 +178,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Texts that are alike far into them, and end before, at and behind the end of a head, also within a letter.
+        /// The strings share a long prefix and end before, at or after the end of the inline part, also within a character.
         #[test]
         fn keys_are_in_the_order_of_their_texts_however_long(
             sides in prop::array::uniform2((any::<bool>(), "a{7,8}", "a{24,30}[ab\u{0}ü]{0,5}")),

@@ -1,5 +1,5 @@
-//! LimitRange: what containers get that they do not say, and whether pods and claims keep to the bounds of their namespace (Kubernetes,
-//! plugin/pkg/admission/limitranger). Looked at when they are made: a pod that is there stays as it is.
+//! LimitRanges: default resources for containers, and bounds for pods and claims (Kubernetes, plugin/pkg/admission/limitranger). They apply
+//! at creation; existing pods are not affected.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use proto::v1::{
 use crate::key::ObjectKey;
 use crate::store::State;
 
-/// Says what a pod got, as Kubernetes' own does.
+/// The annotation that lists the applied defaults, as in Kubernetes.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
 type Amounts = BTreeMap<String, Quantity>;
@@ -32,7 +32,7 @@ impl State {
             })
     }
 
-    /// Gives a new pod what the LimitRanges of its namespace have for it. Err: every bound that it does not keep to.
+    /// Applies the namespace's LimitRange defaults to a new pod. The error lists every violated bound.
     pub(crate) fn limit(
         &self,
         namespace: &str,
@@ -50,7 +50,7 @@ impl State {
             for container in spec.init_containers.iter_mut().chain(&mut spec.containers) {
                 fill(container, item, &mut given);
             }
-            // Who has a default limit has a default request.
+            // A default limit implies a default request.
             gives_pages |= item.default_request.keys().any(|name| Size::of(name).is_some());
         }
         if !given.is_empty() {
@@ -91,7 +91,7 @@ impl State {
         }
     }
 
-    /// The bounds that a claim does not keep to. `old`: what it was, if it was there: what it asked for then is not looked at again.
+    /// Returns the bounds that a claim violates. An unchanged request of an existing claim (`old`) is not checked again.
     pub(crate) fn claim_out_of_bounds(&self, claim: &Object, old: Option<&Object>) -> Option<String> {
         if self.indices.quotas.ranges.is_empty() {
             return None;
@@ -110,7 +110,7 @@ impl State {
             .limit_ranges(namespace)
             .filter(|(_, item)| item.r#type == CLAIM);
         let wrong = ranges.flat_map(|(name, item)| {
-            // What is requested is all that a claim says, and so its limit too.
+            // A claim has only requests, so they count as its limits too.
             let found = broken(item, &new, &new).into_iter();
             found.map(move |message| format!("limitrange {name}: {message}"))
         });
@@ -119,7 +119,7 @@ impl State {
     }
 }
 
-/// Puts in what a container does not say; `given` tells of it.
+/// Fills in missing requests and limits, and describes them in `given`.
 fn fill(container: &mut Container, item: &LimitRangeItem, given: &mut Vec<String>) {
     let resources = container.resources.get_or_insert_default();
     for (what, said, defaults) in [
@@ -141,21 +141,21 @@ fn fill(container: &mut Container, item: &LimitRangeItem, given: &mut Vec<String
     }
 }
 
-/// A container that says a request gets a limit that may be below it.
+/// Detects an explicit request that exceeds a default limit.
 fn above_its_limit(container: &Container) -> Option<String> {
     let resources = container.resources.as_ref()?;
     resources.requests.iter().find_map(|(name, request)| {
         let limit = resources.limits.get(name)?;
         (amount(request) > amount(limit)).then(|| {
             format!(
-                "container {}: it requests {} of {name} and gets the limit {} of a LimitRange: write a limit",
+                "container {}: it requests {} of {name} and gets the limit {} from a LimitRange: set a limit",
                 container.name, request.text, limit.text
             )
         })
     })
 }
 
-/// What was true of a pod's huge pages when it was read, and is not with those that it got.
+/// Validates huge pages again, because defaults can make a valid spec invalid.
 fn wrong_pages(spec: &PodSpec) -> Vec<String> {
     let mut wrong = Vec::new();
     for container in spec.init_containers.iter().chain(&spec.containers) {
@@ -172,7 +172,7 @@ fn wrong_pages(spec: &PodSpec) -> Vec<String> {
                 .is_none_or(|limit| amount(request) < amount(limit))
             {
                 wrong.push(format!(
-                    "container {}: it gets the request {} of {name} of a LimitRange, and not the same limit: write a limit",
+                    "container {}: it gets the request {} of {name} from a LimitRange, without an equal limit: set a limit",
                     container.name, request.text
                 ));
             }
@@ -183,7 +183,7 @@ fn wrong_pages(spec: &PodSpec) -> Vec<String> {
             && let Err(why) = Size::of_medium(&empty.medium, spec)
         {
             wrong.push(format!(
-                "volume {}: with what a LimitRange gives, {why}",
+                "volume {}: with the LimitRange defaults, {why}",
                 volume.name
             ));
         }
@@ -191,7 +191,7 @@ fn wrong_pages(spec: &PodSpec) -> Vec<String> {
     wrong
 }
 
-/// Sums of all that run at the same time, where they are most.
+/// Returns the pod's effective requests or limits: the largest sum over containers that run at the same time.
 fn together(spec: &PodSpec, is_limit: bool) -> Amounts {
     let mut most: BTreeMap<String, Amount> = BTreeMap::new();
     for containers in sidecar::together(spec) {
@@ -224,18 +224,18 @@ fn together(spec: &PodSpec, is_limit: bool) -> Amounts {
         .collect()
 }
 
-/// What of one type's bounds does not hold.
+/// Returns the violated bounds of one LimitRange item.
 fn broken(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<String> {
     let mut wrong = Vec::new();
     for (name, least) in &item.min {
         match requests.get(name) {
             None => wrong.push(format!(
-                "the least {name} is {}, and no request is written",
+                "the minimum {name} is {}, and no request is set",
                 least.text
             )),
             Some(request) if amount(request) < amount(least) => {
                 wrong.push(format!(
-                    "the least {name} is {}, and the request is {}",
+                    "the minimum {name} is {}, and the request is {}",
                     least.text, request.text
                 ));
             }
@@ -245,12 +245,12 @@ fn broken(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<St
     for (name, most) in &item.max {
         match limits.get(name) {
             None => wrong.push(format!(
-                "the most {name} is {}, and no limit is written",
+                "the maximum {name} is {}, and no limit is set",
                 most.text
             )),
             Some(limit) if amount(limit) > amount(most) => {
                 wrong.push(format!(
-                    "the most {name} is {}, and the limit is {}",
+                    "the maximum {name} is {}, and the limit is {}",
                     most.text, limit.text
                 ));
             }
@@ -279,7 +279,7 @@ fn broken(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<St
     wrong
 }
 
-/// Validated before it was stored.
+/// Parses a quantity that was validated before it was stored.
 fn amount(quantity: &Quantity) -> Amount {
     quantity::of(quantity).unwrap_or_default()
 }

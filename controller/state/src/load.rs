@@ -1,25 +1,25 @@
-//! What the pods of a node ask of it together: whether one more fits is a look at one entry, not at every pod there.
+//! The total requests of a node's pods, so that checking whether another pod fits does not visit each pod.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::quantity::{HostPort, Requests};
 
-/// Of those that have not finished; a pod on its way out still holds what it has.
+/// The sum over unfinished pods. A terminating pod still counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Wide enough for any number of pods: what was added can be taken off again.
+    /// Wide enough never to overflow, so subtraction exactly undoes addition.
     cpu: i128,
     memory: i128,
     storage: i128,
     pods: i64,
-    /// With how many pods have each: two may have the same where nobody looked when they were bound.
+    /// Host ports with their number of pods. Two pods can share one if they were bound without a check.
     ports: BTreeMap<HostPort, u32>,
-    /// Of what the node has besides, by name; none is 0.
+    /// Extended resources by name; no entry is 0.
     extended: BTreeMap<Arc<str>, i128>,
 }
 
-/// Of a node without pods.
+/// The load of a node without pods.
 pub(crate) static NONE: Load = Load {
     cpu: 0,
     memory: 0,
@@ -30,6 +30,7 @@ pub(crate) static NONE: Load = Load {
 };
 
 impl Load {
+    /// Adds one pod's requests.
     pub fn add(&mut self, requests: &Requests) {
         self.cpu += i128::from(requests.cpu);
         self.memory += i128::from(requests.memory);
@@ -43,7 +44,7 @@ impl Load {
         }
     }
 
-    /// As often as there are such pods.
+    /// Adds the requests of `pods` identical pods.
     pub fn add_all(&mut self, requests: &Requests, pods: u32) {
         let times = i128::from(pods);
         self.cpu += i128::from(requests.cpu) * times;
@@ -58,7 +59,7 @@ impl Load {
         }
     }
 
-    /// Takes off what several pods ask for together.
+    /// Subtracts the total requests of several pods.
     pub(crate) fn take_off_all(&mut self, other: &Load) {
         self.cpu -= other.cpu;
         self.memory -= other.memory;
@@ -77,7 +78,7 @@ impl Load {
         }
     }
 
-    /// Takes off what was added before.
+    /// Subtracts requests that were added before.
     pub fn take_off(&mut self, requests: &Requests) {
         self.cpu -= i128::from(requests.cpu);
         self.memory -= i128::from(requests.memory);
@@ -104,53 +105,53 @@ impl Load {
         }
     }
 
-    /// How many of an extended resource.
+    /// Returns the requested amount of an extended resource.
     #[inline]
     pub(crate) fn extended(&self, name: &str) -> i64 {
         let sum = self.extended.get(name);
         sum.map_or(0, |sum| i64::try_from(*sum).unwrap_or(i64::MAX))
     }
 
-    /// Whether more of an extended resource was taken before than is now.
+    /// Whether less of any extended resource is requested than in `before`.
     #[inline]
     pub(crate) fn has_less_extended_than(&self, before: &Load) -> bool {
         let mut sums = before.extended.iter();
         sums.any(|(name, sum)| self.extended.get(name).is_none_or(|now| now < sum))
     }
 
-    /// Thousandths of a CPU.
+    /// Returns the requested CPU, in millicores.
     #[inline]
     pub(crate) fn cpu(&self) -> i64 {
         i64::try_from(self.cpu).unwrap_or(i64::MAX)
     }
 
-    /// Bytes.
+    /// Returns the requested memory, in bytes.
     #[inline]
     pub(crate) fn memory(&self) -> i64 {
         i64::try_from(self.memory).unwrap_or(i64::MAX)
     }
 
-    /// Bytes of the node's disk.
+    /// Returns the requested ephemeral storage, in bytes.
     #[inline]
     pub(crate) fn storage(&self) -> i64 {
         i64::try_from(self.storage).unwrap_or(i64::MAX)
     }
 
-    /// How many pods.
+    /// Returns the number of pods.
     #[inline]
     pub fn pods(&self) -> i64 {
         self.pods
     }
 
-    /// Whether a port was taken before that is not now.
+    /// Whether a host port of `before` has become free.
     #[inline]
     pub(crate) fn lacks_ports_of(&self, before: &Load) -> bool {
         before.ports.keys().any(|port| !self.ports.contains_key(port))
     }
 
-    /// Whether a pod has this port, or one that is in its way.
+    /// Whether a pod uses this host port or a conflicting one.
     pub(crate) fn excludes(&self, port: &HostPort) -> bool {
-        // Those of the same number stand together, the one on all addresses first.
+        // Entries of one port number are adjacent, starting with the wildcard address.
         let same = self.ports.range(port.everywhere()..);
         same.map(|(other, _)| other)
             .take_while(|other| (&other.protocol, other.port) == (&port.protocol, port.port))

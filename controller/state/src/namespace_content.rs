@@ -48,6 +48,7 @@ impl State {
         held.map(|(key, record)| record.object(key))
     }
 
+    /// Returns all objects in a namespace.
     pub fn content<'a>(
         &'a self,
         namespace: &'a str,

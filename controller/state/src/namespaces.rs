@@ -1,4 +1,4 @@
-//! The namespaces that every cluster has, as in Kubernetes: manifests put things there without making them.
+//! The system namespaces. As in Kubernetes, manifests use them without creating them.
 
 use std::collections::BTreeMap;
 
@@ -8,18 +8,18 @@ use proto::v1::{Namespace, Object, ObjectMeta};
 
 use crate::level::SYSTEM_NAMESPACES;
 
-/// All of them; below that level there is the first alone.
+/// Below the level `SYSTEM_NAMESPACES`, only the first exists.
 const ALL: [&str; 4] = [
     default::NAMESPACE,
     "kube-system",
     "kube-public",
     "kube-node-lease",
 ];
-/// So many of them stay whatever is asked for (Kubernetes' admission plugin NamespaceLifecycle: `immortalNamespaces`). The last
-/// one goes with what is in it, and comes again.
+/// The first this many cannot be deleted (`immortalNamespaces` in Kubernetes' NamespaceLifecycle admission plugin). The last can be deleted
+/// with its contents, and is then recreated.
 const STAYING: usize = 3;
 
-/// Their names, in a cluster of this level.
+/// Returns the system namespaces of a cluster at this schema level.
 pub fn of_every_cluster(level: u32) -> &'static [&'static str] {
     match level >= SYSTEM_NAMESPACES {
         true => &ALL,
@@ -27,7 +27,7 @@ pub fn of_every_cluster(level: u32) -> &'static [&'static str] {
     }
 }
 
-/// Whether a cluster of this level never is without this namespace: a request to delete it is refused.
+/// Whether a request to delete this namespace is rejected.
 pub fn stays(level: u32, name: &str) -> bool {
     of_every_cluster(level)
         .iter()
@@ -35,15 +35,14 @@ pub fn stays(level: u32, name: &str) -> bool {
         .any(|one| *one == name)
 }
 
-/// The labels by which a namespace is selected: with its name, which Kubernetes gives each as a label. Those that come with a cluster were
-/// stored without it.
+/// Returns a namespace's labels, including Kubernetes' name label. System namespaces were stored without that label.
 pub fn labels(namespace: &ObjectMeta) -> BTreeMap<String, String> {
     let mut labels = namespace.labels.clone();
     labels.insert(NAMESPACE_NAME.to_owned(), namespace.name.clone());
     labels
 }
 
-/// One without a uid.
+/// Builds a Namespace without a uid.
 pub fn namespace(name: &str) -> Object {
     object::from(Namespace {
         metadata: Some(ObjectMeta {

@@ -1,5 +1,5 @@
-//! What sets the pods of a StatefulSet apart. Each keeps its ordinal alone; host name, labels and the names of its own claims are
-//! put in where the pod is shown or selected, so that all of them share a template.
+//! The identity of a StatefulSet's pods. A pod stores only its ordinal. Its hostname, labels and claim names are derived when it is
+//! assembled or selected, so that all pods share one template.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ pub fn name(set: &str, ordinal: i32) -> String {
     format!("{set}-{ordinal}")
 }
 
-/// The name of the claim that a pod has of its own for a volume.
+/// Returns the name of a pod's claim for a volume claim template.
 pub fn claim(volume: &str, pod: &str) -> String {
     format!("{volume}-{pod}")
 }
 
-/// The sets of whose pods a claim of this name may be: names may have hyphens too.
+/// Returns the names of the StatefulSets that a claim could belong to. There can be several, because names may contain hyphens.
 pub fn sets_of_claim(claim: &str) -> impl Iterator<Item = &str> {
     let pods = claim.match_indices('-').map(|(at, _)| &claim[at + 1..]);
     pods.filter_map(set)
 }
 
-/// Names the claims that a pod has of its own, which its template leaves open.
+/// Fills in the per-pod claim names, which are empty in the template.
 pub(crate) fn name_claims(spec: &mut PodSpec, pod: &str) {
     for volume in &mut spec.volumes {
         if let Some(Source::PersistentVolumeClaim(source)) = &mut volume.source
@@ -34,7 +34,7 @@ pub(crate) fn name_claims(spec: &mut PodSpec, pod: &str) {
     }
 }
 
-/// Takes those names out, where the template leaves them open.
+/// Clears the claim names that are empty in the template.
 pub(crate) fn strip_claims(spec: &mut PodSpec, template: &PodSpec, pod: &str) {
     let mut open = template.clone();
     name_claims(&mut open, pod);
@@ -49,19 +49,19 @@ pub(crate) fn strip_claims(spec: &mut PodSpec, template: &PodSpec, pod: &str) {
     }
 }
 
-/// The set whose pod may have this name.
+/// Returns the name of the StatefulSet that a pod of this name would belong to.
 pub fn set(pod: &str) -> Option<&str> {
     let (set, ordinal) = pod.rsplit_once('-')?;
     ordinal.parse::<i32>().is_ok().then_some(set)
 }
 
-/// Puts in the labels that a pod has of its own.
+/// Adds the per-pod labels.
 pub(crate) fn label(labels: &mut BTreeMap<String, String>, pod: &str, ordinal: i32) {
     labels.insert(POD_NAME.to_owned(), pod.to_owned());
     labels.insert(POD_INDEX.to_owned(), ordinal.to_string());
 }
 
-/// Takes them out.
+/// Removes the per-pod labels.
 pub(crate) fn strip(labels: &mut BTreeMap<String, String>) {
     labels.remove(POD_NAME);
     labels.remove(POD_INDEX);

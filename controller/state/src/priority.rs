@@ -1,5 +1,4 @@
-//! How important a pod is: the number of its class, found when the pod is made. What becomes of the class later changes nothing
-//! of it.
+//! Pod priority. It is resolved from the PriorityClass when a pod is created; later changes of the class do not affect the pod.
 
 use model::kinds::priority_class::NEVER;
 use model::{Kind, object};
@@ -18,7 +17,7 @@ impl State {
         }
     }
 
-    /// The class of pods that name none.
+    /// Returns the class with `globalDefault: true`.
     fn default_class(&self) -> Option<&PriorityClass> {
         let mut classes = self.entries(Kind::PriorityClass, None, None);
         classes.find_map(|(_, record)| match record {
@@ -27,7 +26,7 @@ impl State {
         })
     }
 
-    /// At most one class is that of pods which name none: what speaks against another one.
+    /// Returns an error if this object would be a second default class.
     pub(crate) fn second_default(&self, key: &ObjectKey, object: &Object) -> Option<String> {
         let is_default =
             |object: &Object| object::of::<PriorityClass>(object).is_some_and(|class| class.global_default);
@@ -43,7 +42,7 @@ impl State {
         ))
     }
 
-    /// The class of a new pod; none where it has none and its priority is 0. Err: why there can't be such a pod.
+    /// Resolves a new pod's class; `None` if it has none and its priority is 0. The error explains why the pod is invalid.
     pub fn class_of(&self, spec: &PodSpec) -> Result<Option<&PriorityClass>, String> {
         let name = spec.priority_class_name.as_str();
         let class = match name {
@@ -58,7 +57,7 @@ impl State {
                 |meta| format!("of priority class {}", meta.name),
             );
             return Err(format!(
-                "the priority {} is not {value}, that {whose}: remove it, the cluster sets it",
+                "the priority {} is not {value}, the priority {whose}: remove it, the cluster sets it",
                 spec.priority
             ));
         }
@@ -69,11 +68,11 @@ impl State {
         Ok(class)
     }
 
-    /// Gives a new pod the number of its class.
+    /// Sets a new pod's priority from its class.
     pub(crate) fn prioritize(&self, spec: &mut PodSpec) -> Result<(), String> {
         if let Some(class) = self.class_of(spec)? {
             spec.priority = class.value;
-            // Older members would not know it.
+            // Older members do not know this field.
             if class.preemption_policy == NEVER && self.level() >= PREEMPTION {
                 NEVER.clone_into(&mut spec.preemption_policy);
             }
@@ -85,7 +84,7 @@ impl State {
     }
 }
 
-/// What is said of a pod that names a class which is not there.
+/// Returns the error for a missing PriorityClass.
 pub(crate) fn no_class(name: &str) -> String {
     format!("the priority class {name} does not exist: create it first")
 }

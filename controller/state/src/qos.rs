@@ -1,10 +1,10 @@
-//! A pod's quality of service, from its requests and limits.
+//! A pod's QoS class, derived from its requests and limits.
 
 use proto::v1::{Container, PodSpec};
 
 use crate::quantity::{bytes, cpu};
 
-/// Reads an amount of one resource.
+/// Parses a quantity of one resource.
 type Read = fn(&str) -> i64;
 
 /// Kubernetes' rule: Guaranteed when every container has limits for CPU and memory and its requests equal them, BestEffort

@@ -1,4 +1,4 @@
-//! Amounts that the scheduler counts.
+//! Resource requests and host ports, as the scheduler counts them.
 
 use model::{extended, sidecar};
 use proto::v1::{PodSpec, Quantity};
@@ -6,35 +6,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-/// Says the same as no `hostIP`.
+/// Equivalent to an empty `hostIP`.
 const ALL_ADDRESSES: &str = "0.0.0.0";
 
-/// What a pod asks of a node.
+/// The resources that a pod reserves on its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
-    /// Thousandths of a CPU.
+    /// Millicores.
     pub(crate) cpu: i64,
     /// Bytes.
     pub(crate) memory: i64,
-    /// Bytes of the node's disk.
+    /// Ephemeral storage, in bytes.
     pub(crate) storage: i64,
-    /// Ports of the node.
+    /// Host ports.
     pub(crate) ports: Vec<HostPort>,
-    /// Huge pages and what nodes have besides, by name; none is 0.
+    /// Huge pages and extended resources by name; no entry is 0.
     pub(crate) extended: Vec<(Arc<str>, i64)>,
 }
 
-/// A port of a node.
+/// A port that a pod reserves on its node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
     pub(crate) protocol: String,
     pub(crate) port: i32,
-    /// The node's address that it is taken on; empty: all of them.
+    /// The `hostIP`; empty for all addresses.
     pub(crate) address: String,
 }
 
 impl HostPort {
-    /// Those that a pod asks for, each once.
+    /// Returns a pod's host ports, sorted and without duplicates.
     pub fn of(spec: &PodSpec) -> Vec<HostPort> {
         let ports = sidecar::lasting(spec).flat_map(|container| &container.ports);
         let mut ports: Vec<HostPort> = ports
@@ -64,7 +64,7 @@ impl HostPort {
         ports
     }
 
-    /// On all addresses.
+    /// Returns the same port on all addresses.
     pub(crate) fn everywhere(&self) -> HostPort {
         HostPort {
             address: String::new(),
@@ -72,8 +72,8 @@ impl HostPort {
         }
     }
 
-    /// Whether not both can be had. Kubernetes' rule (pkg/scheduler/framework/types.go, HostPortInfo.CheckConflict): a port on all
-    /// addresses is in the way of the same on any.
+    /// Whether two ports conflict. As in Kubernetes (pkg/scheduler/framework/types.go, HostPortInfo.CheckConflict), a port on all addresses
+    /// conflicts with the same port on any address.
     pub(crate) fn excludes(&self, other: &HostPort) -> bool {
         let same_address =
             self.address == other.address || self.address.is_empty() || other.address.is_empty();
@@ -81,7 +81,7 @@ impl HostPort {
     }
 }
 
-/// As `10.0.0.1:80/TCP`.
+/// Formats as `10.0.0.1:80/TCP`.
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.address.is_empty() {
@@ -92,8 +92,9 @@ impl fmt::Display for HostPort {
 }
 
 impl Requests {
-    /// The sum over containers and sidecars, or over an init container and the sidecars before it where that is more (Kubernetes'
-    /// rule). A missing request is the limit. Of a pod that is being resized the larger of what it had and what it is to have.
+    /// Computes a pod's effective requests, as Kubernetes does: the sum over containers and sidecars, or over an init container and the
+    /// sidecars before it if that is larger. A missing request defaults to the limit. During a resize, the larger of the old and new
+    /// requests counts.
     pub(crate) fn of(spec: &PodSpec) -> Requests {
         let one = |container: &proto::v1::Container, name: &str, read: fn(&str) -> i64| {
             let resources = container.resources.as_ref();
@@ -126,22 +127,22 @@ impl Requests {
     }
 }
 
-/// CPU in thousandths, rounded up; 0 for what is not a quantity (validated before it was stored).
+/// Parses CPU into millicores, rounded up; 0 if invalid. Stored quantities are validated.
 pub(crate) fn cpu(text: &str) -> i64 {
     model::quantity::parse(text).map_or(0, |amount| amount.cpu_millis().max(0))
 }
 
-/// Bytes, rounded up; 0 for what is not a quantity.
+/// Parses bytes, rounded up; 0 if invalid.
 pub(crate) fn bytes(text: &str) -> i64 {
     model::quantity::parse(text).map_or(0, |amount| amount.bytes().max(0))
 }
 
-/// An amount of a node by name; `None` when it does not say.
+/// Parses the named entry of a resource list; `None` if it is missing.
 pub(crate) fn amount(amounts: &BTreeMap<String, Quantity>, name: &str, read: fn(&str) -> i64) -> Option<i64> {
     amounts.get(name).map(|quantity| read(&quantity.text))
 }
 
-/// Memory as people write it, in the largest unit that shows at most one decimal.
+/// Formats bytes in the largest binary unit, with at most one decimal.
 pub fn show_bytes(bytes: i64) -> String {
     const UNITS: [(&str, i64); 4] = [("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)];
     for (unit, size) in UNITS {
@@ -156,7 +157,7 @@ pub fn show_bytes(bytes: i64) -> String {
     bytes.to_string()
 }
 
-/// CPU as people write it: whole, or in thousandths.
+/// Formats CPU as whole cores or millicores.
 pub fn show_cpu(thousandths: i64) -> String {
     match thousandths % 1000 {
         0 => (thousandths / 1000).to_string(),

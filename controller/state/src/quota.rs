@@ -247,6 +247,7 @@ impl Sums {
 /// How many pods of a template may be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allowance {
+    /// The number of allowed pods.
     pub pods: usize,
     /// The reason why fewer than requested are allowed.
     pub why: Option<String>,
@@ -328,7 +329,7 @@ impl State {
             let missing: Vec<String> = missing.collect();
             if !missing.is_empty() {
                 return Err(format!(
-                    "failed quota: {}: must specify {} (or a LimitRange gives them defaults)",
+                    "failed quota: {}: must specify {} (or set defaults with a LimitRange)",
                     key.name(),
                     missing.join("; ")
                 ));

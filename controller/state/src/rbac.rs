@@ -1,7 +1,7 @@
-//! Who may do what: Kubernetes' role-based access control over the roles and bindings of the state.
+//! Kubernetes' role-based access control over the stored roles and bindings.
 //!
-//! Rules only allow; what no rule allows is refused. Nothing is cached: a decision walks the bindings of the cluster and of
-//! one namespace, so a change of a role holds from the next call on.
+//! Rules only allow; everything else is denied. Nothing is cached: each decision scans the ClusterRoleBindings and one namespace's
+//! RoleBindings, so a change of a role applies from the next call.
 
 pub mod aggregate;
 mod cover;
@@ -17,18 +17,18 @@ use crate::store::State;
 
 pub use cover::Uncovered;
 
-/// The group that everybody with a certificate or a token is in.
+/// The group of all users with a valid certificate or token.
 pub const AUTHENTICATED: &str = "system:authenticated";
-/// The group of administrators. It may do everything, whatever roles say: nobody can lock all of them out.
+/// The administrators' group. It bypasses roles, so that administrators cannot be locked out.
 pub const ADMINS: &str = "bulkhead:admins";
-/// What a service account acts as: `system:serviceaccount:NAMESPACE:NAME`.
+/// The prefix of a service account's user name, `system:serviceaccount:NAMESPACE:NAME`.
 const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
-/// The group of all service accounts; with `:NAMESPACE` behind it, of those of a namespace.
+/// The group of all service accounts. With the suffix `:NAMESPACE`, it is the group of one namespace's accounts.
 pub(crate) const ACCOUNTS: &str = "system:serviceaccounts";
 /// Stands for every verb, group or resource.
 const ALL: &str = "*";
 
-/// Somebody, as roles know them.
+/// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Who {
     /// Name of the user.
@@ -38,7 +38,7 @@ pub struct Who {
 }
 
 impl Who {
-    /// Somebody whose certificate or token was verified.
+    /// Creates a user whose certificate or token was verified.
     pub fn authenticated(name: impl Into<String>, groups: &[String]) -> Who {
         let mut groups = groups.to_vec();
         if !groups.iter().any(|group| group == AUTHENTICATED) {
@@ -50,7 +50,7 @@ impl Who {
         }
     }
 
-    /// Whether this is somebody of the administrators' group.
+    /// Whether the user is in the administrators' group.
     pub fn is_admin(&self) -> bool {
         self.groups.iter().any(|group| group == ADMINS)
     }
@@ -66,40 +66,40 @@ impl Who {
     }
 }
 
-/// The user that a service account acts as.
+/// Returns a service account's user name.
 pub fn account_user(namespace: &str, name: &str) -> String {
     format!("{ACCOUNT_PREFIX}{namespace}:{name}")
 }
 
-/// The groups of a namespace's service accounts, as Kubernetes has them.
+/// Returns the groups of a namespace's service accounts, as in Kubernetes.
 pub fn account_groups(namespace: &str) -> Vec<String> {
     vec![ACCOUNTS.to_owned(), format!("{ACCOUNTS}:{namespace}")]
 }
 
-/// Namespace and name of the service account that acts as this user.
+/// Parses a user name into the namespace and name of a service account.
 pub fn account_of(user: &str) -> Option<(&str, &str)> {
     user.strip_prefix(ACCOUNT_PREFIX)?.split_once(':')
 }
 
-/// One thing that somebody wants to do.
+/// The attributes of a request that is to be authorized.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
-    /// get, list, create, ...
+    /// The verb, such as `get` or `create`.
     pub verb: String,
-    /// Empty: the group of v1.
+    /// The API group; empty for the core group.
     pub group: String,
-    /// pods, pods/log, ...
+    /// The resource, such as `pods` or `pods/log`.
     pub resource: String,
-    /// Empty: all of them, or a resource that is in none.
+    /// Empty for all namespaces, or for a cluster-scoped resource.
     pub namespace: String,
-    /// Empty: all of them, or one that has no name yet.
+    /// Empty for all objects, or for an object that has no name yet.
     pub name: String,
 }
 
 impl Access {
-    /// To an object of this kind, or to all of the namespace where the name is empty.
+    /// Describes access to one object, or to all objects of the kind if `name` is empty.
     pub fn to(verb: &str, kind: Kind, namespace: &str, name: &str) -> Access {
-        // Roles speak of the kinds that programs have brought along.
+        // Rules name a custom resource by its CRD's plural and group.
         let (definition, name) = match kind.is_custom() {
             true => custom::split(name),
             false => ("", name),
@@ -117,7 +117,7 @@ impl Access {
         }
     }
 
-    /// What only a rule of `*` in each place gives.
+    /// Describes the access that only a rule with `*` in every field grants.
     pub fn everything() -> Access {
         Access {
             verb: ALL.to_owned(),
@@ -127,14 +127,14 @@ impl Access {
         }
     }
 
-    /// The same to a part of it: `log` of pods.
+    /// Narrows the access to a subresource, such as `log` of pods.
     pub fn part(mut self, part: &str) -> Access {
         self.resource = format!("{}/{part}", self.resource);
         self
     }
 }
 
-/// As a refusal says it: `delete deployments.apps web in namespace shop`.
+/// Formats as in a denial: `delete deployments.apps web in namespace shop`.
 impl std::fmt::Display for Access {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if *self == Self::everything() {
@@ -151,7 +151,7 @@ impl std::fmt::Display for Access {
     }
 }
 
-/// As kubectl shows it: `deployments.apps/scale`.
+/// Formats as kubectl does: `deployments.apps/scale`.
 fn with_group(resource: &str, group: &str) -> String {
     match (group, resource.split_once('/')) {
         ("", _) => resource.to_owned(),
@@ -160,12 +160,12 @@ fn with_group(resource: &str, group: &str) -> String {
     }
 }
 
-/// Why somebody may do something.
+/// The reason why access is allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Grant {
-    /// They are an administrator.
+    /// The user is an administrator.
     Admin,
-    /// A binding gives a role that allows it; both as KIND NAME.
+    /// A binding grants a role that allows it. Both are formatted as KIND NAME.
     Bound {
         /// `RoleBinding shop/readers`.
         binding: String,
@@ -183,7 +183,7 @@ impl std::fmt::Display for Grant {
     }
 }
 
-/// Whether somebody may do something, and by what. None: no rule allows it.
+/// Authorizes a request. Returns the reason if it is allowed, and `None` if it is denied.
 pub fn allows(state: &State, who: &Who, access: &Access) -> Option<Grant> {
     if who.is_admin() {
         return Some(Grant::Admin);
@@ -198,7 +198,7 @@ pub fn allows(state: &State, who: &Who, access: &Access) -> Option<Grant> {
     })
 }
 
-/// The namespace whose bindings count, with those of the cluster. As in Kubernetes, a namespace that is there belongs to itself.
+/// Returns the namespace whose RoleBindings apply. As in Kubernetes, an existing Namespace belongs to itself.
 fn scope(access: &Access) -> &str {
     match access.group.is_empty() && access.resource == Kind::Namespace.plural() {
         true if access.verb == "create" => "",
@@ -207,7 +207,8 @@ fn scope(access: &Access) -> &str {
     }
 }
 
-/// The rules of the role that a binding of this namespace (empty: of the cluster) names; none: there is no such role.
+/// Returns the rules of the role that a binding refers to; `None` if the role does not exist. `namespace` is empty for a
+/// ClusterRoleBinding.
 pub fn rules_of<'a>(state: &'a State, namespace: &str, role: &RoleRef) -> Option<&'a [PolicyRule]> {
     let kind = match role.kind.as_str() {
         "Role" if !namespace.is_empty() => Kind::Role,
@@ -229,7 +230,7 @@ pub fn rules(role: &Object) -> Option<&[PolicyRule]> {
     }
 }
 
-/// By what a ClusterRole has the rules of others; none: it has its own.
+/// Returns a ClusterRole's aggregation rule, if it has one.
 pub fn aggregation_rule(role: &Object) -> Option<&AggregationRule> {
     match &role.object {
         Some(Any::ClusterRole(role)) => role.aggregation_rule.as_ref(),
@@ -246,8 +247,8 @@ pub fn binding(binding: &Object) -> Option<(&RoleRef, &[Subject])> {
     }
 }
 
-/// Whether somebody holds all that these rules would give in a namespace (empty: everywhere), so that they may give it to
-/// others. Kubernetes' check against the escalation of privileges.
+/// Checks that a user holds all permissions of these rules in a namespace (empty: cluster-wide), and so may grant them. This is Kubernetes'
+/// privilege escalation check.
 pub fn holds(state: &State, who: &Who, namespace: &str, wanted: &[PolicyRule]) -> Result<(), Uncovered> {
     if who.is_admin() {
         return Ok(());
@@ -259,7 +260,7 @@ pub fn holds(state: &State, who: &Who, namespace: &str, wanted: &[PolicyRule]) -
     cover::check(&held, wanted)
 }
 
-/// All that somebody may do in a namespace (empty: in the cluster), each rule once.
+/// Returns a user's distinct rules in a namespace (empty: cluster-wide).
 pub fn held(state: &State, who: &Who, namespace: &str) -> Vec<PolicyRule> {
     if who.is_admin() {
         return defaults::everything();
@@ -276,14 +277,14 @@ pub fn held(state: &State, who: &Who, namespace: &str) -> Vec<PolicyRule> {
     held
 }
 
-/// A binding that is about somebody.
+/// A binding that applies to a user, with its role's rules.
 struct Bound<'a> {
     binding: &'a ObjectKey,
     role: &'a RoleRef,
     rules: &'a [PolicyRule],
 }
 
-/// Those of the cluster, then those of the namespace, unless it is empty.
+/// Returns the user's ClusterRoleBindings, then the RoleBindings of the namespace unless it is empty.
 fn bindings<'a>(state: &'a State, who: &Who, namespace: &'a str) -> Vec<Bound<'a>> {
     let everywhere = state.entries(Kind::ClusterRoleBinding, None, None);
     let there = (!namespace.is_empty()).then(|| state.entries(Kind::RoleBinding, Some(namespace), None));
@@ -311,7 +312,7 @@ fn has(list: &[String], text: &str) -> bool {
     list.iter().any(|one| one == ALL || one == text)
 }
 
-/// `*/log` means the logs of everything that has some.
+/// Also matches a subresource wildcard: `*/log` covers the `log` of every resource.
 fn has_resource(list: &[String], resource: &str) -> bool {
     let part = resource.split_once('/').map(|(_, part)| part);
     list.iter().any(|one| {
@@ -329,19 +330,19 @@ fn matches(rule: &PolicyRule, access: &Access) -> bool {
 }
 
 impl State {
-    /// Whether pods of a namespace may name this service account: it is there, or the one that each namespace has.
+    /// Whether pods may use this service account: it exists, or it is the default account.
     pub fn has_account(&self, namespace: &str, name: &str) -> bool {
         ["", default::SERVICE_ACCOUNT].contains(&name)
             || self.has_record(Kind::ServiceAccount, namespace, name)
     }
 }
 
-/// What is said of a pod that names a service account which is not there.
+/// Returns the error for a missing service account.
 pub fn no_account(namespace: &str, name: &str) -> String {
     format!("the service account {name} does not exist in namespace {namespace}: create it first")
 }
 
-/// Whether an object gives rights to somebody: its change is checked against what whoever changes it holds.
+/// Whether an object grants permissions, so that writing it needs the escalation check.
 pub fn grants(object: &Object) -> bool {
     matches!(
         object::try_kind(object),

@@ -58,6 +58,7 @@ pub struct Template {
 }
 
 impl Template {
+    /// Parses the content and computes its hash. [`State::intern`](crate::State::intern) also deduplicates it.
     pub fn new(content: PodTemplateSpec) -> Template {
         let mut hasher = DefaultHasher::new();
         let encoded = content.encode_to_vec();
@@ -84,12 +85,14 @@ impl Template {
         }
     }
 
+    /// Returns the labels that all pods share.
     #[inline]
     pub fn labels(&self) -> &BTreeMap<String, String> {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
         self.content.metadata.as_ref().map_or(&NONE, |meta| &meta.labels)
     }
 
+    /// Returns the owner references.
     #[inline]
     pub fn owners(&self) -> &[OwnerReference] {
         self.content
@@ -118,11 +121,13 @@ impl Template {
         self.spec().map_or(0, |spec| spec.priority)
     }
 
+    /// Returns the tolerations.
     #[inline]
     pub fn tolerations(&self) -> &[Toleration] {
         self.spec().map_or(&[], |spec| &spec.tolerations)
     }
 
+    /// Returns the pod spec.
     #[inline]
     pub fn spec(&self) -> Option<&PodSpec> {
         self.content.spec.as_ref()
@@ -132,16 +137,23 @@ impl Template {
 /// The fields of a pod that are not in its template. Namespace and name are in its key.
 #[derive(Clone, Debug)]
 pub struct PodRecord {
+    /// The shared template.
     pub template: Arc<Template>,
+    /// `metadata.uid`.
     pub uid: Arc<str>,
+    /// The revision of the last change.
     pub resource_version: u64,
     /// The revision of the last change that its node must receive, which excludes status changes.
     pub desired_revision: u64,
     /// The revision at which its readiness last changed or its deletion began. Nodes that have reached it route accordingly.
     pub turned_revision: u64,
+    /// `metadata.generation`.
     pub generation: i32,
+    /// `metadata.creationTimestamp`.
     pub created: Option<Timestamp>,
+    /// `metadata.deletionTimestamp`.
     pub deleted: Option<Timestamp>,
+    /// `metadata.deletionGracePeriodSeconds`.
     pub grace: Option<i32>,
     /// The node that it is bound to, or empty. Most names are short enough to be stored inline, here and as map keys.
     pub node: SmolStr,
@@ -151,6 +163,7 @@ pub struct PodRecord {
     pub index: Option<i32>,
     /// The only node that a DaemonSet's pod may run on, even while that node has no capacity.
     pub pinned: Option<Arc<str>>,
+    /// The last reported status.
     pub status: Status,
 }
 
@@ -158,6 +171,7 @@ pub struct PodRecord {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Status {
     bytes: Arc<[u8]>,
+    /// The phase is `Succeeded` or `Failed`.
     pub finished: bool,
     /// The Ready condition is True.
     pub ready: bool,
@@ -174,6 +188,7 @@ pub struct Status {
 }
 
 impl Status {
+    /// Encodes a status.
     pub fn new(status: &PodStatus) -> Status {
         let ready = status
             .conditions
@@ -201,6 +216,7 @@ impl Status {
         status.encode_to_vec() == *self.bytes
     }
 
+    /// Decodes the whole status.
     #[inline]
     pub fn decoded(&self) -> PodStatus {
         PodStatus::decode(self.bytes.as_ref()).expect("encoded by `new`")
@@ -232,6 +248,7 @@ pub fn timestamp(millis: i64) -> Timestamp {
 }
 
 impl PodRecord {
+    /// Whether the pod has a node.
     #[inline]
     pub fn bound(&self) -> bool {
         !self.node.is_empty()
@@ -323,6 +340,7 @@ impl PodRecord {
         meta
     }
 
+    /// Builds the whole Pod from the record and its template.
     pub fn assemble(&self, key: &ObjectKey) -> Pod {
         let mut spec = self.template.content.spec.clone();
         let content = spec.get_or_insert_default();
@@ -353,12 +371,14 @@ impl PodRecord {
 /// A stored object.
 #[derive(Clone, Debug)]
 pub enum Record {
+    /// A pod, in its compact form.
     Pod(Arc<PodRecord>),
     /// Any other kind. The `Object` is never empty and always has metadata, apiVersion and kind.
     Whole(Arc<Object>),
 }
 
 impl Record {
+    /// Returns a copy of the whole object.
     pub fn object(&self, key: &ObjectKey) -> Object {
         match self {
             Record::Pod(pod) => Object {
@@ -368,6 +388,7 @@ impl Record {
         }
     }
 
+    /// Returns the uid.
     #[inline]
     pub fn uid(&self) -> &str {
         match self {
@@ -376,6 +397,7 @@ impl Record {
         }
     }
 
+    /// Returns the owner references.
     #[inline]
     pub fn owners(&self) -> &[OwnerReference] {
         match self {
@@ -384,6 +406,7 @@ impl Record {
         }
     }
 
+    /// Returns the finalizers.
     #[inline]
     pub fn finalizers(&self) -> &[String] {
         match self {
@@ -392,6 +415,7 @@ impl Record {
         }
     }
 
+    /// Returns the revision of the last change.
     #[inline]
     pub fn resource_version(&self) -> u64 {
         match self {
@@ -408,6 +432,7 @@ impl Record {
         }
     }
 
+    /// Whether the object has a deletion timestamp.
     #[inline]
     pub fn deleting(&self) -> bool {
         match self {

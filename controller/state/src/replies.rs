@@ -1,4 +1,4 @@
-//! Answers that were given, for retries of the same request.
+//! The cache of replies by request id, which makes retries idempotent.
 
 use std::sync::Arc;
 
@@ -12,15 +12,15 @@ use proto::v1::Object;
 
 use crate::key::Lookup;
 
-/// Answers kept: a retry comes within seconds, and no member proposes more than that meanwhile.
+/// Most cached replies. A retry arrives within seconds, and no member proposes more commands in that time.
 pub(crate) const REPLIES_MAX: usize = 4096;
-/// Bytes of answers kept; the oldest go first. The newest stays whatever its size, which the proposer bounds.
+/// Most cached bytes; the oldest replies are evicted first. The newest always stays, and its proposer bounds its size.
 pub(crate) const REPLY_BYTES_MAX: usize = 16 << 20;
-/// What `CommandReply.applied` and `Applied.objects` begin with: their numbers, and that a length follows.
+/// The protobuf tags of `CommandReply.applied` and `Applied.objects`: field number and length-delimited wire type.
 const APPLIED: u8 = 1 << 3 | 2;
 const OBJECTS: u8 = 2 << 3 | 2;
 
-/// The last answers by request, oldest first.
+/// The most recent replies, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replies {
     order: Vector<Arc<str>>,
@@ -28,15 +28,15 @@ pub(crate) struct Replies {
     bytes: usize,
 }
 
-/// An answer. Few are ever asked for.
+/// A cached reply. Few are ever read.
 #[derive(Clone, Debug)]
 enum Kept {
     Encoded(Arc<[u8]>),
-    /// As most are: one object was written, which is shared with the state.
+    /// The common case: one written object, which is shared with the state.
     Written {
         revision: u64,
         object: Arc<Object>,
-        /// Were it encoded.
+        /// The size that the encoded reply would have.
         bytes: usize,
     },
 }
@@ -44,7 +44,7 @@ enum Kept {
 impl Kept {
     fn new(reply: &CommandReply, shown: &[Arc<Object>]) -> Self {
         match (&reply.reply, shown) {
-            // The state has no pod whole.
+            // Pods are not stored whole, so they cannot be shared.
             (
                 Some(Reply::Applied(
                     applied @ Applied {
@@ -65,7 +65,7 @@ impl Kept {
         }
     }
 
-    /// The same in either form: members of all versions forget the same answers.
+    /// The size must not depend on the variant, so that members of all versions evict the same replies.
     fn len(&self) -> usize {
         match self {
             Self::Encoded(bytes) => bytes.len(),
@@ -98,7 +98,7 @@ impl Replies {
             .filter_map(|id| Some((id.as_ref(), self.get(id)?)))
     }
 
-    /// Remembers the answer to a request that was not answered before. `shown`: objects that belong into it, behind its own.
+    /// Caches the reply to a new request. `shown`: objects to append to the reply's own.
     pub(crate) fn push(&mut self, id: &str, reply: &CommandReply, shown: &[Arc<Object>]) {
         if self.by_id.contains_key(id) {
             return;
@@ -119,12 +119,13 @@ impl Replies {
     }
 }
 
-/// Bytes of a field whose content has so many.
+/// Returns the encoded size of a field with `length` bytes of content.
 fn field(length: usize) -> usize {
     1 + prost::length_delimiter_len(length) + length
 }
 
-/// As long as if the objects were in it, and decoded to the same: fields may stand in any order (protobuf.dev, "Encoding").
+/// Encodes a reply with appended objects. The result has the same length and meaning as a regular encoding, because protobuf allows fields
+/// in any order (protobuf.dev, "Encoding").
 fn encoded(reply: &CommandReply, shown: &[Arc<Object>]) -> Arc<[u8]> {
     let Some(Reply::Applied(applied)) = &reply.reply else {
         return reply.encode_to_vec().into();
@@ -167,7 +168,7 @@ mod tests {
             let shown: Vec<_> = objects.iter().cloned().map(Arc::new).collect();
             replies.push("r", &reply(&[]), &shown);
             assert_eq!(replies.get("r"), Some(reply(objects)));
-            // Members of all versions forget the same ones.
+            // Members of all versions must evict the same replies.
             assert_eq!(replies.bytes, "r".len() + reply(objects).encoded_len());
         }
     }

@@ -1,5 +1,5 @@
-//! What each manager's last apply said of an object, beside the object: its next apply compares with it. Nobody else ever
-//! looks at it, no watch shows it, and what a workload makes has none.
+//! Each field manager's last applied configuration of an object, which its next apply is compared with. It is stored beside the object, so
+//! watches do not show it. Objects that workloads create have none.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,21 +11,22 @@ use proto::v1::Object;
 
 use crate::key::{Lookup, ObjectKey};
 
-/// Managers of one object: a person's tool, a pipeline and some more; past that somebody makes up a new name each time.
+/// Most field managers of one object: enough for a user's tool, a pipeline and a few more. More indicate a client that invents a name for
+/// each apply.
 pub const MANAGERS_MAX: usize = 8;
-/// Longest name of a manager, as Kubernetes'.
+/// Longest field manager name, as in Kubernetes.
 pub const MANAGER_BYTES_MAX: usize = 128;
 
-/// By object.
+/// The last applied configurations of all objects.
 #[derive(Clone, Default)]
 pub(crate) struct Said {
     by_key: Lookup<ObjectKey, Words>,
 }
 
-/// Each manager's word on one object, in the order in which the managers came.
+/// The configurations of one object, in the order of their managers' first apply.
 pub(crate) type Words = Arc<[One]>;
 
-/// A manager, and its manifest encoded: a tenth of the size of the decoded form.
+/// A manager and its encoded manifest, which is a tenth of the decoded size.
 type One = (Arc<str>, Arc<[u8]>);
 
 pub(crate) fn encoded(all: &[LastApply]) -> Words {
@@ -45,7 +46,7 @@ pub(crate) fn decoded(words: &Words) -> Vec<LastApply> {
 }
 
 impl Said {
-    /// Each manager's word on an object.
+    /// Returns each manager's configuration of an object.
     pub(crate) fn of<'a>(&'a self, key: &ObjectKey) -> impl Iterator<Item = (&'a str, Object)> + 'a {
         let all = self.by_key.get(key).map_or(&[][..], AsRef::as_ref);
         all.iter().map(|(manager, bytes)| {
@@ -54,13 +55,13 @@ impl Said {
         })
     }
 
-    /// Whether a manager's word on an object would be taken.
+    /// Whether `set` would accept this manager.
     pub(crate) fn has_room(&self, key: &ObjectKey, manager: &str) -> bool {
         let all = self.by_key.get(key);
         all.is_none_or(|all| all.len() < MANAGERS_MAX || all.iter().any(|(name, _)| **name == *manager))
     }
 
-    /// Takes a manager's newest word; false when the object has too many managers.
+    /// Stores a manager's configuration. Returns false if the object has too many managers.
     pub(crate) fn set(&mut self, key: &ObjectKey, manager: &str, said: &Object) -> bool {
         let bytes: Arc<[u8]> = said.encode_to_vec().into();
         let mut all = self.by_key.get(key).map_or_else(Vec::new, |all| all.to_vec());
@@ -73,12 +74,12 @@ impl Said {
         true
     }
 
-    /// All that is said of an object now.
+    /// Returns all encoded configurations of an object.
     pub(crate) fn words(&self, key: &ObjectKey) -> Words {
         self.by_key.get(key).cloned().unwrap_or_default()
     }
 
-    /// Takes the place of all that was said of an object.
+    /// Replaces all configurations of an object.
     pub(crate) fn replace(&mut self, key: &ObjectKey, words: Words) {
         if words.is_empty() {
             self.by_key.remove(key);
@@ -87,22 +88,22 @@ impl Said {
         }
     }
 
-    /// The object is gone; what was said of it.
+    /// Removes and returns the configurations of a deleted object.
     pub(crate) fn forget(&mut self, key: &ObjectKey) -> Words {
-        // Mostly nothing was said, and a map that is touched is copied.
+        // Most objects have none, and `remove` would copy part of the map.
         match self.by_key.contains_key(key) {
             true => self.by_key.remove(key).unwrap_or_default(),
             false => Words::default(),
         }
     }
 
-    /// In their order.
+    /// Returns the keys in ascending order.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &ObjectKey> {
         self.by_key.keys().collect::<BTreeSet<_>>().into_iter()
     }
 }
 
-/// How many, not what.
+/// Prints only a count, because manifests may contain Secrets.
 impl fmt::Debug for Said {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Said({} objects)", self.by_key.len())

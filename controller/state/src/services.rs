@@ -1,8 +1,8 @@
-//! What one Service alone can have, addresses and ports, and who has it; and which Services select a pod.
+//! Allocates the addresses and ports of Services, and indexes which Services select a pod.
 //!
-//! Addresses and node ports are chosen before a write is proposed, by whoever admits it; applying refuses what somebody else
-//! got meanwhile, and then the call chooses again. The lower part of each range is for those who ask for a certain one
-//! (KEP-3070, KEP-3668): what is chosen comes from there only once the rest is given out.
+//! Admission chooses cluster IPs and node ports before it proposes a write. Apply rejects a value that was taken meanwhile, and admission
+//! then chooses again. The lower part of each range is reserved for explicit requests (KEP-3070, KEP-3668), and is allocated dynamically
+//! only when the rest is exhausted.
 
 mod entrance;
 mod holders;
@@ -29,26 +29,21 @@ use crate::view::selectors::Selectors;
 use holders::{Holders, is_outward};
 use written::Written;
 
-/// The Service by which programs in the cluster find its controllers, as in Kubernetes.
+/// The Service through which pods reach the API, as in Kubernetes.
 pub const KUBERNETES: &str = "kubernetes";
-/// Places in the range of addresses of what every cluster has: that Service, and the nodes' DNS.
+/// The offsets of the `kubernetes` Service and of the nodes' DNS in the Service CIDR.
 const PLACE_OF_KUBERNETES: u32 = 1;
 const PLACE_OF_DNS: u32 = 10;
-/// Longest prefix of that range: it has 14 addresses.
+/// The longest prefix of the Service CIDR, which leaves 14 addresses.
 const PREFIX_MAX: u32 = 28;
-/// Ports by which machines and clusters are run. Whoever took one at the nodes' addresses would lock everybody out.
-const NODES_OWN_PORTS: [(u16, &str); 4] = [
-    (22, "ssh"),
-    (6443, "the API"),
-    (7443, "the API"),
-    (7444, "the controllers among each other"),
-];
+/// Administrative ports. A Service that took one on the nodes' addresses would lock administrators out.
+const NODES_OWN_PORTS: [(u16, &str); 4] = [(22, "ssh"), (6443, "the API"), (7443, "the API"), (7444, "Raft")];
 
-/// Something that one Service alone can have.
+/// An address or port that only one Service can have.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
     Address(Ipv4Addr),
-    /// A port at each node's own address.
+    /// A port on every node's address.
     AtNodes(u16, String),
     /// A port at one of `externalIPs`.
     At(Ipv4Addr, u16, String),
@@ -64,12 +59,12 @@ impl std::fmt::Display for Claim {
     }
 }
 
-/// Why a Service can't be as it is written.
+/// The reason why a Service is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taken {
     /// The field.
     pub path: String,
-    /// The reason, with the name of whoever has it.
+    /// The reason, which names the current holder.
     pub message: String,
 }
 
@@ -85,7 +80,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// An object came, went or is another one.
+    /// Updates the indices after an object was created, changed or removed.
     pub(crate) fn exchange(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         if key.kind == Kind::Service {
             self.change(key, old.and_then(service), new.and_then(service));
@@ -122,15 +117,15 @@ impl Services {
         }
     }
 
-    /// What a Service asks for by name is not chosen for others.
+    /// Reserves the values that a Service requests explicitly, so that they are not allocated to others.
     pub fn reserve(&mut self, service: &Service) {
         if let Some(key) = key(service) {
             self.claim(&key, claims(service));
         }
     }
 
-    /// Chooses what a Service is to have and does not say, and notes that it has it; what speaks against the rest. `seed` says
-    /// where to look first: so calls at different members rarely choose the same.
+    /// Allocates the values that a Service omits and records them. Returns the conflicts, if any. `seed` selects where the search starts,
+    /// so that different members rarely choose the same value.
     pub fn settle(
         &mut self,
         settings: &ClusterSettings,
@@ -180,7 +175,7 @@ impl Services {
                     !self.claims.contains_key(&Claim::AtNodes(port, protocol.clone()))
                         && self.holders.pod(port, &protocol).is_none()
                 };
-                // Of one Service TCP and UDP have different ones too: so each can be moved alone.
+                // A Service's TCP and UDP ports also get different numbers, so that each can be changed separately.
                 let own = |port: u32| {
                     spec.ports
                         .iter()
@@ -199,7 +194,7 @@ impl Services {
         Ok(())
     }
 
-    /// What speaks against a Service as it is: what it has is another one's, or no Service's.
+    /// Returns the values of a Service that are taken, reserved or out of range.
     pub fn refusals(&self, settings: &ClusterSettings, service: &Service) -> Vec<Taken> {
         let (Some(key), Some(spec)) = (key(service), &service.spec) else {
             return Vec::new();
@@ -208,7 +203,7 @@ impl Services {
         if key == kubernetes_key() {
             all.push(taken(
                 "metadata.name",
-                "is the Service that leads to the controllers, which is always there",
+                "is reserved for the built-in Service of the API",
             ));
         } else if has_address(spec) {
             all.extend(wrong_address(settings, &spec.cluster_ip));
@@ -249,14 +244,14 @@ impl Services {
         ))
     }
 
-    /// What speaks against a new pod with these ports of its node: the name of the Service that is reached there.
+    /// Returns the conflict with a Service that a new pod with these host ports would cause.
     pub fn refuses(&self, ports: &[HostPort]) -> Option<String> {
         ports.iter().filter(|port| is_outward(port)).find_map(|port| {
             let claim = Claim::AtNodes(u16::try_from(port.port).ok()?, port.protocol.clone());
             let holder = self.claims.get(&claim)?;
             let (namespace, name) = (holder.namespace(), holder.name());
             Some(format!(
-                "the hostPort {port} is taken by service {namespace}/{name}, which has it at every node"
+                "the hostPort {port} is taken by service {namespace}/{name}, which uses it on every node"
             ))
         })
     }
@@ -268,7 +263,7 @@ fn nodes_own(path: &str, claim: &Claim) -> Option<Taken> {
     };
     let (_, what) = NODES_OWN_PORTS.iter().find(|(own, _)| own == port)?;
     let message =
-        format!("{port} is the nodes' own port for {what}: take another one, or write type: NodePort");
+        format!("{port} is reserved on the nodes for {what}: choose another port, or set type: NodePort");
     Some(taken(path, message))
 }
 
@@ -279,10 +274,7 @@ fn wrong_address(settings: &ClusterSettings, text: &str) -> Option<Taken> {
     };
     let range = addresses(settings)?;
     if !range.contains(&u32::from(address)) {
-        let message = format!(
-            "{address} is no address of services: these are in {}",
-            settings.service_cidr
-        );
+        let message = format!("{address} is outside the Service CIDR {}", settings.service_cidr);
         return Some(taken(path, message));
     }
     match u32::from(address) - range.start() + 1 {
@@ -310,7 +302,7 @@ fn key(service: &Service) -> Option<ObjectKey> {
     Some(ObjectKey::new(Kind::Service, &meta.namespace, &meta.name))
 }
 
-/// What a Service takes from all others, each with the field that says so.
+/// Returns a Service's exclusive addresses and ports, each with its field path.
 fn claims(service: &Service) -> Vec<(String, Claim)> {
     let Some(spec) = &service.spec else {
         return Vec::new();
@@ -359,14 +351,14 @@ fn size(range: &RangeInclusive<u32>) -> u32 {
     range.end() - range.start() + 1
 }
 
-/// Addresses that Services can have: without those of the network itself. None where there is no room for any.
+/// Returns the usable Service addresses, without the network and broadcast addresses; `None` if the CIDR is too small.
 fn addresses(settings: &ClusterSettings) -> Option<RangeInclusive<u32>> {
     let (base, prefix) = cidr::parse(&settings.service_cidr)?;
     let size = u32::try_from(1_u64 << (32 - prefix)).unwrap_or(u32::MAX);
     (prefix <= PREFIX_MAX).then(|| base + 1..=base + (size - 2))
 }
 
-/// What is wrong with the range that a new cluster is to have for its Services. Clusters that are there keep theirs.
+/// Validates the Service CIDR of a new cluster. Existing clusters are not checked.
 pub fn check_range(settings: &ClusterSettings) -> Result<(), String> {
     let text = &settings.service_cidr;
     let Some((base, prefix)) = cidr::parse(text) else {
@@ -376,12 +368,12 @@ pub fn check_range(settings: &ClusterSettings) -> Result<(), String> {
     };
     if prefix > PREFIX_MAX {
         return Err(format!(
-            "the services' range {text} is too small: the first address leads to the controllers and the tenth is the DNS of each \
-             node, so that it needs /{PREFIX_MAX} or a larger one"
+            "the services' range {text} is too small: the first address is for the API and the tenth for DNS, so it needs /{PREFIX_MAX} \
+             or a larger one"
         ));
     }
     if let Some((pods, of_pods)) = cidr::parse(&settings.pod_cidr) {
-        // Of two networks that overlap the larger one has the whole other.
+        // If two networks overlap, the larger contains the smaller.
         let bits = 32 - prefix.min(of_pods);
         if u64::from(base) >> bits == u64::from(pods) >> bits {
             return Err(format!(
@@ -393,7 +385,7 @@ pub fn check_range(settings: &ClusterSettings) -> Result<(), String> {
     Ok(())
 }
 
-/// The first that is free, looked for from a place behind the reserved ones on; then among those.
+/// Finds a free value, starting at a seeded position above the reserved part. The reserved part is searched last.
 fn first_free(
     range: &RangeInclusive<u32>,
     reserved: u32,
@@ -408,18 +400,18 @@ fn first_free(
     order.find(|number| free(*number))
 }
 
-/// Where the Service that leads to the controllers would be, if it were stored.
+/// Returns the key that the `kubernetes` Service would have if it were stored.
 pub(crate) fn kubernetes_key() -> ObjectKey {
     ObjectKey::new(Kind::Service, model::default::NAMESPACE, KUBERNETES)
 }
 
-/// The address of the Service that leads to the controllers; none where there is no room for it.
+/// Returns the address of the `kubernetes` Service; `None` if the Service CIDR is too small.
 pub fn kubernetes_address(settings: &ClusterSettings) -> Option<Ipv4Addr> {
     addresses(settings).map(|range| Ipv4Addr::from(*range.start()))
 }
 
-/// The Service that leads to the controllers; none where there is no room for it. It follows from the settings, and who they are is
-/// in no state.
+/// Builds the `kubernetes` Service from the settings; `None` if the Service CIDR is too small. Its endpoints are the members, which are not
+/// part of the state.
 pub(crate) fn kubernetes(settings: &ClusterSettings) -> Option<Service> {
     let address = kubernetes_address(settings)?;
     let port = ServicePort {
@@ -446,7 +438,7 @@ pub(crate) fn kubernetes(settings: &ClusterSettings) -> Option<Service> {
 }
 
 impl State {
-    /// What Services have and select.
+    /// Returns the Service indices.
     pub fn services(&self) -> &Services {
         &self.indices.services
     }

@@ -44,12 +44,12 @@ fn every_address_is_given_out_once_and_those_of_everybody_never() {
     let mut services = Services::default();
     let mut given = BTreeSet::new();
     for number in 0..60 {
-        // Whatever the seed: also the same again and again.
+        // The seeds repeat, which must not produce duplicates.
         let mut one = of_type(&format!("s{number}"), "ClusterIP");
         assert_eq!(services.settle(&settings, &mut one, None, 7 * (number % 3)), []);
         let address = one.spec.unwrap().cluster_ip;
         assert!(given.insert(address.clone()), "{address} twice");
-        // The lower part is for who asks, until the rest is given out.
+        // The lower part is reserved until the rest is exhausted.
         let place: u32 = address.rsplit('.').next().unwrap().parse().unwrap();
         assert_eq!(place > 16, number < 46, "{number}: {address}");
     }
@@ -104,7 +104,7 @@ fn what_another_has_is_refused_with_its_name() {
         },
     );
     assert_eq!(services.settle(&settings, &mut first, None, 0), []);
-    // Itself again, and with another port: it keeps what it has, and the old port is free.
+    // Updating the Service with another port keeps its address and frees the old port.
     let before = first.clone();
     first.spec.as_mut().unwrap().ports[0].node_port = 30_081;
     assert_eq!(services.settle(&settings, &mut first, Some(&before), 0), []);
@@ -132,7 +132,7 @@ fn what_another_has_is_refused_with_its_name() {
     );
     assert_eq!(wish("10.96.0.8", 30_080), [""; 0]);
     for (address, why) in [
-        ("10.97.0.1", "no address of services"),
+        ("10.97.0.1", "outside the Service CIDR"),
         ("10.96.0.10", "DNS"),
         ("10.96.0.1", "kubernetes"),
     ] {

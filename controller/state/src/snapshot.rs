@@ -41,7 +41,7 @@ pub enum DecodeError {
         found: u32,
     },
     /// The records are inconsistent.
-    #[error("the snapshot is not whole: {problem}")]
+    #[error("the snapshot is inconsistent: {problem}")]
     Broken {
         /// The description of the inconsistency.
         problem: &'static str,
@@ -258,14 +258,14 @@ impl Decoder {
 
     fn finish(self) -> Result<State, DecodeError> {
         if !self.ended || !self.rest.is_empty() {
-            return broken("it is cut off");
+            return broken("it is truncated");
         }
         Ok(self.state)
     }
 
     fn take(&mut self, record: SnapshotRecord) -> Result<(), DecodeError> {
         if self.ended {
-            return broken("something follows its end");
+            return broken("data follows its end marker");
         }
         let Some(part) = record.record else {
             return broken("an unknown record");
@@ -279,7 +279,7 @@ impl Decoder {
                     return Err(DecodeError::Level { found: header.level });
                 }
                 if header.revision > REVISION_MAX {
-                    return broken("the revision is senseless");
+                    return broken("the revision is out of range");
                 }
                 self.state.level = header.level;
                 self.state.revision = header.revision;
@@ -297,23 +297,23 @@ impl Decoder {
             }
             Part::CaRotation(rotation) => {
                 if self.state.rotation.is_some() || !is_sound(&rotation) {
-                    return broken("a change of the CA that cannot be");
+                    return broken("an invalid CA rotation");
                 }
                 self.state.rotation = Some(Arc::new(rotation));
             }
             Part::Reply(StoredReply { request_id, reply }) => match reply {
                 Some(reply) => self.state.replies.push(&request_id, &reply, &[]),
-                None => return broken("an answer is missing"),
+                None => return broken("a cached reply is empty"),
             },
             Part::Said(said) => self.said(&said)?,
             Part::Past(past) => {
                 if past.revision > self.state.revision || !self.state.history.take(&past) {
-                    return broken("a change of the history is out of order");
+                    return broken("a history entry is out of order");
                 }
             }
             Part::Restore(part) => {
                 if !Stage::take(&mut self.state.stage, &part) {
-                    return broken("a part of a restore is another one's, or too large");
+                    return broken("a part of a restore belongs to another attempt, or is too large");
                 }
             }
             Part::End(end) => {
@@ -359,7 +359,7 @@ impl Decoder {
             return broken("an empty object");
         };
         if key.kind == Kind::Pod || !key.kind.about().stored {
-            return broken("an object of a kind that is not stored so");
+            return broken("an object of a kind that is not stored whole");
         }
         if object::meta(&object).uid.is_empty() {
             return broken("an object without a uid");
@@ -370,10 +370,10 @@ impl Decoder {
     fn said(&mut self, stored: &StoredSaid) -> Result<(), DecodeError> {
         let key = stored.key.as_ref().and_then(ObjectKey::from_proto);
         let (Some(key), Some(said)) = (key, &stored.said) else {
-            return broken("what was said is of no object");
+            return broken("a last applied configuration has no object");
         };
         if !self.state.records.contains_key(&key) || !self.state.said.set(&key, &stored.manager, said) {
-            return broken("what was said is of no object, or by too many");
+            return broken("a last applied configuration has no object, or too many managers");
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! Claims and their volumes: which there are, and where they let pods go.
+//! PersistentVolumeClaims, their volumes, and the nodes to which they restrict pods.
 //!
-//! A claim gets its volume in the step that gives the first of its pods a node (`apply/storage.rs`), on that node's disk. From then
-//! on every pod that names it goes there. The order to remove a volume is the volume itself, as long as it stands here, to go and
-//! without a claim ([`is_to_be_removed`]): it is in no list that could be incomplete.
+//! A claim is bound in the command that binds its first pod (`apply/storage.rs`), to a volume on that node's disk. All later pods that
+//! mount it run on that node. A node deletes a volume's data while the PersistentVolume is terminating and unbound ([`is_to_be_removed`]).
+//! The object itself is the request, so there is no separate list that could be incomplete.
 
 pub mod offer;
 pub mod reattach;
@@ -27,23 +27,25 @@ use crate::ordinal;
 use crate::record::PodRecord;
 use crate::store::State;
 
-/// Where the claims of a pod let it go.
+/// The nodes that a pod's claims allow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// None: anywhere.
+    /// `None` allows every node.
     pub only: Option<Only>,
-    /// One of them gets its volume with the pod: others that name it follow the pod to its node.
+    /// A claim is bound together with the pod, so other pods that mount it must follow to the same node.
     pub binds: bool,
 }
 
 /// The nodes that have the data of a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Only {
+    /// The nodes' names.
     pub nodes: BTreeSet<String>,
+    /// The claim's name.
     pub claim: String,
 }
 
-/// The claim that a volume of a pod names. Where it names none, it is the pod's own, as those of a StatefulSet are.
+/// Returns the name of a volume's claim. An empty claim name stands for the per-pod claim of a StatefulSet.
 fn claim_of(volume: &Volume, pod: &str) -> Option<String> {
     match &volume.source {
         Some(Source::PersistentVolumeClaim(claim)) if claim.claim_name.is_empty() => {
@@ -55,12 +57,12 @@ fn claim_of(volume: &Volume, pod: &str) -> Option<String> {
     }
 }
 
-/// The claim that is made with a pod for a volume, and goes with it. Kubernetes' own name of it.
+/// Returns the name of a generic ephemeral volume's claim, as in Kubernetes.
 pub(crate) fn ephemeral_claim(volume: &Volume, pod: &str) -> String {
     format!("{pod}-{}", volume.name)
 }
 
-/// Names of the claims that a pod of this name has, each once.
+/// Returns the distinct claim names of a pod with this name.
 pub fn claims(spec: &PodSpec, pod: &str) -> BTreeSet<String> {
     let names = spec.volumes.iter().filter_map(|volume| claim_of(volume, pod));
     names.collect()
@@ -81,14 +83,14 @@ pub fn has_own_claims(spec: &PodSpec) -> bool {
     })
 }
 
-/// Whether the node of a volume is to remove it with its data.
+/// Whether the volume's node must delete its data.
 pub fn is_to_be_removed(volume: &PersistentVolume) -> bool {
     let meta = volume.metadata.as_ref();
     let going = meta.is_some_and(|meta| meta.deletion_timestamp.is_some());
     going && !is_bound(volume) && !stays(volume)
 }
 
-/// Whether the data of a volume outlive its claim. What others have made is never removed.
+/// Whether a volume's data outlives its claim. Bulkhead never deletes data that it did not provision.
 pub(crate) fn stays(volume: &PersistentVolume) -> bool {
     let policy = volume
         .spec
@@ -97,11 +99,12 @@ pub(crate) fn stays(volume: &PersistentVolume) -> bool {
     policy == RETAIN || !is_own(volume)
 }
 
+/// Whether the volume's phase is `Bound`.
 pub fn is_bound(volume: &PersistentVolume) -> bool {
     volume.status.as_ref().is_some_and(|status| status.phase == BOUND)
 }
 
-/// Bytes that a volume was made for; 0 where it says nothing that can be read.
+/// Returns a volume's capacity in bytes; 0 if it is missing or invalid.
 pub fn size_of(volume: &PersistentVolume) -> i64 {
     let size = volume.spec.as_ref().and_then(|spec| spec.capacity.get(STORAGE));
     size.and_then(|size| quantity::of(size).ok())
@@ -109,27 +112,29 @@ pub fn size_of(volume: &PersistentVolume) -> i64 {
 }
 
 impl State {
+    /// Returns a PersistentVolumeClaim.
     pub fn claim(&self, namespace: &str, name: &str) -> Option<&PersistentVolumeClaim> {
         let key = ObjectKey::new(Kind::PersistentVolumeClaim, namespace, name);
         self.records.get(&key)?.typed()
     }
 
+    /// Returns a PersistentVolume.
     pub fn volume(&self, name: &str) -> Option<&PersistentVolume> {
         let key = ObjectKey::new(Kind::PersistentVolume, "", name);
         self.records.get(&key)?.typed()
     }
 
-    /// The volume that a claim has.
+    /// Returns the volume that a claim is bound to.
     pub fn volume_of(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
         let volume = self.volume(&claim.spec.as_ref()?.volume_name)?;
         let owner = volume.spec.as_ref()?.claim_ref.as_ref()?;
         (is_bound(volume) && owner.uid == claim.metadata.as_ref()?.uid).then_some(volume)
     }
 
-    /// The nodes that have a volume; none where every node does.
+    /// Returns the nodes that can mount a volume; `None` if all can.
     pub fn nodes_of(&self, volume: &PersistentVolume) -> Option<BTreeSet<String>> {
         if let Some(home) = home(volume) {
-            return Some([home.to_owned()].into()); // also where it is no node any more
+            return Some([home.to_owned()].into()); // even if that node was deleted
         }
         let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
         let terms = affinity
@@ -142,7 +147,7 @@ impl State {
         Some(fitting.map(|node| node.name.clone()).collect())
     }
 
-    /// Where a pod may go by its claims; else why it can go nowhere.
+    /// Returns the nodes that a pod's claims allow, or the reason why they allow none.
     pub fn reach_of_claims(&self, pod: &ObjectKey, spec: &PodSpec) -> Result<Reach, String> {
         let mut reach = Reach::default();
         for name in claims(spec, pod.name()) {
@@ -162,7 +167,7 @@ impl State {
         Ok(reach)
     }
 
-    /// A claim that a pod may have now.
+    /// Returns a claim if the pod may use it now, or the reason why it may not.
     pub(crate) fn claim_for(&self, pod: &ObjectKey, name: &str) -> Result<&PersistentVolumeClaim, String> {
         let claim = self.claim(pod.namespace(), name);
         let claim = claim.ok_or_else(|| "it does not exist; the pod waits for it".to_owned())?;
@@ -178,21 +183,21 @@ impl State {
                     .any(|owner| *owner.uid == *record.uid)
             })
         {
-            return Err("it was there before the pod, which makes one of this name for itself".to_owned());
+            return Err("it is not owned by the pod, whose ephemeral volume needs this name".to_owned());
         }
         let modes = claim.spec.as_ref().map_or(&[][..], |spec| &spec.access_modes);
         if modes.iter().any(|mode| mode == ONE_POD)
             && let Some(other) = self.users_of_claim(claim).into_iter().find(|other| *other != pod)
         {
             return Err(format!(
-                "pod/{} has it, and it is for one pod ({ONE_POD})",
+                "pod/{} uses it, and it is for one pod ({ONE_POD})",
                 other.name()
             ));
         }
         Ok(claim)
     }
 
-    /// Pods that keep a claim: those that have a node and have not finished.
+    /// Returns the bound, unfinished pods that mount a claim. They block its deletion.
     pub fn users_of_claim(&self, claim: &PersistentVolumeClaim) -> Vec<&ObjectKey> {
         let meta = claim.metadata.as_ref();
         let (namespace, name) = meta.map_or(("", ""), |meta| (&meta.namespace, &meta.name));
@@ -208,7 +213,7 @@ impl State {
         users.map(|(key, _)| key).collect()
     }
 
-    /// Whether a pod has data on its node that no other one has, and that outlive it: it could go on nowhere else.
+    /// Whether a pod has persistent data that exists only on its node, so that it cannot run elsewhere.
     pub fn has_data_on_its_node(&self, key: &ObjectKey, pod: &PodRecord) -> bool {
         let Some(spec) = pod.template.spec() else {
             return false;
@@ -227,7 +232,7 @@ impl State {
         })
     }
 
-    /// A pod as its node has to know it: with the volumes of its claims.
+    /// Resolves a pod's claims to their volumes, for delivery to its node.
     pub fn with_volumes(&self, mut pod: Pod) -> Pod {
         let (namespace, name) = pod
             .metadata
@@ -237,7 +242,7 @@ impl State {
         let mut read_only = BTreeSet::new();
         for volume in &mut spec.volumes {
             if matches!(volume.source, Some(Source::Ephemeral(_))) {
-                // To its node it is a claim as others are.
+                // The agent treats it as an ordinary claim.
                 volume.source = Some(Source::PersistentVolumeClaim(PersistentVolumeClaimVolumeSource {
                     claim_name: ephemeral_claim(volume, name),
                     ..PersistentVolumeClaimVolumeSource::default()
@@ -248,7 +253,7 @@ impl State {
             };
             let claim = self.claim(namespace, &source.claim_name);
             let Some(bound) = claim.and_then(|claim| self.volume_of(claim)) else {
-                continue; // the node says that it has none
+                continue; // the agent reports the missing volume
             };
             let place = bound.spec.as_ref().and_then(|spec| spec.source.as_ref());
             let path = match place {
@@ -289,25 +294,25 @@ impl State {
         pod
     }
 
-    /// What a claim waits for; none where it waits for a pod alone.
+    /// Returns why a claim cannot be bound; `None` if it is bound or only waits for a pod.
     pub fn claim_waits_for(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         self.offer(claim).err()
     }
 
-    /// Pods that have a claim, and for which it stays when it is to go.
+    /// Returns the pods that block the deletion of a claim.
     pub fn claim_is_kept_by(&self, claim: &PersistentVolumeClaim) -> Vec<Key> {
         let users = self.users_of_claim(claim).into_iter();
         users.map(ObjectKey::to_proto).collect()
     }
 
-    /// The nodes on which the data of a volume are; none where every node has some.
+    /// Like [`State::nodes_of`], as a list.
     pub fn nodes_with(&self, volume: &PersistentVolume) -> Option<Vec<String>> {
         Some(self.nodes_of(volume)?.into_iter().collect())
     }
 }
 
 impl Only {
-    /// The nodes that have the data of both.
+    /// Intersects the nodes of two claims.
     fn and(self, other: &Only) -> Result<Only, String> {
         let both: BTreeSet<String> = self.nodes.intersection(&other.nodes).cloned().collect();
         if both.is_empty() {
@@ -326,7 +331,7 @@ impl Only {
     }
 }
 
-/// Nodes for people: the first, and how many others.
+/// Formats nodes for a message: the first, and the number of others.
 pub fn listed(nodes: &BTreeSet<String>) -> String {
     match (nodes.first(), nodes.len()) {
         (None, _) => "no node".to_owned(),
@@ -335,7 +340,7 @@ pub fn listed(nodes: &BTreeSet<String>) -> String {
     }
 }
 
-/// Whether a claim of this name is made with a pod.
+/// Whether this claim belongs to one of the pod's ephemeral volumes.
 fn is_made_with(pod: &PodRecord, key: &ObjectKey, name: &str) -> bool {
     let volumes = pod.template.spec().map_or(&[][..], |spec| &spec.volumes);
     let mut own = volumes

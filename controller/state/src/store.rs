@@ -291,6 +291,7 @@ impl State {
         }
     }
 
+    /// Like [`State::list`], but returns the stored records without copying them.
     pub fn entries<'a>(
         &'a self,
         kind: Kind,
@@ -311,6 +312,7 @@ impl State {
             })
     }
 
+    /// Returns the records that name this uid among their owners.
     pub fn owned<'a>(&'a self, uid: &str) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> + 'a {
         self.records_of(self.by_owner.get(uid).into_iter().flat_map(KeysByPhase::iter))
     }
@@ -337,6 +339,7 @@ impl State {
         })
     }
 
+    /// Returns the records of the pods that are bound to a node.
     pub fn pod_records_on<'a>(
         &'a self,
         node: &str,
@@ -355,14 +358,17 @@ impl State {
         self.by_node.get(node).map_or(&load::NONE, |there| &there.load)
     }
 
+    /// Whether the object exists.
     pub fn has_record(&self, kind: Kind, namespace: &str, name: &str) -> bool {
         self.records.contains_key(&ObjectKey::new(kind, namespace, name))
     }
 
+    /// Returns a Node.
     pub fn node(&self, name: &str) -> Option<&Node> {
         self.records.get(&ObjectKey::new(Kind::Node, "", name))?.node()
     }
 
+    /// Returns a Namespace.
     pub fn namespace(&self, name: &str) -> Option<&Namespace> {
         self.records
             .get(&ObjectKey::new(Kind::Namespace, "", name))?
@@ -388,6 +394,7 @@ fn first_after(first: Bound<ObjectKey>, after: ObjectKey) -> Bound<ObjectKey> {
 }
 
 impl Record {
+    /// Returns the pod, if the record is one.
     #[inline]
     pub fn pod(&self) -> Option<&Arc<PodRecord>> {
         match self {
@@ -403,6 +410,7 @@ impl Record {
         }
     }
 
+    /// Returns the Namespace, if the record is one.
     pub fn namespace(&self) -> Option<&Namespace> {
         match self.whole()? {
             Any::Namespace(namespace) => Some(namespace),
@@ -410,6 +418,7 @@ impl Record {
         }
     }
 
+    /// Returns the Deployment, if the record is one.
     pub fn deployment(&self) -> Option<&Deployment> {
         match self.whole()? {
             Any::Deployment(deployment) => Some(deployment),
@@ -417,6 +426,7 @@ impl Record {
         }
     }
 
+    /// Returns the ReplicaSet, if the record is one.
     pub fn replica_set(&self) -> Option<&ReplicaSet> {
         match self.whole()? {
             Any::ReplicaSet(set) => Some(set),
@@ -424,6 +434,7 @@ impl Record {
         }
     }
 
+    /// Returns the Job, if the record is one.
     pub fn job(&self) -> Option<&Job> {
         match self.whole()? {
             Any::Job(job) => Some(job),
@@ -481,6 +492,7 @@ impl Record {
         }
     }
 
+    /// Returns all labels, including a pod's per-pod labels.
     pub fn labels(&self, key: &ObjectKey) -> Cow<'_, BTreeMap<String, String>> {
         match self {
             Record::Pod(pod) => pod.labels(key),

@@ -1,4 +1,4 @@
-//! Which pods get a token of their service account.
+//! Decides which pods get a service account token.
 
 use model::Kind;
 use model::default::SERVICE_ACCOUNT;
@@ -9,9 +9,9 @@ use crate::level::TOKENS_OF_NAMED_ACCOUNTS;
 use crate::store::State;
 
 impl State {
-    /// The pod's word goes before its account's, and where both are silent a pod that names an account acts for it, as in
-    /// Kubernetes. Deviation: one that names none, and so has `default`, gets no token: hardly any such program needs one, and
-    /// whoever breaks into it would have it.
+    /// Whether a pod gets a token. The pod's `automountServiceAccountToken` overrides its account's. If neither is set, a pod that names an
+    /// account gets one, as in Kubernetes. Unlike in Kubernetes, a pod with the `default` account gets none: few such programs need it, and
+    /// an intruder could use it.
     pub fn gives_token(&self, namespace: &str, spec: &PodSpec) -> bool {
         let name = match spec.service_account_name.as_str() {
             "" => SERVICE_ACCOUNT,
@@ -22,7 +22,7 @@ impl State {
         said.unwrap_or(name != SERVICE_ACCOUNT && self.level() >= TOKENS_OF_NAMED_ACCOUNTS)
     }
 
-    /// What an account says of tokens for its pods, if it says something.
+    /// Returns a service account's `automountServiceAccountToken`.
     pub(crate) fn account_gives_tokens(&self, namespace: &str, name: &str) -> Option<bool> {
         let key = ObjectKey::new(Kind::ServiceAccount, namespace, name);
         let account = self.records.get(&key)?.typed::<ServiceAccount>()?;

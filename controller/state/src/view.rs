@@ -1,7 +1,7 @@
-//! What a node may know of the cluster beside its pods and what those name.
+//! The cluster data that nodes receive besides their pods and the objects that those reference: Services, policies, Ingresses and more.
 //!
-//! [`items`] says all of it by a look at the whole state. A member has a [`View`] instead, which follows the state and costs what
-//! has changed; its [`Items`] are what sessions compare with what their agents know. Both say the same.
+//! [`items`] computes it from the whole state. A member keeps a [`View`] instead, which computes the same result incrementally. Sessions
+//! compare its [`Items`] with their agents' copies.
 
 mod certificates;
 mod ending;
@@ -40,10 +40,10 @@ use policies::Policies;
 use tunnels::Tunnels;
 use zones::Zones;
 
-/// Keys that are remembered when their items are gone. Who does not know of older ones hears everything again.
+/// Most tombstones of removed items. An agent that missed an evicted one receives all items again.
 const GONE_MAX: usize = 10_000;
 
-/// Everything that a node may know, by key; nothing for one that is not of this cluster.
+/// Returns all items for a node, ordered by key; none for an unknown node.
 pub fn items(state: &State, node: &str) -> Vec<Item> {
     match state.node(node) {
         Some(_) => View::of(state).items.all().cloned().collect(),
@@ -51,8 +51,8 @@ pub fn items(state: &State, node: &str) -> Vec<Item> {
     }
 }
 
-/// The NetworkPolicies that have changed after a revision, as nodes are told of them. Whoever is told of a pod has to know them first:
-/// the pod would else be open until they come.
+/// Returns the items of the NetworkPolicies that changed after a revision. A node must receive them before a new pod, which would otherwise
+/// be unprotected until they arrive.
 pub fn policies_after(state: &State, revision: u64) -> Vec<Item> {
     let all = state.entries(Kind::NetworkPolicy, None, None);
     let newer = all.filter(|(_, record)| record.resource_version() > revision);
@@ -63,7 +63,7 @@ pub fn policies_after(state: &State, revision: u64) -> Vec<Item> {
     told.collect()
 }
 
-/// Names of the policies that hold for a pod with these labels.
+/// Returns the names of the NetworkPolicies that select a pod with these labels.
 pub fn holding(state: &State, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<String> {
     let all = state.entries(Kind::NetworkPolicy, Some(namespace), None);
     let holding = all.filter(|(_, record)| {
@@ -73,14 +73,13 @@ pub fn holding(state: &State, namespace: &str, labels: &BTreeMap<String, String>
     holding.map(|(key, _)| key.name().to_owned()).collect()
 }
 
-/// Whether a key is that of pods which policies mean on this node.
+/// Whether this is the key of a selection's pods on this node.
 pub fn is_selected_on(key: &str, node: &str) -> bool {
     key.starts_with(policies::SELECTION) && key.rsplit_once('/').is_some_and(|(_, last)| last == node)
 }
 
 impl State {
-    /// Of a pod that is to go with a grace period, and to which a Service leads as it is ready: the revision with which no node
-    /// leads there any more.
+    /// For a ready pod behind a Service that is terminating with a grace period, returns the revision from which no node routes to it.
     pub fn leaves_at(&self, uid: &str) -> Option<u64> {
         let key = self.by_uid.get(uid)?;
         let pod = self.records.get(key)?.pod()?;
@@ -89,26 +88,26 @@ impl State {
     }
 }
 
-/// Follows the state.
+/// Maintains the items incrementally as the state changes.
 #[derive(Debug)]
 pub struct View {
     endpoints: Endpoints,
-    /// Services to be looked at.
+    /// Services whose items must be recomputed.
     services: BTreeSet<ObjectKey>,
-    /// Volumes to be looked at.
+    /// Volumes whose items must be recomputed.
     volumes: BTreeSet<ObjectKey>,
     ending: Ending,
     ingresses: Ingresses,
     policies: Policies,
     zones: Zones,
     tunnels: Tunnels,
-    /// Of the last change that was followed.
+    /// The revision of the last observed change.
     revision: u64,
     items: Items,
 }
 
 impl View {
-    /// Of a whole state: what was there before is not known.
+    /// Builds the view of a whole state. Earlier changes are unknown to it.
     pub fn of(state: &State) -> Self {
         let endpoints = Endpoints::of(state);
         let mut view = Self {
@@ -133,15 +132,15 @@ impl View {
         view
     }
 
-    /// Says who the controllers are: they are in no state, and `kubernetes.default` leads to them. It is looked at by the next
+    /// Sets the members' addresses, which are the endpoints of `kubernetes.default` and not part of the state. It takes effect at the next
     /// `renew`.
     pub fn lead_to(&mut self, controllers: Vec<SocketAddrV4>) {
         self.services.insert(self.endpoints.lead_to(controllers));
     }
 
-    /// Takes over a change, one after the other; whether `renew` may find something else now.
+    /// Records one change; changes must arrive in order. Returns whether a `renew` is needed.
     pub fn follow(&mut self, change: &Change) -> bool {
-        // What it was made of has the earlier ones.
+        // The initial state already contains earlier changes.
         if change.revision > self.revision {
             self.revision = change.revision;
             self.services.extend(self.endpoints.follow(change));
@@ -162,14 +161,13 @@ impl View {
             || self.tunnels.is_due()
     }
 
-    /// Of the last change that was followed.
+    /// Returns the revision of the last observed change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Looks at what the changes concern that were followed since the last call; whether an item is another one now. `state`
-    /// has these changes and no later ones: whoever knows the items of a revision relies on what came after it having a later
-    /// one.
+    /// Recomputes the items that the observed changes affect, and returns whether any changed. `state` must contain exactly the observed
+    /// changes, because readers rely on every later change having a later revision.
     pub fn renew(&mut self, state: &State) -> bool {
         self.items.revision = self.revision;
         let mut news = false;
@@ -201,18 +199,18 @@ impl View {
         self.ingresses.renew(state, &mut self.items) | news
     }
 
-    /// As of the last `renew`.
+    /// Returns the items as of the last `renew`.
     pub fn items(&self) -> &Items {
         &self.items
     }
 }
 
-/// KIND/NAMESPACE/NAME.
+/// Formats an item key as KIND/NAMESPACE/NAME.
 fn name(key: &ObjectKey) -> String {
     format!("{}/{}/{}", key.kind.as_str(), key.namespace(), key.name())
 }
 
-/// The order to remove a volume, where there is one.
+/// Returns the item that tells a node to delete a volume's data, if that is due.
 fn removal(key: &str, volume: &PersistentVolume) -> Option<Item> {
     let uid = volume.metadata.as_ref()?.uid.clone();
     storage::is_to_be_removed(volume).then(|| Item {
@@ -246,51 +244,51 @@ fn made(key: String, told: item::Item) -> Item {
     item
 }
 
-/// Of the content, so that all members call it the same.
+/// Hashes the content, so that all members compute the same version.
 fn version(content: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     content.hash(&mut hasher);
     format!("{:016x}", hasher.finish())
 }
 
-/// All items as of a revision, and what has changed lately. A clone shares everything with the original.
+/// All items as of a revision, and their recent changes. A clone shares all data with the original.
 #[derive(Clone, Debug, Default)]
 pub struct Items {
     revision: u64,
-    /// Everything that changed after this revision is known.
+    /// All changes after this revision are recorded.
     since: u64,
     by_key: OrdMap<Arc<str>, Entry>,
-    /// By the revision of their last change: keys with and without an item.
+    /// Keys of items and tombstones, by the revision of their last change.
     changes: OrdSet<(u64, Arc<str>)>,
     gone: usize,
-    /// Secrets that have the certificates of Ingresses.
+    /// The Secrets with the certificates of Ingresses.
     certificates: Certificates,
 }
 
 #[derive(Clone, Debug)]
 struct Entry {
     changed: u64,
-    /// None: it is gone.
+    /// `None` for a tombstone.
     item: Option<Arc<Item>>,
 }
 
 impl Items {
-    /// They are what follows from everything up to here.
+    /// Returns the revision that the items reflect.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// When one has changed last: whoever has reached this is as far as `revision`.
+    /// Returns the revision of the last change of an item. An agent that has reached it is up to date.
     pub fn changed(&self) -> u64 {
         self.changes.get_max().map_or(0, |(changed, _)| *changed)
     }
 
-    /// All that there are, by key.
+    /// Returns all items, ordered by key.
     pub fn all(&self) -> impl Iterator<Item = &Item> {
         self.by_key.values().filter_map(|entry| entry.item.as_deref())
     }
 
-    /// Secrets that a node needs to serve Ingresses; none for one that serves none.
+    /// Returns the Secrets that a node needs to serve Ingresses; none if the node is excluded from that.
     pub fn certificates(&self, node: &str) -> Certificates {
         let excluded = self.by_key.get(format!("Node/{node}").as_str());
         match excluded.is_some_and(|entry| entry.item.is_some()) {
@@ -304,7 +302,7 @@ impl Items {
         revision >= self.since
     }
 
-    /// What has changed after a revision: keys, with their items unless those are gone.
+    /// Returns the keys that changed after a revision, each with its item or `None` if it was removed.
     pub fn after(&self, revision: u64) -> impl Iterator<Item = (&str, Option<&Item>)> {
         let first = (revision.saturating_add(1), Arc::from(""));
         self.changes.range(first..).map(|(_, key)| {
@@ -313,7 +311,7 @@ impl Items {
         })
     }
 
-    /// Whether it is another one than before.
+    /// Sets or removes an item. Returns whether that changed it.
     fn put(&mut self, key: &str, item: Option<Item>) -> bool {
         let before = self.by_key.get(key);
         let known = before.and_then(|entry| entry.item.as_deref());
@@ -338,7 +336,7 @@ impl Items {
         true
     }
 
-    /// Forgets the older half of what is gone.
+    /// Evicts the older half of the tombstones.
     fn forget(&mut self) {
         let gone =
             |(_, key): &&(u64, Arc<str>)| self.by_key.get(key).is_none_or(|entry| entry.item.is_none());
@@ -372,7 +370,7 @@ mod tests {
         }
     }
 
-    /// Hears what has changed since it heard last, or everything where that is not known any more.
+    /// A simulated agent. It receives the changes since its last sync, or all items if those are no longer recorded.
     #[derive(Default)]
     struct Agent {
         revision: u64,

@@ -1,40 +1,39 @@
-//! What one metric asks for: as many pods as would each use what they are to use (Kubernetes,
-//! pkg/controller/podautoscaler/replica_calculator.go).
+//! Computes the replica count that brings one metric to its target (Kubernetes, pkg/controller/podautoscaler/replica_calculator.go).
 
 use model::kinds::horizontal_pod_autoscaler::UTILIZATION;
 use model::quantity::{self, Amount};
 use model::sidecar;
 use proto::v1::{MetricTarget, MetricValueStatus, ResourceMetricSource};
-
-use super::Figure;
 use state::conditions;
 use state::key::ObjectKey;
 use state::record::{PodRecord, millis};
 
-/// So long after its start a pod's cpu counts only while it is ready: programs are busy when they begin.
+use super::Figure;
+
+/// For this long after its start, a pod's CPU usage counts only while it is ready, because startup is CPU-intensive.
 const BEGINNING_MS: i64 = 300_000;
-/// Who was not ready at the end of this time after its start never was.
+/// An unready pod whose readiness last changed within this time after its start counts as never ready.
 const NEVER_READY_MS: i64 = 30_000;
-/// The last measurement is of such a time at most, from its begin until now.
+/// The longest time from the start of the last measurement until now.
 const MEASURED_MS: i64 = 30_000;
 
-/// A pod that is to be measured.
+/// A pod with its measured usage.
 pub(super) struct Pod<'a> {
     pub(super) key: &'a ObjectKey,
     pub(super) record: &'a PodRecord,
-    /// None: nothing is known of it.
+    /// `None` if it has no measurement.
     pub(super) figures: Option<&'a [Figure]>,
 }
 
-/// What a metric comes to.
+/// The result for one metric.
 #[derive(Debug, PartialEq)]
 pub(super) struct Measured {
-    /// So many pods would do.
+    /// The recommended replica count.
     pub(super) wish: i32,
     pub(super) value: MetricValueStatus,
 }
 
-/// How a pod counts.
+/// How a pod enters the calculation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Counted,
@@ -42,7 +41,7 @@ enum Standing {
     Unmeasured,
 }
 
-/// What is used, against what is to be, in hundredths.
+/// Total usage and total target, in hundredths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Sums {
     used: u128,
@@ -65,13 +64,13 @@ impl Sums {
         self.used < self.wanted
     }
 
-    /// Within a tenth of what is wanted nothing changes.
+    /// Whether the usage is within the tolerance of 10 %.
     fn is_near(self) -> bool {
         self.used.abs_diff(self.wanted) * 10 <= self.wanted
     }
 
-    /// As many pods as would each use what is wanted; `current` where that would be a change in the other direction, as while a
-    /// rollout has more pods than there are to be.
+    /// Returns the replica count that meets the target. It stays at `current` if the result would scale in the opposite direction, as can
+    /// happen with the surge pods of a rollout.
     fn wish(self, current: i32) -> i32 {
         if self.is_near() {
             return current;
@@ -85,7 +84,7 @@ impl Sums {
     }
 }
 
-/// What the pods use of a resource says, where there are to be `current` of them.
+/// Evaluates one resource metric for a workload with `current` replicas.
 pub(super) fn measure(
     source: &ResourceMetricSource,
     pods: &[Pod],
@@ -115,7 +114,7 @@ pub(super) fn measure(
                 requested += request;
             }
             Standing::Unready => unready.push(wanted),
-            // Taken to use all that it requests, or more where more is wanted.
+            // For scaling down, assume that it uses its whole request, or the target if that is higher.
             Standing::Unmeasured => unmeasured.push((wanted, wanted.max(request * 100))),
         }
     }
@@ -186,7 +185,7 @@ fn is_meant(source: &ResourceMetricSource, container: &str) -> bool {
     source.container.is_empty() || source.container == container
 }
 
-/// In millionths of a cpu, or in bytes. None: something that is meant was not measured.
+/// Returns a pod's usage in millionths of a CPU or in bytes; `None` if the selected containers have no measurement.
 fn used(source: &ResourceMetricSource, pod: &Pod) -> Option<u128> {
     let meant = pod
         .figures?
@@ -204,11 +203,11 @@ fn request(source: &ResourceMetricSource, pod: &Pod) -> Result<u128, String> {
     let containers = pod.record.template.spec().into_iter().flat_map(sidecar::lasting);
     for container in containers.filter(|container| is_meant(source, &container.name)) {
         let resources = container.resources.as_ref();
-        // A request that was not written is the limit.
+        // A missing request defaults to the limit.
         let request = resources.and_then(|it| it.requests.get(name).or_else(|| it.limits.get(name)));
         let Some(request) = request else {
             return Err(format!(
-                "container {} of pod {} requests no {name}: percent of what?",
+                "container {} of pod {} requests no {name}, so its utilization is undefined: set a request",
                 container.name,
                 pod.key.name()
             ));
@@ -218,7 +217,7 @@ fn request(source: &ResourceMetricSource, pod: &Pod) -> Result<u128, String> {
     sum.ok_or_else(|| format!("pod {} has no container {}", pod.key.name(), source.container))
 }
 
-/// In millionths of a cpu, or in bytes; 0 for what is no quantity (validated before it was stored).
+/// Parses a quantity into millionths of a CPU or bytes; 0 if invalid. Stored quantities are validated.
 fn amount(source: &ResourceMetricSource, text: &str) -> u128 {
     let amount = quantity::parse(text).unwrap_or_default();
     let units = match source.name.as_str() {
@@ -232,7 +231,7 @@ fn shown(source: &ResourceMetricSource, amount: u128) -> proto::v1::Quantity {
     let amount = i64::try_from(amount).unwrap_or(i64::MAX);
     match source.name.as_str() {
         "cpu" => Amount::from_millis(amount.saturating_add(999) / 1000).to_decimal(),
-        // Nobody reads single bytes.
+        // Round down to KiB for readability.
         _ => Amount::from_units(amount >> 10 << 10).to_binary(),
     }
 }

@@ -1,41 +1,40 @@
-//! How fast replicas come and go: `behavior` of an autoscaler, over what it wished and did before (Kubernetes,
-//! pkg/controller/podautoscaler/horizontal.go).
+//! Applies an autoscaler's `behavior`: stabilization windows and scaling policies (Kubernetes, pkg/controller/podautoscaler/horizontal.go).
 
 use std::collections::VecDeque;
 
 use proto::v1::{HorizontalPodAutoscalerBehavior, HpaScalingPolicy, HpaScalingRules};
 
-/// Wishes and changes are looked back at for an hour at most, which validation sees to.
+/// How long recommendations and changes are kept. Validation limits windows and periods to an hour.
 const KEPT_MS: i64 = 3_600_000;
-/// Where nothing else is said, wishes of so many seconds keep pods from going.
+/// The default stabilization window for scaling down.
 const DOWN_SECONDS: i32 = 300;
 const PERCENT: &str = "Percent";
 
-/// What an autoscaler wished and did, with the times in milliseconds, the oldest first.
+/// An autoscaler's recent recommendations and changes, with their times in milliseconds, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     wishes: VecDeque<(i64, i32)>,
-    /// By how many replicas more, or less.
+    /// Changes of the replica count.
     changes: VecDeque<(i64, i32)>,
 }
 
-/// Which rule had a say in how many there are to be.
+/// The reason and message of the `ScalingLimited` condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Limit {
     pub(super) reason: &'static str,
     pub(super) message: &'static str,
 }
 
-/// What came of a wish.
+/// A recommendation after stabilization and rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Paced {
     pub(super) replicas: i32,
-    /// An earlier wish counts.
+    /// Stabilization overrode the recommendation.
     pub(super) is_held: bool,
     pub(super) limit: Option<Limit>,
 }
 
-/// The rules of one direction.
+/// The scaling rules of one direction.
 struct Rules {
     window_ms: i64,
     select: String,
@@ -60,7 +59,7 @@ impl Rules {
         }
     }
 
-    /// The number that lets most change, or least: `by` gives that of each policy, and `most` says which of two lets more.
+    /// Applies `selectPolicy`. `by` computes each policy's limit, and `most` returns the more permissive of two limits.
     fn select(&self, now: i32, by: impl Fn(&HpaScalingPolicy) -> i32, most: fn(i32, i32) -> i32) -> i32 {
         let all = self.policies.iter().map(by);
         match self.select.as_str() {
@@ -74,9 +73,9 @@ impl Rules {
 }
 
 impl History {
-    /// What an autoscaler is taken to have wished that nobody knows yet: that all stays as it is.
+    /// Seeds an empty history with the current replica count.
     pub(super) fn begin(&mut self, replicas: i32, now: i64) {
-        // Where the clock was set back nothing is known of what is to come.
+        // The clock was set back, so the recorded times are invalid.
         if self.wishes.back().is_some_and(|(at, _)| *at > now) {
             *self = History::default();
         }
@@ -85,7 +84,7 @@ impl History {
         }
     }
 
-    /// It wished for so many, and has had them changed by so many.
+    /// Records a recommendation and a change of the replica count.
     pub(super) fn note(&mut self, now: i64, wish: Option<i32>, change: i32) {
         self.wishes.extend(wish.map(|wish| (now, wish)));
         if change != 0 {
@@ -98,7 +97,7 @@ impl History {
         }
     }
 
-    /// How many replicas there are to be where `wish` are wished for and there are `current`.
+    /// Stabilizes and rate-limits a recommendation.
     pub(super) fn pace(
         &self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
@@ -180,7 +179,7 @@ impl History {
         (wish.max(allowed), (wish < allowed).then_some(limit))
     }
 
-    /// How many replicas there were when a policy's time began.
+    /// Returns the replica count at the start of a policy's period.
     fn at_begin(&self, policy: &HpaScalingPolicy, current: i32, now: i64) -> i32 {
         let since = now - i64::from(policy.period_seconds) * 1000;
         let lately = self.changes.iter().rev().take_while(|(at, _)| *at > since);
@@ -188,7 +187,7 @@ impl History {
     }
 }
 
-/// So many percent, rounded up with 99 more hundredths.
+/// Returns `percent` of `count`. `more` is 99 to round up, or 0 to round down.
 fn share(count: i32, percent: i64, more: i64) -> i32 {
     let share = (i64::from(count).saturating_mul(percent).saturating_add(more)) / 100;
     i32::try_from(share).unwrap_or(i32::MAX)
@@ -256,7 +255,11 @@ mod tests {
         assert_eq!(pace(&history, 30, 61 * S), 12);
         assert_eq!(pace(&history, 1, 61 * S), 10);
         history.note(50 * S, None, 2);
-        assert_eq!(pace(&history, 30, 61 * S), 10, "both of this minute are there");
+        assert_eq!(
+            pace(&history, 30, 61 * S),
+            10,
+            "this minute's two pods were already added"
+        );
         let down = HorizontalPodAutoscalerBehavior {
             scale_down: Some(rules(Some(0), "", &[("Percent", 10, 60), ("Pods", 3, 60)])),
             ..HorizontalPodAutoscalerBehavior::default()

@@ -3,12 +3,12 @@
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, Key, Operation, Transaction};
 use proto::v1::Event;
-
-use super::retries::Retries;
-use crate::controllers::{BATCH_MAX, Step};
 use state::event::Notice;
 use state::key::ObjectKey;
 use state::record::timestamp;
+
+use super::retries::Retries;
+use crate::controllers::{BATCH_MAX, Step};
 
 /// Steps that are applied atomically.
 #[derive(Clone, Debug, PartialEq)]
@@ -21,7 +21,7 @@ pub struct Batch {
     pub(super) origin: Origin,
 }
 
-/// The part of the board that decided a batch.
+/// The component that decided a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     Reconcilers,

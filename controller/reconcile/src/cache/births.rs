@@ -11,17 +11,17 @@ use proto::state::v1::CreatePods;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::Object;
 use smol_str::SmolStr;
-
-use super::Board;
-use super::classes::{ClassKey, Manager, Shape};
-use super::places::TOLD_MAX;
-use crate::controllers::Step;
 use state::State;
 use state::event;
 use state::key::ObjectKey;
 use state::level::BORN_BOUND;
 use state::record::Template;
 use state::storage::{Reach, has_claims};
+
+use super::Board;
+use super::classes::{ClassKey, Manager, Shape};
+use super::places::TOLD_MAX;
+use crate::controllers::Step;
 
 /// The pods that one operation creates.
 struct Birth<'a> {

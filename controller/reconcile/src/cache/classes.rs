@@ -1,4 +1,5 @@
-//! Pods by what they share: a set of any size is judged by the sums of its one or two classes.
+//! Pod counts by class. A class is the pods of one template and one controller, so a workload of any size is summarized by one or two
+//! classes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{Hash, Hasher};
@@ -6,23 +7,23 @@ use std::sync::Arc;
 
 use model::Kind;
 use smol_str::SmolStr;
-
-use super::relations::Relations;
 use state::State;
 use state::key::ObjectKey;
 use state::record::{PodRecord, Record, SETTLED_MS_MAX, Template, is_new, may_be_unknown, millis};
 
-/// The same in each process. Maps with it are for look-ups: nothing is decided in their order.
+use super::relations::Relations;
+
+/// A hasher with a fixed seed. Maps with it are only for lookups: no decision depends on their order.
 pub(crate) type Fixed = foldhash::fast::FixedState;
 pub(crate) type ClassMap<T> = HashMap<ClassKey, T, Fixed>;
 pub(crate) type ClassSet = HashSet<ClassKey, Fixed>;
 
-/// Whose pods they are.
+/// The controller of a class's pods.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Manager {
-    /// The uid of what manages them.
+    /// The controller's uid.
     Uid(Arc<str>),
-    /// Nobody manages these, of this namespace.
+    /// Pods of this namespace without a controller.
     Nobody(SmolStr),
 }
 
@@ -35,13 +36,13 @@ impl Manager {
     }
 }
 
-/// What pods are like for who places them.
+/// The properties of a pod that scheduling depends on.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) namespace: SmolStr,
-    /// Told apart by its content: the state may make an equal one anew.
+    /// Compared by content, because the state may recreate an equal template.
     pub(crate) template: Arc<Template>,
-    /// The only node that they may go to.
+    /// The only node that the pods may use.
     pub(crate) pinned: Option<Arc<str>>,
 }
 
@@ -74,7 +75,7 @@ impl Hash for Shape {
     }
 }
 
-/// Pods that are alike: of one template and one manager.
+/// Identifies a class: the pods of one template and one controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ClassKey {
     pub(crate) manager: Manager,
@@ -90,52 +91,51 @@ impl ClassKey {
     }
 }
 
-/// How many pods are available.
+/// The number of available pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Available {
     pub(crate) count: i32,
-    /// When there may be one more.
+    /// When another pod may become available.
     pub(crate) next: Option<i64>,
-    /// Or once all nodes have reached this revision.
+    /// The revision that all nodes must reach for another pod to become available.
     pub(crate) settles: Option<u64>,
 }
 
-/// How many pods of a class a node has.
+/// The number of a class's pods on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Here {
     pub(crate) active: u32,
-    /// Those on their way out included.
+    /// Including terminating pods.
     pub(crate) running: u32,
 }
 
-/// Of each node that has some.
+/// Pod counts for each node that has any.
 pub(crate) type OnNode = BTreeMap<SmolStr, Here>;
 
-/// What is counted of the pods of one class.
+/// The pod counts of one class.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Class {
     pods: usize,
-    /// Neither finished nor on their way out.
+    /// Neither finished nor terminating.
     pub(crate) active: i32,
-    /// Of those.
+    /// Active and ready.
     pub(crate) ready: i32,
-    /// Not finished, those on their way out included.
+    /// Not finished, including terminating pods.
     pub(crate) running: i32,
-    /// On their way out, and not to be replaced before they are gone.
+    /// Terminating pods that must exit before they are replaced.
     pub(crate) leaving: i32,
-    /// Since when the ready ones are, in milliseconds, with how many.
-    /// And the revision at which each became so.
+    /// Counts of ready pods, by the time in milliseconds and the revision at which they became ready.
     ready_since: BTreeMap<(i64, u64), i32>,
-    /// Finished ones that nobody has deleted.
+    /// Finished pods that are not being deleted.
     pub(crate) finished: BTreeSet<ObjectKey>,
-    /// Active ones without a node, with the time at which each was made.
+    /// Unscheduled active pods, with their creation times.
     pub(crate) waiting: BTreeSet<(i64, ObjectKey)>,
     pub(crate) on_node: OnNode,
 }
 
 impl Class {
-    /// How many have been ready for that long, and have all nodes lead to them if a Service selects them: `settled` is what all
-    /// nodes have reached.
+    /// Counts the pods that have been ready for `min_ready_seconds` and, if a Service selects them, that all nodes route to. `settled`: the
+    /// revision that all nodes have reached.
     pub(crate) fn available(
         &self,
         min_ready_seconds: i32,
@@ -213,7 +213,7 @@ impl Class {
 }
 
 impl Class {
-    /// One pod more or less on a node.
+    /// Adds `one` (1 or -1) to a node's counts.
     pub(super) fn place(&mut self, node: &SmolStr, one: i32, is_active: bool) {
         let here = self.on_node.entry(node.clone()).or_default();
         here.running = here.running.saturating_add_signed(one);
@@ -224,12 +224,12 @@ impl Class {
     }
 }
 
-/// Whether a pod is to get a node.
+/// Whether a pod needs to be scheduled.
 pub(crate) fn waits(pod: &PodRecord) -> bool {
     pod.active() && !pod.bound()
 }
 
-/// The classes of one manager.
+/// The classes of one controller.
 type Group = HashMap<Shape, Class, Fixed>;
 
 /// All pods of a cluster, by class.
@@ -237,12 +237,12 @@ type Group = HashMap<Shape, Class, Fixed>;
 pub(crate) struct Classes {
     groups: HashMap<Manager, Group, Fixed>,
     relations: Relations,
-    /// How many classes are how important.
+    /// The number of classes per priority.
     priorities: BTreeMap<i32, usize>,
 }
 
 impl Classes {
-    /// Of all pods that there are.
+    /// Counts all pods of a state.
     pub(crate) fn count(state: &State) -> Classes {
         let mut classes = Classes::default();
         for (key, record) in state.entries(Kind::Pod, None, None) {
@@ -253,7 +253,7 @@ impl Classes {
         classes
     }
 
-    /// A pod came, went or is another one.
+    /// Updates the counts after a pod was created, changed or removed.
     pub(super) fn exchange(
         &mut self,
         key: &ObjectKey,
@@ -272,12 +272,12 @@ impl Classes {
         after.into_iter().for_each(|pod| self.enter(key, pod));
     }
 
-    /// A pod is there.
+    /// Adds a pod.
     fn enter(&mut self, key: &ObjectKey, pod: &PodRecord) {
         self.open(ClassKey::of(key, pod)).enter(key, pod);
     }
 
-    /// A class, which is made where no pod of it is there yet.
+    /// Returns a class, and creates it if necessary.
     pub(super) fn open(&mut self, key: ClassKey) -> &mut Class {
         let ClassKey { manager, shape } = key;
         let group = self.groups.entry(manager.clone()).or_default();
@@ -289,12 +289,12 @@ impl Classes {
         })
     }
 
-    /// A pod that was there as this is so no more.
+    /// Removes a pod as it was counted.
     fn leave(&mut self, key: &ObjectKey, pod: &PodRecord) {
         self.close(&ClassKey::of(key, pod), |class| class.leave(key, pod));
     }
 
-    /// Forgets a class that has no pods after a last change.
+    /// Applies `last` to a class, and removes the class if it has no pods then.
     pub(super) fn close(&mut self, class_key: &ClassKey, last: impl FnOnce(&mut Class)) {
         let Some(group) = self.groups.get_mut(&class_key.manager) else {
             return;
@@ -320,14 +320,14 @@ impl Classes {
         self.relations.leave(class_key);
     }
 
-    /// Counts pods that are to come to nodes with the pods there, or no longer.
+    /// Adds (`one` is 1) or removes (-1) tentative bindings in a class's per-node counts.
     pub(crate) fn count_placed(&mut self, key: &ClassKey, nodes: &[SmolStr], one: i32) {
         if let Some(class) = self.get_mut(key) {
             nodes.iter().for_each(|node| class.place(node, one, true));
         }
     }
 
-    /// Whether there are pods that are less important than this.
+    /// Whether any pod has a lower priority.
     pub(super) fn has_below(&self, priority: i32) -> bool {
         self.priorities
             .keys()
@@ -335,12 +335,12 @@ impl Classes {
             .is_some_and(|least| *least < priority)
     }
 
-    /// What the pods of each class are like, with what is counted of them; in no order.
+    /// Returns all classes, unordered.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Shape, &Class)> {
         self.groups.values().flatten()
     }
 
-    /// By which of them others are found that have to do with them.
+    /// Returns the label indices for inter-pod affinity.
     pub(crate) fn relations(&self) -> &Relations {
         &self.relations
     }
@@ -353,12 +353,12 @@ impl Classes {
         self.groups.get_mut(&key.manager)?.get_mut(&key.shape)
     }
 
-    /// Classes of what this uid manages, in no order.
+    /// Returns the classes of the controller with this uid, unordered.
     pub(crate) fn of<'a>(&'a self, uid: &str) -> impl Iterator<Item = (&'a Template, &'a Class)> + use<'a> {
         self.all(&Manager::Uid(uid.into()))
     }
 
-    /// Classes of a namespace that nobody manages, in no order.
+    /// Returns a namespace's classes without a controller, unordered.
     pub(crate) fn of_nobody<'a>(
         &'a self,
         namespace: &str,
@@ -371,7 +371,7 @@ impl Classes {
         group.map(|(shape, class)| (shape.template.as_ref(), class))
     }
 
-    /// How many pods each node has, of each class of one manager. Pods that nobody manages have nothing to do with each other.
+    /// Returns the per-node counts of each class of one controller. Pods without a controller are unrelated, so they have none.
     pub(crate) fn on_node(&self, manager: &Manager) -> impl Iterator<Item = &OnNode> {
         let group = match manager {
             Manager::Uid(_) => self.groups.get(manager),
@@ -383,7 +383,7 @@ impl Classes {
             .filter(|on_node| !on_node.is_empty())
     }
 
-    /// Classes with pods that wait for a node.
+    /// Returns the classes with unscheduled pods.
     pub(super) fn waiting(&self) -> impl Iterator<Item = ClassKey> {
         self.groups.iter().flat_map(|(manager, group)| {
             let classes = group.iter().filter(|(_, class)| !class.waiting.is_empty());

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::controllers::OPERATIONS_MAX;
 use state::key::ObjectKey;
 use state::record::{PodRecord, millis};
+
+use crate::controllers::OPERATIONS_MAX;
 
 /// Finished pods that a cluster keeps by default: the default of kube-controller-manager's `--terminated-pod-gc-threshold`.
 pub const TERMINATED_POD_GC_THRESHOLD: usize = 12_500;

@@ -34,19 +34,17 @@ use model::selector::Labels;
 use model::{Kind, encryption, object};
 use proto::v1::{Node, Object, PersistentVolume, Service};
 use smol_str::SmolStr;
-
-use super::Board;
-use super::classes::{ClassKey, ClassSet, Fixed, Manager, waits};
-use crate::controllers::{self, Lease};
-use state::State;
 use state::budgets::is_counted_by;
 use state::fit::Slot;
-use state::is_taken;
 use state::key::ObjectKey;
 use state::ordinal;
 use state::record::{PodRecord, controller};
 use state::storage;
-use state::{Change, Sides};
+use state::{Change, Sides, State, is_taken};
+
+use super::Board;
+use super::classes::{ClassKey, ClassSet, Fixed, Manager, waits};
+use crate::controllers::{self, Lease};
 
 /// Recorded changes, kept until the state is available to resolve them to objects.
 #[derive(Clone, Debug, Default)]

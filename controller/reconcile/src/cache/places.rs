@@ -7,6 +7,11 @@ use proto::state::v1::Bind;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::PodSpec;
 use smol_str::SmolStr;
+use state::State;
+use state::event::{self, Notice};
+use state::key::ObjectKey;
+use state::record::{PodRecord, Template};
+use state::storage::{self, Reach};
 
 use super::Board;
 use super::batch::{Batch, Batches, Origin};
@@ -17,11 +22,6 @@ use crate::scheduler::{
     Ask, Bonds, Fleet, REASON_MS, Reservations, Said, concerns, has_exclusive_claim, say, summary,
     told_of_claims,
 };
-use state::State;
-use state::event::{self, Notice};
-use state::key::ObjectKey;
-use state::record::{PodRecord, Template};
-use state::storage::{self, Reach};
 
 /// Pods scheduled in one turn. The rest waits for the next turn, so that the reconcilers are not starved.
 const PLACED_MAX: usize = 10 * BATCH_MAX;

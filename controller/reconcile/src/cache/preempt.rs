@@ -8,6 +8,12 @@ use std::cmp::Reverse;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Preempt, Victim};
 use smol_str::SmolStr;
+use state::State;
+use state::event::{self, Notice};
+use state::key::ObjectKey;
+use state::level::PREEMPTION;
+use state::record::PodRecord;
+use state::storage::Reach;
 
 use super::Board;
 use super::classes::ClassKey;
@@ -15,12 +21,6 @@ use super::places::Turn;
 use crate::controllers::Step;
 use crate::scheduler::preempt::{Loads, Market, Offer, is_freed, may_preempt};
 use crate::scheduler::{Ask, Bonds};
-use state::State;
-use state::event::{self, Notice};
-use state::key::ObjectKey;
-use state::level::PREEMPTION;
-use state::record::PodRecord;
-use state::storage::Reach;
 
 /// Pods of one class that may preempt in one turn. The rest waits for later turns.
 const PODS_MAX: usize = 50;

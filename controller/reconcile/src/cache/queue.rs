@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::classes::Fixed;
 use state::key::ObjectKey;
+
+use super::classes::Fixed;
 
 /// Keys with their due times, in milliseconds since 1970. If a key is added twice, the earlier time wins.
 #[derive(Clone, Debug, Default)]

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use model::selector::Labels;
 use smol_str::SmolStr;
+use state::fit::Pods;
 
 use super::classes::{ClassKey, Fixed};
-use state::fit::Pods;
 
 type Keys = HashSet<Arc<ClassKey>, Fixed>;
 /// Keyed by a hash of namespace and label, so each hit must still be matched against the selector.

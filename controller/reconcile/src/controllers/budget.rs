@@ -2,11 +2,11 @@
 
 use model::object;
 use proto::v1::{Condition, ObjectMeta, PodDisruptionBudget, PodDisruptionBudgetStatus};
-
-use super::{Look, View, set_status};
 use state::conditions;
 use state::key::ObjectKey;
 use state::record::timestamp;
+
+use super::{Look, View, set_status};
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();

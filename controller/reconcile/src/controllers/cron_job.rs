@@ -12,13 +12,13 @@ use proto::state::v1::operation::Operation as Op;
 use proto::v1::{
     CronJob, CronJobSpec, CronJobStatus, Job, JobTemplateSpec, Object, ObjectMeta, ObjectReference,
 };
-
-use super::replica_set::reference;
-use super::{BATCH_MAX, Look, View, absent, delete, set_status, unchanged};
 use state::event::{Notice, Subject};
 use state::key::ObjectKey;
 use state::record::{controller, millis, timestamp};
 use state::{conditions, identity};
+
+use super::replica_set::reference;
+use super::{BATCH_MAX, Look, View, absent, delete, set_status, unchanged};
 
 /// The annotation with a Job's scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -100,7 +100,7 @@ impl Turn<'_> {
                 Some(_) if jobs.iter().any(|job| *job.key == made) => {}
                 // Another Job has this name, so the time is skipped.
                 Some(_) => {
-                    let message = format!("{} is there already and is not its own", made.name());
+                    let message = format!("{} already exists and belongs to another owner", made.name());
                     events.push(self.subject().warning("FailedCreate", message));
                 }
                 None => {

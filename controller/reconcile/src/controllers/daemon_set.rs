@@ -22,15 +22,15 @@ use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, ObjectMeta, PodTemplateSpec, RollingUpdateDaemonSet,
 };
-
-use super::replica_set::{Taker, adoptable, allowed, failing, hindrance, new_pods, pods, put_owned};
-use super::revisions::{Owner, Revisions};
-use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged};
 use state::event::Subject;
 use state::int_or_percent::share;
 use state::key::ObjectKey;
 use state::record::{PodRecord, SETTLED_MS_MAX, Template, controller, is_new, may_be_unknown, millis};
 use state::view::endpoints::is_served;
+
+use super::replica_set::{Taker, adoptable, allowed, failing, hindrance, new_pods, pods, put_owned};
+use super::revisions::{Owner, Revisions};
+use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged};
 
 /// Finished pods kept per node until a pod is available there. The time between them determines the next backoff.
 const FINISHED_KEPT: usize = 2;

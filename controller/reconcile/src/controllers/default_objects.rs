@@ -1,13 +1,10 @@
-//! What every cluster has: namespaces, roles, priority classes and storage classes that come with it. And the rules of roles that have
-//! those of others.
+//! Creates and updates the objects that every cluster has: namespaces, roles and classes. It also refreshes aggregated ClusterRoles.
 
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put};
 use proto::v1::object::Object as Any;
 use proto::v1::{ClusterRole, Object, PolicyRule};
-
-use super::{Look, Step, View, absent, unchanged};
 use state::State;
 use state::identity;
 use state::key::ObjectKey;
@@ -18,17 +15,19 @@ use state::rbac::defaults::{self, AUTOUPDATE};
 use state::rbac::rules;
 use state::record::Record;
 
-/// The schema level that these kinds came with.
+use super::{Look, Step, View, absent, unchanged};
+
+/// The schema level that introduced these kinds.
 const LEVEL: u32 = 3;
 
-/// Keys of what comes with a cluster, whether it is there or not.
+/// Returns the keys of all default objects, whether they exist or not.
 pub(crate) fn keys(state: &State) -> impl Iterator<Item = ObjectKey> {
     let namespaces = namespaces::of_every_cluster(state.level()).iter();
     let namespaces = namespaces.map(|name| ObjectKey::new(Kind::Namespace, "", name));
     namespaces.chain(objects(state).filter_map(ObjectKey::of))
 }
 
-/// Those that members of the cluster's level know.
+/// Returns the default objects that the cluster's schema level supports.
 fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
     let objects = match state.level() >= AGGREGATED_ROLES {
         true => defaults::objects(),
@@ -71,14 +70,14 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         && let Some(Any::ClusterRole(role)) = &object.object
         && is_outdated(state, role)
     {
-        // The state puts the rules in.
+        // Apply fills in the aggregated rules.
         let seen = &object::meta(object).resource_version;
         look.put(key, seen, object.as_ref().clone());
     }
     look
 }
 
-/// Gives a namespace the label by which it is selected, as Kubernetes does: those of a new cluster come without.
+/// Adds Kubernetes' name label to a namespace. A new cluster's namespaces lack it.
 fn name(look: &mut Look, key: &ObjectKey, there: &Object) {
     let meta = object::meta(there);
     let labels = namespaces::labels(meta);
@@ -89,7 +88,7 @@ fn name(look: &mut Look, key: &ObjectKey, there: &Object) {
     }
 }
 
-/// Its uid comes from what it belongs to and the revision: one that was deleted comes again as another.
+/// Creates an object. Its uid derives from `owner` and the revision, so a recreated object gets a new one.
 pub(super) fn make(look: &mut Look, state: &State, mut wanted: Object, owner: &str) {
     let key = object::key(&wanted);
     let revision = state.revision().to_string();
@@ -98,7 +97,7 @@ pub(super) fn make(look: &mut Look, state: &State, mut wanted: Object, owner: &s
     put_new(look, absent(key), wanted);
 }
 
-/// Adds what a newer version gives to a role, unless the object says that it is to be left alone. What people added stays.
+/// Adds the rules and subjects of a newer version, unless the object has opted out of updates. Users' additions stay.
 fn complete(look: &mut Look, state: &State, there: &Object, wanted: &Object) {
     let annotations = &object::meta(there).annotations;
     if annotations.get(AUTOUPDATE).is_some_and(|said| said == "false") {
@@ -135,16 +134,16 @@ fn complete(look: &mut Look, state: &State, there: &Object, wanted: &Object) {
     }
 }
 
-/// A role of an older version is to have the rules of others: what people added to it goes into the one that is there for
-/// that. Whether there still is something to keep.
+/// Before a role of an older version becomes aggregated, moves the rules that users added to its source role. Returns whether that is still
+/// in progress.
 fn keeps_rules_of(look: &mut Look, state: &State, there: &ClusterRole, wanted: &ClusterRole) -> bool {
     let name = wanted.metadata.as_ref().map_or("", |meta| &meta.name);
     let part_key = ObjectKey::new(Kind::ClusterRole, "", &defaults::part_of(name));
     let Some(Record::Whole(part)) = state.records().get(&part_key) else {
-        return true; // it is made first
+        return true; // the source role must be created first
     };
     let coming = aggregated(state, wanted).unwrap_or_default();
-    // Without its label the part gives nothing, and would be given the same again and again.
+    // Include the source role's own rules: if it has lost its label, they would otherwise be added again and again.
     let known: [&[PolicyRule]; 3] = [&coming, &wanted.rules, rules(part).unwrap_or_default()];
     let kept = there
         .rules
@@ -170,7 +169,7 @@ fn seen(object: &Object) -> Precondition {
     unchanged(&key, &meta.resource_version)
 }
 
-/// As a command that older members, which would drop what they do not know, do not apply.
+/// Writes an object with a schema level, so that older members do not apply it and drop unknown fields.
 fn put_new(look: &mut Look, precondition: Precondition, object: Object) {
     look.steps.push(Step {
         preconditions: vec![precondition],

@@ -2,9 +2,9 @@
 
 use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
+use state::key::ObjectKey;
 
 use super::{Look, OPERATIONS_MAX, View, delete};
-use state::key::ObjectKey;
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();

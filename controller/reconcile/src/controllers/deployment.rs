@@ -11,14 +11,14 @@ use model::{Kind, object, same, template_hash};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put, Scale};
 use proto::v1::{Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec};
-
-use super::replica_set::{Counts, adoptable, counts, put_owned, reference};
-use super::{Look, View, absent, delete, unchanged};
 use state::REVISION_ANNOTATION;
 use state::event::{Notice, Subject};
 use state::identity;
 use state::key::ObjectKey;
 use state::record::{controller, millis};
+
+use super::replica_set::{Counts, adoptable, counts, put_owned, reference};
+use super::{Look, View, absent, delete, unchanged};
 
 /// The default of `revisionHistoryLimit`.
 const HISTORY: i32 = 10;

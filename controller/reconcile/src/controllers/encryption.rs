@@ -1,42 +1,42 @@
-//! Has all nodes encrypt what pods send to each other, or no longer.
+//! Enables and disables encryption of pod traffic on all nodes.
 //!
-//! | step | nodes | the next one, when asked for | when no longer |
+//! | phase | nodes | advances when enabling | goes back when disabling |
 //! |---|---|---|---|
-//! | Plain | send as their agents are set to | once every node has WireGuard; without pods at once the last | |
-//! | Prepared | make keys and hear of each other's | once every node has keys | all know it |
-//! | Switching | send encrypted and take both | all know it | all know it |
-//! | Closed | take nothing else | | |
+//! | Plain | send as their agents are configured | once every node has WireGuard; straight to the last phase if there are no pods | |
+//! | Prepared | generate and exchange keys | once every node has keys | once all nodes have this phase |
+//! | Switching | send encrypted and accept both | once all nodes have this phase | once all nodes have this phase |
+//! | Closed | accept only encrypted traffic | | |
 //!
-//! So the way never turns back by itself: a node that has no WireGuard later is without pods, and not without encryption. Nor does
-//! it when the annotation is lost, as with a manifest that replaces the namespace: only `none` leads back.
+//! Encryption is never disabled automatically. A later node without WireGuard gets no pods. Losing the annotation, for example to a
+//! manifest that replaces the namespace, changes nothing either: only the value `none` disables it.
 //!
-//! A new cluster begins with the condition [`offer`]: it encrypts if its first node is able to.
+//! A new cluster starts with the condition from [`offer`], and encrypts if its first node can.
 
 use model::encryption::{self, NAMESPACE, is_asked};
 use model::object;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, Namespace, NamespaceStatus, Node, ObjectMeta};
-
-use super::{Look, View, set_status};
 use state::conditions;
 use state::encryption::{ENCRYPTED, KEYS, KEYS_OF_NODE, Phase, Standing, info, is_able, key_word};
 use state::key::ObjectKey;
 use state::level::ENCRYPTION;
 use state::record::{SETTLED_MS_MAX, millis, timestamp};
 
-/// How long nodes send with the same keys, in milliseconds: a week.
+use super::{Look, View, set_status};
+
+/// The interval of key rotation, in milliseconds: a week.
 const KEYS_MS: i64 = 7 * 24 * 3600 * 1000;
-/// How long after a change of keys the next one waits: nodes replace the keys that they have left, and others have to hear of that.
+/// The shortest time between two rotations. Nodes must replace their retired keys, and their peers must receive the new ones.
 const REPLACED_MS: i64 = 3 * SETTLED_MS_MAX;
-/// Nodes that are named when something is missing there.
+/// Most nodes that a message names.
 const NAMED_MAX: usize = 5;
 
-/// What the nodes have, of those whose agents have spoken.
+/// A summary of the nodes whose agents have reported.
 #[derive(Debug, Default)]
 struct Nodes<'a> {
     count: usize,
     unable: Vec<&'a str>,
-    /// Able, and without all of its keys.
+    /// Nodes that support WireGuard but lack some keys.
     without_keys: Vec<&'a str>,
     have_pods: bool,
 }
@@ -64,14 +64,14 @@ fn has_keys(count: usize) -> bool {
     u32::try_from(count) == Ok(KEYS_OF_NODE)
 }
 
-/// What is to be next.
+/// The next transition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Next {
-    /// It stays, for good or until something changes.
+    /// Nothing to do until something changes.
     Stay,
-    /// It stays for want of this.
+    /// Blocked, for this reason.
     Lack(String),
-    /// This one, once all nodes know the one before.
+    /// Enter this phase once all nodes have the current one.
     Go(Phase),
 }
 
@@ -82,7 +82,7 @@ fn next(phase: Phase, is_asked: bool, nodes: &Nodes) -> Next {
         (Phase::Plain | Phase::Prepared, true) if !nodes.unable.is_empty() => {
             Next::Lack(format!("no WireGuard on {}", named(&nodes.unable)))
         }
-        // Nobody has sent anything yet, and nothing is ever to go in the clear.
+        // No pod has sent traffic yet, so none ever has to be unencrypted.
         (Phase::Plain, true) if !nodes.have_pods => Next::Go(Phase::Closed),
         (Phase::Plain, true) => Next::Go(Phase::Prepared),
         (Phase::Prepared, true) if !nodes.without_keys.is_empty() => {
@@ -103,7 +103,8 @@ fn named(nodes: &[&str]) -> String {
     }
 }
 
-/// What a new cluster is told before it has a node, so that it encrypts from its first pod on where the first node has WireGuard.
+/// Returns the operation that makes a new cluster encrypt from its first pod on, if its first node has WireGuard. Apply it before any node
+/// joins.
 pub fn offer(now: i64) -> Op {
     let meta = ObjectMeta {
         name: NAMESPACE.to_owned(),
@@ -151,7 +152,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             return look;
         }
         Next::Stay if !is_asked => {
-            // Nothing is left to tell.
+            // Encryption is off, so remove the conditions.
             let gone = vec![ENCRYPTED.to_owned(), KEYS.to_owned()];
             look.alone(
                 set_status(object::from(told(&meta, Vec::new())), gone),
@@ -165,7 +166,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
             let since = said.map_or(0, |said| millis(said.last_update_time.as_ref()));
             let revision = meta.resource_version.parse().unwrap_or(0);
             let until = since.saturating_add(SETTLED_MS_MAX);
-            // A node that does not answer holds it up for a moment, as everywhere.
+            // An unresponsive node delays the transition only for a limited time.
             if standing.phase != Phase::Plain && view.settled < revision && (since..until).contains(&view.now)
             {
                 look.settles = Some(revision);
@@ -183,7 +184,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-/// Has nodes send with their other keys when a week is over, or when somebody asks for it. They have had them since the last time.
+/// Switches nodes to their other key after a week, or on request. Those keys were distributed after the previous rotation.
 fn renew_keys(look: &mut Look, view: &View, meta: &ObjectMeta, there: &[Condition], nodes: &Nodes) {
     let said = conditions::get(there, KEYS).or_else(|| conditions::get(there, ENCRYPTED));
     let since = said.map_or(0, |said| millis(said.last_update_time.as_ref()));
@@ -230,7 +231,7 @@ fn told(meta: &ObjectMeta, conditions: Vec<Condition>) -> Namespace {
     }
 }
 
-/// Whether a node is another one for these steps.
+/// Returns the fields of a node that this reconciler depends on.
 pub(crate) fn counts(node: &Node) -> Option<(bool, usize)> {
     info(node).map(|info| (is_able(node), info.wireguard_keys.len()))
 }

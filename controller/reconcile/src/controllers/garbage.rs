@@ -8,12 +8,12 @@ use model::object::{self, FOREGROUND};
 use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::OwnerReference;
-
-use super::{Look, OPERATIONS_MAX, View, delete};
 use state::State;
 use state::key::ObjectKey;
 use state::namespaces;
 use state::record::Record;
+
+use super::{Look, OPERATIONS_MAX, View, delete};
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();

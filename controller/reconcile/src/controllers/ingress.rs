@@ -1,17 +1,17 @@
-//! Ingresses: whether anybody serves them, and at which nodes they are reached.
+//! Updates the status of Ingresses: whether the built-in controller serves them, and the nodes' addresses.
 
 use model::kinds::ingress::{NODE_LABEL, NODE_TROUBLE, SERVED};
 use model::object;
 use proto::v1::{
     Condition, Ingress, IngressStatus, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta,
 };
-
-use super::service::ADDRESSES_MAX;
-use super::{Look, View, set_status, unchanged};
 use state::conditions;
 use state::key::ObjectKey;
 use state::level::{INGRESSES, of_node};
 use state::nodes::entrance;
+
+use super::service::ADDRESSES_MAX;
+use super::{Look, View, set_status, unchanged};
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();
@@ -36,7 +36,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         Ok(()) => addresses.take(ADDRESSES_MAX).collect(),
         Err(_) if conditions::holds(&there.conditions, SERVED) => Vec::new(),
         Err(_) if view.state.has_built_in_class(ingress) => Vec::new(),
-        // What whoever serves it has written.
+        // Keep the addresses that another ingress controller has written.
         Err(_) => said.to_vec(),
     };
     let condition = Condition {
@@ -65,13 +65,13 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         }),
         ..Ingress::default()
     };
-    // Whoever serves it may write meanwhile.
+    // Another ingress controller may write the status concurrently.
     let seen = vec![unchanged(key, &meta.resource_version)];
     look.step(seen, vec![set_status(object::from(told), Vec::new())], Vec::new());
     look
 }
 
-/// The address at which a node serves Ingresses; none where it does not, can't, or is older than they.
+/// Returns the address at which a node serves Ingresses; `None` if it is excluded, has a problem or its agent is too old.
 pub(crate) fn ingress_entrance(node: &Node) -> Option<&str> {
     let labels = &node.metadata.as_ref()?.labels;
     let is_out = labels.get(NODE_LABEL).is_some_and(|value| value == "false");

@@ -1,6 +1,6 @@
 //! The Job controller: it runs pods until enough have succeeded or too many have failed.
 //!
-//! Raft's apply counts each pod when it finishes (`apply/job.rs`). The outcome is decided once and recorded in a condition. A second
+//! Raft's apply counts each pod when it finishes. The outcome is decided once and recorded in a condition. A second
 //! condition marks the Job as finished when none of its pods runs any more.
 
 use std::cmp::Reverse;
@@ -14,13 +14,13 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{GiveUp, NewPod, Precondition, Remove};
 use proto::v1::{Condition, Job, JobSpec, JobStatus, LabelSelector, ObjectMeta};
-
-use super::replica_set::{Taker, active_pods, allowed, create, failing, order, unfinished_pods};
-use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
 use state::event::{Notice, Subject};
 use state::key::ObjectKey;
 use state::record::{PodRecord, controller, millis, timestamp};
 use state::{conditions, identity, job, rbac};
+
+use super::replica_set::{Taker, active_pods, allowed, create, failing, order, unfinished_pods};
+use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();

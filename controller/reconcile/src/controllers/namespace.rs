@@ -8,12 +8,12 @@ use model::{Kind, default, object};
 use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Namespace, NamespaceStatus, ObjectMeta, ServiceAccount};
-
-use super::{Look, OPERATIONS_MAX, View, default_objects, delete, set_status};
 use state::State;
 use state::conditions;
 use state::key::ObjectKey;
 use state::record::Record;
+
+use super::{Look, OPERATIONS_MAX, View, default_objects, delete, set_status};
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();

@@ -7,14 +7,14 @@ use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Remove};
 use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
-
-use super::{Lease, Look, OPERATIONS_MAX, View, delete, fence, set_status, unchanged};
 use state::conditions;
 use state::event::{self, Notice, Subject};
 use state::key::ObjectKey;
 use state::level::BUDGETS;
 use state::nodes::{SILENT, is_lost};
 use state::record::{PodRecord, controller, millis};
+
+use super::{Lease, Look, OPERATIONS_MAX, View, delete, fence, set_status, unchanged};
 
 /// Nodes lost within this time count as lost together, probably by one cause such as a switch or the leader's own network.
 const AT_ONCE_MS: i64 = 60_000;
@@ -329,9 +329,9 @@ fn lost_pod(look: &mut Look, view: &View, key: &ObjectKey, pod: &PodRecord, sinc
         return;
     }
     let unknown = match (view.state.has_data_on_its_node(key, pod), pod.holds_its_place()) {
-        (true, _) => "the pod cannot move, as its data are there",
-        (_, true) => "the pod must not run twice, and nothing follows it before it has ended for certain",
-        _ => "what became of the pod is not known",
+        (true, _) => "the pod cannot move, because its data is there",
+        (_, true) => "the pod must not run twice, so it is not replaced until it has certainly stopped",
+        _ => "the pod's state is unknown",
     };
     let message = format!("node {} is lost; {unknown}", pod.node);
     let lost = Condition {

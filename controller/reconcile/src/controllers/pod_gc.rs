@@ -1,9 +1,10 @@
 //! Deletes finished pods above the cluster's threshold (Kubernetes, pkg/controller/podgc/gc_controller.go, gcTerminated).
 //!
-//! A Job counts a pod in the command that finishes it (`apply/job.rs`), so deleting the pod later changes no count.
+//! A Job counts a pod in the command that finishes it, so deleting the pod later changes no count.
+
+use state::key::ObjectKey;
 
 use super::{Look, View, delete};
-use state::key::ObjectKey;
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     let mut look = Look::default();

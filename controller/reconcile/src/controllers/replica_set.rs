@@ -1,4 +1,4 @@
-//! ReplicaSet, and ReplicationController, which does the same: as many pods of its template as it says.
+//! The controller for ReplicaSets and ReplicationControllers, and the adoption and pod creation that other workloads share.
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -14,8 +14,6 @@ use proto::v1::{
     Condition, LabelSelector, Object, ObjectMeta, OwnerReference, PodTemplateSpec, ReplicaSet,
     ReplicaSetStatus, ReplicationController,
 };
-
-use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
 use state::State;
 use state::event::Subject;
 use state::key::ObjectKey;
@@ -24,36 +22,38 @@ use state::record::{PodRecord, Record, Template, controller, millis, timestamp};
 use state::view::endpoints::is_served;
 use state::{conditions, identity, rbac};
 
-/// The condition of a ReplicaSet whose pods can't be created.
+use super::{BATCH_MAX, Look, OPERATIONS_MAX, View, delete, set_status, unchanged, victims};
+
+/// The condition of a workload that cannot create pods.
 pub(super) const FAILURE: &str = "ReplicaFailure";
-/// Finished pods that a ReplicaSet keeps for whoever looks for the reason.
+/// Finished pods that a ReplicaSet keeps for diagnosis.
 const FINISHED_KEPT: usize = 5;
-/// Wait after one pod that ended for good (its node refused it), doubled for each further one.
+/// The backoff after a pod has finished, for example because its node rejected it. It doubles with each further one.
 const RETRY_MS: i64 = 1000;
-/// Longest such wait.
+/// Longest backoff.
 const RETRY_MS_MAX: i64 = 60_000;
 
-/// The pods of a ReplicaSet, counted.
+/// The pod counts of a ReplicaSet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Counts {
-    /// Neither finished nor on their way out.
+    /// Neither finished nor terminating.
     pub(super) active: i32,
     pub(super) labelled: i32,
     pub(super) ready: i32,
     pub(super) available: i32,
-    /// Those on their way out included.
+    /// Including terminating pods.
     pub(super) running: i32,
-    /// On their way out, and not to be replaced before they are gone.
+    /// Terminating pods that must exit before they are replaced.
     pub(super) leaving: i32,
-    /// Of those that must not run twice: active or leaving.
+    /// At-most-once pods that are active or may still run.
     pub(super) fenced: i32,
-    /// When there may be one more that is available.
+    /// When another pod may become available.
     pub(super) next_available: Option<i64>,
-    /// Or once all nodes have reached this revision.
+    /// The revision that all nodes must reach for another pod to become available.
     pub(super) settles: Option<u64>,
 }
 
-/// The pods that a ReplicaSet manages.
+/// Returns all pods of the controller with this uid.
 pub(super) fn pods<'a>(
     state: &'a State,
     uid: &'a str,
@@ -147,7 +147,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-/// One look at one ReplicaSet.
+/// One reconcile of a ReplicaSet.
 struct Turn<'a> {
     view: &'a View<'a>,
     key: &'a ObjectKey,
@@ -167,7 +167,7 @@ impl Turn<'_> {
         };
         let adopted = taker.adopt(look);
         if taker.release(look) || adopted {
-            return; // the pods are counted when they are its own, or no longer
+            return; // pods are counted once the change of ownership is applied
         }
         let wanted = self.set.spec.as_ref().and_then(|spec| spec.replicas);
         let wanted = wanted.unwrap_or(1).max(0);
@@ -190,7 +190,7 @@ impl Turn<'_> {
                         let unchanged = unchanged(self.key, &self.meta.resource_version);
                         create(self.view, self.subject(), unchanged, look, leave);
                         if hindrance.is_none() && !self.view.refused.contains(self.key) {
-                            return; // its pods bring the next look, for which the status would be out of date already
+                            return; // the new pods trigger another reconcile, which writes the status
                         }
                         hindrance = hindrance.or_else(|| self.blocked());
                     }
@@ -260,13 +260,14 @@ impl Turn<'_> {
         hindrance(self.view.state, self.key, template)
     }
 
-    /// The Ingress that has ports of its pods. It is no hindrance to ordering them: nobody would wake the set when it is gone.
+    /// Returns a conflict of the pods' host ports with an Ingress. It does not stop creation attempts, because deleting the Ingress would
+    /// not trigger a reconcile.
     fn blocked(&self) -> Option<String> {
         let template = self.set.spec.as_ref()?.template.as_ref()?;
         self.view.state.blocks(&HostPort::of(template.spec.as_ref()?))
     }
 
-    /// Pods that have finished, the last first.
+    /// Returns the finished pods, newest first.
     fn finished(&self) -> Vec<(&ObjectKey, &PodRecord)> {
         let keys = self
             .view
@@ -279,7 +280,7 @@ impl Turn<'_> {
         finished
     }
 
-    /// Until when pods that ended for good make the next ones wait.
+    /// Returns the end of the backoff after finished pods.
     fn next_try(&self, finished: &[(&ObjectKey, &PodRecord)]) -> Option<i64> {
         let (_, last) = finished.first()?;
         let doubled = finished.len().saturating_sub(1).min(16);
@@ -287,7 +288,8 @@ impl Turn<'_> {
         Some(self.made(last).saturating_add(wait))
     }
 
-    /// When a pod was created. Long ago if that is still to come: the clock was set back since, and nothing waits for it.
+    /// Returns a pod's creation time. A time far in the future means that the clock was set back, and becomes 0 so that it causes no
+    /// backoff.
     fn made(&self, pod: &PodRecord) -> i64 {
         let created = millis(pod.created.as_ref());
         if created > self.view.now.saturating_add(RETRY_MS_MAX) {
@@ -297,7 +299,7 @@ impl Turn<'_> {
     }
 }
 
-/// What takes pods that nobody manages, and lets go of its own.
+/// Adopts and releases pods for a workload, like Kubernetes' `ControllerRefManager`.
 pub(super) struct Taker<'a> {
     pub(super) view: &'a View<'a>,
     pub(super) key: &'a ObjectKey,
@@ -307,7 +309,7 @@ pub(super) struct Taker<'a> {
 }
 
 impl Taker<'_> {
-    /// Takes pods without a manager that the selector means. Whether there are any.
+    /// Adopts orphaned pods that match the selector. Returns whether there were any.
     pub(super) fn adopt(&self, look: &mut Look) -> bool {
         self.adopt_if(look, |_| true)
     }
@@ -335,12 +337,12 @@ impl Taker<'_> {
         found
     }
 
-    /// Lets go of pods that the selector no longer means, as when somebody takes one out to look into it: they go on by
-    /// themselves. Whether there are any.
+    /// Releases pods that no longer match the selector, for example after a user relabelled one to debug it. They keep running. Returns
+    /// whether there were any.
     pub(super) fn release(&self, look: &mut Look) -> bool {
         let uid = &self.meta.uid;
         let template = self.template.and_then(|template| template.metadata.as_ref());
-        // As nearly always: whatever means new ones means these.
+        // The common case: all pods have the template's labels.
         let is_like_new = |pods: &Template| template.is_some_and(|meta| meta.labels == *pods.labels());
         if self.view.classes(uid).all(|(pods, _)| is_like_new(pods)) {
             return false;
@@ -350,9 +352,9 @@ impl Taker<'_> {
         };
         let means_new_ones = template.is_some_and(|meta| selector.matches(&meta.labels));
         if !means_new_ones {
-            return false; // or each would be let go of and followed by another
+            return false; // otherwise each new pod would be released and replaced
         }
-        // What must not run twice would run beside the one that takes its place.
+        // A released at-most-once pod would run beside its replacement.
         let goes = |template: &Template| !template.fenced && !selector.matches(template.labels());
         let mut classes = self.view.classes(uid);
         if !classes.any(|(template, class)| class.active > 0 && goes(template)) {
@@ -370,7 +372,7 @@ impl Taker<'_> {
     }
 }
 
-/// Why no pod of an owner's template could be created.
+/// Returns why no pod can be created from a template.
 pub(super) fn hindrance(state: &State, owner: &ObjectKey, template: &PodTemplateSpec) -> Option<String> {
     let spec = template.spec.as_ref()?;
     let (namespace, name) = (owner.namespace(), &spec.service_account_name);
@@ -412,7 +414,7 @@ pub(super) fn allowed(
     (pods, error)
 }
 
-/// Kubernetes' ReplicaFailure while pods can't be created, and what else stands there.
+/// Returns the conditions with `ReplicaFailure` set or removed.
 pub(super) fn failing(there: &[Condition], failure: Option<String>, now: i64) -> Vec<Condition> {
     match failure {
         None => there.iter().filter(|it| it.r#type != FAILURE).cloned().collect(),
@@ -429,14 +431,14 @@ pub(super) fn failing(there: &[Condition], failure: Option<String>, now: i64) ->
     }
 }
 
-/// More pods of an owner's template, if it is still as expected.
+/// Creates up to `missing` pods from an owner's template, under a precondition.
 pub(super) fn create(view: &View, owner: Subject, expected: Precondition, look: &mut Look, missing: usize) {
     let new = new_pods(view.state, owner).take(missing.min(OPERATIONS_MAX));
     order(owner, &expected, look, new.collect());
 }
 
-/// Pods with names that are free, without end. Names and uids come from the owner and the revision: another look at the same state makes
-/// the same pods, so that a late command of an old leader creates nothing twice.
+/// Returns an endless sequence of pods with free names. Names and uids derive from the owner and the revision, so reconciling the same
+/// state yields the same pods, and a late command of an old leader creates no duplicate.
 pub(super) fn new_pods<'a>(state: &'a State, owner: Subject<'a>) -> impl Iterator<Item = NewPod> {
     let prefix = [owner.key.name(), "-"].concat();
     let mut taken = BTreeSet::new();
@@ -452,7 +454,7 @@ pub(super) fn new_pods<'a>(state: &'a State, owner: Subject<'a>) -> impl Iterato
     })
 }
 
-/// Has an owner's new pods made, if it is still as expected.
+/// Adds the steps that create these pods, in batches, under a precondition.
 pub(super) fn order(owner: Subject, expected: &Precondition, look: &mut Look, mut new: Vec<NewPod>) {
     while !new.is_empty() {
         let rest = new.split_off(new.len().min(BATCH_MAX));
@@ -473,7 +475,7 @@ pub(super) fn order(owner: Subject, expected: &Precondition, look: &mut Look, mu
     }
 }
 
-/// Puts an object with an owner more that manages it.
+/// Writes an object with a new controller reference.
 pub(super) fn put_owned(
     look: &mut Look,
     key: &ObjectKey,
@@ -488,15 +490,15 @@ pub(super) fn put_owned(
     look.put(key, &seen, object);
 }
 
-/// What a selector means; none where that is everything.
+/// Parses a selector; `None` if it matches everything.
 fn selective(selector: &LabelSelector) -> Option<Labels> {
-    // Validated before it was stored; what is not a selector means nothing.
+    // Stored selectors are validated. An invalid one matches nothing.
     Labels::from_selector(selector)
         .ok()
         .filter(|labels| !labels.is_empty())
 }
 
-/// Objects of a kind that nobody manages and a selector means; none for a selector that means everything.
+/// Returns the objects of a kind that have no controller and match a selector; none for an empty selector.
 pub(super) fn adoptable<'a>(
     state: &'a State,
     kind: Kind,
@@ -516,7 +518,7 @@ pub(super) fn adoptable<'a>(
         .collect()
 }
 
-/// How an object names the owner that manages it.
+/// Builds a controller reference to an owner.
 pub(super) fn reference(kind: Kind, owner: &ObjectMeta) -> OwnerReference {
     OwnerReference {
         api_version: kind.api_version().to_owned(),

@@ -5,12 +5,12 @@ use model::{Kind, object, same, template_hash};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ControllerRevision, ControllerRevisionData, ObjectMeta, PodTemplateSpec};
-
-use super::replica_set::reference;
-use super::{Look, View, absent, delete};
 use state::identity;
 use state::key::ObjectKey;
 use state::record::controller;
+
+use super::replica_set::reference;
+use super::{Look, View, absent, delete};
 
 /// The user's note on the cause of a change. The revision keeps it for `rollout history`.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";

@@ -4,13 +4,13 @@
 use model::kinds::service::LOAD_BALANCER;
 use model::object;
 use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
-
-use super::{Look, View, set_status};
 use state::State;
 use state::key::ObjectKey;
 use state::nodes::entrance;
 use state::services::is_local_balancer;
 use state::view::endpoints::{service, serving_nodes};
+
+use super::{Look, View, set_status};
 
 /// Most addresses in one status: enough for DNS records and external load balancers, and few enough that a node change does not
 /// write long lists for thousands of Services.

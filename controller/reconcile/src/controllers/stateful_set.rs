@@ -14,16 +14,16 @@ use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{ObjectMeta, StatefulSet, StatefulSetSpec, StatefulSetStatus};
-
-use super::replica_set::{Taker, adoptable, allowed, pods, put_owned};
-use super::revisions::{Owner, Revisions};
-use super::{BATCH_MAX, Look, View, delete, set_status, unchanged};
-use order::{Rules, Seen, Stage};
 use state::event::Subject;
 use state::key::ObjectKey;
 use state::record::{PodRecord, SETTLED_MS_MAX, is_new, may_be_unknown, millis};
 use state::view::endpoints::is_served;
 use state::{identity, ordinal};
+
+use super::replica_set::{Taker, adoptable, allowed, pods, put_owned};
+use super::revisions::{Owner, Revisions};
+use super::{BATCH_MAX, Look, View, delete, set_status, unchanged};
+use order::{Rules, Seen, Stage};
 
 /// Shortest time from the creation of a pod that has finished, for example because its node rejected it, to its replacement.
 const RETRY_MS: i64 = 10_000;

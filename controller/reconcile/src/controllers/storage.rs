@@ -1,5 +1,5 @@
-//! Claims and volumes: a claim that is not to wait for a pod gets its volume; on their way out a claim waits for its pods, and a volume
-//! for its node.
+//! Binds PersistentVolumeClaims that do not wait for a pod. It also removes terminating claims once no pod uses them, and terminating
+//! volumes that need no cleanup by a node.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use model::kinds::persistent_volume::home;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{BindClaim, Remove};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim};
-
-use super::{Look, View};
 use state::fit::Slot;
 use state::key::ObjectKey;
 use state::storage;
 
-/// A claim that found no node for its volume looks again after this time.
+use super::{Look, View};
+
+/// The retry interval for a claim that found no node for its volume.
 const AGAIN_MS: i64 = 10_000;
 
 pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
@@ -33,7 +33,7 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
         Kind::PersistentVolumeClaim => state
             .claim(key.namespace(), key.name())
             .is_some_and(|claim| state.users_of_claim(claim).is_empty()),
-        // Of a node that was deleted nobody will ever say that the data are gone: if it comes back they are there, and stay.
+        // A deleted node never confirms the removal. If it joins again, the data is still there and stays.
         _ => state.volume(key.name()).is_some_and(|volume| {
             let is_node_there = home(volume).is_some_and(|node| state.node(node).is_some());
             !(storage::is_bound(volume) || storage::is_to_be_removed(volume) && is_node_there)
@@ -49,17 +49,17 @@ pub(super) fn look(view: &View, key: &ObjectKey) -> Look {
     look
 }
 
-/// Of a class that waits for no pod, and where people have written the volume.
+/// Binds a claim with immediate binding mode, or one that names an existing volume.
 fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeClaim) {
     let Ok(offer) = view.state.offer(claim) else {
-        return; // `why` says what it waits for, and that wakes it
+        return; // `ctl why` reports the cause, and resolving it triggers a reconcile
     };
     if offer.is_bound || !offer.is_immediate {
         return;
     }
     let node = match offer.orphan {
         Some(orphan) => orphan.node.to_owned(),
-        None if !offer.there.is_empty() => String::new(), // wherever that is
+        None if !offer.there.is_empty() => String::new(), // any existing volume may be used
         None => match roomiest(view) {
             Some(node) => node,
             None => return look.again(Some(view.now.saturating_add(AGAIN_MS))),
@@ -73,7 +73,7 @@ fn bind(look: &mut Look, view: &View, key: &ObjectKey, claim: &PersistentVolumeC
     look.alone(Op::BindClaim(bind), Vec::new());
 }
 
-/// Of the nodes that take pods, the one with most room on its disk beside what its volumes were made for.
+/// Returns the schedulable node with the most storage left after the capacities of its volumes.
 fn roomiest(view: &View) -> Option<String> {
     let state = view.state;
     let volumes = state.entries(Kind::PersistentVolume, None, None);

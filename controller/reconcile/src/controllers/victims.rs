@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use model::wellknown;
 use proto::v1::ObjectMeta;
+use state::key::ObjectKey;
+use state::record::{PodRecord, controller, millis};
 
 use super::View;
 use super::replica_set::active_pods;
 use crate::cache::classes::Manager;
-use state::key::ObjectKey;
-use state::record::{PodRecord, controller, millis};
 
 /// The facts about a pod that decide its rank.
 #[derive(Clone, Copy, Debug)]
@@ -140,7 +140,7 @@ mod tests {
     fn each_rule_decides_where_those_before_it_do_not() {
         const HOUR: i64 = 3_600_000;
         let now = 1000 * HOUR;
-        // The last to go: whatever a rule says, it says it for this one.
+        // This pod ranks last by every criterion.
         let last = Candidate {
             bound: true,
             phase: 2,

@@ -10,13 +10,12 @@ pub(crate) use count::concerns;
 use std::collections::{BTreeMap, HashMap};
 
 use smol_str::SmolStr;
+use state::State;
+use state::fit::{Pods, Slot, Spread};
 
 use super::fleet::Fleet;
 use crate::cache::classes::{Classes, Fixed, Shape};
 use count::Count;
-use state::State;
-use state::fit::Slot;
-use state::fit::{Pods, Spread};
 
 /// The cost of a node that lacks a spread constraint's label; higher than any number of pods.
 const LAST: i64 = 1 << 32;
@@ -295,8 +294,8 @@ impl<'a> Bonds<'a> {
             Force::Spread(spread) => {
                 let excess = rule.skew(spread, value) - spread.max_skew;
                 format!(
-                    "with more pods {place} than maxSkew {} allows; nearest is {name}, where {excess} would have to go, or come where \
-                     there are fewest",
+                    "with more pods {place} than maxSkew {} allows; nearest is {name}, where {excess} would have to go, or be added to \
+                     the emptiest domain",
                     spread.max_skew
                 )
             }

@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::iter::Peekable;
 
 use smol_str::SmolStr;
+use state::fit::{Slot, Use, affinity, taint};
+use state::record::Template;
 
 use super::bonds::{Bonds, Cost};
 use super::fleet::{ByName, Fleet, move_to};
 use super::images::Leads;
 use crate::cache::classes::OnNode;
-use state::fit::Use;
-use state::fit::{Slot, affinity, taint};
-use state::record::Template;
 
 /// The pods to find nodes for.
 pub(crate) struct Ask<'a> {
@@ -170,7 +169,7 @@ impl Fleet {
     }
 }
 
-/// A node's position in the fleet's order.
+/// A node's position in the order by utilization.
 type Place = (Use, SmolStr);
 
 /// Returns the schedulable nodes among `names`, the emptiest first.

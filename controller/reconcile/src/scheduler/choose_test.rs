@@ -1,4 +1,4 @@
-//! Whatever pods ask for: who takes nodes in their order, and counts on, decides as who looks at all nodes and all pods anew for each pod.
+//! Tests that the incremental search chooses the same nodes as an exhaustive search for each pod.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use proto::v1::{
     PreferredSchedulingTerm, Quantity, ResourceRequirements, Taint, TopologySpreadConstraint,
     WeightedPodAffinityTerm,
 };
-
-use super::*;
-use crate::cache::classes::{ClassKey, Classes};
 use state::State;
 use state::key::ObjectKey;
 use state::record::{PodRecord, Record, Status};
+
+use super::*;
+use crate::cache::classes::{ClassKey, Classes};
 
 const HOST: &str = "kubernetes.io/hostname";
 const ZONE: &str = "zone";
@@ -33,7 +33,7 @@ struct Machine {
     pods: u32,
     zone: Option<u32>,
     is_shy: bool,
-    /// MiB of the image of each app, if it is there.
+    /// The size in MiB of each app's image, if the node has it.
     images: [Option<i64>; 3],
 }
 
@@ -84,7 +84,7 @@ fn node(number: usize, machine: &Machine) -> Node {
     }
 }
 
-/// What pods may ask for, each with a label of nodes and an app.
+/// The kinds of constraints. Each is combined with a topology key and an app.
 #[derive(Clone, Copy, Debug)]
 enum Wish {
     Near,
@@ -242,7 +242,7 @@ fn ask<'a>(key: &'a ClassKey, classes: &'a Classes) -> Ask<'a> {
     }
 }
 
-/// As a board has it, with who has which image.
+/// Rebuilds a node index with its image index, as the reconciler has it.
 fn anew(fleet: &Fleet) -> Fleet {
     let mut anew = Fleet::default();
     fleet
@@ -251,7 +251,7 @@ fn anew(fleet: &Fleet) -> Fleet {
     anew
 }
 
-/// The best of all nodes for one pod, by everything that is there.
+/// Finds the best node for one pod by exhaustive search.
 fn best(fleet: &mut Fleet, state: &State, classes: &Classes, key: &ClassKey, ask: &Ask) -> Option<SmolStr> {
     let bonds = Bonds::of(state, classes, fleet, &key.shape);
     let leads = fleet.holders.leads(ask.template, fleet.slots.len());
@@ -303,7 +303,7 @@ proptest! {
         let mut fleet = anew(&Fleet::of(&state));
         let mut bonds = Bonds::of(&state, &classes, &mut fleet, &key.shape);
         let chosen = fleet.choose(&ask(&key, &classes), &mut bonds, count);
-        prop_assert!(anew(&fleet) == fleet, "the order is another one");
+        prop_assert!(anew(&fleet) == fleet, "the node order differs from a rebuilt one");
 
         let mut fleet = anew(&Fleet::of(&state));
         for number in 0..count {

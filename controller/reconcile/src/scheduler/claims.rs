@@ -1,6 +1,6 @@
 //! PersistentVolumeClaims and PersistentVolumes for which pods compete.
 //!
-//! Binding a pod also binds its claims (`apply/storage.rs`). All bindings of one scheduling turn are decided on the same state, so the
+//! Binding a pod also binds its claims. All bindings of one scheduling turn are decided on the same state, so the
 //! turn has to remember what its earlier bindings will take. kube-scheduler keeps an assume cache for the same reason
 //! (pkg/scheduler/framework/plugins/volumebinding).
 
@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use model::Kind;
 use model::kinds::persistent_volume_claim::ONE_POD;
 use proto::v1::{PersistentVolumeClaim, PodSpec};
-
 use state::State;
 use state::key::ObjectKey;
 use state::storage::{self, Only, Reach};

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use model::Kind;
 use smol_str::SmolStr;
+use state::State;
+use state::fit::{Slot, Use};
+use state::load::Load;
+use state::quantity::Requests;
 
 use super::images::Holders;
 use crate::cache::classes::Fixed;
-use state::State;
-use state::fit::Slot;
-use state::fit::Use;
-use state::load::Load;
-use state::quantity::Requests;
 
 pub(super) type ByName = HashMap<SmolStr, Slot, Fixed>;
 
@@ -50,7 +49,7 @@ impl PartialEq for Fleet {
 }
 
 impl Fleet {
-    /// Builds a fleet for filtering nodes only. It has no image index, so it cannot rank them.
+    /// Builds an index for filtering nodes only. It has no image index, so it cannot rank them.
     pub(crate) fn of(state: &State) -> Fleet {
         let mut fleet = Fleet::default();
         for (key, _) in state.entries(Kind::Node, None, None) {

@@ -1,39 +1,39 @@
-//! Pods rather go where their images are (Kubernetes, ImageLocality): such a node counts as somewhat emptier than it is.
+//! Image locality (Kubernetes, ImageLocality): a node that has a pod's images gets a bonus, and counts as less utilized.
 //!
-//! That is all, and it is the last thing that nodes are compared by. So no rule gives way to it, nor what a pod prefers, nor that pods of
-//! one manager keep apart; and a node that has taken its lead's worth of pods is as good as any other.
+//! Utilization is the last ranking criterion, so the bonus never overrides a filter, a preference or the spreading of a controller's pods.
+//! A node that has received enough pods to offset its bonus ranks like any other.
 
 use std::collections::{BTreeMap, HashMap};
 
 use model::image;
 use proto::v1::ContainerImage;
 use smol_str::SmolStr;
-
-use crate::cache::classes::Fixed;
 use state::fit::Use;
 use state::record::Template;
 
-/// A smaller image is pulled too soon to matter (as in Kubernetes).
+use crate::cache::classes::Fixed;
+
+/// Smaller images are ignored because they pull quickly, as in Kubernetes.
 const BYTES_MIN: i64 = 23 << 20;
-/// More than so much of a pod's images gives no more of a lead (in Kubernetes so much for each container).
+/// The total image size that gets the full bonus. Kubernetes uses this size per container.
 const BYTES_MAX: i64 = 1000 << 20;
-/// The lead for the least: a twentieth of the node's CPU and memory, and two pods.
+/// The smallest bonus: 5 % of the node's CPU and memory, and two pods.
 const LEAD_MIN: Use = (100, 2);
-/// For the most: a quarter, and ten.
+/// The largest bonus: 25 %, and ten pods.
 const LEAD_MAX: Use = (500, 10);
-/// Most nodes that have a lead for pods of one template, the first by name: each is looked at, however few pods there are.
+/// Most nodes with a bonus for one template, the first by name. The search visits each of them, however few pods there are.
 const HOLDERS_MAX: usize = 256;
 
-/// By the full name of each image that counts: the nodes that have it, and its bytes there.
+/// For each full image name, the nodes that have the image and its size there.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Holders(HashMap<String, BTreeMap<SmolStr, i64>, Fixed>);
 
-/// The nodes that have images of a template, and how many bytes of them.
+/// The nodes that have images of a template, with the total size of those images.
 #[derive(Debug, Default)]
 pub(super) struct Leads(HashMap<SmolStr, i64, Fixed>);
 
 impl Holders {
-    /// A node has other images than before.
+    /// Updates the index after a node's images have changed.
     pub(super) fn exchange(&mut self, node: &SmolStr, before: &[ContainerImage], now: &[ContainerImage]) {
         for (name, _) in counted(before) {
             if let Some(nodes) = self.0.get_mut(name) {
@@ -51,7 +51,7 @@ impl Holders {
         }
     }
 
-    /// Who has a lead for these pods, of so many nodes.
+    /// Selects the nodes that get a bonus for a template. `nodes`: the size of the cluster.
     pub(super) fn leads(&self, template: &Template, nodes: usize) -> Leads {
         let mut leads = Leads::default();
         let Some(spec) = template.spec().filter(|_| !self.0.is_empty()) else {
@@ -62,7 +62,7 @@ impl Holders {
         names.sort_unstable();
         names.dedup();
         let all = names.iter().filter_map(|name| self.0.get(name));
-        // Where most nodes have it, the emptiest is likely to: a lead for some of them would only make them fuller than their equals.
+        // If most nodes have an image, the emptiest probably has it too. A bonus for only some of them would unbalance the load.
         let mut rare: Vec<_> = all
             .filter(|holders| holders.len() <= HOLDERS_MAX.max(nodes / 2))
             .collect();
@@ -91,19 +91,19 @@ impl Leads {
         self.0.contains_key(node)
     }
 
-    /// In no order.
+    /// Returns the nodes, unordered.
     pub(super) fn nodes(&self) -> impl Iterator<Item = &SmolStr> {
         self.0.keys()
     }
 
-    /// How full a node counts as that is so full.
+    /// Returns a node's utilization less its bonus.
     pub(super) fn place(&self, node: &SmolStr, (used, pods): Use) -> Use {
         let Some(bytes) = self.0.get(node) else {
             return (used, pods);
         };
         let above = BYTES_MAX.min(*bytes) - BYTES_MIN;
         let lead = |least: i64, most: i64| least + (most - least) * above / (BYTES_MAX - BYTES_MIN);
-        // No emptier than empty: else pods that request nothing would all come here.
+        // Clamp at 0; otherwise all pods without requests would go to this node.
         let used = (used - lead(LEAD_MIN.0, LEAD_MAX.0)).max(0);
         (used, pods - lead(LEAD_MIN.1, LEAD_MAX.1))
     }

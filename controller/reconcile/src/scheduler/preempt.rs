@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 use model::kinds::priority_class::NEVER;
 use smol_str::SmolStr;
-
-use super::choose::Ask;
-use super::{Bonds, Fleet};
-use crate::cache::classes::Classes;
 use state::State;
 use state::fit::Slot;
 use state::key::ObjectKey;
 use state::load::Load;
 use state::record::{PodRecord, Template, millis};
+
+use super::choose::Ask;
+use super::{Bonds, Fleet};
+use crate::cache::classes::Classes;
 
 /// Nodes that are evaluated pod by pod. The nodes that need the lowest-priority victims come first.
 const NODES_MAX: usize = 100;

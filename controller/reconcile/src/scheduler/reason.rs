@@ -1,35 +1,34 @@
-//! Why nodes do not take a pod, as people are told.
+//! Explains why a pod is unschedulable, and writes that to its `PodScheduled` condition.
 
 use std::collections::BTreeMap;
 
 use model::object;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, ObjectMeta, Pod, PodStatus};
-
-use super::{Bonds, NodeReason};
-use crate::controllers::set_status;
 use state::conditions;
-use state::fit::Slot;
-use state::fit::{Misfit, tell};
+use state::fit::{Misfit, Slot, tell};
 use state::key::ObjectKey;
 use state::record::{PodRecord, Template, millis, timestamp};
 
-/// How long a reason stays: pending pods must not write the log full.
+use super::{Bonds, NodeReason};
+use crate::controllers::set_status;
+
+/// The shortest interval between updates of a pod's reason, so that pending pods do not flood the log.
 pub(crate) const REASON_MS: i64 = 10_000;
-/// So many pods that wait for the same may be told anew each time only their figures differ; of more, each is told later.
+/// If only the numbers in a reason have changed, each group of this many pending pods lengthens that interval by [`REASON_MS`].
 const TOLD_MAX: usize = 100;
 
-/// Why no node takes pods of a template.
+/// The nodes, grouped by why they reject a template.
 pub(crate) struct Reasons<'a> {
     template: &'a Template,
     bonds: &'a Bonds<'a>,
-    /// The only node that matters, if there is one.
+    /// The only candidate node; empty for all nodes.
     named: &'a str,
     groups: BTreeMap<Misfit, Vec<(&'a str, &'a Slot)>>,
 }
 
 impl<'a> Reasons<'a> {
-    /// `None` when one does. `pinned`: the only node that they may go to.
+    /// Returns `None` if a node fits. `pinned`: the only node that the pods may use.
     pub(crate) fn of(
         nodes: impl Iterator<Item = (&'a str, &'a Slot)>,
         template: &'a Template,
@@ -56,7 +55,7 @@ impl<'a> Reasons<'a> {
         if self.groups.is_empty() {
             let message = match self.named {
                 "" => "no node has joined".to_owned(),
-                named => format!("node {named}, which the pod asks for, does not exist"),
+                named => format!("node {named}, which the pod requests, does not exist"),
             };
             return vec![NodeReason {
                 nodes: Vec::new(),
@@ -77,7 +76,7 @@ impl<'a> Reasons<'a> {
     }
 }
 
-/// In one line, as `0 of 5 nodes fit: 3 lack memory (need 2Gi, most free 1Gi), 2 cordoned`.
+/// Formats reasons as one line, such as `0 of 5 nodes fit: 3 lack memory (need 2Gi, most free 1Gi), 2 cordoned`.
 pub(crate) fn summary(reasons: &[NodeReason]) -> String {
     let considered: usize = reasons.iter().map(|reason| reason.nodes.len()).sum();
     let parts: Vec<String> = reasons
@@ -93,17 +92,17 @@ pub(crate) fn summary(reasons: &[NodeReason]) -> String {
     }
 }
 
-/// What becomes of a reason.
+/// The decision about updating a pod's reason.
 pub(crate) enum Said {
-    /// It stands there already.
+    /// The pod already has this reason.
     Same,
-    /// Another one was said a short while ago: not before this time.
+    /// The reason was updated recently; retry at this time.
     Later(i64),
-    /// The condition PodScheduled=False, which says something new.
+    /// The operation that sets the new `PodScheduled=False` condition.
     Now(Op),
 }
 
-/// Says why a pod waits, which so many others do for the same reason.
+/// Decides whether to update a pod's reason. `others`: the number of pending pods in its class.
 pub(crate) fn say(key: &ObjectKey, pod: &PodRecord, message: &str, others: usize, now: i64) -> Said {
     let status = pod.status.decoded();
     if let Some(there) = conditions::get(&status.conditions, "PodScheduled")
@@ -117,7 +116,7 @@ pub(crate) fn say(key: &ObjectKey, pod: &PodRecord, message: &str, others: usize
             false => 1,
         };
         let stays = REASON_MS.saturating_mul(i64::try_from(times).unwrap_or(i64::MAX));
-        // One of the future is not: the clock was set back since.
+        // A time in the future means that the clock was set back, and causes no delay.
         let since = millis(there.last_update_time.as_ref());
         if (0..stays).contains(&now.saturating_sub(since)) {
             return Said::Later(since.saturating_add(stays));
@@ -147,7 +146,7 @@ pub(crate) fn say(key: &ObjectKey, pod: &PodRecord, message: &str, others: usize
     Said::Now(set_status(object::from(pod), Vec::new()))
 }
 
-/// A message without its figures.
+/// Returns the words of a message that contain no digit.
 fn kind(message: &str) -> impl Iterator<Item = &str> {
     message
         .split(' ')

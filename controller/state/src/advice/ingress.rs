@@ -19,7 +19,7 @@ pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
     let open = tls.filter(|(_, tls)| tls.secret_name.is_empty());
     let mut said: Vec<Said> = open
         .map(|(index, _)| {
-            let message = "names no Secret: visitors get a certificate that no browser trusts, unless another Ingress has one \
+            let message = "names no Secret: clients get a certificate that no browser trusts, unless another Ingress has one \
                            for the host";
             (format!("spec.tls[{index}].secretName"), message.to_owned())
         })
@@ -29,13 +29,15 @@ pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
         said.extend(annotations.filter_map(|(key, value)| annotation_warning(state, key, value)));
         return said;
     }
-    // Which classes there are only a cluster knows; one that names none gets the default there.
+    // Without a cluster, the existing classes are unknown. An Ingress without a class gets the cluster's default.
     let is_known = state.settings().is_some() && !class(ingress).is_empty();
     if let Err(why) = state.serves(ingress)
         && is_known
         && !is_served_by_others(ingress)
     {
-        let message = format!("nobody serves it: {why}; leave it out, and the nodes do");
+        let message = format!(
+            "no ingress controller serves it: {why}; remove the field to use the built-in controller"
+        );
         said.push(("spec.ingressClassName".to_owned(), message));
     }
     said

@@ -1,4 +1,4 @@
-//! Pods that policies select and do not hold for: those whose network is their node's.
+//! Warnings for host-network pods that a NetworkPolicy selects; policies do not apply to them.
 
 use model::kinds::network_policy::selects;
 use model::{Kind, object};
@@ -41,7 +41,7 @@ fn selects_nodes(state: &State, policy: &NetworkPolicy) -> Option<Said> {
         (is_node && selects(policy, &pod.labels(key))).then(|| key.name().to_owned())
     });
     let names: Vec<String> = names.collect();
-    let message = format!("does not hold for {}: {WHY}", listed(&names)?);
+    let message = format!("does not apply to {}: {WHY}", listed(&names)?);
     Some(("spec.podSelector".to_owned(), message))
 }
 
@@ -52,7 +52,7 @@ fn is_selected(state: &State, applied: &Object, path: &str, template: &PodTempla
     let labels = template.metadata.clone().unwrap_or_default().labels;
     let names = holding(state, &object::meta(applied).namespace, &labels);
     let message = format!(
-        "no policy holds for these pods, {} neither: {WHY}",
+        "no NetworkPolicy applies to these pods, including {}: {WHY}",
         listed(&names)?
     );
     Some((format!("{path}.hostNetwork"), message))

@@ -1,4 +1,4 @@
-//! Manifests that say how many replicas there are to be of what an autoscaler scales: each apply undoes its work.
+//! Warnings for manifests that set `replicas` of an autoscaled workload: each apply undoes the autoscaler's work.
 
 use model::kinds::horizontal_pod_autoscaler::scaled;
 use model::{Kind, object};
@@ -13,7 +13,7 @@ pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
     if let Some(autoscaler) = object::of::<HorizontalPodAutoscaler>(applied) {
         let target = scaled_by(autoscaler)?;
         let message = format!(
-            "each apply of {} sets the replicas back that its manifest says: leave spec.replicas out there",
+            "each apply of {} resets the replicas to the value in its manifest: remove spec.replicas from that manifest",
             shown(&target)
         );
         return says(state, &target).then(|| ("spec.scaleTargetRef".to_owned(), message));
@@ -26,7 +26,7 @@ pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
     let mut all = all.filter_map(|(other, record)| Some((other, record.typed::<HorizontalPodAutoscaler>()?)));
     let (autoscaler, _) = all.find(|(_, it)| scaled_by(it).as_ref() == Some(&key))?;
     let message = format!(
-        "horizontalpodautoscaler/{} scales it, and each apply sets the replicas back: leave them out",
+        "horizontalpodautoscaler/{} scales it, and each apply resets the replicas: remove the field",
         autoscaler.name()
     );
     says(state, &key).then(|| ("spec.replicas".to_owned(), message))
@@ -38,7 +38,7 @@ fn scaled_by(autoscaler: &HorizontalPodAutoscaler) -> Option<Key> {
     Some(object::key_of(scaled(target).ok()?, namespace, &target.name))
 }
 
-/// Whether somebody's last apply said how many there are to be.
+/// Whether any field manager's last applied configuration sets `replicas`.
 fn says(state: &State, key: &Key) -> bool {
     let said = state.said(key).into_iter();
     said.map(|(_, said)| said).any(|mut said| {

@@ -1,4 +1,4 @@
-//! Services that wish for an address which nobody gives them.
+//! Warnings for Services whose `loadBalancerIP` is not the address of a node.
 
 use model::kinds::service::LOAD_BALANCER;
 use model::object;
@@ -16,8 +16,8 @@ pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
         return None;
     }
     let message = format!(
-        "nobody brings {wish} to the nodes: they serve the Service at their own addresses; if something leads {wish} there, write \
-         externalIPs: [{wish}]"
+        "Bulkhead does not route {wish} to the nodes: they serve the Service at their own addresses; if your network routes {wish} to \
+         them, set externalIPs: [{wish}]"
     );
     Some(("spec.loadBalancerIP".to_owned(), message))
 }

@@ -1,4 +1,4 @@
-//! Claims that wait for something, and pods that share their files without meaning to.
+//! Warnings for PersistentVolumeClaims that cannot be bound, and for pods that share files unintentionally.
 
 use model::kinds::stateful_set::mount_claims;
 use model::{at_most_once, object};
@@ -10,10 +10,10 @@ use super::Said;
 use crate::storage;
 use crate::store::State;
 
-/// The mode of claims whose pods are meant to share.
+/// The access mode of claims that pods share on purpose.
 const SHARED: &str = "ReadWriteMany";
 
-/// About the claims that an object is, makes or names.
+/// Returns the warnings for a claim, or for the claims that a workload creates or mounts.
 pub(super) fn said(state: &State, applied: &Object) -> Vec<Said> {
     match &applied.object {
         Some(Any::PersistentVolumeClaim(claim)) => waits(state, "spec", claim).into_iter().collect(),
@@ -41,7 +41,7 @@ fn of_set(state: &State, set: &StatefulSet) -> Vec<Said> {
     said.chain(fenced(Some(&template))).collect()
 }
 
-/// Only a cluster knows which classes and volumes there are.
+/// Warns about a claim that cannot be bound. Without a cluster, the existing classes and volumes are unknown.
 fn waits(state: &State, path: &str, claim: &PersistentVolumeClaim) -> Option<Said> {
     state.settings()?;
     let why = state.claim_waits_for(claim)?;
@@ -51,7 +51,7 @@ fn waits(state: &State, path: &str, claim: &PersistentVolumeClaim) -> Option<Sai
     ))
 }
 
-/// A rollout has the old and the new pod beside each other, and a claim lets both in where they are on one node.
+/// A rolling update runs old and new pods together, and both can mount a claim if they are on one node.
 fn shares(state: &State, namespace: &str, deployment: &Deployment) -> Option<Said> {
     let spec = deployment.spec.as_ref()?;
     if spec
@@ -72,20 +72,21 @@ fn shares(state: &State, namespace: &str, deployment: &Deployment) -> Option<Sai
     };
     let claim = claims.into_iter().find(|name| !is_meant(name))?;
     let message = format!(
-        "an update runs the old and the new pods beside each other, on the same files of pvc/{claim}: write strategy: {{type: \
+        "an update runs the old and the new pods at the same time, on the same files of pvc/{claim}: set strategy: {{type: \
          Recreate}} unless they can share them"
     );
     Some(("spec.strategy".to_owned(), message))
 }
 
-/// Who has data on one node cannot run twice, and loses by being ended.
+/// A pod with data on one node cannot run twice anyway, so fencing it only reduces its availability.
 fn fenced(template: Option<&PodTemplateSpec>) -> Option<Said> {
     let template = template?;
     let annotations = &template.metadata.as_ref()?.annotations;
     if !at_most_once::is_asked(annotations) || !storage::has_claims(template.spec.as_ref()?) {
         return None;
     }
-    let message = "its data are on one node, so it never runs twice; this only ends it when no controller is heard: remove it";
+    let message = "the pod's data is on one node, so it never runs twice; the annotation only terminates it when no controller is \
+     reachable: remove it";
     let path = format!("spec.template.metadata.annotations[{}]", at_most_once::ANNOTATION);
     Some((path, message.to_owned()))
 }

@@ -14,17 +14,17 @@ const NAME_BYTES_MAX: usize = 253;
 /// Checks a field manager's name and its applied configuration.
 pub(super) fn check_said(key: &ObjectKey, manager: &str, said: Option<&Object>) -> Result<(), Refusal> {
     if manager.is_empty() || manager.len() > MANAGER_BYTES_MAX {
-        let message = format!("the manager's name has from 1 to {MANAGER_BYTES_MAX} bytes");
+        let message = format!("the field manager's name must have 1 to {MANAGER_BYTES_MAX} bytes");
         return refuse(Reason::Invalid, message);
     }
     let Some(said) = said.filter(|said| said.object.is_some()) else {
-        let message = format!("the apply does not say what was said of {key}");
+        let message = format!("the applied configuration of {key} is missing");
         return refuse(Reason::Invalid, message);
     };
     let bytes = said.encoded_len();
     if bytes > OBJECT_BYTES_MAX {
         let message = format!(
-            "what is remembered of an apply of {key} has {bytes} bytes, with a digest for each value; the limit is \
+            "the last applied configuration of {key} has {bytes} bytes, with a digest for each value; the limit is \
              {OBJECT_BYTES_MAX}: split the object"
         );
         return refuse(Reason::Invalid, message);

@@ -21,7 +21,7 @@ impl Trial {
     ) -> Result<(), Refusal> {
         let is_daemon = key.kind == Kind::DaemonSet;
         if create.pods.iter().any(|pod| pod.pinned.is_empty() == is_daemon) {
-            let message = "pods of a DaemonSet have a node each, and others have none";
+            let message = "pods of a DaemonSet must be pinned to a node, and other pods must not";
             return refuse(Reason::Invalid, message);
         }
         if !is_daemon || !is_fenced {

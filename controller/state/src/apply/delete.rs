@@ -77,7 +77,7 @@ impl Trial {
     pub(super) fn discard(&mut self, discard: &Remove) -> Result<(), Refusal> {
         let key = transaction::key(discard.key.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &discard.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is no pod"));
+            return refuse(Reason::Invalid, format!("{key} is not a pod"));
         };
         let pod = self.target(&key, &pod, DISCARDED);
         self.delete_pod(&key, &pod, None);

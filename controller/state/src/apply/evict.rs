@@ -17,10 +17,10 @@ impl Trial {
             return refuse(Reason::Invalid, "gracePeriodSeconds is below 0");
         }
         let Record::Pod(pod) = self.find(&key, &evict.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is no pod"));
+            return refuse(Reason::Invalid, format!("{key} is not a pod"));
         };
         if let Some(kept) = self.state.kept_pod(&key, &pod) {
-            return refuse(Reason::Conflict, format!("{key} stays: {kept}"));
+            return refuse(Reason::Conflict, format!("{key} cannot be evicted: {kept}"));
         }
         self.deleted.push(key.to_proto());
         // Reason and message as in Kubernetes (pkg/registry/core/pod/storage/eviction.go).

@@ -70,7 +70,7 @@ impl Trial {
     pub(super) fn give_up(&mut self, give_up: &GiveUp) -> Result<(), Refusal> {
         let key = transaction::key(give_up.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &give_up.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is no pod"));
+            return refuse(Reason::Invalid, format!("{key} is not a pod"));
         };
         if !pod.active() {
             return Ok(()); // it has finished or is terminating already
@@ -137,7 +137,7 @@ impl Trial {
             .iter()
             .any(|pod| pod.index.is_some() != indexed.is_some())
         {
-            let message = "pods of an Indexed Job have an index each, and others have none";
+            let message = "pods of an Indexed Job must have an index, and other pods must not";
             return refuse(Reason::Invalid, message);
         }
         let Some(spec) = indexed else { return Ok(()) };

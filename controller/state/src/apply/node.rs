@@ -1,4 +1,4 @@
-//! A node joins: it gets the next free range of pod addresses, or comes back to its own.
+//! Applies a node's join: a new node gets the next free pod CIDR, and a known node keeps its own.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ use crate::record::Record;
 use model::taint::NO_EXECUTE;
 use model::{Kind, object};
 
-/// Labels that every node has: name, system and architecture, the last two under their old names too. A manifest that does not
-/// name them leaves them alone.
+/// The labels of every node: hostname, OS and architecture, the last two also under their deprecated names. A manifest that omits them does
+/// not remove them.
 const LABELS: [&str; 5] = [
     "kubernetes.io/hostname",
     "kubernetes.io/os",
@@ -25,13 +25,13 @@ const LABELS: [&str; 5] = [
     "beta.kubernetes.io/os",
     "beta.kubernetes.io/arch",
 ];
-/// So many of them there are below the level of the old names.
+/// The number of labels below the schema level that adds the deprecated names.
 const NEW_LABELS: usize = 3;
 
-/// What a node runs until it says so itself.
+/// The operating system of a node that has not reported one.
 const OPERATING_SYSTEM: &str = "linux";
 
-/// Notes since when taints end pods: of those that were there already, what stands there.
+/// Sets `timeAdded` of NoExecute taints. Existing taints keep their time.
 pub(super) fn stamp_taints(new: &mut Object, old: &Object, time: Timestamp) {
     let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut new.object, &old.object) else {
         return;
@@ -94,14 +94,14 @@ impl Trial {
         if let Some(pod) = self.state.may_still_run_on(&meta.name) {
             let (namespace, pod) = (pod.namespace, pod.name);
             let message = format!(
-                "node {} was deleted, and its pod {namespace}/{pod}, which must not run twice, may still run there: it is \
-                 gone within lease and grace period",
+                "node {} was deleted, and its pod {namespace}/{pod}, which must not run twice, may still run there: the pod is removed \
+                 after the lease and its grace period",
                 meta.name
             );
             return refuse(Reason::Conflict, message);
         }
         if meta.uid.is_empty() || self.state.by_uid.contains_key(meta.uid.as_str()) {
-            return refuse(Reason::Invalid, format!("{key} needs a uid of its own"));
+            return refuse(Reason::Invalid, format!("{key} needs a unique uid"));
         }
         let ranges = match Ranges::of(&settings) {
             Ok(ranges) => ranges,
@@ -144,7 +144,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Gives the nodes that are there what has come with a level: some time may pass before their agents say something new.
+    /// Adds the labels of a new schema level to existing nodes, whose agents may not report again for a while.
     pub(super) fn label_nodes(&mut self) {
         let level = self.state.level();
         if level < OLD_NODE_LABELS {
@@ -168,7 +168,7 @@ impl Trial {
     }
 }
 
-/// The labels that every node of a cluster of this level has.
+/// Returns the labels that every node has at this schema level.
 pub(super) fn labels_of_every_node(level: u32) -> &'static [&'static str] {
     match level >= OLD_NODE_LABELS {
         true => &LABELS,
@@ -176,7 +176,7 @@ pub(super) fn labels_of_every_node(level: u32) -> &'static [&'static str] {
     }
 }
 
-/// Sets them.
+/// Sets the well-known labels of a node.
 pub(super) fn label(labels: &mut BTreeMap<String, String>, name: &str, info: &NodeSystemInfo, level: u32) {
     let os = if info.operating_system.is_empty() {
         OPERATING_SYSTEM

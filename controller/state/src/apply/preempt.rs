@@ -12,26 +12,26 @@ impl Trial {
     pub(super) fn preempt(&mut self, preempt: &Preempt) -> Result<(), Refusal> {
         let key = transaction::key(preempt.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &preempt.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is no pod"));
+            return refuse(Reason::Invalid, format!("{key} is not a pod"));
         };
         if pod.bound() || !pod.active() {
-            return refuse(Reason::Conflict, format!("{key} waits for no node"));
+            return refuse(Reason::Conflict, format!("{key} is not waiting for a node"));
         }
         if preempt.victims.len() > OPERATIONS_MAX {
             return refuse(
                 Reason::Invalid,
-                format!("more than {OPERATIONS_MAX} pods end for {key}"),
+                format!("more than {OPERATIONS_MAX} preemption victims for {key}"),
             );
         }
         for victim in &preempt.victims {
             let other = transaction::key(victim.pod.as_ref())?;
             let Record::Pod(ending) = self.find(&other, &victim.uid)? else {
-                return refuse(Reason::Invalid, format!("{other} is no pod"));
+                return refuse(Reason::Invalid, format!("{other} is not a pod"));
             };
             let is_below = ending.template.priority() < pod.template.priority();
             if !is_below || *ending.node != *preempt.node || !ending.active() {
                 let message = format!(
-                    "{other} is not on {}, ends already, or is as important as {key}",
+                    "{other} is not on {}, is already terminating, or has no lower priority than {key}",
                     preempt.node
                 );
                 return refuse(Reason::Conflict, message);
@@ -39,7 +39,7 @@ impl Trial {
             if !victim.breaks_budget
                 && let Some(kept) = self.state.kept_pod(&other, &ending)
             {
-                return refuse(Reason::Conflict, format!("{other} stays: {kept}"));
+                return refuse(Reason::Conflict, format!("{other} cannot be preempted: {kept}"));
             }
             // The reason is Kubernetes' (pkg/apis/core/v1, PodReasonPreemptionByScheduler).
             let message = format!(

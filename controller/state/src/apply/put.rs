@@ -24,9 +24,9 @@ use crate::storage::has_claims;
 use crate::{MANAGERS_MAX, OPERATIONS_MAX, REVISION_ANNOTATION};
 use model::{Kind, at_most_once, default, object};
 
-/// Nodes that a refusal names; whoever has more of them to upgrade begins with these.
+/// Most nodes that a rejection names.
 const NODES_NAMED_MAX: usize = 5;
-/// Longest uid: a UUID, with room for other makers of uids.
+/// Longest uid: a UUID, with a margin for other formats.
 const UID_BYTES_MAX: usize = 128;
 
 impl Trial {
@@ -39,21 +39,21 @@ impl Trial {
         Ok(())
     }
 
-    /// A put of an earlier form, and what was said of it then in place of what was said since.
+    /// Writes an earlier version of an object, and restores the last applied configurations of that version.
     pub(super) fn undo(&mut self, undo: &Undo) -> Result<(), Refusal> {
         let object = undo.object.as_ref();
         let Some((key, object)) = object.and_then(|object| Some((ObjectKey::of(object)?, object))) else {
             return refuse(Reason::Invalid, "the undo has no object");
         };
         if undo.said.len() > MANAGERS_MAX {
-            let message = format!("more than {MANAGERS_MAX} managers are said to have applied {key}");
+            let message = format!("the undo of {key} has more than {MANAGERS_MAX} field managers");
             return refuse(Reason::Invalid, message);
         }
         let mut managers = BTreeSet::new();
         for one in &undo.said {
             check_said(&key, &one.manager, one.said.as_ref())?;
             if !managers.insert(one.manager.as_str()) {
-                return refuse(Reason::Invalid, "a manager has said two things at once");
+                return refuse(Reason::Invalid, "the undo lists a field manager twice");
             }
         }
         self.write(&key, object)?;
@@ -64,10 +64,13 @@ impl Trial {
         Ok(())
     }
 
-    /// A put, and what was said beside it. The reply shows the object when it changed.
+    /// Writes a merged object and records the manager's applied configuration. The reply contains the object if it changed.
     pub(super) fn apply_merged(&mut self, apply: &Apply) -> Result<(), Refusal> {
         let (Some(object), Some(said)) = (&apply.object, &apply.said) else {
-            return refuse(Reason::Invalid, "the apply has no object, or not what was said");
+            return refuse(
+                Reason::Invalid,
+                "the apply has no object, or no applied configuration",
+            );
         };
         let Some(key) = ObjectKey::of(object) else {
             return refuse(Reason::Invalid, "the object is empty");
@@ -76,7 +79,7 @@ impl Trial {
         check_said(&key, manager, Some(said))?;
         let revision = self.state.revision;
         self.write_new(&key, object)?;
-        // It goes when the last finalizer is taken out, and nobody's word outlives it.
+        // Removing the last finalizer deletes the object, and its applied configurations with it.
         let there = self.state.records.contains_key(&key);
         if there && !self.state.said.set(&key, manager, said) {
             let message = format!(
@@ -90,8 +93,8 @@ impl Trial {
         Ok(())
     }
 
-    /// As somebody wants it now: a namespace that is made anew has nothing to do with one of that name that was deleted. One
-    /// that is brought back is that one, so that what was in it can come back too.
+    /// Writes an object for a put or an apply. A recreated namespace does not inherit the history of a deleted one. An undo does not come
+    /// here: it keeps that history, so that the namespace's objects can be restored too.
     fn write_new(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
         let made = key.kind == Kind::Namespace && !self.state.records.contains_key(key);
         self.write(key, object)?;
@@ -103,7 +106,7 @@ impl Trial {
     }
 
     fn write(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
-        // Whatever the rules are said to be: nobody sets those of others here, and they are right from the first moment.
+        // Aggregation overrides the rules in the manifest: users cannot set them, and they are correct from the first write.
         let aggregated = with_rules(&self.state, object);
         let object = aggregated.as_ref().unwrap_or(object);
         let classed = self.state.with_class(object);
@@ -120,7 +123,7 @@ impl Trial {
         }
     }
 
-    /// Whoever chose what a Service has may have seen an older state.
+    /// Rejects addresses and ports that are in use, because admission may have seen an older state.
     fn require_addresses(&self, object: &Object) -> Result<(), Refusal> {
         if let Some(message) = self.state.blocked(object) {
             return refuse(Reason::Conflict, message);
@@ -142,10 +145,9 @@ impl Trial {
         })
     }
 
-    /// An agent that does not know of what keeps somebody out would let him in, and one that does not know patterns would lead
-    /// visitors astray.
+    /// Rejects an object that older agents would not enforce: they would admit traffic that it denies, or misroute its path patterns.
     fn require_agents(&self, key: &ObjectKey, object: &Object) -> Result<(), Refusal> {
-        // Below its level a pattern is a plain path to the newest agent too.
+        // Below this schema level, even the newest agent treats a pattern as a plain path.
         let is_plain = matches!(object.object, Some(Any::Ingress(_))) && self.state.level() < PATTERNS;
         let Some(level) = needed_of_agents(object).filter(|_| !is_plain) else {
             return Ok(());
@@ -161,7 +163,7 @@ impl Trial {
             _ => refuse(
                 Reason::Forbidden,
                 format!(
-                    "{key} would not hold on {}{more}, whose agents are of an earlier version: upgrade them first",
+                    "{key} would not be enforced on {}{more}, whose agents are of an earlier version: upgrade them first",
                     shown.join(", ")
                 ),
             ),
@@ -179,7 +181,7 @@ impl Trial {
         if key.kind == Kind::Node {
             return refuse(
                 Reason::Forbidden,
-                format!("{key} does not exist; nodes come by joining"),
+                format!("{key} does not exist; a node is created when its agent joins"),
             );
         }
         if key.kind.namespaced() {
@@ -272,7 +274,7 @@ impl Trial {
             if template.spec().is_some_and(has_claims) {
                 return refuse(
                     Reason::Invalid,
-                    format!("{key} gets its node when it has its claims"),
+                    format!("{key} has claims and cannot be bound at creation"),
                 );
             }
             self.seat(&key, &mut record, &new.node)?;
@@ -281,7 +283,7 @@ impl Trial {
         self.make_claims(&key, &new.uid, &template)
     }
 
-    /// Pods from their owner's template. The reply does not show them.
+    /// Creates pods from their owner's template. The reply does not contain them.
     pub(super) fn create_pods(&mut self, create: &CreatePods) -> Result<(), Refusal> {
         let owner = transaction::key(create.owner.as_ref())?;
         if create.pods.len() > OPERATIONS_MAX {
@@ -302,7 +304,7 @@ impl Trial {
         }
         let meta = content.metadata.as_ref();
         let is_fenced = meta.is_some_and(|meta| at_most_once::is_asked(&meta.annotations));
-        // Of a StatefulSet none can be too many: each has a name of its own.
+        // A StatefulSet cannot get surplus pods, because each pod has a fixed name.
         let is_replicated = matches!(owner.kind, Kind::ReplicaSet | Kind::ReplicationController);
         let counted = is_replicated && is_fenced;
         if counted || owner.kind == Kind::Job {
@@ -324,7 +326,7 @@ impl Trial {
                 None => !is_set,
             };
             if !is_named {
-                return refuse(Reason::Invalid, format!("{key} has not the name of its ordinal"));
+                return refuse(Reason::Invalid, format!("{key} is not named after its ordinal"));
             }
             if self.state.records.contains_key(&key) || self.state.by_uid.contains_key(pod.uid.as_str()) {
                 return refuse(Reason::AlreadyExists, format!("{key} or its uid exists already"));
@@ -337,8 +339,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Of pods that must not run twice, and of those of a Job, there never are more than there are to be, whatever a leader of
-    /// before decided; of the former those included that have not ended yet.
+    /// Rejects surplus at-most-once pods and Job pods, even in a late command of an old leader. At-most-once pods count until they have
+    /// terminated.
     fn require_room(&self, key: &ObjectKey, owner: &Record, new: usize) -> Result<(), Refusal> {
         let pods = self.state.owned_unfinished(owner.uid());
         let spec = owner.job().and_then(|job| job.spec.as_ref());
@@ -355,7 +357,7 @@ impl Trial {
         if there + new > wanted {
             return refuse(
                 Reason::Conflict,
-                format!("{key} is to have {wanted} pods and has {there} that run or may still run"),
+                format!("{key} needs {wanted} pods and has {there} that run or may still run"),
             );
         }
         Ok(())
@@ -385,7 +387,7 @@ impl Trial {
     fn replace_pod(&mut self, key: &ObjectKey, old: &PodRecord, object: &Object) -> Result<(), Refusal> {
         same_uid(key, &old.uid, object)?;
         let Some(Any::Pod(pod)) = &object.object else {
-            return refuse(Reason::Invalid, "the object is no pod");
+            return refuse(Reason::Invalid, "the object is not a pod");
         };
         let mut spec = pod.spec.clone().unwrap_or_default();
         if old.bound() {
@@ -395,7 +397,7 @@ impl Trial {
                     format!("{key} is bound to {} and cannot move", old.node),
                 );
             }
-            // What was asked for at first, as the template keeps it.
+            // The template keeps the `nodeName` that was originally requested.
             let asked = old.template.spec().map(|spec| spec.node_name.as_str());
             asked.unwrap_or_default().clone_into(&mut spec.node_name);
         }
@@ -467,18 +469,18 @@ impl Trial {
     }
 }
 
-/// What is to go gets no new finalizer: whoever has done his part would wait for ever.
+/// Rejects new finalizers on a terminating object; they could delay its deletion forever.
 fn may_keep(key: &ObjectKey, going: bool, before: &[String], new: &[String]) -> Result<(), Refusal> {
     match new.iter().find(|finalizer| !before.contains(finalizer)) {
         Some(finalizer) if going => refuse(
             Reason::Forbidden,
-            format!("{key} is being deleted: no finalizer can be added, as {finalizer} would be"),
+            format!("{key} is being deleted: no finalizer can be added ({finalizer})"),
         ),
         _ => Ok(()),
     }
 }
 
-/// What is known of a pod before anybody looked at it.
+/// Returns the status of a new pod.
 pub(super) fn first_status(spec: &PodSpec) -> Status {
     Status::new(&PodStatus {
         phase: "Pending".to_owned(),
@@ -492,19 +494,19 @@ fn same_uid(key: &ObjectKey, there: &str, object: &Object) -> Result<(), Refusal
     if !uid.is_empty() && uid != there {
         return refuse(
             Reason::Conflict,
-            format!("{key} is another one: its uid is {there}"),
+            format!("{key} is a different object: its uid is {there}"),
         );
     }
     Ok(())
 }
 
-/// What every stored object's metadata has in common.
+/// Normalizes the metadata of an object that is stored.
 fn stamp(meta: &mut ObjectMeta, key: &ObjectKey) {
     meta.generate_name.clear();
     key.namespace().clone_into(&mut meta.namespace);
 }
 
-/// What pods of one origin share. The service account that every pod has is added where a pod is shown.
+/// Builds the template that pods share. It omits the default service account, which is added when a pod is assembled.
 pub(crate) fn template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> PodTemplateSpec {
     if let Some(spec) = &mut spec
         && spec.service_account_name == default::SERVICE_ACCOUNT
@@ -524,7 +526,7 @@ pub(crate) fn template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> PodTempla
     })
 }
 
-/// Labels and annotations that the cluster itself sets stay when a manifest does not speak of them.
+/// Keeps the labels and annotations that the cluster sets, if a manifest omits them.
 fn keep_own(meta: &mut ObjectMeta, before: &ObjectMeta, kind: Kind, level: u32) {
     let keep = |new: &mut BTreeMap<String, String>, old: &BTreeMap<String, String>, names: &[&str]| {
         let kept = old.iter().filter(|(name, _)| names.contains(&name.as_str()));
@@ -541,7 +543,7 @@ fn keep_own(meta: &mut ObjectMeta, before: &ObjectMeta, kind: Kind, level: u32) 
     }
 }
 
-/// Takes over what a put does not change; whether the spec differs.
+/// Copies the fields that a put cannot change. Returns whether the spec differs.
 fn carry_over(key: &ObjectKey, new: &mut Object, old: &Object) -> Result<bool, Refusal> {
     if let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut new.object, &old.object) {
         let before: &NodeSpec = match &old.spec {

@@ -1,5 +1,5 @@
-//! A pod is resized in place. Its node decides when; until it has done so the pod counts with the larger of what it had and what it
-//! is to have. What it had stands in its template (`heldRequests`), so that no pod's record is the larger for it.
+//! In-place pod resize. The node decides when to resize; until then the pod counts with the larger of its old and new requests. The old
+//! requests are kept in the template (`heldRequests`), so that pod records do not grow.
 
 use model::resize;
 use proto::v1::{ObjectMeta, PodSpec, PodStatus, Quantity};
@@ -12,12 +12,12 @@ use crate::store::State;
 use crate::{level, qos};
 
 impl State {
-    /// Whether pods can be resized: every member knows what follows from it.
+    /// Whether the cluster's schema level supports in-place resize.
     pub fn resizes(&self) -> bool {
         self.level() >= level::RESIZE
     }
 
-    /// Why the node of a pod would never give it this size.
+    /// Returns why the pod's node can never grant these requests.
     fn is_infeasible(&self, pod: &PodRecord, wanted: &Requests) -> Option<String> {
         let name = &pod.node;
         let node = self.node(name)?;
@@ -26,10 +26,10 @@ impl State {
                 "the agent of node {name} is of an earlier version: upgrade it first"
             ));
         }
-        // The first size that a node sees of a pod it takes without asking whether there is room.
+        // An agent accepts the first size that it sees of a pod without checking its capacity.
         if pod.status.decoded().start_time.is_none() {
             return Some(format!(
-                "node {name} has not taken it up yet: try again in a moment"
+                "node {name} has not started the pod yet: try again in a moment"
             ));
         }
         let has = &node.status.as_ref()?.allocatable;
@@ -50,7 +50,7 @@ impl State {
 }
 
 impl Trial {
-    /// Decides on the size in the new spec of a pod, and notes there what the pod still holds.
+    /// Validates the new resources in `spec`, and records there the requests that the pod still holds.
     pub(super) fn resize(&self, key: &ObjectKey, old: &PodRecord, spec: &mut PodSpec) -> Result<(), Refusal> {
         let Some(before) = old.template.spec().filter(|_| self.state.resizes()) else {
             return Ok(());
@@ -61,16 +61,16 @@ impl Trial {
         }
         let refused = |reason, why: String| refuse(reason, format!("{key} cannot be resized: {why}"));
         if old.status.finished {
-            return refused(Reason::Invalid, "it has ended".to_owned());
+            return refused(Reason::Invalid, "it has finished".to_owned());
         }
         let (was, is) = (qos::class(before), qos::class(spec));
         if was != is {
             return refused(
                 Reason::Invalid,
-                format!("its class of service is {was}, and would be {is}"),
+                format!("its QoS class would change from {was} to {is}"),
             );
         }
-        // What a LimitRange would fill in is for new pods.
+        // LimitRange defaults apply only to new pods, so check a copy.
         let (mut meta, mut filled) = (ObjectMeta::default(), spec.clone());
         if let Err(why) = self.state.limit(key.namespace(), &mut meta, &mut filled) {
             return refused(Reason::Forbidden, why);
@@ -95,7 +95,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Gives back what a pod held, once its node says that it has the size that it is to have.
+    /// Releases the held requests once the node reports that the resize is complete.
     pub(super) fn settle_size(&mut self, pod: &mut PodRecord, status: &PodStatus) {
         let holds = pod
             .template

@@ -1,17 +1,17 @@
-//! A backup comes back. Its parts are put aside as they come; the last one puts what they hold into the place of a state
-//! that is empty yet, or is refused. So nobody ever sees half of it, and an attempt that breaks off leaves the cluster empty.
+//! Restores a backup. Its parts are staged as they arrive. The last part replaces the state, which must still be empty, or is rejected. So
+//! a partial restore is never visible, and an interrupted attempt leaves the cluster empty.
 //!
-//! What is of the old machines does not come back, and what the new ones have made meanwhile stays:
+//! Data about the old machines is dropped, and data of the new machines is kept:
 //!
-//! | of the backup | becomes |
+//! | in the backup | after the restore |
 //! |---|---|
-//! | objects, history, what was said by applies | come back as they are, with their uids and resourceVersions |
-//! | settings, join tokens, answers to requests, a change of the CA | stay those of the new cluster |
-//! | Nodes | labels, annotations and cordon; no status, until the machine joins under the name |
-//! | Pods that run or wait | wait for a node, with no status |
-//! | Pods that have ended | are on no node and have ended: nobody starts them again |
-//! | Pods that were being deleted | are gone: so are their containers |
-//! | the revision | jumps by [`REVISION_JUMP`]: what any watch of the old cluster has seen is too old now |
+//! | objects, history, last applied configurations | unchanged, with their uids and resourceVersions |
+//! | settings, join tokens, cached replies, CA rotation | those of the new cluster |
+//! | Nodes | labels, annotations and cordon; no status until a machine joins under the name |
+//! | running and pending pods | unscheduled, with no status |
+//! | finished pods | unbound and still finished, so they do not run again |
+//! | terminating pods | removed, because their containers no longer exist |
+//! | the revision | raised by [`REVISION_JUMP`], which expires all watches of the old cluster |
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -37,21 +37,21 @@ use crate::store::State;
 use crate::{REQUEST_ID_BYTES_MAX, invariant, namespaces};
 use model::{Kind, default};
 
-/// How far the revision jumps: more changes than the old cluster can have made since its backup (etcd's operators are told
-/// the same figure, for a week at 1,500 writes a second).
+/// How much a restore raises the revision: more than the old cluster can have advanced since its backup. etcd recommends the same number,
+/// for a week at 1,500 writes a second.
 pub const REVISION_JUMP: u64 = 1_000_000_000;
-/// Bytes that are put aside: several times the state of the largest cluster. Every member holds them until the last part.
+/// Most staged bytes: several times the state of the largest cluster. Every member holds them until the last part.
 pub const RESTORE_BYTES_MAX: usize = 1 << 30;
-/// An attempt of which nothing was heard for so long is over, and what it put aside is dropped. Milliseconds.
+/// Milliseconds without a new part after which an attempt's staged parts are dropped.
 const ABANDONED_MS: i64 = 10 * 60_000;
-/// What a part takes beside its bytes.
+/// The overhead of a staged part.
 const PART_BYTES: usize = 64;
 
-/// The parts of one attempt, so far.
+/// The parts that one attempt has sent so far.
 #[derive(Clone)]
 pub(crate) struct Stage {
     id: String,
-    /// Of its last command.
+    /// The time of its last command.
     time: Timestamp,
     parts: Vector<Arc<[u8]>>,
     bytes: usize,
@@ -67,14 +67,14 @@ impl Stage {
         }
     }
 
-    /// False when it is too much.
+    /// Adds a part. Returns false if the total exceeds the limit.
     fn push(&mut self, records: &[u8]) -> bool {
         self.bytes += records.len() + PART_BYTES;
         self.parts.push_back(records.into());
         self.bytes <= RESTORE_BYTES_MAX
     }
 
-    /// For a snapshot.
+    /// Returns the parts for a snapshot.
     pub(crate) fn stored(self) -> impl Iterator<Item = StoredRestore> + Send {
         let Self { id, time, parts, .. } = self;
         parts.into_iter().map(move |records| StoredRestore {
@@ -84,7 +84,7 @@ impl Stage {
         })
     }
 
-    /// The next part of a snapshot; false when it does not fit to those before.
+    /// Adds a part from a snapshot. Returns false if it belongs to another attempt or exceeds the limit.
     pub(crate) fn take(stage: &mut Option<Arc<Stage>>, stored: &StoredRestore) -> bool {
         let begun =
             stage.get_or_insert_with(|| Arc::new(Stage::begin(&stored.id, stored.time.unwrap_or_default())));
@@ -92,7 +92,7 @@ impl Stage {
     }
 }
 
-/// How much, not what: Secrets are among it.
+/// Prints only sizes, because the parts contain Secrets.
 impl fmt::Debug for Stage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -106,8 +106,8 @@ impl fmt::Debug for Stage {
 }
 
 impl State {
-    /// What of it goes into a backup: all but join tokens, which would let machines in, and answers to requests, which
-    /// nobody repeats in another cluster, and how far a change of the CA is, which is of the old machines.
+    /// Returns the state to back up. It omits join tokens, which would admit machines, cached replies, which no client retries in another
+    /// cluster, and the CA rotation, which concerns the old machines.
     pub fn for_backup(&self) -> State {
         State {
             tokens: Default::default(),
@@ -118,7 +118,7 @@ impl State {
         }
     }
 
-    /// Why nothing can be restored into this state: it has something that a new cluster does not have.
+    /// Returns why a backup cannot be restored into this state: it has an object that a new cluster lacks.
     pub fn occupied(&self) -> Option<String> {
         let mut objects = self
             .records
@@ -130,12 +130,12 @@ impl State {
             more => format!(" and {more} more"),
         };
         Some(format!(
-            "the cluster is not empty: it has {first}{more}. A backup goes into a new cluster, before anything is applied to it"
+            "the cluster is not empty: it has {first}{more}. Restore a backup into a new cluster, before anything is applied to it"
         ))
     }
 }
 
-/// What `init` and the leader make by themselves, and nodes that have joined.
+/// Whether `init`, the leader or a node's join creates this object.
 fn is_of_a_new_cluster(level: u32, key: &ObjectKey) -> bool {
     static ROLES: LazyLock<Vec<ObjectKey>> =
         LazyLock::new(|| defaults::objects().iter().filter_map(ObjectKey::of).collect());
@@ -151,7 +151,7 @@ fn is_of_a_new_cluster(level: u32, key: &ObjectKey) -> bool {
 }
 
 impl Trial {
-    /// What an attempt that is over has put aside.
+    /// Drops the staged parts of an abandoned attempt.
     pub(super) fn drop_abandoned(&mut self) {
         let now = millis(Some(&self.time));
         let over = |stage: &Arc<Stage>| now > millis(Some(&stage.time)).saturating_add(ABANDONED_MS);
@@ -188,7 +188,7 @@ impl Trial {
             _ => {
                 return refuse(
                     Reason::Conflict,
-                    "another restore was begun, or this one was given up",
+                    "another restore has started, or this one was abandoned",
                 );
             }
         };
@@ -206,19 +206,22 @@ impl Trial {
         }
         match State::decode(&stage.parts) {
             Ok(backup) => self.replace_by(backup),
-            Err(cause) => refuse(Reason::Invalid, format!("it is no whole backup: {cause}")),
+            Err(cause) => refuse(
+                Reason::Invalid,
+                format!("the backup is incomplete or corrupt: {cause}"),
+            ),
         }
     }
 
     fn replace_by(&mut self, backup: State) -> Result<(), Refusal> {
         if backup.settings.is_none() {
-            return refuse(Reason::Invalid, "it is a backup of no cluster");
+            return refuse(Reason::Invalid, "the backup has no cluster settings");
         }
         if backup.level() > self.state.level() {
             return refuse(
                 Reason::Invalid,
                 format!(
-                    "it has schema level {}, and not every member of the cluster knows more than {}",
+                    "the backup has schema level {}, and the cluster supports only {}: upgrade all members",
                     backup.level(),
                     self.state.level()
                 ),
@@ -227,7 +230,7 @@ impl Trial {
         let newest = backup.revision.max(self.state.revision);
         let revision = newest.checked_add(REVISION_JUMP);
         let Some(revision) = revision.filter(|revision| *revision < REVISION_MAX / 2) else {
-            return refuse(Reason::Invalid, "its revision is senseless");
+            return refuse(Reason::Invalid, "the backup's revision is out of range");
         };
         let new = std::mem::replace(&mut self.state, backup);
         let restored = self.settle_in(&new, revision);
@@ -238,7 +241,7 @@ impl Trial {
         restored
     }
 
-    /// Makes the state of a backup that of the new cluster.
+    /// Adapts the backup's state to the new cluster.
     fn settle_in(&mut self, new: &State, revision: u64) -> Result<(), Refusal> {
         if self.state.level() < UNDO_OF_APPLIES && new.level() >= UNDO_OF_APPLIES {
             self.state.forget_former_namespaces();
@@ -252,17 +255,17 @@ impl Trial {
         self.state.revision = revision;
         self.restore_pods();
         self.restore_nodes(new)?;
-        // Nobody vouches for the bytes but whoever sent them.
+        // The bytes come from a client and may be inconsistent.
         match invariant::check(&self.state) {
             Ok(()) => Ok(()),
             Err(violation) => refuse(
                 Reason::Invalid,
-                format!("it is a backup of no state: {violation}"),
+                format!("the backup is inconsistent: {violation}"),
             ),
         }
     }
 
-    /// No pod is on a node: what the old nodes ran, nobody here knows.
+    /// Unbinds all pods, because the new cluster does not know what the old nodes run.
     fn restore_pods(&mut self) {
         let pods = self.state.entries(Kind::Pod, None, None);
         let pods: Vec<(ObjectKey, Arc<PodRecord>)> = pods
@@ -286,8 +289,8 @@ impl Trial {
         }
     }
 
-    /// Nodes that have joined the new cluster stay as they are, with what people had set on those of their names. The
-    /// others wait for their machines, with their ranges of addresses as far as these are free.
+    /// Nodes that have joined the new cluster stay, and get the user's settings from the backed-up Node of their name. The other Nodes wait
+    /// for their machines, and keep their pod CIDRs if those are free.
     fn restore_nodes(&mut self, new: &State) -> Result<(), Refusal> {
         let settings = self.state.settings.clone().unwrap_or_default();
         let ranges = Ranges::of(&settings).or_else(|message| refuse(Reason::Invalid, message))?;
@@ -371,7 +374,7 @@ fn range(node: &Node) -> String {
         .unwrap_or_default()
 }
 
-/// What people set on a node, on the one that has joined under its name.
+/// Copies labels, annotations and the cordon from a backed-up Node to the joined Node of the same name.
 fn with_settings_of(mut node: Node, before: Node, own_labels: &[&str]) -> Node {
     let before_meta = before.metadata.unwrap_or_default();
     let meta = node.metadata.get_or_insert_default();

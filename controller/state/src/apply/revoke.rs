@@ -44,7 +44,7 @@ impl Trial {
         if kept.len() >= REVOCATIONS_MAX && !kept.contains_key(&revocation.identity) {
             return refuse(
                 Reason::Forbidden,
-                format!("{REVOCATIONS_MAX} revocations are in force; the first has to run out"),
+                format!("{REVOCATIONS_MAX} revocations are in force; wait until one expires"),
             );
         }
         kept.insert(revocation.identity.clone(), Arc::new(revocation.clone()));

@@ -1,9 +1,8 @@
-//! The change to a new CA, as far as all members have to agree on it.
+//! The replicated steps of a CA rotation.
 //!
 //! ```text
-//!           begin                issue                 finish
-//! (nothing) ------> Spreading --------------> Issuing -------> Finished --begin--> Spreading ...
-//!           members fetch the key   it signs          the one before is trusted by nobody
+//!            begin                issue           finish
+//!     (none) -----> Spreading ---------> Issuing --------> Finished --begin--> Spreading ...
 //! ```
 
 use std::sync::Arc;
@@ -13,14 +12,14 @@ use proto::state::v1::{CaBegin, CaHolder, CaRotation, CaStep};
 
 use super::{Reason, Refusal, Trial, refuse};
 
-/// Members fetch the key of the new CA; the one before signs.
+/// Members fetch the new CA's key; the old CA still signs.
 pub const SPREADING: &str = "Spreading";
-/// The new CA signs; the one before is trusted.
+/// The new CA signs; the old CA is still trusted.
 pub const ISSUING: &str = "Issuing";
-/// The new CA is the only one.
+/// Only the new CA is trusted.
 pub const FINISHED: &str = "Finished";
 
-/// Members that may have the key: many times as many as a cluster has, those counted that were removed meanwhile.
+/// Most members that are recorded as having the key: far more than a cluster has, because removed members count too.
 const HOLDERS_MAX: usize = 256;
 /// Hexadecimal digits of a SHA-256.
 const CA_LEN: usize = 64;
@@ -32,7 +31,7 @@ impl Trial {
             Some(Step::Hold(holder)) => self.hold_ca(holder),
             Some(Step::Issue(ca)) => self.turn_ca(ca, SPREADING, ISSUING),
             Some(Step::Finish(ca)) => self.turn_ca(ca, ISSUING, FINISHED),
-            None => refuse(Reason::Invalid, "the step to a new CA says nothing"),
+            None => refuse(Reason::Invalid, "the CA rotation step is empty"),
         }
     }
 
@@ -48,7 +47,7 @@ impl Trial {
                 return refuse(Reason::AlreadyExists, "the cluster knows this CA already");
             }
             Some(known) if known.phase == ISSUING => {
-                let message = "the CA before is still trusted: finish that change first";
+                let message = "the previous CA is still trusted: finish that rotation first";
                 return refuse(Reason::Conflict, message);
             }
             Some(known) if known.phase == SPREADING => &known.before,
@@ -68,14 +67,11 @@ impl Trial {
         Ok(())
     }
 
-    /// The change that is under way, if it is to this CA.
+    /// Returns the current rotation if it is to this CA.
     fn rotation_to(&mut self, ca: &str) -> Result<&mut CaRotation, Refusal> {
         match &mut self.state.rotation {
             Some(known) if known.ca == ca => Ok(Arc::make_mut(known)),
-            _ => refuse(
-                Reason::Conflict,
-                "the cluster is not changing to this CA, or no more",
-            ),
+            _ => refuse(Reason::Conflict, "no rotation to this CA is in progress"),
         }
     }
 
@@ -94,7 +90,7 @@ impl Trial {
         Ok(())
     }
 
-    /// From one phase to the next; nothing where it was done before.
+    /// Advances the phase. Repeating a step has no effect.
     fn turn_ca(&mut self, ca: &str, from: &str, to: &str) -> Result<(), Refusal> {
         let time = self.time;
         let rotation = self.rotation_to(ca)?;
@@ -118,7 +114,7 @@ fn is_named(ca: &str) -> bool {
     ca.len() == CA_LEN && ca.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether this is one that can be: for snapshots, and as an invariant.
+/// Whether a rotation is consistent; checked for snapshots and as an invariant.
 pub(crate) fn is_sound(rotation: &CaRotation) -> bool {
     let members = &rotation.members;
     is_named(&rotation.ca)

@@ -185,7 +185,7 @@ impl Trial {
         let old = match record {
             Record::Pod(pod) => {
                 let Some(Any::Pod(given)) = &given.object else {
-                    return refuse(Reason::Invalid, "no pod");
+                    return refuse(Reason::Invalid, "the object is not a pod");
                 };
                 let given = given.status.clone().unwrap_or_default();
                 let mut status = pod.status.decoded();

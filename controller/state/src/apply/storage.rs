@@ -1,4 +1,4 @@
-//! Claims get their volumes, and volumes go after their claims.
+//! Binds PersistentVolumeClaims to volumes, and releases or deletes volumes after their claims.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +22,13 @@ use crate::level::QUOTAS;
 use crate::record::{Record, Template, controller};
 use crate::storage::{self, listed};
 
-/// The phase of a volume that no claim has.
+/// The phase of an unbound volume.
 const AVAILABLE: &str = "Available";
-/// That of one whose claim was deleted.
+/// The phase of a volume whose claim was deleted.
 const RELEASED: &str = "Released";
 
 impl Trial {
-    /// Gives a pod's claims their volumes, as it goes to this node; refused where the data are elsewhere.
+    /// Binds a pod's claims when the pod is bound to this node. Rejects the binding if their data is on another node.
     pub(super) fn bind_claims(&mut self, pod: &ObjectKey, spec: &PodSpec, node: &str) -> Result<(), Refusal> {
         for name in storage::claims(spec, pod.name()) {
             let claim = self.state.claim_for(pod, &name).cloned();
@@ -36,14 +36,14 @@ impl Trial {
             if let Err(why) = bound {
                 return refuse(
                     Reason::Conflict,
-                    format!("{pod} does not go on Node {node}: pvc/{name}: {why}"),
+                    format!("{pod} cannot be bound to Node {node}: pvc/{name}: {why}"),
                 );
             }
         }
         Ok(())
     }
 
-    /// Makes the claims that a new pod brings itself. They are its own and go after it.
+    /// Creates the claims of a new pod's ephemeral volumes. The pod owns them, so they are deleted after it.
     pub(super) fn make_claims(
         &mut self,
         pod: &ObjectKey,
@@ -57,7 +57,7 @@ impl Trial {
             let name = storage::ephemeral_claim(volume, pod.name());
             let key = ObjectKey::new(Kind::PersistentVolumeClaim, pod.namespace(), &name);
             if let Some(there) = self.state.records.get(&key).cloned() {
-                // That of an earlier pod of this name is about to go. Any other one stays, and the pod waits and says so.
+                // Replace a claim that an earlier pod of this name left behind. Any other claim stays; the pod then waits and reports why.
                 let owner = controller(there.owners());
                 let is_left = owner.is_some_and(|owner| {
                     owner.kind == Kind::Pod.as_str() && !self.state.by_uid.contains_key(owner.uid.as_str())
@@ -93,7 +93,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Gives a claim its volume before it has a pod.
+    /// Binds a claim before a pod uses it.
     pub(super) fn bind_claim(&mut self, bind: &BindClaim) -> Result<(), Refusal> {
         let key = transaction::key(bind.claim.as_ref())?;
         let Some(claim) = self
@@ -101,14 +101,14 @@ impl Trial {
             .typed::<PersistentVolumeClaim>()
             .cloned()
         else {
-            return refuse(Reason::Invalid, format!("{key} is no claim"));
+            return refuse(Reason::Invalid, format!("{key} is not a claim"));
         };
         let going = claim
             .metadata
             .as_ref()
             .is_some_and(|meta| meta.deletion_timestamp.is_some());
         if going || self.state.volume_of(&claim).is_some() {
-            return refuse(Reason::Conflict, format!("{key} is to go, or has its volume"));
+            return refuse(Reason::Conflict, format!("{key} is terminating or already bound"));
         }
         if !bind.node.is_empty() && self.state.node(&bind.node).is_none() {
             return refuse(Reason::NotFound, format!("Node {} does not exist", bind.node));
@@ -117,7 +117,7 @@ impl Trial {
         given.or_else(|why| refuse(Reason::Conflict, format!("{key} gets no volume: {why}")))
     }
 
-    /// A volume that the node has or can make; of what is there any one where no node is said.
+    /// Binds a claim to a volume that the node has or can provision. With an empty `node`, any existing volume may be used.
     fn give_volume(&mut self, claim: PersistentVolumeClaim, node: &str) -> Result<(), String> {
         let offer = self.state.offer(&claim)?;
         let has_it = |volume: &&&PersistentVolume| {
@@ -170,7 +170,7 @@ impl Trial {
         }
     }
 
-    /// What people leave out of a claim or a volume that the cluster has put in stays. A claim's size is what they ask for now.
+    /// Keeps the binding fields of a claim or volume if a manifest omits them. A claim's capacity follows its new request.
     pub(super) fn keep_binding(&self, new: &mut Object, old: &Object) -> Result<(), Refusal> {
         if let Some(volume) = object::of::<PersistentVolume>(old) {
             keep_owner(new, volume);
@@ -205,7 +205,7 @@ impl Trial {
 
     fn may_grow(&self, volume: &PersistentVolume) -> Result<(), Refusal> {
         if !is_own(volume) {
-            let message = "the size cannot change: somebody else has made its volume";
+            let message = "the size cannot change: its volume was not provisioned by Bulkhead";
             return refuse(Reason::Forbidden, message);
         }
         let name = volume.spec.as_ref().map_or("", |spec| &spec.storage_class_name);
@@ -220,7 +220,7 @@ impl Trial {
         )
     }
 
-    /// The volume of a claim that has grown does too.
+    /// Expands the volume of an expanded claim.
     pub(super) fn follow_size(&mut self, key: &ObjectKey) {
         if key.kind != Kind::PersistentVolumeClaim {
             return;
@@ -247,10 +247,10 @@ impl Trial {
         }
     }
 
-    /// Takes away a claim that is to go, once no pod keeps it; its volume goes after it, or stays without a claim.
+    /// Removes a terminating claim that no pod uses. Its volume is then deleted or released.
     pub(super) fn remove_claim(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Refusal> {
         let Some(claim) = self.state.claim(key.namespace(), key.name()) else {
-            return refuse(Reason::Invalid, format!("{key} is no claim"));
+            return refuse(Reason::Invalid, format!("{key} is not a claim"));
         };
         if let Some(pod) = self.state.users_of_claim(claim).first() {
             return refuse(Reason::Conflict, format!("{key} is in use by {pod}"));
@@ -266,7 +266,7 @@ impl Trial {
         let meta = volume.metadata.get_or_insert_default();
         let volume_key = ObjectKey::new(Kind::PersistentVolume, "", &meta.name);
         if stays && meta.deletion_timestamp.is_some() && meta.finalizers.is_empty() {
-            self.erase(&volume_key); // the data stay where they are, and are nobody's
+            self.erase(&volume_key); // the data stays on the disk
             return Ok(());
         }
         if !stays {
@@ -276,10 +276,10 @@ impl Trial {
         Ok(())
     }
 
-    /// Takes away a volume that is to go: one whose data stay, or whose node is no more.
+    /// Removes a terminating volume whose data is retained or whose node was deleted.
     pub(super) fn remove_volume(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Refusal> {
         let Some(volume) = self.state.volume(key.name()) else {
-            return refuse(Reason::Invalid, format!("{key} is no volume"));
+            return refuse(Reason::Invalid, format!("{key} is not a volume"));
         };
         if storage::is_bound(volume) {
             return refuse(Reason::Conflict, format!("{key} belongs to a claim"));
@@ -292,17 +292,17 @@ impl Trial {
         {
             return refuse(
                 Reason::Conflict,
-                format!("{key} goes once {node} has removed its data"),
+                format!("{key} is deleted once {node} has removed its data"),
             );
         }
         self.erase(key);
         Ok(())
     }
 
-    /// Takes over what a node says of the volumes on its disk.
+    /// Applies a node's report about the volumes on its disk.
     pub(super) fn volumes_of_node(&mut self, node: &str, volumes: &[NodeVolume]) {
         for told in volumes {
-            // Of what nobody here knows nothing follows: it stays.
+            // Unknown volumes are ignored and stay on the disk.
             let key = self.state.by_uid.get(told.uid.as_str()).cloned();
             let Some(key) = key.filter(|key| key.kind == Kind::PersistentVolume) else {
                 continue;
@@ -330,7 +330,7 @@ impl Trial {
         }
     }
 
-    /// Pods on a node that have this claim: their agent waits to hear that its volume is known to have been made, or how large it may be.
+    /// Resends the node's pods that mount this claim. The agent waits for confirmation that the volume is provisioned, or for its new size.
     fn tell_pods(&mut self, node: &str, claim: &ObjectReference) {
         let pods = self.state.pod_records_on(node).filter(|(key, pod)| {
             let spec = pod.template.spec();
@@ -346,7 +346,7 @@ impl Trial {
     }
 }
 
-/// A volume of the cluster's own that somebody brings back had its directory before: no node makes it anew.
+/// Marks a built-in volume that a user recreates as provisioned. Its directory existed before, so no node may create an empty one.
 pub(super) fn was_made(object: &mut Object) {
     if let Some(volume) = object::of::<PersistentVolume>(object).filter(|volume| is_own(volume)) {
         let mut volume = volume.clone();
@@ -355,7 +355,7 @@ pub(super) fn was_made(object: &mut Object) {
     }
 }
 
-/// A volume keeps its claim as long as that has it; one that was released is free once nobody is named any more.
+/// A bound volume keeps its `claimRef`. A released volume becomes available once its `claimRef` is cleared.
 fn keep_owner(new: &mut Object, before: &PersistentVolume) {
     let Some(mut volume) = object::of::<PersistentVolume>(new).cloned() else {
         return;
@@ -376,13 +376,13 @@ fn keep_owner(new: &mut Object, before: &PersistentVolume) {
     *new = object::from(volume);
 }
 
-/// The claim that has a volume.
+/// Returns the volume's `claimRef`.
 fn owner_of(volume: &PersistentVolume) -> ObjectReference {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
     owner.unwrap_or_default()
 }
 
-/// The size that a claim asks for.
+/// Returns the claim's resource requests.
 fn size(claim: &PersistentVolumeClaim) -> BTreeMap<String, Quantity> {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let requests = resources.map(|resources| resources.requests.clone());
@@ -430,7 +430,7 @@ fn new_volume(
                 }),
             }),
             volume_mode: mode.unwrap_or_default(),
-            claim_ref: None, // as it is joined
+            claim_ref: None, // set at binding
             mount_options: Vec::new(),
         }),
         metadata: Some(ObjectMeta {

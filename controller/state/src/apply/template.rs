@@ -60,7 +60,7 @@ impl State {
             return Ok(content);
         }
         if !matches!(owner.kind, Kind::StatefulSet | Kind::DaemonSet) {
-            return refuse(Reason::Invalid, format!("{owner} makes no pods"));
+            return refuse(Reason::Invalid, format!("{owner} does not create pods"));
         }
         let key = ObjectKey::new(Kind::ControllerRevision, owner.namespace(), revision);
         let kept = self.records.get(&key).filter(|kept| {

@@ -1,4 +1,4 @@
-//! Join tokens: made, used, revoked.
+//! Creates, uses and revokes join tokens.
 
 use std::sync::Arc;
 
@@ -9,15 +9,15 @@ use proto::state::v1::{Token, TokenChange, TokenUser, UseToken};
 use super::{Reason, Refusal, Trial, refuse};
 use crate::record::millis;
 
-/// Tokens kept; more than any cluster has joins in an hour. What has expired is dropped first.
+/// Most stored tokens; more than any cluster has joins in an hour. At the limit, expired tokens are dropped.
 const TOKENS_MAX: usize = 10_000;
-/// Bytes of one token: an id, a hash, a name.
+/// Largest token, which has an id, a hash and a name.
 const TOKEN_BYTES_MAX: usize = 1024;
-/// Users of one token that are remembered, as many as a token has uses; beyond, the first may not use it again.
+/// Most recorded users of one token, equal to its most uses. Above it, the oldest user can no longer reuse the token.
 const USERS_MAX: usize = 1000;
-/// Bytes of one: the longest name, and a hash.
+/// Largest user record: the longest name and a hash.
 const USER_BYTES_MAX: usize = 512;
-/// Before the name of a node, in the name that its certificate has.
+/// The prefix of a node's name in its certificate.
 const NODE_IDENTITY: &str = "system:node:";
 
 impl Trial {
@@ -29,7 +29,7 @@ impl Trial {
                 Some(_) => Ok(()),
                 None => refuse(Reason::NotFound, "the token does not exist"),
             },
-            None => refuse(Reason::Invalid, "the change of a token says nothing"),
+            None => refuse(Reason::Invalid, "the token change is empty"),
         }
     }
 
@@ -82,8 +82,9 @@ impl Trial {
         };
         if !user.machine.is_empty() && user.encoded_len() > USER_BYTES_MAX {
             let bytes = user.encoded_len();
-            let message =
-                format!("name and mark of who joins have {bytes} bytes; the limit is {USER_BYTES_MAX}");
+            let message = format!(
+                "the name and machine id of the joining machine have {bytes} bytes; the limit is {USER_BYTES_MAX}"
+            );
             return refuse(Reason::Invalid, message);
         }
         let again = !user.machine.is_empty() && token.users.contains(&user);
@@ -104,7 +105,7 @@ impl Trial {
         }
         if !again {
             let name = &usage.name;
-            // Who may join is not who may take over: that takes a token made out to the name.
+            // Taking over an existing node needs a token that was issued for that name.
             if usage.join.is_some() && token.name.is_empty() && self.state.node(name).is_some() {
                 return refuse(Reason::AlreadyExists, format!("there already is a node {name}"));
             }
@@ -128,7 +129,7 @@ impl Trial {
         }
     }
 
-    /// Whoever joined under this name may not use their token again: the name is another's, or nobody's any more.
+    /// Stops earlier users of this name from reusing their tokens, because the name was taken over or deleted.
     pub(super) fn forget_user(&mut self, role: &str, name: &str) {
         let is_theirs =
             |token: &Token| token.role == role && token.users.iter().any(|user| user.name == name);
@@ -144,7 +145,7 @@ impl Trial {
         }
     }
 
-    /// Likewise, where certificates of this identity are revoked.
+    /// Like `forget_user`, for an identity whose certificates are revoked.
     pub(super) fn forget_identity(&mut self, identity: &str) {
         if let Some(node) = identity.strip_prefix(NODE_IDENTITY) {
             self.forget_user("node", node);
@@ -152,7 +153,7 @@ impl Trial {
     }
 }
 
-/// A token without an end has none.
+/// A token without an expiry time never expires.
 fn expired(token: &Token, now: i64) -> bool {
     token.expires.as_ref().is_some_and(|end| millis(Some(end)) <= now)
 }

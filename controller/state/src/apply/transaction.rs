@@ -43,18 +43,18 @@ impl Trial {
                 .map_err(|refusal| refusal.at(index))?;
             ends.push(self.changes.len());
         }
-        // At the end: a manifest may have the pod first.
+        // Checked last, because a manifest may list a pod before its ServiceAccount.
         for (index, used) in accounts {
             self.require_account(&used).map_err(|refusal| refusal.at(index))?;
         }
         self.require_quotas(&ends)
     }
 
-    /// Carries an operation out; what somebody makes of an object by it is noted.
+    /// Applies an operation, and records a user's change in the object's history.
     fn noted(&mut self, operation: Option<&Op>, command: &Command) -> Result<(), Refusal> {
         let about = operation.filter(|_| !command.actor.is_empty()).and_then(about);
-        // Pods have no history: they are many, and hardly anything of them can change. Leases are renewed every few seconds, and would push
-        // out what people look for.
+        // Pods have no history: they are numerous and nearly immutable. Leases are renewed every few seconds and would evict useful
+        // entries.
         let Some(key) = about.filter(|key| !matches!(key.kind, Kind::Pod | Kind::Lease)) else {
             return self.operation(operation);
         };
@@ -80,7 +80,7 @@ impl Trial {
         Ok(())
     }
 
-    /// The service account of a pod that this operation creates.
+    /// Returns the service account of a pod that this operation creates.
     fn new_account_use(&self, operation: Option<&Op>) -> Option<ObjectKey> {
         let object = match operation? {
             Op::Put(put) => put.object.as_ref()?,
@@ -97,7 +97,7 @@ impl Trial {
         new.then(|| ObjectKey::new(Kind::ServiceAccount, key.namespace(), name))
     }
 
-    /// Kubernetes refuses such a pod too (its ServiceAccount admission).
+    /// Rejects a missing service account, as Kubernetes' ServiceAccount admission plugin does.
     pub(super) fn require_account(&self, account: &ObjectKey) -> Result<(), Refusal> {
         match self.state.has_account(account.namespace(), account.name()) {
             true => Ok(()),
@@ -119,7 +119,7 @@ impl Trial {
             (_, None) => refuse(Reason::NotFound, format!("{key} does not exist")),
             (Some(Expect::Uid(uid)), Some(record)) if record.uid() != uid => refuse(
                 Reason::Conflict,
-                format!("{key} is another one: its uid is {}", record.uid()),
+                format!("{key} is a different object: its uid is {}", record.uid()),
             ),
             (Some(Expect::ResourceVersion(version)), Some(record))
                 if record.resource_version().to_string() != *version =>
@@ -159,14 +159,14 @@ impl Trial {
             Some(Op::Evict(evict)) => self.evict(evict),
             Some(Op::Preempt(preempt)) => self.preempt(preempt),
             Some(Op::GiveUp(give_up)) => self.give_up(give_up),
-            None => refuse(Reason::Invalid, "the operation says nothing"),
+            None => refuse(Reason::Invalid, "the operation is empty"),
         }
     }
 
     fn bind(&mut self, bind: &Bind) -> Result<(), Refusal> {
         let key = key(bind.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &bind.uid)? else {
-            return refuse(Reason::Invalid, format!("{key} is no pod"));
+            return refuse(Reason::Invalid, format!("{key} is not a pod"));
         };
         if pod.bound() {
             return refuse(
@@ -175,7 +175,7 @@ impl Trial {
             );
         }
         if pod.deleted.is_some() || pod.status.finished {
-            return refuse(Reason::Conflict, format!("{key} is ending"));
+            return refuse(Reason::Conflict, format!("{key} is terminating or finished"));
         }
         let mut bound = pod.as_ref().clone();
         self.seat(&key, &mut bound, &bind.node)?;
@@ -186,7 +186,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Gives a pod that is still to be stored this node, if it may go there.
+    /// Sets the node of a pod that is about to be stored, if the pod fits there.
     pub(super) fn seat(&mut self, key: &ObjectKey, pod: &mut PodRecord, name: &str) -> Result<(), Refusal> {
         let Some(node) = Slot::of(&self.state, name) else {
             return refuse(Reason::NotFound, format!("Node {name} does not exist"));
@@ -194,18 +194,18 @@ impl Trial {
         if let Some(pinned) = &pod.pinned
             && **pinned != *name
         {
-            return refuse(Reason::Conflict, format!("{key} may go to Node {pinned} alone"));
+            return refuse(Reason::Conflict, format!("{key} is pinned to Node {pinned}"));
         }
-        // Whoever decided may have seen an older state, without the pods that another leader placed.
+        // The scheduler may have seen an older state, without the pods that another leader bound.
         if self.state.level() >= level::ROOM_WHEN_BOUND
             && let Some(why) = fit::misfit(&node, pod)
         {
             return refuse(
                 Reason::Conflict,
-                format!("{key} does not go on Node {name}: {why}"),
+                format!("{key} cannot be bound to Node {name}: {why}"),
             );
         }
-        // Who names a node gets it, cordoned or not, as in Kubernetes.
+        // As in Kubernetes, a pod with `nodeName` may use a cordoned node.
         let spec = pod.template.spec();
         let named = pod.pinned.is_some() || spec.is_some_and(|spec| spec.node_name == name);
         let bears_it = named || fit::bears_cordon(&pod.template);
@@ -213,7 +213,7 @@ impl Trial {
             return refuse(Reason::Conflict, format!("Node {name} is cordoned"));
         }
         pod.node = name.into();
-        // One text for all pods of the node.
+        // All pods of a node share one string.
         if pod.node.is_heap_allocated()
             && let Some(known) = self.state.by_node.key(name)
         {
@@ -223,7 +223,7 @@ impl Trial {
         Ok(())
     }
 
-    /// What a pod's status is once it has a node.
+    /// Returns a pod's status after binding.
     fn scheduled(&mut self, before: &Status) -> Status {
         if let Some((_, after)) = self.bound.as_ref().filter(|(last, _)| last == before) {
             return after.clone();
@@ -235,7 +235,7 @@ impl Trial {
             ..Default::default()
         };
         status.conditions = conditions::with(&status.conditions, &[scheduled], &self.time);
-        status.nominated_node_name.clear(); // it has the room
+        status.nominated_node_name.clear(); // the nomination is fulfilled
         let after = Status::new(&status);
         self.bound = Some((before.clone(), after.clone()));
         after
@@ -263,7 +263,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Adds the object to the reply: as it is now, or as it was when it went with this operation.
+    /// Adds the object to the reply, or its last version if this operation removed it.
     pub(super) fn show(&mut self, key: &ObjectKey) {
         let object = match self.state.records.get(key) {
             Some(Record::Whole(object)) => Some(object.clone()),
@@ -278,12 +278,12 @@ impl Trial {
 }
 
 impl State {
-    /// Whether a transaction has one operation, of those that refuse before they write.
+    /// Whether a transaction has a single operation that can only be rejected before its first write.
     pub(super) fn is_one_step(&self, transaction: &Transaction) -> bool {
         let [operation] = transaction.operations.as_slice() else {
             return false;
         };
-        // The service account of a pod is looked for when the pod is there, and quotas say at the end whether it is too much.
+        // A pod's service account and all quotas are checked after the write.
         let whole = |object: &Option<Object>| {
             object
                 .as_ref()
@@ -302,7 +302,7 @@ impl State {
         }
     }
 
-    /// Whether a pod's claims, each of which may be refused, get their volumes with its node.
+    /// Whether a binding also binds claims, each of which may be rejected.
     fn binds_claims(&self, bind: &Bind) -> bool {
         let key = bind.pod.as_ref().and_then(ObjectKey::from_proto);
         let pod = key.and_then(|key| self.records.get(&key)?.pod());
@@ -311,7 +311,7 @@ impl State {
     }
 }
 
-/// The object that somebody changes by an operation: those that only the cluster itself makes have none.
+/// Returns the object that a user's operation changes; `None` for operations that only the cluster issues.
 fn about(operation: &Op) -> Option<ObjectKey> {
     match operation {
         Op::Put(put) => ObjectKey::of(put.object.as_ref()?),
@@ -325,12 +325,12 @@ fn about(operation: &Op) -> Option<ObjectKey> {
     }
 }
 
-/// Why no command can be about objects of such a kind.
+/// Returns the rejection message for a kind that is not stored in the state.
 pub(super) fn not_stored(kind: Kind) -> String {
     format!("{} are kept outside the log", kind.plural())
 }
 
-/// The key that an operation names.
+/// Parses and validates the key of an operation.
 pub(super) fn key(key: Option<&Key>) -> Result<ObjectKey, Refusal> {
     let Some(key) = key else {
         return refuse(Reason::Invalid, "a key is missing");

@@ -1,4 +1,4 @@
-//! `nodeAffinity`: which nodes a pod may go to by their labels and names, and which it would rather. Nobody looks again once it is there.
+//! The filter and the score for `nodeAffinity`. Both apply only at scheduling time.
 
 use model::selector::Nodes;
 
@@ -12,7 +12,7 @@ pub(super) fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     (!is_meant).then_some(Misfit::Affinity)
 }
 
-/// How much more a node is liked than one without any of what is preferred.
+/// Returns the total weight of the preferred terms that the node matches.
 #[inline]
 pub fn liking(node: &Slot, template: &Template) -> i64 {
     let liked = template.wishes.iter().flat_map(|wishes| &wishes.liked);
@@ -20,18 +20,18 @@ pub fn liking(node: &Slot, template: &Template) -> i64 {
     here.map(|(weight, _)| weight).sum()
 }
 
-/// No node is liked more.
+/// Returns the highest score that any node can have.
 pub fn most_liking(template: &Template) -> i64 {
     let liked = template.wishes.iter().flat_map(|wishes| &wishes.liked);
     liked.map(|(weight, _)| weight).sum()
 }
 
-/// Of nodes that are not meant the one that lacks least, and what that is.
+/// Describes the rejected node that lacks the fewest requirements, and those requirements.
 pub(super) fn nearest(nodes: &[&Slot], template: &Template) -> String {
     let required = template.wishes.iter().filter_map(|wishes| wishes.nodes.as_ref());
     let terms: Vec<&Nodes> = required.flatten().collect();
     let lacking = |node: &&Slot, term: &Nodes| match term.missing(node.meta()).count() {
-        0 => usize::MAX, // an empty term, which means none
+        0 => usize::MAX, // an empty term matches no node
         count => count,
     };
     let pairs = nodes
@@ -46,6 +46,6 @@ pub(super) fn nearest(nodes: &[&Slot], template: &Template) -> String {
                 missing.join(" and ")
             )
         }
-        _ => ", which means no node".to_owned(),
+        _ => ", which matches no node".to_owned(),
     }
 }

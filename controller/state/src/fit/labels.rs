@@ -1,11 +1,11 @@
-//! The labels of a node in one piece of memory.
+//! A node's labels in one allocation.
 //!
-//! Affinity and spread ask each node that they look at for a label or two. In the node's own map that is a pointer to follow for each key
-//! on the way, and no cache has those of thousands of nodes.
+//! Affinity and spread constraints read a label or two of every candidate node. A lookup in the Node's own map follows a pointer per key,
+//! and with thousands of nodes each of those misses the CPU cache.
 
 use std::collections::BTreeMap;
 
-/// Keys and values, one behind the other, with where each of them ends.
+/// The concatenated keys and values, with the end offset of each.
 #[derive(Debug, PartialEq)]
 pub(super) struct Labels {
     text: String,

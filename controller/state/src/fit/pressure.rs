@@ -1,8 +1,8 @@
-//! A node that is short of memory, disk or tasks takes no new pods, but those that tolerate Kubernetes' taint for that. No node has the
-//! taint itself: its condition is enough, and nobody has to write a second thing that could lag behind.
+//! The filter for nodes under memory, disk or PID pressure. Such a node accepts only pods that tolerate the corresponding Kubernetes taint.
+//! The taint is never written to the Node: the condition suffices, and a second field could lag behind it.
 //!
-//! Deviation: Kubernetes lets pods with requests come to a node that is short of memory, and so the successor of one that was just
-//! evicted there.
+//! Unlike Bulkhead, Kubernetes schedules pods with requests on a node under memory pressure, including the replacement of a pod that was
+//! just evicted there.
 
 use model::taint::{NO_SCHEDULE, is_tolerated, own};
 use proto::v1::Condition;
@@ -12,14 +12,14 @@ use super::reason::Misfit;
 use crate::conditions;
 use crate::record::Template;
 
-/// Conditions of a node, each with the taint that it stands for.
+/// The pressure conditions, each with its taint.
 const KINDS: [(&str, &str); 3] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
 ];
 
-/// Which of them hold.
+/// Whether each condition of `KINDS` is true.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pressure([bool; KINDS.len()]);
 

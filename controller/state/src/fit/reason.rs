@@ -8,7 +8,7 @@ use super::{Slot, affinity};
 use crate::quantity::{HostPort, show_bytes, show_cpu};
 use crate::record::Template;
 
-/// Why a node does not take a pod, in the order in which people are told.
+/// The reason why a node rejects a pod. Messages list the reasons in this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Misfit {
     /// Too little free memory.
@@ -17,7 +17,7 @@ pub enum Misfit {
     Cpu,
     /// Too little free ephemeral storage.
     Storage,
-    /// Its name, and how many are needed.
+    /// Too little of an extended resource: its name and the requested amount.
     Extended(Arc<str>, i64),
     /// The node has its maximum number of pods.
     Pods,
@@ -39,11 +39,11 @@ pub enum Misfit {
         /// The effect.
         effect: String,
     },
-    /// `nodeAffinity` does not mean it.
+    /// The node does not match the required `nodeAffinity`.
     Affinity,
-    /// The rule of this number: what pods are there.
+    /// The inter-pod constraint with this index is violated. Only the scheduler checks these.
     Bond(usize),
-    /// The condition that says what it is short of.
+    /// The node has this pressure condition.
     Pressure(&'static str),
     /// The node is unschedulable.
     Cordoned,
@@ -55,7 +55,7 @@ pub enum Misfit {
     NotReady,
 }
 
-/// What is said of nodes with the same misfit.
+/// Describes nodes that reject a pod for the same reason.
 pub fn tell(misfit: &Misfit, slots: &[&Slot], template: &Template) -> String {
     let requests = &template.requests;
     let most = |of: fn(&Slot) -> i64| slots.iter().map(|slot| of(slot)).max().unwrap_or(0).max(0);
@@ -63,7 +63,7 @@ pub fn tell(misfit: &Misfit, slots: &[&Slot], template: &Template) -> String {
         Misfit::NotReady => "not ready".to_owned(),
         Misfit::Cordoned => "cordoned".to_owned(),
         Misfit::CutOff => "without a network for pods (`ctl why node/NAME`)".to_owned(),
-        Misfit::Older => "with an agent too old for what the pod asks".to_owned(),
+        Misfit::Older => "with an agent too old for the pod's spec".to_owned(),
         Misfit::Label { key, value } => format!("without the label {key}={value}"),
         Misfit::Taint { key, value, effect } => {
             let equals = if value.is_empty() { "" } else { "=" };
@@ -89,8 +89,8 @@ pub fn tell(misfit: &Misfit, slots: &[&Slot], template: &Template) -> String {
         ),
         Misfit::Extended(name, _) if slots.iter().all(|slot| slot.extended(name) == 0) => {
             match Size::of(name) {
-                Some(_) => format!("have no {name} (their kernels set pages aside: docs/workloads.md)"),
-                None => format!("have no {name} (`--resource` of their agents says what they have)"),
+                Some(_) => format!("have no {name} (reserve huge pages in the nodes' kernels)"),
+                None => format!("have no {name} (declare it with the agent's `--resource` flag)"),
             }
         }
         Misfit::Extended(name, need) => {

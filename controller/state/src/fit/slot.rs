@@ -25,7 +25,7 @@ const PODS: i64 = 110;
 /// A node's usage: the combined shares of CPU and memory, then the number of pods. Smaller is emptier.
 pub type Use = (i64, i64);
 
-/// One node.
+/// A node's capacity, conditions and current load, like kube-scheduler's `NodeInfo`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Slot {
     node: Arc<Labelled>,
@@ -41,6 +41,7 @@ pub struct Slot {
     pub(super) level: u32,
     cpu: i64,
     memory: i64,
+    /// Allocatable ephemeral storage, in bytes.
     pub storage: i64,
     pub(super) pods_max: i64,
     /// The total requests of its pods.
@@ -79,7 +80,7 @@ impl Slots {
 }
 
 impl Slot {
-    /// Returns `None` if the node does not exist.
+    /// Returns the node with its current load; `None` if it does not exist.
     pub fn of(state: &State, name: &str) -> Option<Slot> {
         let mut slot = Slot::clone(state.indices.slots.0.get(name)?);
         if state.level() < level::PRESSURE {
@@ -117,6 +118,7 @@ impl Slot {
         })
     }
 
+    /// Replaces the total requests of its pods.
     #[inline]
     pub fn set_load(&mut self, load: Load) {
         self.load = load;
@@ -134,6 +136,7 @@ impl Slot {
             || load.lacks_ports_of(before)
     }
 
+    /// Reserves a pod's requests.
     #[inline]
     pub fn take(&mut self, requests: &Requests) {
         self.load.add(requests);
@@ -166,11 +169,13 @@ impl Slot {
         object::meta(&self.node.object)
     }
 
+    /// Returns the node's name.
     #[inline]
     pub fn name(&self) -> &str {
         &self.meta().name
     }
 
+    /// Returns the node's labels.
     #[inline]
     pub fn labels(&self) -> &BTreeMap<String, String> {
         &self.meta().labels
@@ -241,11 +246,13 @@ impl Slot {
         (self.ready && self.free_pods() > 0).then(|| (self.used, self.load.pods()))
     }
 
+    /// Returns the value of a label.
     #[inline]
     pub fn label(&self, key: &str) -> Option<&str> {
         self.node.labels.get(key)
     }
 
+    /// Whether the node has all of these labels.
     #[inline]
     pub fn has_labels(&self, keys: &[&str]) -> bool {
         keys.iter().all(|key| self.label(key).is_some())
@@ -297,6 +304,7 @@ impl Slot {
         named.is_empty() || named == self.name()
     }
 
+    /// Runs the filters and returns the first failure. `pinned`: the only node that the pod may use.
     #[inline]
     pub fn misfit(&self, template: &Template, pinned: Option<&str>) -> Option<Misfit> {
         // A pinned pod may use a cordoned node, like a DaemonSet's pods in Kubernetes.

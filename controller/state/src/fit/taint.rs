@@ -7,7 +7,8 @@ use super::Slot;
 use super::reason::Misfit;
 use crate::record::Template;
 
-/// As in Kubernetes, a pod with `nodeName` ignores taints, except those that would evict it at once.
+/// Returns the first taint that the pod does not tolerate. As in Kubernetes, a pod with `nodeName` ignores taints, except those that would
+/// evict it at once.
 pub fn misfit(node: &Slot, template: &Template) -> Option<Misfit> {
     let named = || template.spec().is_some_and(|spec| spec.node_name == node.name());
     let keeps_away = |taint: &&Taint| match named() {

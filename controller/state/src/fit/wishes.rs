@@ -1,4 +1,4 @@
-//! What a template asks of where its pods go, read once: affinity and spread.
+//! The parsed affinity and topology spread constraints of a pod template.
 
 use std::collections::BTreeMap;
 
@@ -8,51 +8,57 @@ use proto::v1::{LabelSelector, PodAffinityTerm, PodSpec, TopologySpreadConstrain
 use crate::namespaces;
 use crate::store::State;
 
-/// See the module. What is only preferred has its weight.
+/// A template's scheduling constraints. Preferred terms have a weight.
 #[derive(Debug, Default)]
 pub struct Wishes {
-    /// The only nodes that they may go to; none: all.
+    /// The required node affinity terms; `None` allows all nodes.
     pub nodes: Option<Vec<Nodes>>,
     pub(super) liked: Vec<(i64, Nodes)>,
-    /// Pods that have to be near.
+    /// The required pod affinity terms.
     pub near: Vec<Pods>,
+    /// The preferred pod affinity terms.
     pub liked_near: Vec<(i64, Pods)>,
-    /// Pods that must not be near, and are kept away.
+    /// The required pod anti-affinity terms. They also keep the selected pods away.
     pub apart: Vec<Pods>,
+    /// The preferred pod anti-affinity terms.
     pub liked_apart: Vec<(i64, Pods)>,
+    /// The topology spread constraints.
     pub spread: Vec<Spread>,
 }
 
-/// Pods, and how near is beside them.
+/// A pod affinity or anti-affinity term.
 #[derive(Debug)]
 pub struct Pods {
-    /// The label of nodes that says how near: those with the same value are one place.
+    /// The `topologyKey`: nodes with the same value of this label form one domain.
     pub key: String,
-    /// None: no pod.
+    /// `None` selects no pod.
     pub selector: Option<Labels>,
-    /// With neither of these two only those of the own namespace are meant.
+    /// If this and `namespace_selector` are empty, the term applies to the pod's own namespace.
     namespaces: Vec<String>,
     namespace_selector: Option<Labels>,
 }
 
-/// How evenly pods are spread.
+/// A topology spread constraint.
 #[derive(Debug)]
 pub struct Spread {
+    /// The largest allowed difference between the pod counts of two domains.
     pub max_skew: i64,
+    /// The `topologyKey`.
     pub key: String,
-    /// Whoever fits nowhere waits.
+    /// `DoNotSchedule`: a pod that would violate the constraint stays pending.
     pub is_hard: bool,
-    /// None: no pod is counted.
+    /// `None` counts no pod.
     pub selector: Option<Labels>,
+    /// With fewer domains than this, the minimum count is taken as 0.
     pub min_domains: usize,
-    /// Only nodes count to which selector and affinity let the pod go.
+    /// Only nodes that match the pod's node selector and affinity count.
     pub honors_nodes: bool,
-    /// Only nodes count whose taints it tolerates.
+    /// Only nodes whose taints the pod tolerates count.
     pub honors_taints: bool,
 }
 
 impl Wishes {
-    /// None where nothing is asked for, as of nearly all. `own`: the labels of the pods.
+    /// Returns `None` if the spec has no constraints, which is the common case. `own`: the pod's labels.
     pub(crate) fn of(spec: &PodSpec, own: &BTreeMap<String, String>) -> Option<Box<Wishes>> {
         if spec.affinity.is_none() && spec.topology_spread_constraints.is_empty() {
             return None;
@@ -61,7 +67,7 @@ impl Wishes {
         let affinity = spec.affinity.as_ref();
         if let Some(nodes) = affinity.and_then(|affinity| affinity.node_affinity.as_ref()) {
             let required = nodes.required_during_scheduling_ignored_during_execution.as_ref();
-            // What was stored has been checked: a term that can't be read means nothing.
+            // Stored specs are validated. A term that cannot be parsed matches nothing.
             wishes.nodes = required.map(|required| {
                 let terms = required.node_selector_terms.iter();
                 terms.filter_map(|term| Nodes::of(term).ok()).collect()
@@ -95,8 +101,7 @@ impl Wishes {
     }
 }
 
-/// Pods with these labels that have, or lack, the own values of others. A label that the pod does not have asks for nothing, as in
-/// Kubernetes.
+/// Extends a selector with `matchLabelKeys` and `mismatchLabelKeys`. As in Kubernetes, a key that the pod lacks is ignored.
 fn selector(
     selector: Option<&LabelSelector>,
     own: &BTreeMap<String, String>,
@@ -130,17 +135,17 @@ impl Pods {
         }
     }
 
-    /// Only those of the namespace of who asks.
+    /// Whether the term applies only to the pod's own namespace.
     pub fn is_own(&self) -> bool {
         self.namespaces.is_empty() && self.namespace_selector.is_none()
     }
 
-    /// A label that each of them has.
+    /// Returns a label that every selected pod has.
     pub fn certain(&self) -> Option<(&str, &str)> {
         self.selector.as_ref()?.certain().next()
     }
 
-    /// Whether pods of a namespace with these labels are meant by a pod of the namespace `own`.
+    /// Whether this term, of a pod in the namespace `own`, selects pods with this namespace and these labels.
     pub fn means(
         &self,
         state: &State,
@@ -164,7 +169,7 @@ impl Pods {
             })
     }
 
-    /// The namespaces in which there may be some.
+    /// Returns the namespaces that the term applies to.
     pub fn namespaces<'a>(&'a self, state: &'a State, own: &'a str) -> Vec<&'a str> {
         match (&self.namespace_selector, self.is_own()) {
             (_, true) => vec![own],

@@ -13,6 +13,7 @@ use crate::record::millis;
 /// The environment variable with a container's index.
 const VARIABLE: &str = "JOB_COMPLETION_INDEX";
 
+/// Whether the Job's `completionMode` is `Indexed`.
 pub fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode == INDEXED
 }
@@ -44,7 +45,7 @@ pub(crate) fn identify(meta: &mut ObjectMeta, index: i32) {
     }
 }
 
-/// Removes them again.
+/// Removes a pod's index label and annotation.
 pub(crate) fn strip(meta: &mut ObjectMeta) {
     meta.labels.remove(COMPLETION_INDEX);
     meta.annotations.remove(COMPLETION_INDEX);

@@ -1,4 +1,4 @@
-//! How much one object takes of what a quota counts, in thousandths (Kubernetes, pkg/quota/v1/evaluator/core).
+//! The quota usage of one object, in thousandths (Kubernetes, pkg/quota/v1/evaluator/core).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::key::ObjectKey;
 use crate::qos;
 use crate::record::Record;
 
-/// One of something.
+/// A count of one, in thousandths.
 const ONE: i128 = 1000;
 
-/// Whether an object takes as much as before, whatever is counted: most changes are of a status.
+/// Whether a change cannot affect any usage. Most changes affect only a status.
 pub(super) fn is_same(kind: Kind, old: Option<&Record>, new: Option<&Record>) -> bool {
     match (old, new) {
         (Some(Record::Pod(old)), Some(Record::Pod(new))) => {
@@ -35,8 +35,8 @@ pub(super) fn is_same(kind: Kind, old: Option<&Record>, new: Option<&Record>) ->
 pub(super) fn of(measure: &Measure, key: &ObjectKey, record: &Record) -> i128 {
     match measure {
         Measure::Objects(kind) => one_if(*kind == key.kind),
-        // A pod on its way out takes what it has until it has ended. Deviation: Kubernetes frees it when its grace period is over,
-        // though it may still run.
+        // A terminating pod counts until it has finished. Kubernetes releases its quota when the grace period expires, although it may
+        // still run.
         Measure::Pods | Measure::Requests(_) | Measure::Limits(_) => match record {
             Record::Pod(pod) if !pod.status.finished => {
                 pod.template.spec().map_or(0, |spec| of_new_pod(measure, spec))
@@ -52,7 +52,7 @@ pub(super) fn of(measure: &Measure, key: &ObjectKey, record: &Record) -> i128 {
     }
 }
 
-/// Of a pod that is there for the first time.
+/// Returns the usage of a new pod.
 pub(super) fn of_new_pod(measure: &Measure, spec: &PodSpec) -> i128 {
     match measure {
         Measure::Pods | Measure::Objects(Kind::Pod) => ONE,
@@ -69,14 +69,14 @@ fn one_if(holds: bool) -> i128 {
     if holds { ONE } else { 0 }
 }
 
-/// Of those that run at the same time, where that is most: as pods are placed.
+/// Returns the largest sum over containers that run at the same time, as in scheduling.
 fn sum(spec: &PodSpec, amount: impl Fn(&Container) -> Option<i128>) -> i128 {
     let sums = sidecar::together(spec).into_iter();
     let sums = sums.map(|containers| containers.into_iter().filter_map(&amount).sum::<i128>());
     sums.max().unwrap_or(0)
 }
 
-/// What a container says of a resource; a request that it does not write is its limit.
+/// Returns a container's request or limit. A missing request defaults to the limit.
 fn amount(container: &Container, name: &str, is_limit: bool) -> Option<i128> {
     let resources = container.resources.as_ref()?;
     let limit = resources.limits.get(name);
@@ -87,7 +87,7 @@ fn amount(container: &Container, name: &str, is_limit: bool) -> Option<i128> {
     said.map(thousandths)
 }
 
-/// Of cpu and memory each container has to say what a quota counts. `name`: as the quota has it.
+/// Lists the containers that do not specify a CPU or memory value that a quota counts. `name`: the quota's key.
 pub(super) fn missing(name: &str, measure: &Measure, spec: &PodSpec) -> Option<String> {
     let (resource, is_limit) = match measure {
         Measure::Requests(resource) => (resource, false),
@@ -122,14 +122,14 @@ fn size(claim: &PersistentVolumeClaim) -> i128 {
     requests.get(STORAGE).map_or(0, thousandths)
 }
 
-/// The type of a Service, and how many ports of the nodes it has.
+/// Returns a Service's type and its number of node ports.
 fn service(record: &Record) -> Option<(&str, i128)> {
     let spec = record.typed::<Service>()?.spec.as_ref()?;
     let ports = spec.ports.iter().filter(|port| port.node_port != 0).count();
     Some((&spec.r#type, ONE * i128::try_from(ports).unwrap_or(0)))
 }
 
-/// Whether all scopes of a quota hold of a pod.
+/// Whether a pod matches all scopes of a quota.
 pub(super) fn is_meant(scopes: &[ScopedResourceSelectorRequirement], spec: &PodSpec) -> bool {
     scopes.iter().all(|scope| holds(scope, spec))
 }
@@ -155,7 +155,7 @@ fn holds(scope: &ScopedResourceSelectorRequirement, spec: &PodSpec) -> bool {
     }
 }
 
-/// Whether it is placed by pods of other namespaces.
+/// Whether the pod's affinity terms refer to other namespaces.
 fn looks_elsewhere(spec: &PodSpec) -> bool {
     let Some(affinity) = &spec.affinity else {
         return false;

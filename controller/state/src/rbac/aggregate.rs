@@ -1,4 +1,4 @@
-//! ClusterRoles whose rules are those of others (Kubernetes, pkg/controller/clusterroleaggregation).
+//! Aggregated ClusterRoles (Kubernetes, pkg/controller/clusterroleaggregation).
 
 use model::selector::Labels;
 use model::{Kind, object};
@@ -9,10 +9,10 @@ use super::rules;
 use crate::record::Record;
 use crate::store::State;
 
-/// The rules of every other ClusterRole that this one selects, each once; none: it has rules of its own.
+/// Returns the distinct rules of all other ClusterRoles that this one selects; `None` if it is not aggregated.
 pub fn aggregated(state: &State, role: &ClusterRole) -> Option<Vec<PolicyRule>> {
     let selectors = &role.aggregation_rule.as_ref()?.cluster_role_selectors;
-    // What is no selector was refused before.
+    // Validation has rejected invalid selectors.
     let selectors: Vec<Labels> = selectors
         .iter()
         .filter_map(|selector| Labels::from_selector(selector).ok())
@@ -34,7 +34,7 @@ pub fn aggregated(state: &State, role: &ClusterRole) -> Option<Vec<PolicyRule>> 
     Some(all)
 }
 
-/// A role as it is stored, where its rules are those of others.
+/// Returns an aggregated ClusterRole with its rules filled in; `None` for other objects.
 pub(crate) fn with_rules(state: &State, role: &Object) -> Option<Object> {
     let Some(Any::ClusterRole(role)) = &role.object else {
         return None;
@@ -46,11 +46,11 @@ pub(crate) fn with_rules(state: &State, role: &Object) -> Option<Object> {
     }))
 }
 
-/// Whether the rules of a role are no longer those of the roles that it selects.
+/// Whether an aggregated role's rules differ from those of the roles that it selects.
 pub fn is_outdated(state: &State, role: &ClusterRole) -> bool {
     let Some(rules) = aggregated(state, role) else {
         return false;
     };
-    // In any order: roles that select each other would go on for ever.
+    // Ignore the order; otherwise roles that select each other would be rewritten forever.
     rules.len() != role.rules.len() || !rules.iter().all(|rule| role.rules.contains(rule))
 }

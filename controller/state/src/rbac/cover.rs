@@ -1,25 +1,25 @@
-//! Whether some rules allow all that others allow (Kubernetes, component-helpers/auth/rbac/validation, `Covers`).
+//! Checks whether one set of rules covers another (Kubernetes, component-helpers/auth/rbac/validation, `Covers`).
 
 use proto::v1::PolicyRule;
 
 use super::{has, has_resource, with_group};
 
-/// Single rights that the rules of one role are taken apart into: each is compared with every rule that is held. A role for
-/// fifty resources with ten verbs has 500; what has more is refused.
+/// Most single permissions that a role may expand to, because each is compared with every held rule. A role with fifty resources and ten
+/// verbs has 500.
 const PARTS_MAX: usize = 10_000;
 
-/// What somebody would give without holding it.
+/// The reason why an escalation check fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Uncovered {
-    /// This right.
+    /// The user lacks this permission.
     #[error("{0}")]
     Right(String),
-    /// Too many to look at.
-    #[error("the role has more than {PARTS_MAX} single rights: write * or make several roles of it")]
+    /// The role has too many permissions to check.
+    #[error("the role has more than {PARTS_MAX} single permissions: use * or split it into several roles")]
     TooMany,
 }
 
-/// One verb on one thing.
+/// One verb on one resource or URL.
 struct Part<'a> {
     verb: &'a str,
     what: What<'a>,
@@ -29,7 +29,7 @@ enum What<'a> {
     Resource {
         group: &'a str,
         resource: &'a str,
-        /// None: all.
+        /// `None` for all names.
         name: Option<&'a str>,
     },
     Path(&'a str),
@@ -51,7 +51,7 @@ pub(super) fn check(held: &[&PolicyRule], wanted: &[PolicyRule]) -> Result<(), U
     Ok(())
 }
 
-/// None: more than can be counted.
+/// Counts the single permissions of a rule; `None` on overflow.
 fn count(rule: &PolicyRule) -> Option<usize> {
     let resources = rule
         .api_groups

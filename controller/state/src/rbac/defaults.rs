@@ -1,5 +1,5 @@
-//! Roles that every cluster has: Kubernetes' cluster-admin, admin, edit, view and system:auth-delegator, over the resources that there are here; and
-//! its priority classes and storage classes.
+//! The objects that every cluster has: Kubernetes' roles cluster-admin, admin, edit, view and system:auth-delegator, limited to Bulkhead's
+//! resources, and the built-in PriorityClasses, StorageClasses and IngressClass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -16,11 +16,11 @@ use proto::v1::{
 
 use super::ADMINS;
 
-/// Says that an object came with the cluster, as in Kubernetes.
+/// The label of built-in roles and bindings, as in Kubernetes.
 pub const LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
-/// `false`: the cluster leaves the object alone; else it adds the rules that are missing, as Kubernetes does.
+/// Unless this annotation is `false`, the cluster adds missing rules to the object, as Kubernetes does.
 pub const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
-/// The group of resources that Kubernetes does not have: certificates, images, members, tokens.
+/// The API group of resources that Kubernetes lacks: certificates, images, members and tokens.
 pub const OWN_GROUP: &str = "bulkhead.io";
 
 const READ: &[&str] = &["get", "list", "watch"];
@@ -36,16 +36,16 @@ const RBAC_VERBS: &[&str] = &[
     "watch",
 ];
 
-/// Before the name of a role that the role with the rest of the name gets its rules from.
+/// The name prefix of the role that holds an aggregated role's built-in rules.
 const PART: &str = "system:aggregate-to-";
 
-/// The roles, and the binding of the administrators. Those that others give rules to follow these.
+/// Returns all default objects. An aggregated role follows the roles that it selects.
 pub fn objects() -> &'static [Object] {
     static OBJECTS: LazyLock<Vec<Object>> = LazyLock::new(make);
     &OBJECTS
 }
 
-/// The same where some member does not know aggregated roles yet.
+/// Returns the default objects for a schema level without aggregated roles.
 pub fn plain_objects() -> &'static [Object] {
     static OBJECTS: LazyLock<Vec<Object>> = LazyLock::new(|| {
         let plain = objects().iter().filter(|object| !is_part(object)).cloned();
@@ -64,19 +64,20 @@ fn is_part(object: &Object) -> bool {
     object::meta(object).name.starts_with(PART)
 }
 
-/// Where rules of an aggregated role of the cluster's own stand that people gave it before it was one.
+/// Returns the name of the role that holds a built-in aggregated role's own rules, including those that users added before it was
+/// aggregated.
 pub fn part_of(role: &str) -> String {
     format!("{PART}{role}")
 }
 
-/// What a role that may do everything says.
+/// Returns the rules that allow everything.
 pub fn everything() -> Vec<PolicyRule> {
     let mut paths = rule(&[], &[], &["*"]);
     paths.non_resource_ur_ls = vec!["*".to_owned()];
     vec![rule(&["*"], &["*"], &["*"]), paths]
 }
 
-/// That a role gives its rules to the one of this name.
+/// Returns the label that aggregates a role into the role `to`.
 fn label(to: &str) -> (String, String) {
     (
         format!("rbac.authorization.k8s.io/aggregate-to-{to}"),
@@ -84,7 +85,7 @@ fn label(to: &str) -> (String, String) {
     )
 }
 
-/// A role with the rules of the one before, which it selects, and some of its own.
+/// Builds an aggregated role and the role with its own rules. The result also has the rules of `before`.
 fn role(
     name: &str,
     before: Option<&ClusterRole>,
@@ -118,7 +119,7 @@ fn role(
     ]
 }
 
-/// Parts of objects besides `status` and `scale`: whether it takes the right to write to use them.
+/// Subresources other than `status` and `scale`, and whether each needs write access.
 const PARTS: [(Kind, &str, bool); 8] = [
     (Kind::Pod, "log", false),
     (Kind::Pod, "attach", true),
@@ -130,7 +131,7 @@ const PARTS: [(Kind, &str, bool); 8] = [
     (Kind::Deployment, "rollback", true),
 ];
 
-/// One rule a group: the resources of some kinds, with their parts.
+/// Builds one rule per API group, for the resources and subresources of the selected kinds.
 fn rules_of(kinds: impl Fn(Kind) -> bool, writes: bool, verbs: &[&str]) -> Vec<PolicyRule> {
     let mut groups: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for kind in Kind::ALL.into_iter().filter(|kind| kinds(*kind)) {
@@ -170,7 +171,7 @@ fn make() -> Vec<Object> {
         rules: everything(),
         ..Default::default()
     };
-    // Charts bind it for programs that ask whose a token is and what that one may: Vault, proxies before metrics.
+    // Charts bind this role for programs that review tokens and access, such as Vault and metrics proxies.
     let delegator = ClusterRole {
         metadata: Some(meta("system:auth-delegator")),
         rules: vec![
@@ -230,18 +231,18 @@ fn rule(groups: &[&str], resources: &[&str], verbs: &[&str]) -> PolicyRule {
 mod tests {
     use super::*;
 
-    /// `list,watch of pods pods/log`: the rules that the role of this name brings itself, a line each.
+    /// Formats a role's own rules as lines like `list,watch of pods pods/log`.
     fn own_rules(role: &str) -> Vec<String> {
         let name = part_of(role);
         let mut roles = objects().iter().filter_map(object::of::<ClusterRole>);
         let role = roles.find(|role| role.metadata.as_ref().is_some_and(|meta| meta.name == name));
-        let rules = role.expect("the role is there").rules.iter();
+        let rules = role.expect("the role exists").rules.iter();
         rules
             .map(|rule| format!("{} of {}", rule.verbs.join(","), rule.resources.join(" ")))
             .collect()
     }
 
-    /// Resources of kinds that came later may stand among them.
+    /// Allows extra resources, so that adding a kind does not break the test.
     fn has(rule: &str, verbs: &str, resources: &str) -> bool {
         let Some((found, there)) = rule.split_once(" of ") else {
             return false;

@@ -1,4 +1,4 @@
-//! The ports of the nodes at which Ingresses are reached: all Ingresses have them together, or a Service, or pods.
+//! Conflicts over the ingress ports 80 and 443. Either all Ingresses share them, or a Service or pods use them.
 
 use model::kinds::ingress::PORTS;
 
@@ -7,7 +7,7 @@ use super::{Claim, Services};
 use crate::quantity::HostPort;
 
 impl Services {
-    /// Who keeps Ingresses from being reached, in words.
+    /// Describes the Service or pod that uses an ingress port.
     pub(crate) fn at_the_entrance(&self) -> Option<String> {
         PORTS.iter().find_map(|port| {
             let claim = Claim::AtNodes(*port, "TCP".to_owned());
@@ -21,7 +21,7 @@ impl Services {
         })
     }
 
-    /// Whether pods with these ports of their node would keep Ingresses from being reached.
+    /// Whether any of these host ports is an ingress port.
     pub(crate) fn blocks_the_entrance(ports: &[HostPort]) -> bool {
         let mut outward = ports.iter().filter(|port| is_outward(port));
         outward.any(|port| port.protocol == "TCP" && PORTS.iter().any(|own| i32::from(*own) == port.port))

@@ -1,4 +1,4 @@
-//! What nodes and pods have, and so no Service can have: addresses of nodes, and the ports of nodes that pods ask for.
+//! Node addresses and pods' host ports, which Services must not use.
 
 use std::net::Ipv4Addr;
 
@@ -13,14 +13,14 @@ use crate::record::{PodRecord, Record};
 /// An index over nodes and pods. A clone shares everything with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Holders {
-    /// Which node has an address. Two have the same where one took the other's place: then both are here.
+    /// Nodes by address. Two nodes can have the same address if one replaced the other.
     addresses: OrdSet<(Ipv4Addr, ObjectKey)>,
-    /// With the pods that have them.
+    /// Pods by host port and protocol.
     ports: OrdMap<(i32, String), OrdSet<ObjectKey>>,
 }
 
 impl Holders {
-    /// An object came, went or is another one.
+    /// Updates the index after an object was created, changed or removed.
     pub(super) fn exchange(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         match key.kind {
             Kind::Node => {
@@ -58,14 +58,14 @@ impl Holders {
         }
     }
 
-    /// The node that has an address.
+    /// Returns the node that has this address.
     pub(super) fn node(&self, address: Ipv4Addr) -> Option<&str> {
         let first = (address, ObjectKey::new(Kind::Node, "", ""));
         let (found, node) = self.addresses.range(first..).next()?;
         (*found == address).then(|| node.name())
     }
 
-    /// A pod that has a port of its node.
+    /// Returns a pod that uses this host port.
     pub(super) fn pod(&self, port: u16, protocol: &str) -> Option<&ObjectKey> {
         self.ports.get(&(port.into(), protocol.to_owned()))?.get_min()
     }
@@ -75,7 +75,7 @@ fn number(port: &HostPort) -> (i32, String) {
     (port.port, port.protocol.clone())
 }
 
-/// Whether it may be a port at the address by which the node is reached: what a node's own programs alone reach is in nobody's way.
+/// Whether the port may be reachable from outside the node. A loopback port conflicts with no Service.
 pub(super) fn is_outward(port: &HostPort) -> bool {
     !port
         .address

@@ -1,4 +1,4 @@
-//! What people have written down of who serves a Service: EndpointSlices with its name as a label, and the Endpoints of its name.
+//! Manually managed endpoints of a Service: EndpointSlices labelled with its name, and the Endpoints object of its name.
 
 use std::net::Ipv4Addr;
 
@@ -19,14 +19,14 @@ pub(crate) struct Group {
     pub(crate) endpoints: Vec<Endpoint>,
 }
 
-/// Services with what is written for them. A clone shares everything with the original.
+/// The manual endpoint objects of each Service. A clone shares all data with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Written {
     by_service: OrdSet<(ObjectKey, ObjectKey)>,
 }
 
 impl Written {
-    /// An object came, went or is another one.
+    /// Updates the index after an object was created, changed or removed.
     pub(super) fn exchange(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         if !matches!(key.kind, Kind::EndpointSlice | Kind::Endpoints) {
             return;
@@ -54,12 +54,12 @@ impl Written {
     }
 }
 
-/// The Service that an EndpointSlice or Endpoints are for.
+/// Returns the Service that an EndpointSlice or an Endpoints object belongs to.
 pub fn service_of(object: &Object) -> Option<ObjectKey> {
     let meta = object::meta(object);
     let name = match object::try_kind(object)? {
         Kind::EndpointSlice => meta.labels.get(SERVICE)?,
-        // Whoever says so has written an EndpointSlice beside it.
+        // The writer of this label maintains an EndpointSlice too.
         Kind::Endpoints if meta.labels.get(SKIP_MIRROR).is_some_and(|skip| skip == "true") => return None,
         Kind::Endpoints => &meta.name,
         _ => return None,
@@ -67,7 +67,7 @@ pub fn service_of(object: &Object) -> Option<ObjectKey> {
     Some(ObjectKey::new(Kind::Service, &meta.namespace, name))
 }
 
-/// Those of Endpoints, as EndpointSlices say it.
+/// Converts the subsets of an Endpoints object to the form of EndpointSlices.
 pub(crate) fn groups(endpoints: &Endpoints) -> impl Iterator<Item = Group> {
     let endpoint = |address: &EndpointAddress, ready| Endpoint {
         addresses: vec![address.ip.clone()],
@@ -91,14 +91,14 @@ pub(crate) fn groups(endpoints: &Endpoints) -> impl Iterator<Item = Group> {
     })
 }
 
-/// Whether a Service selects its pods by itself.
+/// Whether a Service has a selector.
 fn selects(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     spec.is_some_and(|spec| !spec.selector.is_empty())
 }
 
 impl State {
-    /// What people have written for a Service.
+    /// Returns the manual endpoints of a Service.
     pub(crate) fn written(&self, service: &ObjectKey) -> Vec<Group> {
         let mut all = Vec::new();
         for key in self.services().written.of(service) {
@@ -117,7 +117,7 @@ impl State {
         all
     }
 
-    /// Whether people have written down who serves a Service, at one of its ports if it has any.
+    /// Whether a Service has manual endpoints for one of its ports, or any if it has no ports.
     pub fn is_written(&self, service: &Service) -> bool {
         let (Some(key), Some(spec)) = (super::key(service), &service.spec) else {
             return false;
@@ -132,7 +132,7 @@ impl State {
             .any(|group| !group.endpoints.is_empty() && serves(group))
     }
 
-    /// What speaks against an object that says who serves a Service, or against a Service for which somebody has said so.
+    /// Validates manual endpoints, and rejects a selector on a Service that has an Endpoints object.
     pub(crate) fn misleads(&self, object: &Object) -> Option<String> {
         let service = |key: &ObjectKey| self.records.get(key).and_then(super::service);
         match &object.object {
@@ -140,7 +140,8 @@ impl State {
                 let key = service_of(object)?;
                 if service(&key).is_some_and(selects) {
                     return Some(format!(
-                        "{key} selects pods, and its Endpoints follow from them: remove its selector, or write an EndpointSlice with the label {SERVICE}"
+                        "{key} selects pods, and its Endpoints follow from them: remove its selector, or write an EndpointSlice with the \
+                         label {SERVICE}"
                     ));
                 }
                 let addresses = endpoints.subsets.iter().flat_map(|subset| &subset.addresses);
@@ -155,7 +156,7 @@ impl State {
                 let endpoints = ObjectKey::new(Kind::Endpoints, key.namespace(), key.name());
                 self.records.contains_key(&endpoints).then(|| {
                     format!(
-                        "spec.selector: {endpoints} say who serves {key}: delete them, or remove the selector"
+                        "spec.selector: {endpoints} lists the endpoints of {key}: delete them, or remove the selector"
                     )
                 })
             }
@@ -163,7 +164,7 @@ impl State {
         }
     }
 
-    /// A packet is led once: who writes Services as endpoints leads nowhere, or in a circle.
+    /// Rejects Service addresses as endpoints: a packet is translated only once, so it would be lost or loop.
     fn circle<'a>(&self, mut written: impl Iterator<Item = &'a str>) -> Option<String> {
         let range = addresses(self.settings()?)?;
         let inside = written.find(|text| {
@@ -171,7 +172,7 @@ impl State {
             address.is_ok_and(|address| range.contains(&u32::from(address)))
         })?;
         Some(format!(
-            "{inside} is an address of Services ({}), and these lead nowhere themselves: write who serves it",
+            "{inside} is in the Service CIDR ({}), and a Service cannot be an endpoint: use the addresses of its backends",
             self.settings()?.service_cidr
         ))
     }

@@ -1,4 +1,4 @@
-//! What a claim has, or may get: a volume that is there and fits, or one that its class makes.
+//! Finds the volumes that a claim can be bound to: existing ones that match, or one that its StorageClass provisions.
 
 use std::collections::BTreeSet;
 
@@ -14,25 +14,25 @@ use crate::key::ObjectKey;
 use crate::record::millis;
 use crate::store::State;
 
-/// Classes that are told by name.
+/// Most StorageClasses that a message lists.
 const CLASSES_TOLD_MAX: usize = 8;
 
-/// What a claim has, or may get. Never nothing at all.
+/// The ways to bind a claim; there is always at least one.
 pub struct Offer<'a> {
-    /// Volumes that are there, the best first. One that it has already is the only one.
+    /// Matching volumes, best first. For a bound claim, only its volume.
     pub there: Vec<&'a PersistentVolume>,
-    /// It has its volume.
+    /// The claim is already bound.
     pub is_bound: bool,
-    /// Makes one where none of those can be had.
+    /// The class that provisions a volume if no existing one can be used.
     pub class: Option<&'a StorageClass>,
     /// Existing data of the claim. The class creates the PersistentVolume for this data instead of provisioning an empty one.
     pub orphan: Option<Orphan<'a>>,
-    /// It is to have one before it has pods.
+    /// The claim is bound without waiting for a pod.
     pub is_immediate: bool,
 }
 
 impl Offer<'_> {
-    /// Where pods can have it; none: anywhere.
+    /// Returns the nodes on which pods can use the claim; `None` for all nodes.
     pub(crate) fn nodes(&self, state: &State) -> Option<BTreeSet<String>> {
         if let Some(orphan) = self.orphan {
             return Some([orphan.node.to_owned()].into());
@@ -49,7 +49,7 @@ impl Offer<'_> {
 }
 
 impl State {
-    /// What a claim has or may get; else what it waits for.
+    /// Returns the ways to bind a claim, or the reason why it must wait.
     pub fn offer(&self, claim: &PersistentVolumeClaim) -> Result<Offer<'_>, String> {
         let of = |volume, is_bound| Offer {
             there: vec![volume],
@@ -74,7 +74,7 @@ impl State {
         };
         let class = self.class(class_name);
         let mut there = self.fitting(claim, spec, class_name);
-        // A volume that is made has no labels to be chosen by.
+        // A provisioned volume has no labels, so it cannot match a selector.
         let makes = class.filter(|class| makes_volumes(class) && spec.selector.is_none());
         if there.is_empty() && makes.is_none() {
             return Err(self.lack(class_name, class));
@@ -100,7 +100,7 @@ impl State {
         })
     }
 
-    /// Whether claims of a class may ask for more. Of one that is gone nobody says no.
+    /// Whether claims of a class may be expanded. A deleted class allows it.
     pub fn may_grow(&self, class: &str) -> bool {
         self.class(class).is_none_or(|class| class.allow_volume_expansion)
     }
@@ -116,7 +116,7 @@ impl State {
         classes.filter_map(|(_, record)| record.typed())
     }
 
-    /// Of several the newest, as in Kubernetes.
+    /// Returns the default StorageClass. Of several the newest wins, as in Kubernetes.
     fn default_storage(&self) -> Option<&str> {
         let defaults = self.classes().filter(|class| is_default(class));
         let metas = defaults.filter_map(|class| class.metadata.as_ref());
@@ -124,7 +124,7 @@ impl State {
         newest.map(|meta| meta.name.as_str())
     }
 
-    /// The volume that a claim names.
+    /// Returns the volume in a claim's `volumeName`, if it is available.
     fn named(&self, claim: &PersistentVolumeClaim, name: &str) -> Result<&PersistentVolume, String> {
         let Some(volume) = self.volume(name) else {
             return Err(format!("there is no volume {name}"));
@@ -139,13 +139,13 @@ impl State {
         }
         if phase != "Available" || !is_free(volume, claim) {
             return Err(format!(
-                "the volume {name} is kept for another claim: take spec.claimRef out of it to give its data away"
+                "the volume {name} is reserved for another claim: remove its spec.claimRef to reuse its data"
             ));
         }
         Ok(volume)
     }
 
-    /// Volumes that are there and fit: those that name the claim, then the smallest.
+    /// Returns the matching volumes: those reserved for the claim first, then by ascending size.
     fn fitting(
         &self,
         claim: &PersistentVolumeClaim,
@@ -183,21 +183,21 @@ impl State {
         fitting.into_iter().map(|(_, volume)| volume).collect()
     }
 
-    /// Why a claim of a class gets nothing.
+    /// Explains why a claim of this class gets no volume.
     fn lack(&self, name: &str, class: Option<&StorageClass>) -> String {
         match class {
             Some(_) => format!(
-                "no free PersistentVolume of the class {name} is as large as it wants, and the class makes none"
+                "no free PersistentVolume of the class {name} is large enough, and the class does not provision volumes"
             ),
             None if name.is_empty() => {
-                "no free PersistentVolume without a class is as large as it wants: leave out storageClassName to have one made"
+                "no free PersistentVolume without a class is large enough: omit storageClassName to provision one"
                     .to_owned()
             }
             None => {
                 let names = self.classes().filter_map(|class| Some(class.metadata.as_ref()?.name.as_str()));
                 let names: Vec<&str> = names.take(CLASSES_TOLD_MAX).collect();
                 format!(
-                    "there is no StorageClass {name}, only {}: `ctl create storageclass {name}` makes it",
+                    "there is no StorageClass {name}, only {}: `ctl create storageclass {name}` creates it",
                     names.join(", ")
                 )
             }
@@ -205,7 +205,7 @@ impl State {
     }
 }
 
-/// Whether a volume is kept for nobody, or for this claim.
+/// Whether a volume is unreserved, or reserved for this claim.
 fn is_free(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let Some((owner, meta)) = owner.zip(claim.metadata.as_ref()) else {

@@ -23,11 +23,12 @@ const UID_BYTES_MAX: usize = 128;
 /// A volume on a node's disk that has no PersistentVolume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Orphan<'a> {
+    /// The node that has the data.
     pub node: &'a str,
     pub(crate) uid: &'a str,
 }
 
-/// Whether a change of a Node may change the result of [`State::orphan_for`].
+/// Whether a change of a Node may change which existing data an unbound claim is reattached to.
 pub fn affects_claims(before: Option<&Object>, after: Option<&Object>) -> bool {
     let [before, after] = [before, after].map(|side| side.and_then(object::of::<Node>));
     let [old, new] = [before, after].map(|node| {

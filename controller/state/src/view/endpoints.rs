@@ -1,14 +1,14 @@
-//! Services as nodes are to serve them: which pods stand behind each, and which of them count.
+//! Computes the endpoints of Services for the nodes.
 //!
-//! | a pod | counts |
+//! | pod | receives traffic |
 //! |---|---|
 //! | ready | always |
-//! | ready and on its way out | only while there is none of the first kind: better than nobody (KEP-1669) |
-//! | not ready | never; with `publishNotReadyAddresses` always |
+//! | ready and terminating | only while no other pod is ready (KEP-1669) |
+//! | not ready | only with `publishNotReadyAddresses` |
 //!
-//! Pods of a node that is called lost are not ready: the plan says so in their own status.
+//! The node controller marks the pods of a lost node as not ready.
 //!
-//! Endpoints are stored nowhere: they follow from Services and pods, so that no object lags behind another.
+//! Endpoints are derived from Services and pods and never stored, so they cannot lag behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
@@ -28,18 +28,18 @@ use crate::services::written::{Group, service_of};
 use crate::services::{kubernetes, kubernetes_key};
 use crate::store::State;
 
-/// Which pods stand behind which Service. It follows the state change by change, so that none costs a look at all of them.
+/// The pods of each Service, updated incrementally so that no change scans all pods.
 #[derive(Debug, Default)]
 pub(crate) struct Endpoints {
     selectors: Selectors,
-    /// The pods of each Service, whether they count or not; none where it is not known yet.
+    /// The selected pods of each Service, ready or not; `None` until they are computed.
     pods: BTreeMap<ObjectKey, Option<BTreeSet<ObjectKey>>>,
-    /// Who serves the Service that leads to the controllers.
+    /// The endpoints of the `kubernetes` Service.
     controllers: Vec<SocketAddrV4>,
 }
 
 impl Endpoints {
-    /// Of everything that there is.
+    /// Indexes all Services and pods of a state.
     pub(crate) fn of(state: &State) -> Self {
         let mut endpoints = Self::default();
         for (key, record) in state.entries(Kind::Service, None, None) {
@@ -54,7 +54,7 @@ impl Endpoints {
         endpoints
     }
 
-    /// Says who the controllers are. The Service that leads to them.
+    /// Sets the endpoints of the `kubernetes` Service and returns its key.
     pub(crate) fn lead_to(&mut self, controllers: Vec<SocketAddrV4>) -> ObjectKey {
         self.controllers = controllers;
         kubernetes_key()
@@ -65,8 +65,7 @@ impl Endpoints {
         self.pods.keys().cloned()
     }
 
-    /// Takes over one change. The Services whose view may be another one since; none where nothing changed that counts, as
-    /// with most reports of pods.
+    /// Records one change and returns the Services that it may affect. Most pod status reports affect none.
     pub(crate) fn follow(&mut self, change: &Change) -> Vec<ObjectKey> {
         if let Some((key, before, after)) = change.pod() {
             return self.follow_pod(key, before, after);
@@ -142,8 +141,7 @@ impl Endpoints {
         vec![key]
     }
 
-    /// A Service as nodes are to serve it; none where there is none. `state` is as new as the last change that was followed,
-    /// or newer.
+    /// Builds a Service's item; `None` if it does not exist. `state` must contain all observed changes.
     pub(crate) fn view(&mut self, state: &State, key: &ObjectKey) -> Option<ServiceView> {
         let Some(service) = state.records.get(key).and_then(service) else {
             return self.kubernetes(state, key);
@@ -174,14 +172,14 @@ impl Endpoints {
     }
 }
 
-/// Whether a Service selects a pod, ready or not. It costs no look at all Services.
+/// Whether any Service selects a pod, ready or not. It uses an index.
 pub fn is_served(state: &State, key: &ObjectKey, pod: &PodRecord) -> bool {
     let labels = pod.labels(key);
     let mut services = state.services().selectors.of(key.namespace(), &labels);
     services.next().is_some()
 }
 
-/// Whether nothing that a Service looks at is another one.
+/// Whether two versions of a pod are equal in all fields that endpoints depend on.
 pub(super) fn counts_alike(before: &PodRecord, after: &PodRecord) -> bool {
     std::sync::Arc::ptr_eq(&before.template, &after.template)
         && before.node == after.node
@@ -191,7 +189,7 @@ pub(super) fn counts_alike(before: &PodRecord, after: &PodRecord) -> bool {
         && before.status.address == after.status.address
 }
 
-/// What is stored of a Service.
+/// Returns the Service in a record.
 pub fn service(record: &Record) -> Option<&Service> {
     match record {
         Record::Whole(object) => object::of(object),
@@ -199,7 +197,7 @@ pub fn service(record: &Record) -> Option<&Service> {
     }
 }
 
-/// The pods that a Service selects, whether they count or not.
+/// Returns the pods that a Service selects, ready or not.
 pub fn selected(state: &State, service: &Service) -> Vec<Pod> {
     let (Some(meta), Some(spec)) = (&service.metadata, &service.spec) else {
         return Vec::new();
@@ -220,7 +218,7 @@ pub fn serving_nodes(state: &State, key: &ObjectKey, spec: &ServiceSpec) -> BTre
     serving.map(|endpoint| endpoint.node).collect()
 }
 
-/// A look at all pods of a namespace; their templates are few.
+/// Finds the selected pods by scanning the namespace. The selector is evaluated once per template.
 pub(super) fn keys(state: &State, namespace: &str, spec: &ServiceSpec) -> BTreeSet<ObjectKey> {
     if spec.selector.is_empty() {
         return BTreeSet::new();
@@ -249,11 +247,11 @@ pub(super) fn keys(state: &State, namespace: &str, spec: &ServiceSpec) -> BTreeS
     meant.map(|(key, _)| key.clone()).collect()
 }
 
-/// How far a pod counts.
+/// The state of a pod that can receive traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Worth {
     Ready,
-    /// It serves on and is to go.
+    /// Terminating, but still serving.
     Ending,
 }
 
@@ -267,7 +265,7 @@ fn worth(spec: &ServiceSpec, pod: &PodRecord) -> Option<Worth> {
     }
 }
 
-/// What nodes are told of a Service, of the pods that it selects, and of what people have written down for it.
+/// Builds a Service's item from its selected pods and its manual endpoints.
 fn view<'a>(
     key: &ObjectKey,
     spec: &ServiceSpec,
@@ -323,7 +321,7 @@ fn view<'a>(
     }
 }
 
-/// A pod's own name below the Service's; only who has both `hostname` and `subdomain` has one.
+/// Returns a pod's DNS name under the Service. Only a pod with both `hostname` and `subdomain` has one.
 pub(super) fn hostname(service: &ObjectKey, key: &ObjectKey, pod: &PodRecord) -> String {
     match pod
         .template
@@ -337,7 +335,7 @@ pub(super) fn hostname(service: &ObjectKey, key: &ObjectKey, pod: &PodRecord) ->
     }
 }
 
-/// Whom people have written down: those that are ready, and those that serve on and are to go.
+/// Returns the ready and the terminating manual endpoints.
 fn of_people(spec: &ServiceSpec, written: &[Group]) -> (Vec<Endpoint>, Vec<Endpoint>) {
     let (mut ready, mut ending) = (Vec::new(), Vec::new());
     for group in written {
@@ -363,8 +361,8 @@ fn of_people(spec: &ServiceSpec, written: &[Group]) -> (Vec<Endpoint>, Vec<Endpo
     (ready, ending)
 }
 
-/// The ready ones, or while there is none those that end. What must stay on its node finds those that end there too, where that
-/// node has no better ones.
+/// Returns the ready endpoints, or the terminating ones if none is ready. With a `Local` traffic policy, a node without ready endpoints
+/// also uses its own terminating ones.
 fn counted(ready: Vec<Endpoint>, mut ending: Vec<Endpoint>, local: bool) -> Vec<Endpoint> {
     if ready.is_empty() {
         return ending;

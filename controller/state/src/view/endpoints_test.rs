@@ -1,4 +1,4 @@
-//! Whatever happens, following it says the same as a look at everything; and what counts of a pod is what the table says.
+//! Tests which pods become endpoints, and that incremental updates match a full recomputation.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +89,7 @@ fn cluster() -> State {
     state
 }
 
-/// Without an address, so that none has to be chosen.
+/// Builds a headless Service, so that no address has to be allocated.
 fn service(name: &str, spec: ServiceSpec) -> Object {
     let mut object = object::from(Service {
         metadata: Some(meta(name, &format!("uid-{name}"))),
@@ -182,7 +182,7 @@ fn view(state: &State, name: &str) -> Option<ServiceView> {
     Endpoints::of(state).view(state, &ObjectKey::new(Kind::Service, "default", name))
 }
 
-/// Addresses, with a star behind those that only count near by.
+/// Returns the endpoint addresses; a star marks those that only serve their own node.
 fn addresses(state: &State, name: &str) -> Vec<String> {
     let view = view(state, name).unwrap();
     let star = |near| if near { "*" } else { "" };
@@ -223,7 +223,7 @@ fn the_ready_ones_count_and_without_any_those_that_end() {
     }
     state.apply(&put(pod("other", "other", labels(&[("app", "db")]))));
     let none: [&str; 0] = [];
-    assert_eq!(addresses(&state, "early"), none, "nobody has an address yet");
+    assert_eq!(addresses(&state, "early"), none, "no pod has an address yet");
     state.apply(&report("a", "n1", "Running", true, "10.244.0.2"));
     state.apply(&report("b", "n1", "Running", false, "10.244.0.3"));
     state.apply(&report("c", "n2", "Running", true, "10.244.1.2"));
@@ -250,7 +250,7 @@ fn the_ready_ones_count_and_without_any_those_that_end() {
     assert_eq!(
         addresses(&state, "web"),
         ["10.244.0.2", "10.244.1.2"],
-        "better than nobody"
+        "terminating pods serve while none is ready"
     );
     state.apply(&report("a", "n1", "Failed", true, "10.244.0.2"));
     state.apply(&report("c", "n2", "Running", false, "10.244.1.2"));
@@ -441,7 +441,7 @@ fn who_is_written_down_for_a_service_serves_it() {
     assert_eq!(view(&state, "db").unwrap().endpoints[0].ports, [6543]);
     let news = applied.changes.iter().map(|change| followed.follow(change));
     assert_eq!(news.filter(|is_news| *is_news).count(), 1);
-    assert!(followed.renew(&state), "nodes hear of it");
+    assert!(followed.renew(&state), "the item changes");
 }
 
 #[test]
@@ -468,7 +468,7 @@ enum Step {
     Gone(usize),
 }
 
-/// Few of each, so that they meet.
+/// The small ranges make steps collide.
 fn step() -> impl Strategy<Value = Step> {
     let pairs = || proptest::collection::btree_map("[ab]", "[xy]", 0..3);
     prop_oneof![
@@ -481,7 +481,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a step does; the uid of a pod is its name and the revision at which it was made.
+/// Applies a step. A pod's uid is its name and the revision of its creation.
 fn carry_out(state: &mut State, step: Step) -> Vec<Change> {
     let uid = |state: &State, name: &str| {
         let there = state.get(&key(Kind::Pod, name));
@@ -540,7 +540,7 @@ proptest! {
                 whole.follow(change);
             }
             whole.renew(&state);
-            // Of pods that went at once only those know who saw it.
+            // A fresh view does not know of force-deleted pods.
             let lasting = whole.items().all().filter(|item| !item.key.starts_with("Gone/"));
             prop_assert!(lasting.eq(&items(&state, "n1")));
             for service in changes.iter().flat_map(|change| followed.follow(change)).collect::<Vec<_>>() {

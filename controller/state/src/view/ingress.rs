@@ -1,5 +1,5 @@
-//! Ingresses as nodes are to know them, and the Secrets that have their certificates. The nodes that serve none are items too:
-//! there are few, or none.
+//! The items for Ingresses, and the Secrets with their certificates. Each node that is excluded from serving Ingresses is an item too;
+//! there are few or none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +15,14 @@ use crate::change::Change;
 use crate::key::ObjectKey;
 use crate::store::State;
 
-/// Follows Ingresses, their classes, and the label of nodes.
+/// Tracks Ingresses, their classes, and the nodes' ingress label.
 #[derive(Debug, Default)]
 pub(super) struct Ingresses {
-    /// Ingresses and nodes to be looked at.
+    /// Ingresses and nodes whose items must be recomputed.
     due: BTreeSet<ObjectKey>,
-    /// A class is another one: all Ingresses are to be looked at.
+    /// An IngressClass changed, so all Ingresses must be recomputed.
     is_class_new: bool,
-    /// Secrets, by the Ingress that names them.
+    /// The Secrets that each Ingress references.
     secrets: BTreeMap<ObjectKey, BTreeSet<String>>,
     /// The number of Ingresses that reference each Secret, by NAMESPACE/NAME.
     references: BTreeMap<String, usize>,
@@ -65,7 +65,7 @@ impl Ingresses {
         }
     }
 
-    /// Whether an item is another one now.
+    /// Updates the items and returns whether any changed.
     pub(super) fn renew(&mut self, state: &State, items: &mut Items) -> bool {
         let mut due = std::mem::take(&mut self.due);
         if std::mem::take(&mut self.is_class_new) {
@@ -130,7 +130,7 @@ fn secret_version(state: &State, secret: &str) -> u64 {
     record.map_or(0, |record| record.resource_version())
 }
 
-/// NAMESPACE/NAME of the Secrets that it names.
+/// Returns NAMESPACE/NAME of the Secrets that an Ingress references.
 fn secrets(object: &Object) -> BTreeSet<String> {
     let namespace = &object::meta(object).namespace;
     let spec = object::of::<Ingress>(object).and_then(|ingress| ingress.spec.as_ref());
@@ -138,7 +138,7 @@ fn secrets(object: &Object) -> BTreeSet<String> {
     named.map(|(secret, _)| format!("{namespace}/{secret}")).collect()
 }
 
-/// What a node needs of it: not what was said of it, nor what programs have written to it for themselves.
+/// Strips an Ingress to the fields that nodes use: its identity, its spec and the enforced annotations.
 fn told(ingress: &Ingress) -> Object {
     let meta = ingress.metadata.clone().unwrap_or_default();
     let annotations = meta.annotations.into_iter();
@@ -161,7 +161,7 @@ fn told(ingress: &Ingress) -> Object {
     })
 }
 
-/// A node that serves no Ingress, as its label says.
+/// Returns the item content for a node whose label excludes it from serving Ingresses.
 fn excluded(node: &Node) -> Option<Object> {
     let meta = node.metadata.as_ref()?;
     let label = meta.labels.get(NODE_LABEL).filter(|value| *value == "false")?;

@@ -285,7 +285,7 @@ impl Policies {
             && before.node == after.node
             && address(before) == address(after)
         {
-            return; // as with most reports of pods
+            return; // true of most status reports
         }
         let ids = [key.namespace(), ""].into_iter();
         for id in ids.filter_map(|place| self.by_place.get(place)).flatten() {

@@ -1,4 +1,4 @@
-//! Whatever happens, what nodes are told lets through what Kubernetes would, and following it says the same as a look at everything.
+//! Tests that the items allow the same connections as Kubernetes, and that incremental updates match a full recomputation.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -112,7 +112,7 @@ fn cluster(level: u32) -> State {
     state
 }
 
-/// A pod of the test: where it is, what it is called and which address it has follow from its number.
+/// A test pod. Its namespace, node, name and address derive from its number.
 #[derive(Clone, Debug, PartialEq)]
 struct Client {
     number: usize,
@@ -129,7 +129,7 @@ impl Client {
         Ipv4Addr::new(10, 244, (self.number / 2 % 2) as u8, 2 + self.number as u8)
     }
 
-    /// The port that it calls `http` is another one for every second.
+    /// The named port `http` differs between even and odd pods.
     fn http(&self) -> i32 {
         8080 + i32::from(self.number % 2 == 1)
     }
@@ -161,7 +161,7 @@ impl Client {
     }
 }
 
-/// What there is in the end, as the test has it.
+/// The reference model of the cluster.
 #[derive(Clone, Debug, Default)]
 struct Truth {
     pods: BTreeMap<usize, Client>,
@@ -342,13 +342,13 @@ fn meant(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
     Labels::from_selector(selector).unwrap().matches(labels)
 }
 
-/// Only those of the test.
+/// Handles only the blocks that `peer` generates.
 fn in_block(block: &IpBlock, address: Ipv4Addr) -> bool {
     block.except.iter().all(|_| address.octets()[2] != 1)
 }
 
 impl Truth {
-    /// What Kubernetes' documentation says of a connection to a port of `to`.
+    /// Whether Kubernetes' documentation allows a connection to a port of `to`.
     fn lets(&self, from: &Client, to: &Client, port: i32) -> bool {
         let is_open = |pod: &Client, other: &Client, ingress: bool| {
             let word = if ingress { "Ingress" } else { "Egress" };
@@ -404,7 +404,7 @@ impl Truth {
     }
 }
 
-/// What a node makes of what it is told.
+/// Evaluates the items as a node would.
 struct Told<'a>(Vec<&'a Item>);
 
 impl Told<'_> {
@@ -483,7 +483,7 @@ proptest! {
             prop_assert_eq!(&followed, &fresh.items().all().collect::<Vec<_>>());
         }
         let told = Told(view.items().all().collect());
-        // With hostNetwork a pod is its node, and no policy is about that.
+        // Policies do not apply to host-network pods.
         let pods: Vec<&Client> = truth.pods.values().filter(|pod| !pod.host_network).collect();
         for from in &pods {
             for to in pods.iter().filter(|to| to.number != from.number) {
@@ -496,7 +496,7 @@ proptest! {
     }
 }
 
-/// The commonest of all selectors: `kubernetes.io/metadata.name: kube-system`.
+/// The most common namespace selector is `kubernetes.io/metadata.name: kube-system`.
 #[test]
 fn every_namespace_is_selected_by_its_name() {
     let mut state = cluster(proto::SCHEMA_LEVEL);
@@ -564,7 +564,11 @@ fn a_policy_is_refused_while_an_agent_would_leave_pods_open() {
     let mut new = cluster(10);
     let before = new.revision();
     assert!(new.apply(&policy()).applied());
-    assert_eq!(new.level_needed_on("n1"), 10, "older agents can't come any more");
+    assert_eq!(
+        new.level_needed_on("n1"),
+        10,
+        "older agents can no longer connect"
+    );
     assert_eq!(policies_after(&new, before).len(), 1);
     assert_eq!(policies_after(&new, new.revision()).len(), 0);
 }

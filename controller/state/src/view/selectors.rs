@@ -1,4 +1,4 @@
-//! Which Services select a pod, without a look at all of them.
+//! An index that finds the Services that select a pod.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,18 @@ use proto::v1::Service;
 
 use crate::key::ObjectKey;
 
-/// Keys of labels, or their values in the same order.
+/// Label keys, or their values in the same order.
 type Words = Vec<String>;
 
-/// Services by what they select. A selector names exact values: so of a namespace's Services those that ask for the same keys
-/// are found by the values that a pod has there, and most namespaces have a handful of different keys.
+/// Services by namespace, selector keys and selector values. A selector has only exact values, so each distinct set of keys needs one
+/// lookup, and most namespaces have only a few such sets.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Selectors {
     namespaces: OrdMap<String, OrdMap<Words, OrdMap<Words, OrdSet<ObjectKey>>>>,
 }
 
 impl Selectors {
-    /// A Service came, went or is another one.
+    /// Updates the index after a Service was created, changed or removed.
     pub(crate) fn exchange(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
         let (old, new) = (old.and_then(selector), new.and_then(selector));
         if old == new {
@@ -56,7 +56,7 @@ impl Selectors {
         }
     }
 
-    /// The Services of a namespace that select a pod with these labels.
+    /// Returns the Services of a namespace that select a pod with these labels.
     pub(crate) fn of<'a>(
         &'a self,
         namespace: &str,
@@ -71,7 +71,7 @@ impl Selectors {
     }
 }
 
-/// What a Service selects; none where it selects nothing.
+/// Returns a Service's selector; `None` if it is empty.
 fn selector(service: &Service) -> Option<&BTreeMap<String, String>> {
     let selector = &service.spec.as_ref()?.selector;
     (!selector.is_empty()).then_some(selector)
@@ -91,7 +91,7 @@ mod tests {
     use proptest::prelude::*;
     use proto::v1::ServiceSpec;
 
-    /// Few keys and values, so that they meet.
+    /// The small alphabet makes labels collide.
     fn labels() -> impl Strategy<Value = BTreeMap<String, String>> {
         proptest::collection::btree_map("[a-c]", "[xy]", 0..4)
     }

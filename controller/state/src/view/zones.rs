@@ -1,4 +1,4 @@
-//! Where nodes are, for Services whose clients prefer endpoints of their own zone.
+//! The items for nodes' zones, used by Services that prefer endpoints in the client's zone.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use crate::change::Change;
 use crate::key::ObjectKey;
 use crate::store::State;
 
-/// Of a node: where it is.
+/// The label with a node's zone.
 pub(super) const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Follows the label of nodes.
+/// Tracks the zone label of nodes.
 #[derive(Debug, Default)]
 pub(super) struct Zones {
-    /// Nodes to be looked at.
+    /// Nodes whose items must be recomputed.
     due: BTreeSet<ObjectKey>,
 }
 
@@ -42,13 +42,13 @@ impl Zones {
             return;
         }
         let label = |object| model::object::meta(object).labels.get(ZONE);
-        // A node says every few seconds how it is.
+        // Most changes of a Node are status reports.
         if change.before().map(label) != Some(label(change.object())) {
             self.due.extend(ObjectKey::of(change.object()));
         }
     }
 
-    /// Items that may be others now.
+    /// Returns the items that may have changed.
     pub(super) fn renew(&mut self, state: &State) -> Vec<(String, Option<Item>)> {
         let due = std::mem::take(&mut self.due).into_iter();
         let items = due.map(|key| {

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use proto::v1::{DeploymentSpec, IntOrString, PodTemplateSpec};
+use proto::v1::{DeploymentSpec, PodTemplateSpec};
 use state::int_or_percent::share;
 
 use super::{Revision, Turn};
@@ -243,7 +243,8 @@ fn sum(revisions: &[Revision], of: impl Fn(&Revision) -> i32) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{DeploymentStrategy, RollingUpdateDeployment};
+    use proto::v1::int_or_string::Value;
+    use proto::v1::{DeploymentStrategy, IntOrString, RollingUpdateDeployment};
 
     fn bounds(replicas: i32, surge: &str, unavailable: &str) -> (i32, i32) {
         let value = |text: &str| match text.parse() {

@@ -2,13 +2,13 @@
 
 use model::object;
 use proto::v1::{Condition, Deployment, DeploymentStatus, ObjectMeta};
+use state::record::{millis, timestamp};
+use state::{REVISION_ANNOTATION, conditions};
 
 use super::rollout::Bounds;
 use super::{Revision, Turn};
 use crate::controllers::replica_set::FAILURE;
 use crate::controllers::set_status;
-use state::record::{millis, timestamp};
-use state::{REVISION_ANNOTATION, conditions};
 
 /// The default of `progressDeadlineSeconds`.
 const DEADLINE_SECONDS: i32 = 600;
@@ -160,7 +160,7 @@ impl Turn<'_> {
             None => condition(
                 "True",
                 "ReplicaSetUpdated",
-                "waiting for the old pods to end".to_owned(),
+                "waiting for the old pods to terminate".to_owned(),
             ),
             Some(there) => {
                 let end = millis(there.last_update_time.as_ref()).saturating_add(deadline);

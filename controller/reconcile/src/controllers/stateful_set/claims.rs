@@ -10,12 +10,12 @@ use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put};
 use proto::v1::{ObjectMeta, OwnerReference, PersistentVolumeClaim};
+use state::key::ObjectKey;
+use state::{identity, ordinal};
 
 use super::order::{Next, Rules};
 use super::{Pods, Turn};
 use crate::controllers::{BATCH_MAX, Look, absent, unchanged};
-use state::key::ObjectKey;
-use state::{identity, ordinal};
 
 impl Turn<'_> {
     /// Creates missing claims and updates existing ones. Returns whether pod deletions must wait for an update of their claims.

@@ -48,7 +48,7 @@ pub(super) struct Rules {
     pub(super) unavailable_max: usize,
 }
 
-/// Ordinals of pods.
+/// The ordinals of the pods to create and to delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Next {
     pub(super) made: Vec<i32>,

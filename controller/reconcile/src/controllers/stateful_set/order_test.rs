@@ -1,4 +1,4 @@
-//! A set whose pods are plain numbers, with agents that get them ready and end them.
+//! Tests the ordering rules on a simulated StatefulSet whose pods are plain ordinals.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ struct Pod {
     stage: Stage,
 }
 
-/// What happens between two looks.
+/// An event between two reconciles.
 #[derive(Clone, Debug)]
 enum Incident {
-    /// The pod at this place becomes what it is on its way to.
+    /// The pod at this position advances to its next stage.
     Goes(usize),
-    /// It ceases to be ready, or ends.
+    /// The pod at this position becomes unready or finishes.
     Falls(usize, Stage),
     Asks(Rules),
-    /// Another template; those of odd numbers never get ready.
+    /// The template changes. Pods of odd revisions never become ready.
     Template(usize),
 }
 
@@ -67,7 +67,7 @@ impl World {
             .collect()
     }
 
-    /// One look and what it promises. Whether there was something to do.
+    /// Runs one reconcile and checks its invariants. Returns whether it did anything.
     fn turn(&mut self) -> bool {
         let next = self.rules.next(&self.seen());
         let available = |pods: &BTreeMap<i32, Pod>| {
@@ -82,14 +82,20 @@ impl World {
                     .is_some_and(|pod| pod.stage == Stage::Available)
             };
             let is_next = (self.rules.wanted.start..*ordinal).all(is_available);
-            assert!(!self.rules.ordered || is_next, "{ordinal} is made too early");
+            assert!(!self.rules.ordered || is_next, "{ordinal} is created too early");
         }
         for ordinal in &next.deleted {
-            let pod = self.pods.get_mut(ordinal).expect("it is there");
-            assert!(!matches!(pod.stage, Stage::Leaving), "{ordinal} goes already");
+            let pod = self.pods.get_mut(ordinal).expect("the pod exists");
+            assert!(
+                !matches!(pod.stage, Stage::Leaving),
+                "{ordinal} is already terminating"
+            );
             let is_wanted = pod.revision == self.revision && self.rules.wanted.contains(ordinal);
             let ended = matches!(pod.stage, Stage::Ended { .. });
-            assert!(ended || !is_wanted, "{ordinal} is as it should be");
+            assert!(
+                ended || !is_wanted,
+                "{ordinal} is deleted although it is up to date"
+            );
             pod.stage = Stage::Leaving;
         }
         let after = available(&self.pods);
@@ -142,7 +148,7 @@ impl World {
 }
 
 proptest! {
-    /// Whatever went wrong before: once the template is a good one and meant for all, all pods come to have it.
+    /// After any history, a working template without a partition reaches all pods.
     #[test]
     fn a_mended_template_mends_everything(
         rules in any_rules(),

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use state::State;
+use state::fit::{Pods, Slot, Spread, taint};
+use state::record::{Template, controller};
+
 use super::super::fleet::{Fleet, Grouping};
 use super::{Bonds, Force, Part, Rule};
 use crate::cache::classes::{Classes, Fixed, Here, OnNode, Shape};
 use crate::cache::relations::Relations;
-use state::State;
-use state::fit::{Pods, Spread};
-use state::fit::{Slot, taint};
-use state::record::{Template, controller};
 
 /// The builder of the rules for one shape.
 pub(super) struct Count<'a, 'f> {
