@@ -10,8 +10,8 @@
 //! next_due()                   the time of the next call
 //! ```
 //!
-//! Invariant (`tests/state/board.rs`): an incrementally updated board equals a new one, and if nothing is due, a full reconcile
-//! produces no step. A caller that has missed a change therefore rebuilds the board.
+//! Invariant (`tests/reconcile/incremental.rs`): an incrementally updated cache equals a new one, and if nothing is due, a full reconcile
+//! produces no step. A caller that has missed a change therefore rebuilds the cache.
 
 mod batch;
 mod births;

@@ -1,4 +1,4 @@
-//! What is taken and does less than in Kubernetes is told to whoever applies it.
+//! Warnings for applied objects that have less effect than in Kubernetes.
 
 use model::{default, object, read};
 use proto::v1::Object;
@@ -40,7 +40,7 @@ fn admin() -> Who {
     Who::authenticated("ada", &[ADMINS.to_owned()])
 }
 
-/// Applies manifests; what is said of them, each with the place of its object.
+/// Applies manifests and returns their warnings, each with the index of its object.
 fn told(state: &mut State, who: &Who, manifests: &[&str]) -> Vec<(usize, String)> {
     let read = read::manifests("a.yaml", manifests.join("---").as_bytes()).unwrap();
     let objects = read.into_iter().map(|manifest| {
@@ -80,7 +80,7 @@ fn rights_that_no_token_opens_are_told_whatever_comes_first() {
         "automountServiceAccountToken: true",
     ];
     one(&told(&mut cluster(), &admin(), &all), 0, &of_web);
-    // The last one gives the rights, whichever it is.
+    // Whichever object is applied last triggers the warning.
     for last in 0..all.len() {
         let mut state = cluster();
         for (_, before) in all.iter().enumerate().filter(|(place, _)| *place != last) {
@@ -122,7 +122,7 @@ fn manifests_are_looked_at_without_a_cluster_too() {
     objects.iter_mut().for_each(default::object);
     let advice = advice::among(&objects);
     assert_eq!((advice.len(), advice[0].item), (1, 0), "{advice:?}");
-    // Whether roles are there only the cluster knows.
+    // Without a cluster, a missing role may still exist there.
     assert_eq!(advice::among(&objects[..3]), []);
 }
 
@@ -152,7 +152,7 @@ fn a_pod_that_names_an_account_of_its_own_has_its_token_and_hears_nothing() {
     let all = [web, named(ACCOUNT), ROLE.to_owned(), named(BINDING)];
     let all = all.each_ref().map(String::as_str);
     let mut state = cluster();
-    one(&told(&mut state, &admin(), &all), 0, &["account robot"]); // members of an older version decide so
+    one(&told(&mut state, &admin(), &all), 0, &["account robot"]); // below the schema level of tokens for named accounts
     let mut state = cluster();
     raise(&mut state, SCHEMA_LEVEL);
     assert_eq!(told(&mut state, &admin(), &all), []);
@@ -207,7 +207,7 @@ fn roles_that_are_not_there_and_rules_without_effect_are_told() {
         {apiGroups: [\"*\"], resources: [\"*\"], verbs: [\"*\"]}]";
     let role = ROLE.replace("[{apiGroups: [\"\"], resources: [pods], verbs: [get]}]", rules);
     let said = told(&mut cluster(), &admin(), &[&role]);
-    one(&said, 0, &["rules: gives nothing of podtemplates: "]);
+    one(&said, 0, &["rules: grants nothing for podtemplates: "]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Where pods go by affinity and spread, and what is said when they go nowhere.
+//! Scheduling by affinity and topology spread, and the reasons of unschedulable pods.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::board::Leader;
 use crate::daemon_set::daemon_of;
 use crate::support::*;
 
-/// n1 and n2 in zone a, n3 and n4 in zone b; n1 and n3 have fast disks.
+/// Creates n1 and n2 in zone a, and n3 and n4 in zone b. n1 and n3 have SSDs.
 fn zones() -> Leader {
     let mut leader = Leader::with_nodes(&["n1", "n2", "n3", "n4"]);
     for (node, zone, disk) in [
@@ -25,7 +25,7 @@ fn zones() -> Leader {
     leader
 }
 
-/// What a manifest says below a pod's `spec`.
+/// Sets a Deployment's affinity and spread constraints from a YAML fragment of a pod spec.
 pub(crate) fn with_spec(mut deployment: Deployment, spec: &str) -> Deployment {
     let text = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{containers: [{{name: c, image: i}}], {spec}}}}}\n"
@@ -58,7 +58,7 @@ impl Leader {
         self.rest();
     }
 
-    /// Agents have ended what is to go.
+    /// Simulates the agents cleaning up all terminating pods.
     fn end_pods(&mut self) {
         let pods = self
             .state
@@ -71,7 +71,7 @@ impl Leader {
         }
     }
 
-    /// How many pods of a Deployment each node has; `-` for those that wait.
+    /// Formats a Deployment's pod count per node; `-` stands for unscheduled pods.
     fn spread(&self, name: &str) -> String {
         let pods = self
             .state
@@ -91,7 +91,7 @@ impl Leader {
         nodes.collect::<Vec<_>>().join(", ")
     }
 
-    /// Why a pod of a Deployment waits.
+    /// Returns why a pod of a Deployment is unschedulable.
     fn why(&self, name: &str) -> String {
         let pods = self
             .state
@@ -117,13 +117,15 @@ fn nodes_where(requirement: &str) -> String {
 
 fn pods(kind: &str, key: &str, labels: &str) -> String {
     format!(
-        "affinity: {{{kind}: {{requiredDuringSchedulingIgnoredDuringExecution: [{{topologyKey: {key}, labelSelector: {{matchLabels: {labels}}}}}]}}}}"
+        "affinity: {{{kind}: {{requiredDuringSchedulingIgnoredDuringExecution: [{{topologyKey: {key}, labelSelector: {{matchLabels: \
+         {labels}}}}}]}}}}"
     )
 }
 
 fn spread(skew: i32, key: &str, when: &str, app: &str) -> String {
     format!(
-        "topologySpreadConstraints: [{{maxSkew: {skew}, topologyKey: {key}, whenUnsatisfiable: {when}, labelSelector: {{matchLabels: {{app: {app}}}}}}}]"
+        "topologySpreadConstraints: [{{maxSkew: {skew}, topologyKey: {key}, whenUnsatisfiable: {when}, labelSelector: {{matchLabels: \
+         {{app: {app}}}}}}}]"
     )
 }
 
@@ -135,7 +137,8 @@ fn pods_go_to_nodes_that_one_term_of_their_affinity_means() {
     let fast = "{matchExpressions: [{key: disk, operator: In, values: [ssd]}, {key: zone, operator: NotIn, values: [b]}]}";
     leader.deploy_with("fast", 2, &nodes_where(fast));
     assert_eq!(leader.spread("fast"), "n1 2");
-    let named = "{matchFields: [{key: metadata.name, operator: In, values: [n4]}]}, {matchExpressions: [{key: cores, operator: Lt, values: ['2']}]}";
+    let named = "{matchFields: [{key: metadata.name, operator: In, values: [n4]}]}, {matchExpressions: [{key: cores, operator: Lt, \
+     values: ['2']}]}";
     leader.deploy_with("named", 2, &nodes_where(named));
     assert_eq!(leader.spread("named"), "n1 1, n4 1");
     let none = "{matchExpressions: [{key: disk, operator: In, values: [tape]}, {key: zone, operator: In, values: [b]}]}";
@@ -149,7 +152,11 @@ fn pods_go_to_nodes_that_one_term_of_their_affinity_means() {
     assert_eq!(leader.spread("none"), "n2 1");
     leader.mark_node("n1", &[("disk", "hdd")]);
     leader.rest();
-    assert_eq!(leader.spread("fast"), "n1 2", "nobody looks again");
+    assert_eq!(
+        leader.spread("fast"),
+        "n1 2",
+        "affinity is ignored during execution"
+    );
 }
 
 #[test]
@@ -214,7 +221,7 @@ fn required_anti_affinity_counts_both_ways() {
         "{}",
         leader.why("web")
     );
-    // The last of them goes, and with it what kept others out of the zone.
+    // Deleting the last of these pods opens the zone.
     leader.run(vec![delete("Deployment", "loud"), delete("Deployment", "louder")]);
     for _ in 0..3 {
         leader.rest();
@@ -306,7 +313,7 @@ fn a_spread_says_which_zones_count_and_how_many_there_have_to_be() {
     );
 }
 
-/// A pod with the labels `app: a` and `v: one` on n1.
+/// The state of an existing pod with the labels `app: a` and `v: one` on n1.
 #[derive(Clone, Copy, Debug)]
 enum There {
     Running,
@@ -314,7 +321,7 @@ enum There {
     InOtherNamespace,
 }
 
-/// Whether a pod of the same app, with this label `v` and this spec, gets a place beside it.
+/// Whether a pod of the same app, with this label `v` and this spec, is scheduled beside the existing pod.
 fn joins(there: There, v: &str, spec: &str) -> bool {
     let mut leader = zones();
     assert!(leader.run(vec![put(namespace("other"))]));

@@ -1,4 +1,4 @@
-//! Settings, transactions, puts, scale, bind, joins.
+//! Applying settings, transactions, puts, scales, bindings and node joins.
 
 use model::object::{from, meta, meta_mut};
 use proto::state::v1::command::Kind as Body;
@@ -131,7 +131,7 @@ fn a_put_that_changes_nothing_is_no_change() {
             (revision, 0),
             "{object:?}"
         );
-        // What was read can be put back as well.
+        // Writing back the stored object changes nothing either.
         let read = state.get(&model::object::key(&object)).unwrap();
         run(&mut state, 3, vec![put(read)]);
         assert_eq!(state.revision(), revision);
@@ -463,7 +463,7 @@ fn a_node_carries_the_usual_labels() {
             ("kubernetes.io/os", "linux"),
         ]
     );
-    // What manifests of years ago select by comes with the level, also to nodes that say nothing new.
+    // Raising the level adds the deprecated labels, even to nodes that do not report again.
     raise(&mut state, SCHEMA_LEVEL);
     let old = |state: &State| {
         let labels = meta(&get(state, "Node", "n1")).labels.clone();

@@ -1,4 +1,4 @@
-//! Autoscalers over a whole cluster: load comes and goes, and pods follow it.
+//! HorizontalPodAutoscalers in a simulated cluster under changing load.
 
 use model::kinds::horizontal_pod_autoscaler::cpu;
 use model::{Kind, object};
@@ -17,13 +17,13 @@ use crate::board::Leader;
 use crate::budget::start;
 use crate::support::*;
 
-/// Microseconds of cpu in a second that a pod requests.
+/// A pod's CPU request, in microseconds per second.
 const REQUEST: u64 = 100_000;
 
 struct Ground {
     leader: Leader,
     autoscalers: Autoscalers,
-    /// Steps that were written into the log.
+    /// The number of applied decisions.
     written: usize,
 }
 
@@ -64,7 +64,7 @@ impl Ground {
         }
     }
 
-    /// Fifteen seconds, in which the pods that are ready share this load. How many replicas there are to be then.
+    /// Advances 15 seconds in which the running pods share this load. Returns the resulting replica count.
     fn turn(&mut self, load: u64) -> i32 {
         self.leader.now += 15_000;
         let wanted = autoscaler::measured(&self.leader.state);
@@ -124,7 +124,7 @@ fn said<'a>(status: &'a HorizontalPodAutoscalerStatus, kind: &str) -> &'a Condit
 #[test]
 fn pods_follow_the_load_up_at_once_and_down_after_five_minutes() {
     let mut ground = Ground::new(2, &[("cpu", "100m")]);
-    // Half of two pods' requests, as it is to be.
+    // Half of two pods' requests, which is the target.
     let calm = REQUEST;
     for _ in 0..4 {
         assert_eq!(ground.turn(calm), 2);
@@ -163,7 +163,7 @@ fn what_pods_use_is_not_written_into_the_log_again_and_again() {
     assert!(told <= 10, "{told} in ten minutes");
 }
 
-/// What becomes of four pods of which some use so many percent of their requests of cpu, and of the others nothing is known.
+/// Returns the replica count that four pods scale to. `percents` is the CPU utilization of some; the others have no metrics.
 fn from_four(percents: &[u64], also_by_memory: bool) -> i32 {
     let mut ground = Ground::new(4, &[("cpu", "100m")]);
     for _ in 0..4 {
@@ -185,7 +185,7 @@ fn from_four(percents: &[u64], also_by_memory: bool) -> i32 {
         (object::meta(&pod).uid.clone(), vec![figure])
     });
     let figures = figures.collect();
-    // Longer than shrinking waits.
+    // Run for longer than the scale-down stabilization window.
     let mut counts = (0..24).map(|_| {
         ground.leader.now += 15_000;
         ground.decide(&figures);
@@ -200,7 +200,7 @@ fn what_is_not_known_counts_against_a_change() {
     assert_eq!(from_four(&[70; 3], false), 4, "the fourth uses nothing");
     assert_eq!(from_four(&[10; 3], false), 3, "it uses all that it requests");
     assert_eq!(from_four(&[20; 2], false), 4, "and that is no reason to grow");
-    // They request no memory, so that this metric fails.
+    // The pods request no memory, so that metric fails.
     assert_eq!([from_four(&[10; 4], true), from_four(&[75; 4], true)], [4, 6]);
 }
 
@@ -224,12 +224,12 @@ fn without_requests_nothing_is_scaled_and_the_reason_is_told() {
 #[test]
 fn bounds_hold_whatever_is_measured_and_zero_switches_it_off() {
     let mut ground = Ground::new(1, &[("cpu", "100m")]);
-    assert_eq!(ground.turn(0), 2, "the least");
+    assert_eq!(ground.turn(0), 2, "minReplicas");
     ground
         .leader
         .run(vec![put(object::from(autoscaler("web", "web", 1, 2)))]);
     for _ in 0..4 {
-        assert_eq!(ground.turn(50 * REQUEST), 2, "the most");
+        assert_eq!(ground.turn(50 * REQUEST), 2, "maxReplicas");
     }
     assert_eq!(
         said(&ground.status("web"), "ScalingLimited").reason,
@@ -279,7 +279,7 @@ fn who_says_replicas_in_the_manifest_is_told_that_they_are_set_back() {
     assert_eq!(
         told(&ground, &web),
         Vec::<String>::new(),
-        "nobody's apply says so"
+        "no applied configuration sets replicas"
     );
     ground.leader.run(vec![Op::Apply(Box::new(Apply {
         object: Some(web.clone()),
@@ -305,7 +305,7 @@ proptest! {
             prop_assert_eq!(ground.turn(load), replicas);
         }
         prop_assert!((2..=20).contains(&replicas));
-        // Within a tenth of half of the requests, unless a bound holds.
+        // The usage is within 10 % of the target, unless `maxReplicas` limits the count.
         let each = load / u64::try_from(replicas).unwrap();
         prop_assert!(each <= REQUEST * 11 / 20 || replicas == 20, "{} use {}", replicas, each);
     }

@@ -1,4 +1,4 @@
-//! The leader's board: following changes comes to what a look at everything comes to, and where nothing is due, nothing follows.
+//! The incremental reconciler: it reaches the same result as a full reconcile, and misses no change.
 
 mod births;
 mod incident;
@@ -28,15 +28,15 @@ use crate::service::balanced;
 use crate::support::*;
 use crate::taints::toleration;
 
-/// Longer than anything waits but the deadline of a rollout.
+/// Idle turns after which the cluster counts as converged; longer than every timer except a rollout's deadline.
 const QUIET: usize = 70;
 
-/// A leader that never looks at everything, but once at its beginning.
+/// A simulated leader. It runs a full reconcile only when it starts.
 pub(crate) struct Leader {
     pub(crate) state: State,
     board: Board,
     pub(crate) now: i64,
-    /// Nodes that are silent, since when.
+    /// Nodes without heartbeats, and since when.
     pub(crate) silent: BTreeMap<String, i64>,
     events: Vec<Event>,
 }
@@ -107,17 +107,17 @@ impl Leader {
         self.board.set_terminated_pod_gc_threshold(threshold);
     }
 
-    /// When there is something to decide next.
+    /// Returns the time of the next work.
     pub(crate) fn due(&self) -> Option<i64> {
         self.board.due()
     }
 
-    /// One turn. Whether there was something to propose.
+    /// Runs one turn. Returns whether it proposed anything.
     pub(crate) fn turn(&mut self) -> bool {
         self.overtaken_turn(|_| {})
     }
 
-    /// One in which something comes between the decision and the log.
+    /// Runs one turn, with `meanwhile` between the decision and its application.
     fn overtaken_turn(&mut self, meanwhile: impl FnOnce(&mut Self)) -> bool {
         self.board.hear(self.world());
         let batches = self.board.next(&self.state, self.now);
@@ -131,7 +131,7 @@ impl Leader {
         !batches.is_empty()
     }
 
-    /// Goes on until nothing changes any more, and says what was overlooked.
+    /// Runs until nothing changes, then asserts that a full reconcile finds nothing to do.
     pub(crate) fn rest(&mut self) {
         let mut quiet = 0;
         for _ in 0..5000 {
@@ -151,7 +151,7 @@ impl Leader {
             }
             self.now = due.max(self.now + 10);
         }
-        panic!("it never rests");
+        panic!("the cluster never converges");
     }
 
     fn check(&self) {
@@ -165,12 +165,12 @@ impl Leader {
             .chain(&anew.place(&self.state, self.now))
         {
             copy.apply(&batch.command);
-            // What is refused for ever is tried for ever; nothing else may be left.
-            assert_eq!(copy.revision(), self.state.revision(), "overlooked: {batch:#?}");
+            // Only steps that are always rejected may remain.
+            assert_eq!(copy.revision(), self.state.revision(), "missed: {batch:#?}");
         }
     }
 
-    /// What people were told since the last time, as (kind, reason, message).
+    /// Takes the events since the last call, as (kind, reason, message).
     pub(crate) fn told(&mut self) -> Vec<(String, String, String)> {
         let events = std::mem::take(&mut self.events).into_iter();
         let told = events.map(|event| (event.involved_object.unwrap().kind, event.reason, event.message));
@@ -181,7 +181,7 @@ impl Leader {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Of a cluster that is used: scaled, rolled out, too small, with nodes that come and go.
+    /// Random use of a cluster: scaling, rollouts, lack of capacity, and nodes that join and leave.
     #[test]
     fn who_follows_changes_overlooks_nothing(incidents in prop::collection::vec(any_incident(), 1..60)) {
         let mut leader = Leader::with_nodes(&NODES);
@@ -191,7 +191,7 @@ proptest! {
         leader.rest();
     }
 
-    /// What is decided may be out of date when it comes into the log.
+    /// Decisions may be outdated when they are applied.
     #[test]
     fn who_is_overtaken_overlooks_nothing(incidents in prop::collection::vec((any_incident(), 0..3), 1..40)) {
         let mut leader = Leader::with_nodes(&NODES);
@@ -207,7 +207,7 @@ proptest! {
         leader.rest();
     }
 
-    /// Whatever is written.
+    /// Arbitrary commands, including invalid ones.
     #[test]
     fn whatever_comes_nothing_is_overlooked(
         commands in prop::collection::vec((any_command(), prop::bool::weighted(0.2)), 1..50),
@@ -283,7 +283,7 @@ fn what_is_refused_is_tried_again_ever_later_and_by_itself() {
 #[test]
 fn room_that_a_refused_step_had_taken_goes_to_who_found_none() {
     let mut leader = Leader::with_nodes(&["n1"]);
-    // Each of a class of its own, and the node has room for one.
+    // Each pod is in its own class, and the node fits one.
     for name in ["a", "b", "c"] {
         let spec = Some(pod_spec(name, &[("cpu", "1500m")]));
         leader.run(vec![put(from(Pod { spec, ..pod(name) }))]);
@@ -291,7 +291,7 @@ fn room_that_a_refused_step_had_taken_goes_to_who_found_none() {
     }
     leader.run(vec![delete("Pod", "a")]);
     leader.apply(&report_by_uid(leader.now, &uid("a"), "n1", None, true));
-    // Nothing new is said of c: it lacks what it lacked before.
+    // The reason of `c` does not change, so only the rejection can wake it.
     assert!(leader.overtaken_turn(|leader| assert!(leader.run(vec![delete("Pod", "b")]))));
     leader.rest();
     assert_eq!(get_pod(&leader.state, "c").spec.unwrap().node_name, "n1");
@@ -301,7 +301,7 @@ fn room_that_a_refused_step_had_taken_goes_to_who_found_none() {
 fn room_that_is_free_again_after_a_refusal_is_not_tried_at_once() {
     let mut leader = Leader::with_nodes(&["n1"]);
     leader.rest();
-    // Of one class, and the node has room for one.
+    // Both pods are in one class, and the node fits one.
     let spec = Some(pod_spec("app", &[("cpu", "1500m")]));
     let alike = |name| {
         put(from(Pod {
@@ -380,7 +380,7 @@ fn of_very_many_pods_that_get_no_node_the_first_are_told_and_each_says_why() {
     let mut leader = Leader::with_nodes(&["n1"]);
     leader.apply(&node_status(leader.now, "n1", &[("pods", "500")]));
     leader.rest();
-    // All in one turn, and those that get a node before the others.
+    // All are scheduled in one turn, and the bindings come first.
     for hundred in 0..11 {
         let pods = (0..100).map(|number| put(from(pod(&format!("p-{hundred}-{number}")))));
         assert!(leader.run(pods.collect()));

@@ -1,4 +1,4 @@
-//! Budgets: how they count, and that evictions never pass one, however they race.
+//! PodDisruptionBudgets: their counts, and that concurrent evictions never violate one.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,14 @@ use state::{SCHEMA_LEVEL, State};
 use crate::board::Leader;
 use crate::support::*;
 
-/// How many have to stay, or may be missing.
+/// A budget's `minAvailable` or `maxUnavailable`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Bound {
     Least(&'static str),
     Most(&'static str),
 }
 
-/// Of the pods with a label `app`; of all where it is empty.
+/// Builds a budget for the pods with this `app` label, or for all pods if it is empty.
 pub(crate) fn budget(name: &str, app: &str, bound: Bound) -> PodDisruptionBudget {
     let share = |text: &str| {
         let number = text.parse().map(Value::Number);
@@ -64,7 +64,7 @@ fn status(leader: &Leader, name: &str) -> PodDisruptionBudgetStatus {
     budget.status.unwrap()
 }
 
-/// Names of the pods that are not to go.
+/// Returns the names of the pods that are not terminating.
 fn staying(state: &State) -> Vec<String> {
     let pods = state.list(Kind::Pod, None, None);
     pods.filter(|pod| object::meta(pod).deletion_timestamp.is_none())
@@ -72,7 +72,7 @@ fn staying(state: &State) -> Vec<String> {
         .collect()
 }
 
-/// A cluster with a Deployment `web` whose pods run and are ready.
+/// Creates a cluster with a Deployment `web` whose pods are ready.
 fn serving(replicas: i32) -> Leader {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
     leader.run(vec![put(from(deployment("web", replicas, "web:1")))]);
@@ -81,7 +81,7 @@ fn serving(replicas: i32) -> Leader {
     leader
 }
 
-/// Agents have carried out what they were told.
+/// Simulates the agents: pods become ready, and terminating pods are cleaned up.
 pub(crate) fn start(leader: &mut Leader) {
     let pods = leader.state.list(Kind::Pod, None, None);
     let pods: Vec<Pod> = pods.filter_map(object::into::<Pod>).collect();
@@ -130,7 +130,7 @@ fn of_two_evictions_that_race_one_waits_until_another_pod_is_ready() {
     assert!(leader.run(vec![evict(&pods[1])]));
     assert!(
         leader.run(vec![evict(&pods[1])]),
-        "what goes already is let go again"
+        "evicting a terminating pod succeeds"
     );
 }
 
@@ -198,7 +198,7 @@ fn a_pod_that_is_not_ready_goes_where_it_is_not_missed_or_the_budget_says_so() {
     }
 }
 
-/// What happens while nodes are emptied.
+/// An event during a drain.
 #[derive(Clone, Debug)]
 enum Step {
     Evict(usize),
@@ -226,7 +226,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Of each budget that selects a pod: how many are healthy, and how many have to be; counted one by one.
+/// Returns the healthy and the desired count of each budget that selects a pod, by a full scan.
 fn counted(state: &State, pod: &Pod) -> Vec<(i32, i32)> {
     let pods = state.list(Kind::Pod, None, None);
     let pods: Vec<Pod> = pods.filter_map(object::into::<Pod>).collect();

@@ -1,4 +1,4 @@
-//! Claims that pods of StatefulSets have of their own, the classes that claims get, and what becomes of pods whose data are on a lost node.
+//! Per-pod claims of StatefulSets, default StorageClasses, and pods whose data is on a lost node.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::simulation::Cluster;
 use crate::support::*;
 use crate::volumes::{claim, class, having, node_says, nodes, phase, place, volumes};
 
-/// A set whose pods each have a claim `data`.
+/// Builds a StatefulSet whose pods each have a claim `data`.
 fn set(replicas: i32, size: &str, policy: [&str; 2]) -> StatefulSet {
     let mut set = stateful_set("my-db", replicas, "db:1");
     let spec = set.spec.as_mut().unwrap();
@@ -70,7 +70,7 @@ fn each_pod_of_a_set_comes_back_to_its_own_data() {
         panic!("no claim");
     };
     assert_eq!(source.claim_name, "data-my-db-1");
-    // A rollout, deleted pods, and a set that is made anew: all find their data.
+    // The pods find their data after a rollout, and after the set is recreated.
     let mut next = set(2, "1Gi", ["", ""]);
     next.spec.as_mut().unwrap().template.as_mut().unwrap().spec = Some(pod_spec("db:2", &[]));
     cluster.put(from(next.clone()));
@@ -111,7 +111,7 @@ fn claims_grow_with_their_set_and_go_where_it_says_so() {
     assert!(cluster.apply(&transaction(now, vec![delete("StatefulSet", "my-db")])));
     cluster.settle(|_| {});
     assert_eq!(claims(&cluster.state).len(), 0);
-    // The nodes have not said yet that the data are gone.
+    // The nodes have not yet confirmed that the data is deleted.
     assert!(
         volumes(&cluster.state)
             .iter()
@@ -168,7 +168,7 @@ fn a_pod_with_data_on_a_lost_node_stays_and_follows_its_data_when_the_node_is_de
     assert_eq!(cluster.counts(), (1, 1));
 }
 
-/// A class with this word on whether it is the default.
+/// Builds a StorageClass with this value of the default class annotation.
 fn default_class(name: &str, is_default: &str) -> proto::v1::Object {
     class(name, |class| {
         let annotations = &mut class.metadata.as_mut().unwrap().annotations;
@@ -184,7 +184,7 @@ fn a_claim_without_a_class_gets_the_newest_default_also_one_that_comes_later() {
         .unwrap();
     object::meta_mut(&mut local).annotations.remove(DEFAULT).unwrap();
     run(&mut state, 1, vec![put(local)]);
-    settle(&mut state); // what people have changed of it stays
+    settle(&mut state); // the reconciler does not restore the annotation
     run(
         &mut state,
         2,

@@ -1,4 +1,4 @@
-//! Deployments over a simulated cluster.
+//! Deployments in a simulated cluster.
 
 use std::collections::BTreeSet;
 
@@ -317,7 +317,7 @@ fn a_rollout_that_is_paused_or_scaled_half_way_keeps_what_is_healthy() {
     cluster.put(from(next));
     cluster.settle(|_| {});
     assert_eq!(cluster.counts(), (5, 3));
-    // Up in proportion, down by what is broken.
+    // Scaling up is proportional; scaling down removes the broken pods first.
     for (replicas, counts) in [(8, (10, 6)), (6, (8, 6))] {
         scale(&mut cluster, "web", replicas);
         cluster.settle(|_| {});
@@ -430,7 +430,7 @@ proptest! {
         };
         for round in 1..=rounds {
             cluster.put(from(rolling("web", replicas, &format!("web:{round}"), surge, unavailable)));
-            // The next template comes while the rollout is under way.
+            // The next template arrives during the rollout.
             for _ in 0..3 {
                 cluster.step();
                 within(&cluster);

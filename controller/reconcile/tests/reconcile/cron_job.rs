@@ -1,4 +1,4 @@
-//! CronJobs: one Job for each time, whatever became of leaders and clocks meanwhile.
+//! CronJobs: one Job per scheduled time, despite leader outages and clock changes.
 
 use model::{Kind, object};
 use proto::Timestamp;
@@ -46,12 +46,12 @@ fn begun(spec: CronJobSpec) -> Leader {
     leader
 }
 
-/// Lets the leader decide all that is due until then.
+/// Runs the leader until this time.
 fn until(leader: &mut Leader, time: i64) {
     loop {
         let mut turns = 0..200;
         while leader.turn() {
-            assert!(turns.next().is_some(), "it does not come to rest");
+            assert!(turns.next().is_some(), "the leader does not converge");
         }
         let next = leader.due().map(|due| due.max(leader.now + 10));
         let Some(next) = next.filter(|next| *next <= time) else {
@@ -75,7 +75,7 @@ fn jobs(leader: &Leader) -> Vec<Job> {
         .collect()
 }
 
-/// Minutes since the begin for which there are Jobs.
+/// Returns the scheduled times of the existing Jobs, in minutes since `BEGIN`.
 fn minutes(leader: &Leader) -> Vec<i64> {
     let names = jobs(leader).into_iter().map(|job| job.metadata.unwrap().name);
     let minute = |name: String| name.strip_prefix("report-").unwrap().parse::<i64>().unwrap();
@@ -158,7 +158,7 @@ fn what_passed_before_a_change_was_never_planned() {
     until(&mut leader, BEGIN + 150 * MINUTE);
     write(&mut leader, spec("0 * * * *"));
     assert_eq!(minutes(&leader), [0; 0]);
-    // At 01:00, an hour and a half ago.
+    // The last scheduled time, 01:00, was before the change.
     write(&mut leader, spec("0 1 * * *"));
     assert_eq!(minutes(&leader), [0; 0]);
     write(&mut leader, spec("0 * * * *"));
@@ -182,7 +182,7 @@ fn one_that_still_runs_is_waited_for_or_replaced() {
     let pods = leader.state.list(Kind::Pod, None, None).count();
     assert_eq!((minutes(&leader), pods), (vec![10], 1));
     until(&mut leader, BEGIN + 20 * MINUTE);
-    assert_eq!(minutes(&leader), [10], "its pod still ends");
+    assert_eq!(minutes(&leader), [10], "its pod is still terminating");
     let pod = leader.state.list(Kind::Pod, None, None).next().unwrap();
     let uid = object::meta(&pod).uid.clone();
     leader.apply(&report_by_uid(leader.now, &uid, "n1", None, true));
@@ -210,11 +210,11 @@ fn as_many_as_wanted_are_kept_of_those_that_ended() {
 fn a_clock_that_was_wrong_holds_nothing_up_and_one_that_is_corrected_repeats_nothing() {
     let mut leader = begun(spec("0 * * * *"));
     until(&mut leader, BEGIN + HOUR);
-    // An hour back: what it shows again was there.
+    // The clock is set back by an hour; the repeated time has already run.
     leader.now = BEGIN + 10 * MINUTE;
     until(&mut leader, BEGIN + 90 * MINUTE);
     assert_eq!(minutes(&leader), [60]);
-    // It was a month ahead.
+    // The clock runs a month ahead and is then corrected.
     leader.now = BEGIN + 720 * HOUR;
     now(&mut leader);
     leader.now = BEGIN + 95 * MINUTE;
@@ -241,7 +241,7 @@ fn schedule_resumes_at_once_when_a_clock_that_ran_ahead_is_corrected() {
 #[test]
 fn a_nightly_one_comes_once_in_the_nights_in_which_clocks_are_set() {
     const DAY: i64 = 24 * HOUR;
-    // Berlin skips 02:00 to 03:00 on 29 March 2026, and has it twice on 25 October. Times are of UTC.
+    // Berlin skips 02:00 to 03:00 on 29 March 2026, and repeats it on 25 October. The times are UTC.
     for (day, times) in [(87, [90, 60, 30]), (297, [30, 30, 90])] {
         let mut leader = Leader::with_nodes(&["n1"]);
         leader.now = BEGIN + (day - 1) * DAY;

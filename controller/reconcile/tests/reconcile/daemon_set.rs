@@ -1,4 +1,4 @@
-//! A pod on every node: which nodes have one, and how the pods are replaced.
+//! DaemonSets: which nodes get a pod, and how the pods are updated.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +31,7 @@ fn rolling(unavailable: i32, surge: i32) -> Option<DaemonSetUpdateStrategy> {
     })
 }
 
-/// Of five sorts: plain, one whose new pods come beside the old ones, one that waits for people, one for some nodes alone, one
-/// whose pods must not run twice.
+/// Builds one of five DaemonSet variants: plain, `maxSurge`, `OnDelete`, a node selector, and at-most-once.
 pub(crate) fn daemon_of(image: &str, shape: usize) -> DaemonSet {
     let labels: BTreeMap<String, String> = [("app".to_owned(), "log".to_owned())].into();
     let mut template = PodTemplateSpec::from(PodTemplate {
@@ -101,7 +100,7 @@ fn is_ready(pod: &Pod) -> bool {
         .any(|condition| condition.r#type == "Ready" && condition.status == "True")
 }
 
-/// The nodes that have a pod, with its image; in order.
+/// Returns the node and image of each pod, sorted.
 fn there(state: &State) -> Vec<(String, String)> {
     let pods = pods(state);
     let mut there: Vec<_> = pods
@@ -122,8 +121,8 @@ fn status(state: &State) -> DaemonSetStatus {
     set.status.unwrap()
 }
 
-/// Agents do one thing after the other, and the leader looks in between, until all is done. Pods with a broken image never become
-/// ready. `look` sees every state.
+/// Alternates single agent reports and reconciles until nothing changes. Pods with a broken image never become ready. `look` is called with
+/// every state.
 fn work(leader: &mut Leader, look: impl Fn(&State)) {
     for _ in 0..200 {
         leader.rest();
@@ -144,7 +143,7 @@ fn work(leader: &mut Leader, look: impl Fn(&State)) {
         leader.apply(&report_by_uid(leader.now, &uid, &node, status, gone));
         look(&leader.state);
     }
-    panic!("the pods never come to rest");
+    panic!("the pods never converge");
 }
 
 fn apply(leader: &mut Leader, set: DaemonSet) {
@@ -208,7 +207,7 @@ fn a_pod_waits_for_room_on_its_node_and_goes_nowhere_else() {
         node: "n2".to_owned(),
         ..Default::default()
     });
-    // A snapshot keeps where it belongs.
+    // The pinned node survives a snapshot.
     leader.state = State::decode(leader.state.encode()).unwrap();
     let outcome = leader.state.apply(&transaction(leader.now, vec![elsewhere]));
     assert_eq!(refused(&outcome).0, "Conflict");
@@ -217,7 +216,7 @@ fn a_pod_waits_for_room_on_its_node_and_goes_nowhere_else() {
     assert_eq!(there(&leader.state), on(&["n1", "n2"], "log:1"));
 }
 
-/// How many nodes have a ready pod.
+/// Counts the nodes that have a ready pod.
 fn served(state: &State) -> usize {
     let pods = pods(state);
     let ready = pods
@@ -321,7 +320,7 @@ fn a_lost_node_holds_up_no_other_in_a_rollout() {
         apply(&mut leader, daemon_of("log:1", 0));
         work(&mut leader, |_| {});
         if is_late {
-            // It is lost while its new pod starts, which then never becomes ready.
+            // The node is lost while its new pod starts, so that pod never becomes ready.
             apply(&mut leader, daemon_of("log:2", 0));
             leader.rest();
         }
@@ -340,7 +339,7 @@ fn a_lost_node_holds_up_no_other_in_a_rollout() {
     }
 }
 
-/// A node ends its pods again and again: each is followed by another one, ever later, and the others are rolled out meanwhile.
+/// A node keeps failing its pods. They are replaced with backoff, while the rollout continues on the other nodes.
 #[test]
 fn a_node_that_refuses_pods_is_asked_ever_later_and_holds_up_no_other() {
     let mut leader = Leader::with_nodes(&["n1", "n2", "n3"]);

@@ -1,4 +1,4 @@
-//! Deleting: grace, cascades, namespaces.
+//! Deletion: grace periods, cascading and namespaces.
 
 use model::object::{from, meta, meta_mut};
 use proto::state::v1::operation::Operation as Op;
@@ -33,13 +33,16 @@ fn a_bound_pod_gets_its_grace_and_goes_when_its_node_says_so() {
     assert_eq!(ending.deletion_grace_period_seconds, Some(30));
     let revision = state.revision();
     run(&mut state, 6000, vec![delete("Pod", "p")]);
-    assert_eq!(state.revision(), revision, "asked twice is no change");
+    assert_eq!(state.revision(), revision, "a second delete changes nothing");
     run(&mut state, 6000, vec![delete_with("Pod", "p", "", Some(5))]);
     let shorter = get_pod(&state, "p").metadata.unwrap();
     assert_eq!(shorter.deletion_grace_period_seconds, Some(5));
     assert_eq!(shorter.deletion_timestamp, Some(time(5000)));
     applied(&state.apply(&gone(7000, "p", "n2")));
-    assert!(state.get(&key("Pod", "p")).is_some(), "another node has no say");
+    assert!(
+        state.get(&key("Pod", "p")).is_some(),
+        "another node's report is ignored"
+    );
     applied(&state.apply(&gone(7000, "p", "n1")));
     assert!(state.get(&key("Pod", "p")).is_none());
 }
@@ -117,7 +120,7 @@ fn one_living_owner_is_enough() {
     );
     run(&mut state, 2, vec![delete("ConfigMap", "a")]);
     settle(&mut state);
-    // The one that is gone owns nothing any more, as Kubernetes' garbage collector has it.
+    // As in Kubernetes' garbage collector, the reference to the deleted owner is dropped.
     let left = meta(&get(&state, "ConfigMap", "c")).owner_references.clone();
     assert_eq!(left, meta(&owned("x", "b")).owner_references);
     run(&mut state, 3, vec![delete("ConfigMap", "b")]);
@@ -232,7 +235,7 @@ fn a_namespace_takes_everything_with_it() {
     settle(&mut state);
     assert!(
         state.get(&key("Namespace", "prod")).is_some(),
-        "its pod still ends"
+        "its pod is still terminating"
     );
     let remove = Remove {
         key: Some(key("Namespace", "prod")),

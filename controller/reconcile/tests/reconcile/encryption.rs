@@ -1,4 +1,4 @@
-//! A cluster that is told to encrypt what pods send: what its nodes hear, step by step.
+//! Enabling and disabling pod traffic encryption, and the items that nodes receive in each phase.
 
 use model::encryption::{ANNOTATION, KEYS, PORT};
 use model::object::{self, from};
@@ -14,7 +14,7 @@ use crate::support::*;
 
 const NOW: i64 = 100_000;
 
-/// What the agent of a node says.
+/// Builds an agent's node status report.
 fn says(name: &str, wireguard: bool, keys: usize) -> Command {
     let lacks = condition("NetworkUnavailable", if wireguard { "False" } else { "True" });
     let status = NodeStatus {
@@ -43,7 +43,7 @@ fn says(name: &str, wireguard: bool, keys: usize) -> Command {
     command(0, Body::Status(batch))
 }
 
-/// Two nodes that are able to.
+/// Creates a cluster with two nodes that support WireGuard.
 fn whole() -> State {
     let mut state = cluster();
     raise(&mut state, SCHEMA_LEVEL);
@@ -63,7 +63,7 @@ fn annotate(state: &mut State, annotation: &str, value: &str) {
     run(state, 1, vec![put(namespace)]);
 }
 
-/// One look of the leader, whose nodes have reached this revision.
+/// Runs one reconcile, with all nodes at revision `settled`.
 fn look(state: &mut State, settled: u64) {
     let world = World {
         settled,
@@ -74,7 +74,7 @@ fn look(state: &mut State, settled: u64) {
     }
 }
 
-/// Whether nodes send encrypted, whether they take nothing else, and by which key; and how many of them have told theirs.
+/// Returns whether nodes send encrypted traffic, whether they accept only that, their key index, and the number of tunnels.
 fn told(state: &State) -> (Option<(bool, bool, u32)>, usize) {
     let items = items(state, "n1");
     let found = items.iter().find_map(|item| match &item.item {
@@ -119,7 +119,11 @@ fn nodes_are_switched_over_step_by_step_and_each_waits_for_all_of_them() {
     look(&mut state, 0);
     assert_eq!(told(&state).0, Some((true, true, 1)));
     look(&mut state, 0);
-    assert_eq!(told(&state).0, Some((true, true, 1)), "once for each text");
+    assert_eq!(
+        told(&state).0,
+        Some((true, true, 1)),
+        "each annotation value rotates once"
+    );
     annotate(&mut state, KEYS, "wednesday");
     look(&mut state, 0);
     assert_eq!(
@@ -160,7 +164,7 @@ fn configured_port_reaches_the_nodes_only_when_every_agent_supports_it() {
     assert_eq!(port(&state), Some(51900));
     let mut old = says("n2", true, 2);
     let Some(Body::Status(batch)) = &mut old.kind else {
-        unreachable!("`says` builds a status batch")
+        unreachable!("the node report is a status batch")
     };
     let status = batch.nodes[0].status.as_mut().unwrap();
     status.node_info.as_mut().unwrap().schema_level = 15;
@@ -196,7 +200,7 @@ fn a_node_without_wireguard_holds_it_up_and_gets_no_pods_where_it_is_on() {
     );
 }
 
-/// A cluster as `init` leaves it, and its first node.
+/// Creates a cluster as `init` does, with its first node.
 fn begun_with(wireguard: bool) -> State {
     let mut state = cluster();
     raise(&mut state, SCHEMA_LEVEL);

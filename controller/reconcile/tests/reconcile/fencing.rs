@@ -1,4 +1,4 @@
-//! Pods that must not run twice: what may follow one, and when.
+//! At-most-once pods: when a replacement may start.
 
 use std::collections::BTreeSet;
 
@@ -15,16 +15,16 @@ use state::State;
 use crate::simulation::{Cluster, LEASE_MS};
 use crate::support::*;
 
-/// Grace period of the pods here, in seconds.
+/// The pods' grace period, in seconds.
 const GRACE_S: i32 = 4;
-/// From the end of the lease until a pod has ended for certain: the grace period, a quarter of it and of the lease, and 2.5 s.
+/// The time from lease expiry until a pod has certainly stopped: the grace period, a quarter of it and of the lease, and 2.5 s.
 const ENDED_MS: i64 = 5000 + LEASE_MS / 4 + 2500;
 
 fn ask(meta: &mut ObjectMeta) {
     meta.annotations.insert(ANNOTATION.to_owned(), ASKED.to_owned());
 }
 
-/// A Deployment of pods that ask not to run twice; no surge means one after the other, in place of all old ones first.
+/// Builds a Deployment of at-most-once pods. `surge`: the `maxSurge` of a rolling update; `None` for Recreate.
 fn fenced(name: &str, replicas: i32, image: &str, surge: Option<i32>) -> Deployment {
     let mut deployment = deployment(name, replicas, image);
     let spec = deployment.spec.as_mut().unwrap();
@@ -69,7 +69,7 @@ fn name_of(pod: &Pod) -> String {
     pod.metadata.as_ref().unwrap().name.clone()
 }
 
-/// Three nodes, and one pod of a Deployment.
+/// Creates three nodes and a Deployment with one pod.
 fn one() -> (Cluster, Pod) {
     one_in(cluster())
 }
@@ -84,7 +84,7 @@ fn one_in(state: State) -> (Cluster, Pod) {
     (cluster, pod)
 }
 
-/// Steps until the pod is gone, and when that is.
+/// Steps until the pod is removed, and returns that time.
 fn gone_at(cluster: &mut Cluster, pod: &Pod) -> i64 {
     for _ in 0..400 {
         let pods = cluster.pods();
@@ -94,7 +94,7 @@ fn gone_at(cluster: &mut Cluster, pod: &Pod) -> i64 {
         }
         cluster.step();
     }
-    panic!("the pod never goes");
+    panic!("the pod is never removed");
 }
 
 #[test]
@@ -191,7 +191,11 @@ fn one_that_was_deleted_by_force_goes_no_sooner_than_it_has_ended() {
         .as_ref()
         .unwrap()
         .deletion_grace_period_seconds;
-    assert_eq!(grace, Some(0), "a node that hears of it kills it at once");
+    assert_eq!(
+        grace,
+        Some(0),
+        "a node that receives the deletion kills it at once"
+    );
     let gone = gone_at(&mut cluster, &first);
     assert!(gone >= silent + LEASE_MS + ENDED_MS, "after {} ms", gone - silent);
 }
@@ -251,7 +255,7 @@ fn a_rollout_without_surge_never_has_more_pods_than_replicas() {
         cluster.settle(|_| {});
         for image in ["i:2", "i:1", "i:3"] {
             cluster.put(from(fenced("three", 3, image, Some(0))));
-            // The next one comes before the last is through.
+            // The next template arrives during the rollout.
             for _ in 0..7 {
                 cluster.step();
                 assert!(cluster.pods().len() <= 3, "{image}");
@@ -283,8 +287,8 @@ fn what_a_leader_of_before_creates_late_is_refused() {
     };
     let (reason, message) = refused(&cluster.state.apply(&transaction(1, vec![create("late")])));
     assert_eq!(reason, "Conflict");
-    assert!(message.contains("is to have 1 pods and has 1"), "{message}");
-    // Nor while the pod ends.
+    assert!(message.contains("needs 1 pods and has 1"), "{message}");
+    // It is also rejected while the pod terminates.
     cluster.end_ms = 60_000;
     let name = name_of(&cluster.pods()[0]);
     assert!(cluster.apply(&transaction(cluster.now, vec![delete("Pod", &name)])));
@@ -295,7 +299,7 @@ fn what_a_leader_of_before_creates_late_is_refused() {
     refused(&cluster.state.apply(&transaction(1, vec![create("late")])));
 }
 
-/// What happens to a cluster.
+/// An event in the cluster.
 #[derive(Clone, Debug)]
 enum Event {
     Silence(usize),
@@ -326,8 +330,8 @@ const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Each pod that was bound goes when its node says so, or when the node was silent for lease and grace period; and
-    /// there never is a second one.
+    /// A bound pod is removed only after its node confirms that, or after the node's lease and the grace period have expired. There is
+    /// never a second pod.
     #[test]
     fn one_is_followed_only_by_word_of_its_node_or_by_time(
         events in prop::collection::vec(any_event(), 1..25),
@@ -359,7 +363,7 @@ proptest! {
                     });
                 }
                 Event::Wake(node) => {
-                    // A deleted node's agent stays away until its machine joins.
+                    // A deleted node's agent cannot return until its machine joins again.
                     if cluster.state.contains(&key("Node", NODES[*node])) {
                         silent.remove(NODES[*node]);
                         cluster.wake(NODES[*node]);

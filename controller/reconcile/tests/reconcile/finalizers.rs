@@ -1,4 +1,4 @@
-//! Finalizers: what is to go stays until everybody has done his part.
+//! Finalizers keep a terminating object until all of them are removed.
 
 use model::object::{from, meta, meta_mut};
 use proto::state::v1::command_reply::Reply;
@@ -51,7 +51,7 @@ fn an_object_goes_with_its_last_finalizer() {
     );
     let revision = state.revision();
     run(&mut state, 3000, vec![delete("ConfigMap", "a")]);
-    assert_eq!(state.revision(), revision, "asked twice is no change");
+    assert_eq!(state.revision(), revision, "a second delete changes nothing");
     let more = kept(config("a", "1"), &["example.com/a", "example.com/c"]);
     let (reason, message) = refused(&state.apply(&transaction(4, vec![put(more)])));
     assert_eq!(reason, "Forbidden");
@@ -71,7 +71,7 @@ fn an_object_goes_with_its_last_finalizer() {
     let outcome = state.apply(&transaction(6, vec![last]));
     let happened: Vec<Happened> = outcome.changes.iter().map(|change| change.happened).collect();
     assert_eq!(happened, [Happened::Modified, Happened::Deleted]);
-    // The answer shows what it was at last.
+    // The reply contains the object's last version.
     let Some(Reply::Applied(answer)) = &outcome.reply.reply else {
         panic!("{:?}", outcome.reply);
     };
@@ -114,7 +114,7 @@ fn in_the_foreground_it_goes_after_what_it_owns_and_its_finalizers() {
     let both = ["example.com/a", "foregroundDeletion"];
     assert_eq!(finalizers(&state, "ConfigMap", "a"), both);
     assert!(meta(&get(&state, "ConfigMap", "b")).deletion_timestamp.is_some());
-    // Its own first: it still waits for what it owns.
+    // After its own finalizer is removed, it still waits for its dependent.
     run(
         &mut state,
         3,
@@ -128,7 +128,7 @@ fn in_the_foreground_it_goes_after_what_it_owns_and_its_finalizers() {
     assert!(!is_there(&state, "ConfigMap", "a"));
 }
 
-/// As with Kubernetes: asked again in the background, it no longer waits for what it owns.
+/// As in Kubernetes, a second deletion in the background stops waiting for dependents.
 #[test]
 fn a_deletion_in_the_foreground_becomes_one_in_the_background() {
     let mut state = newest();
@@ -142,7 +142,7 @@ fn a_deletion_in_the_foreground_becomes_one_in_the_background() {
     assert!(is_there(&state, "ConfigMap", "b"));
 }
 
-/// Members of level 4 do not know the finalizer of a deletion in the foreground.
+/// Members at level 4 do not know the `foregroundDeletion` finalizer.
 #[test]
 fn below_level_5_the_foreground_is_a_mark_alone() {
     let mut state = cluster();
@@ -155,7 +155,7 @@ fn below_level_5_the_foreground_is_a_mark_alone() {
     run(&mut state, 3, vec![foreground("ConfigMap", "a")]);
     settle(&mut state);
     assert!(finalizers(&state, "ConfigMap", "a").is_empty());
-    // One that was marked before the level rose is still what it was.
+    // A deletion that began before the level rose still completes.
     raise(&mut state, SCHEMA_LEVEL);
     applied(&state.apply(&gone(4, "q", "n1")));
     settle(&mut state);
@@ -193,7 +193,7 @@ fn a_pod_ends_on_its_node_and_stays_for_its_finalizers() {
     assert_eq!(refusal.0, "Conflict");
     run(&mut state, 5, vec![put(from(pod("free")))]);
     assert!(!is_there(&state, "Pod", "free"));
-    // Its containers are still to end: taking the finalizer out does not forget them.
+    // Removing the finalizer does not remove a pod whose containers may still run.
     let mut other = state.clone();
     run(&mut other, 6, vec![put(from(pod("bound")))]);
     assert!(is_there(&other, "Pod", "bound"));
@@ -231,7 +231,7 @@ fn pods_of_a_lost_node_are_replaced_and_stay_for_their_finalizers() {
     };
     assert_eq!(ready_on_n2(&cluster), 2);
     assert_eq!(cluster.pods().len(), 3, "the lost one is kept");
-    // Neither the node's return nor its deletion changes that, and nothing is written for it again and again.
+    // Neither the node's return nor its deletion removes the pod, and the leader does not keep writing.
     cluster.wake("n1");
     cluster.settle(|_| {});
     let command = transaction(cluster.now, vec![delete("Node", "n1")]);

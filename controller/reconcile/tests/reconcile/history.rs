@@ -1,4 +1,4 @@
-//! Who changed what: what is noted, what is not, and how much of it is kept.
+//! Object history: which changes are recorded, and its limits.
 
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
@@ -59,7 +59,7 @@ fn each_change_of_a_person_is_noted_and_none_of_the_cluster() {
     let created = state.revision();
     applied(&state.apply(&by("bob", "scale", 2_000, scale(5))));
     let scaled = state.revision();
-    // The cluster's own hand, and a put that changes nothing.
+    // Neither the cluster's own change nor a change without effect is recorded.
     applied(&state.apply(&transaction(3_000, vec![scale(4)])));
     applied(&state.apply(&by("bob", "scale", 4_000, scale(4))));
     applied(&state.apply(&by("ada", "delete", 5_000, delete("Deployment", "web"))));
@@ -120,17 +120,17 @@ fn of_one_object_the_oldest_forms_go() {
     state::invariant::check(&state).unwrap();
 }
 
-/// Once it kept every controller in a loop.
+/// Regression test: this once caused an endless loop in every member.
 #[test]
 fn a_form_that_another_object_took_the_place_of_is_let_go() {
     let mut state = cluster();
     let mut owner = config("a", "0");
     model::object::meta_mut(&mut owner).finalizers = vec!["example.com/a".to_owned()];
     applied(&state.apply(&by("ada", "apply", 1_000, put(owner))));
-    // The cluster's own hand: neither is noted.
+    // The cluster's own changes are not recorded.
     applied(&state.apply(&transaction(2_000, vec![put(owned("b", "a"))])));
     applied(&state.apply(&transaction(2_000, vec![delete("ConfigMap", "a")])));
-    // Of what is being deleted already only the dependent changes, and a form of that is noted at the same revision.
+    // The owner is already terminating, so only the dependent changes. The dependent's version is later recorded under the same revision.
     let orphan = Op::Delete(DeleteOp {
         key: Some(key("ConfigMap", "a")),
         propagation: "Orphan".to_owned(),
@@ -141,7 +141,7 @@ fn a_form_that_another_object_took_the_place_of_is_let_go() {
     let history = state.history(&key("ConfigMap", "a"));
     let own = |past: &Past| past.key == Some(key("ConfigMap", "a"));
     assert!(history.iter().all(own), "{history:?}");
-    // Without its finalizer it goes, and comes again.
+    // The first put removes the finalizer and so the object; the next recreates it.
     for number in 0..state::FORMS_MAX + 5 {
         applied(&state.apply(&by("ada", "apply", 5_000, put(config("a", &number.to_string())))));
     }
@@ -225,7 +225,7 @@ fn a_form_keeps_what_had_been_said_of_it_from_level_seven_on() {
     applied(&state.apply(&by("ada", "apply", 1_000, apply("ctl", "1"))));
     applied(&state.apply(&by("ada", "apply", 1_000, apply("ctl", "2"))));
     raise(&mut state, 7);
-    // The same once more, by somebody else: no change, yet a word.
+    // Another manager applies the same object: the object is unchanged, but the configuration is recorded.
     applied(&state.apply(&by("bob", "apply", 1_000, apply("ci", "2"))));
     applied(&state.apply(&by("ada", "apply", 1_000, apply("ctl", "3"))));
     applied(&state.apply(&by("ada", "delete", 1_000, delete("ConfigMap", "a"))));
@@ -275,7 +275,7 @@ fn an_undo_takes_the_place_of_all_that_was_said() {
     assert_eq!(state.said(&key("ConfigMap", "a")), []);
 }
 
-/// A namespace with one object of which two forms are known, and what is left of it when the namespace is gone.
+/// Creates and deletes a namespace with one object. Returns the key of that object, whose history remains.
 fn namespace_that_was(state: &mut State) -> proto::state::v1::Key {
     let mut inside = config("a", "1");
     model::object::meta_mut(&mut inside).namespace = "team".to_owned();
@@ -300,7 +300,7 @@ fn a_namespace_that_is_made_again_has_nothing_of_the_one_before() {
         said: Vec::new(),
     };
     applied(&back.apply(&by("ada", "undo", 3_000, Op::Undo(Box::new(undo)))));
-    assert_eq!(back.history(&inside).len(), 1, "it is that one again");
+    assert_eq!(back.history(&inside).len(), 1, "an undo keeps the history");
     applied(&state.apply(&by("bob", "create", 3_000, put(namespace("team")))));
     assert_eq!(state.history(&inside), []);
     state::invariant::check(&state).unwrap();
@@ -312,7 +312,7 @@ fn what_an_older_version_kept_of_former_namespaces_goes_with_the_upgrade() {
     raise(&mut state, 6);
     let inside = namespace_that_was(&mut state);
     applied(&state.apply(&by("bob", "create", 3_000, put(namespace("team")))));
-    assert_eq!(state.history(&inside).len(), 1, "as its members have it");
+    assert_eq!(state.history(&inside).len(), 1, "as on members of that level");
     let mut own = config("b", "1");
     model::object::meta_mut(&mut own).namespace = "team".to_owned();
     let own_key = model::object::key(&own);
@@ -329,7 +329,7 @@ fn what_the_cluster_made_again_is_not_what_was_deleted() {
     raise(&mut state, 7);
     applied(&state.apply(&by("ada", "apply", 1_000, put(config("a", "deleted")))));
     applied(&state.apply(&by("ada", "delete", 1_000, delete("ConfigMap", "a"))));
-    // The cluster's own hand.
+    // The cluster itself recreates the object.
     applied(&state.apply(&transaction(2_000, vec![put(config("a", "made again"))])));
     applied(&state.apply(&by("ada", "apply", 3_000, put(config("a", "changed")))));
     let past = state.history(&key("ConfigMap", "a"));

@@ -1,4 +1,4 @@
-//! Pods rather go where their images are, and nothing else gives way to that.
+//! Image locality: pods prefer nodes that have their images, but less than any other criterion.
 
 use model::object::{self, from};
 use model::{Kind, image};
@@ -12,7 +12,7 @@ use crate::support::*;
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 impl Leader {
-    /// A node says what it has said before, and that it has these images of so many MiB.
+    /// Reports a node's previous status with these images and their sizes in MiB.
     pub(crate) fn has_images(&mut self, node: &str, images: &[(&str, i64)]) {
         let there = self.state.get(&key("Node", node));
         let Some(before) = there.and_then(|node| object::into::<Node>(node)?.status) else {
@@ -30,7 +30,7 @@ impl Leader {
         assert!(self.apply(&command));
     }
 
-    /// How many pods each node has once these are there too.
+    /// Applies Deployments and returns the number of pods on each node.
     fn spreads(&mut self, deployments: impl IntoIterator<Item = Deployment>) -> [usize; 3] {
         for deployment in deployments {
             assert!(self.run(vec![put(from(deployment))]));
@@ -43,7 +43,7 @@ impl Leader {
     }
 }
 
-/// Of three nodes the last has `web`, of so many MiB.
+/// Creates three nodes, of which the last has the image `web` with this size in MiB.
 fn with_image(size: i64) -> Leader {
     let mut leader = Leader::with_nodes(&NODES);
     leader.has_images("n3", &[("web", size)]);
@@ -74,7 +74,7 @@ fn replicas_keep_apart_wherever_their_image_is() {
 #[test]
 fn pods_of_many_workloads_do_not_all_go_where_their_image_is() {
     let many = (0..5).map(|number| deployment(&format!("web-{number}"), 1, "web"));
-    assert_eq!(with_image(23).spreads(many), [1, 1, 3], "a lead of two pods");
+    assert_eq!(with_image(23).spreads(many), [1, 1, 3], "a bonus of two pods");
     let large = (0..3).map(|number| {
         let mut deployment = deployment(&format!("web-{number}"), 1, "web");
         let template = deployment.spec.as_mut().unwrap().template.as_mut().unwrap();

@@ -1,4 +1,4 @@
-//! Jobs whose pods have parts, and Jobs that look at how pods fail.
+//! Indexed Jobs, success policies and pod failure policies.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,7 +23,7 @@ use crate::budget::evict;
 use crate::job::{active, any_fate, begun, change, delete_pod, end, happen, holding, say, status};
 use crate::support::*;
 
-/// The label and annotation of a pod's part.
+/// The label and annotation with a pod's completion index.
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 fn parts(completions: i32, parallelism: i32) -> JobSpec {
@@ -58,7 +58,7 @@ fn each_pod_knows_its_part_and_the_lowest_come_first() {
         ("a-1", "1")
     );
     assert_eq!(spec.containers[0].env[0].name, "JOB_COMPLETION_INDEX");
-    // A snapshot keeps what each is.
+    // The index survives a snapshot.
     let copy = State::decode(leader.state.encode()).unwrap();
     assert_eq!(get_pod(&copy, &meta.name), *pod);
     end(&mut leader, pod, "Succeeded");
@@ -80,7 +80,7 @@ fn each_pod_knows_its_part_and_the_lowest_come_first() {
     assert_eq!(holding(&leader)[1], "Complete CompletionsReached");
 }
 
-/// Agents of four nodes with room for all: each pod ends as soon as it has a node, as `fate` says of its index.
+/// Simulates four large nodes. Each pod finishes as soon as it is bound, with the phase that `fate` returns for its index.
 fn work(state: &mut State, fate: impl Fn(i32) -> &'static str, parallelism: usize) {
     let nodes = ["n1", "n2", "n3", "n4"];
     for node in nodes {
@@ -135,7 +135,7 @@ fn work(state: &mut State, fate: impl Fn(i32) -> &'static str, parallelism: usiz
             return;
         }
     }
-    panic!("it never ends");
+    panic!("the Job never finishes");
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn of_a_thousand_parts_those_that_fail_are_given_up_and_all_others_are_done() {
     let given_up = Indexes::of(&status.failed_indexes);
     assert!((0..1000).all(|index| given_up.contains(index) == (index % 10 == 3)));
     assert!(status.completed_indexes.starts_with("0-2,4-12,14-22,"));
-    // Each of the others was tried twice.
+    // Each failed index was tried twice.
     assert_eq!((status.succeeded, status.failed, status.active), (900, 200, 0));
     let last = status.conditions.last().unwrap();
     assert_eq!(
@@ -303,7 +303,7 @@ fn who_ignores_disruptions_is_tried_again_when_evicted_or_when_a_node_is_lost() 
     delete_pod(&mut leader, &pod);
     say(&mut leader, &pod, None);
     leader.rest();
-    assert_eq!(status(&leader).failed, 1, "somebody has deleted it");
+    assert_eq!(status(&leader).failed, 1, "a user's deletion is no disruption");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Who serves an Ingress, where it is reached, and who can't have the nodes' ports beside it.
+//! Ingress classes, Ingress status addresses, and conflicts over the ingress ports.
 
 use model::Kind;
 use model::kinds::ingress::{NODE_LABEL, NODE_TROUBLE, addresses};
@@ -58,7 +58,7 @@ fn class(name: &str, controller: &str) -> Object {
     })
 }
 
-/// What the agent of a node says.
+/// Builds an agent's node status report.
 fn says(name: &str, level: u32, trouble: bool) -> Command {
     let status = NodeStatus {
         addresses: vec![NodeAddress {
@@ -90,7 +90,7 @@ fn reached(state: &State, name: &str) -> String {
     addresses(&object::into(get(state, "Ingress", name)).unwrap())
 }
 
-/// A cluster of four nodes, the last of which is older than Ingresses, with the objects that every cluster has.
+/// Creates a cluster with the default objects and four nodes. The last node's agent is too old for Ingresses.
 fn whole() -> State {
     let mut state = cluster();
     raise(&mut state, SCHEMA_LEVEL);
@@ -140,7 +140,7 @@ fn nobody_serves_an_ingress_of_another_class_until_there_is_one_of_that_name() {
     );
     settle(&mut state);
     for (name, why) in [
-        ("shop", "that of example.com/x"),
+        ("shop", "belongs to example.com/x"),
         ("old", "there is no IngressClass kong"),
     ] {
         let ingress: Ingress = object::into(get(&state, "Ingress", name)).unwrap();
@@ -182,7 +182,7 @@ fn where_another_controller_says_that_it_serves_an_ingress_stays() {
     assert!(
         warned
             .iter()
-            .all(|advice| !advice.message.contains("nobody serves")),
+            .all(|advice| !advice.message.contains("no ingress controller serves")),
         "{warned:?}"
     );
     run(&mut state, 1, vec![put(class("theirs", "bulkhead.io/ingress"))]);
@@ -205,7 +205,7 @@ fn classes_that_manifests_of_others_name_are_served_until_somebody_makes_them() 
         assert_eq!(
             old.status.unwrap().conditions[0].status,
             "False",
-            "as it was decided there"
+            "the older level does not serve it"
         );
     }
     run(&mut state, 1, vec![put(class("nginx", "k8s.io/ingress-nginx"))]);
@@ -234,7 +234,7 @@ fn the_ports_of_the_nodes_are_those_of_ingresses_or_of_one_other() {
         run(&mut state, 1, vec![other]);
         let (_, message) = refused(&state.apply(&transaction(1, vec![put(ingress("shop", ""))])));
         assert!(message.contains(name), "{message}");
-        // One that nobody serves is in nobody's way.
+        // An Ingress of another class causes no conflict.
         run(&mut state, 1, vec![put(ingress("shop", "kong"))]);
     }
     run(

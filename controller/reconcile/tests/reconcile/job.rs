@@ -1,4 +1,4 @@
-//! Jobs: what ends counts once, and nothing is called ended that still runs.
+//! Jobs: each pod is counted once, and a Job finishes only when none of its pods runs.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ pub(crate) fn status(leader: &Leader) -> JobStatus {
     job.status.unwrap()
 }
 
-/// Types of the conditions that hold, with their reasons.
+/// Returns the type and reason of each true condition.
 pub(crate) fn holding(leader: &Leader) -> Vec<String> {
     let conditions = status(leader).conditions.into_iter();
     let holding = conditions.filter(|it| it.status == "True");
@@ -30,7 +30,7 @@ fn counts(leader: &Leader) -> (i32, i32, i32) {
     (status.active, status.succeeded, status.failed)
 }
 
-/// Pods that have not ended and are not to go.
+/// Returns the pods that are neither finished nor terminating.
 pub(crate) fn active(leader: &Leader) -> Vec<Pod> {
     let pods = leader
         .state
@@ -72,7 +72,7 @@ pub(crate) fn delete_pod(leader: &mut Leader, pod: &Pod) {
     })]);
 }
 
-/// A cluster with a Job `a` whose first pods run.
+/// Creates a cluster with a Job `a` whose first pods are bound.
 pub(crate) fn begun(spec: JobSpec) -> Leader {
     let mut leader = Leader::with_nodes(&["n1", "n2"]);
     change(&mut leader, spec);
@@ -120,7 +120,11 @@ fn it_is_complete_when_enough_pods_have_succeeded() {
         ]
     );
     assert!(status(&leader).completion_time.is_some());
-    assert_eq!(leader.state.count(Kind::Pod), 3, "who looks for logs finds them");
+    assert_eq!(
+        leader.state.count(Kind::Pod),
+        3,
+        "finished pods stay for their logs"
+    );
 }
 
 #[test]
@@ -257,7 +261,11 @@ fn pods_of_a_failed_job_end_and_stay_where_agents_know_how() {
     leader.rest();
     assert_eq!(counts(&leader), (0, 0, 2), "each counts once");
     assert_eq!(holding(&leader).last().unwrap(), "Failed BackoffLimitExceeded");
-    assert_eq!(leader.state.count(Kind::Pod), 1, "who looks for logs finds them");
+    assert_eq!(
+        leader.state.count(Kind::Pod),
+        1,
+        "finished pods stay for their logs"
+    );
 }
 
 #[test]
@@ -336,7 +344,7 @@ fn a_leader_that_comes_late_makes_no_pod_too_many() {
     assert!(!leader.run(vec![create("late")]), "none is needed any more");
 }
 
-/// Pods that have not ended, those on their way out too.
+/// Counts the unfinished pods, including terminating ones.
 fn unfinished(leader: &Leader) -> usize {
     let pods = leader
         .state
@@ -346,7 +354,7 @@ fn unfinished(leader: &Leader) -> usize {
     pods.filter(|pod| !has_ended(pod)).count()
 }
 
-/// What happens to pods.
+/// A random event for a Job's pods.
 #[derive(Clone, Debug)]
 pub(crate) enum Fate {
     Ends(usize, &'static str),
@@ -369,7 +377,7 @@ pub(crate) fn any_fate() -> impl Strategy<Value = Fate> {
     ]
 }
 
-/// Has it happen.
+/// Applies an event.
 pub(crate) fn happen(leader: &mut Leader, fate: &Fate) {
     let pods = leader.state.list(Kind::Pod, None, None);
     let pods: Vec<Pod> = pods.filter_map(object::into::<Pod>).collect();

@@ -1,5 +1,5 @@
-//! Another leader for each step: each knows nothing but the state, gets one command through, and all that it has decided comes again,
-//! late, in the time of the next.
+//! A new leader at every step. Each knows only the state and commits one command. All of its commands are then applied late, during the
+//! next leader's term.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +14,10 @@ use crate::simulation::Cluster;
 use crate::support::*;
 use crate::volumes::{claim, node_says, volumes};
 
-/// Steps without a change after which nothing is waited for any more.
+/// Steps without a change after which the cluster counts as converged.
 const QUIET: usize = 30;
 
-/// Three nodes of 4 processors.
+/// Creates three nodes with 4 CPUs each.
 fn new_cluster() -> Cluster {
     let (mut state, nodes) = (cluster(), ["n1", "n2", "n3"]);
     raise(&mut state, SCHEMA_LEVEL);
@@ -29,7 +29,7 @@ fn new_cluster() -> Cluster {
     cluster
 }
 
-/// Until nothing changes any more; `look` sees each state.
+/// Runs with a new leader per step until nothing changes. `look` is called with every state.
 fn stumble(cluster: &mut Cluster, mut look: impl FnMut(&Cluster)) {
     let (mut late, mut quiet): (Vec<Command>, usize) = (Vec::new(), 0);
     for _ in 0..2000 {
@@ -53,14 +53,14 @@ fn stumble(cluster: &mut Cluster, mut look: impl FnMut(&Cluster)) {
             return;
         }
     }
-    panic!("the cluster never rests");
+    panic!("the cluster never converges");
 }
 
 fn uids(cluster: &Cluster) -> impl Iterator<Item = String> {
     cluster.pods().into_iter().map(|pod| pod.metadata.unwrap().uid)
 }
 
-/// Of three pods one at a time is replaced, and each once.
+/// Asserts that a rollout replaces three pods one at a time, and each once.
 fn roll_out(cluster: &mut Cluster, with_image: impl Fn(&str) -> proto::v1::Object) {
     let mut ever = BTreeSet::new();
     cluster.put(with_image("a:1"));
@@ -147,7 +147,7 @@ fn one_pod_ends_for_an_important_one_and_no_second() {
     assert_eq!(cluster.counts(), (3, 3));
     cluster.put(large("important", "system-cluster-critical"));
     stumble(&mut cluster, |cluster| {
-        assert!(cluster.counts().1 >= 2, "two have ended")
+        assert!(cluster.counts().1 >= 2, "two pods were preempted")
     });
     assert_eq!(cluster.counts(), (3, 3));
     assert_ne!(get_pod(&cluster.state, "important").spec.unwrap().node_name, "");

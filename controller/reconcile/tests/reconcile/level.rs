@@ -1,4 +1,4 @@
-//! Schema levels: what needs which, and that a state keeps its own.
+//! Schema levels of commands, agents and the state.
 
 use model::object::from;
 use proto::state::v1::command::Kind as Body;
@@ -8,7 +8,7 @@ use state::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN, State, level};
 
 use crate::support::*;
 
-/// A pod that asks for a token: of the newest level.
+/// Builds a pod that requests a token, which needs level 4.
 fn with_token(name: &str) -> Pod {
     Pod {
         spec: Some(PodSpec {
@@ -92,10 +92,10 @@ fn a_pod_goes_only_where_the_agent_understands_it() {
     };
     assert_eq!(
         place(&mut state),
-        ["0 of 2 nodes fit: 2 with an agent too old for what the pod asks"]
+        ["0 of 2 nodes fit: 2 with an agent too old for the pod's spec"]
     );
     assert_ne!(get_pod(&state, "b").spec.unwrap().node_name, "");
-    // A scheduler that saw an older state comes too late.
+    // A binding that was decided on an older state is rejected.
     let bind = Bind {
         pod: Some(key("Pod", "a")),
         uid: uid("a"),
@@ -136,7 +136,7 @@ fn a_late_placement_finds_the_room_taken() {
         transaction(2, vec![proto::state::v1::operation::Operation::Bind(bind)])
     };
     applied(&state.apply(&bind("a")));
-    // Members of the version before look only at the pod.
+    // Below the level of the fit check, apply does not check capacity.
     applied(&state.apply(&bind("b")));
     raise(&mut state, SCHEMA_LEVEL);
     let (reason, message) = refused(&state.apply(&bind("c")));

@@ -1,4 +1,4 @@
-//! Nodes that are lost, one or many, and what becomes of their pods.
+//! The loss of one or many nodes, and what happens to their pods.
 
 use model::object::from;
 use proto::v1::Condition;

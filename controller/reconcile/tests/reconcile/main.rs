@@ -1,6 +1,6 @@
-//! The state from outside: every rule of `apply`, random commands, and whole clusters in a simulation.
+//! Integration tests of `state` and `reconcile`: the rules of `apply`, random commands, and simulated clusters.
 
-// The lint's exception for tests ends at their helpers; here everything is test.
+// Clippy's exception for tests does not cover their helpers, and this whole program is a test.
 #![allow(clippy::unwrap_used)]
 
 mod adoption;

@@ -1,4 +1,4 @@
-//! The namespaces that every cluster has.
+//! The system namespaces.
 
 use model::Kind;
 use model::object::{from, meta};
@@ -26,9 +26,9 @@ fn they_are_there_from_the_first_moment_or_come_with_the_level() {
     assert_eq!(
         names(&upgraded),
         ["default"],
-        "members of the version before know no others"
+        "older levels have no other system namespaces"
     );
-    // One that somebody made stays as it is.
+    // A namespace that a user created is kept.
     run(&mut upgraded, 1, vec![put(namespace("kube-public"))]);
     raise(&mut upgraded, SCHEMA_LEVEL);
     settle(&mut upgraded);
@@ -53,7 +53,7 @@ fn what_kubernetes_keeps_stays_and_the_last_one_comes_again() {
     let mut within = pod("a");
     within.metadata.as_mut().unwrap().namespace = "kube-system".to_owned();
     run(&mut state, 1, vec![put(from(within))]);
-    // Its deletion was asked for when it could still go.
+    // The deletion begins at a level at which the namespace is not yet protected.
     run(&mut state, 2, vec![delete("Namespace", "kube-system")]);
     raise(&mut state, SCHEMA_LEVEL);
     settle(&mut state);

@@ -1,4 +1,4 @@
-//! Who goes first where there is not room for all.
+//! Pod priority and preemption.
 
 use model::object::{self, from};
 use proptest::prelude::*;
@@ -90,7 +90,7 @@ fn the_most_important_pods_get_the_room_that_there_is() {
     assert_eq!(placed, [false, true, true, false], "of equal ones the older");
 }
 
-/// Nodes with room for two pods of one CPU each, and classes.
+/// Creates PriorityClasses, and nodes that each fit two pods of one CPU.
 fn small(nodes: &[&str]) -> Cluster {
     let mut state = cluster();
     raise(&mut state, SCHEMA_LEVEL);
@@ -112,7 +112,7 @@ fn small(nodes: &[&str]) -> Cluster {
     cluster
 }
 
-/// The names of the pods that each node has, `-` for those that wait.
+/// Returns the node and name of each pod, sorted; `-` stands for no node.
 fn places(cluster: &Cluster) -> Vec<String> {
     let pods = cluster.pods().into_iter().map(|pod| {
         let (name, node) = (pod.metadata.unwrap().name, pod.spec.unwrap().node_name);
@@ -131,7 +131,7 @@ fn the_least_important_pods_end_for_one_that_has_no_room_and_nobody_else_gets_it
         cluster.settle(|_| {});
     }
     let node = get_pod(&cluster.state, "b").spec.unwrap().node_name;
-    // One that is no more important than those that run waits, and would fit once one of them has ended.
+    // This pod cannot preempt, but would fit into the capacity that the victim frees.
     cluster.put(from(of_class("waits", "low", 0)));
     cluster.settle(|_| {});
     cluster.put(from(of_class("new", "high", 0)));
@@ -146,7 +146,7 @@ fn the_least_important_pods_end_for_one_that_has_no_room_and_nobody_else_gets_it
             .iter()
             .any(|condition| condition.reason == "PreemptionByScheduler")
     );
-    cluster.settle(|cluster| assert!(cluster.pods().len() >= 5, "one ends and no other"));
+    cluster.settle(|cluster| assert!(cluster.pods().len() >= 5, "only one pod is preempted"));
     let places = places(&cluster);
     assert_eq!(places[0], "- waits");
     assert!(places.contains(&format!("{node} new")), "{places:?}");
@@ -221,7 +221,7 @@ fn a_deployment_waits_for_its_class_and_says_so() {
     assert_eq!(cluster.counts(), (2, 2));
 }
 
-/// Thousandths of a CPU that a pod asks for, and how important it is.
+/// Returns a pod's CPU request in millicores, and its priority.
 fn weight(pod: &Pod) -> (i64, i32) {
     let spec = pod.spec.as_ref().unwrap();
     let requests = &spec.containers[0].resources.as_ref().unwrap().requests;
@@ -236,8 +236,8 @@ fn is_going(pod: &Pod) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever Deployments there are and in whatever order they come: pods end for more important ones alone, none of which waits in the end
-    /// where less important ones have the room; and their successors do not take it back, so that the cluster comes to rest.
+    /// For any Deployments in any order: no pod stays pending while pods of lower priority hold the capacity that it needs, and the
+    /// victims' replacements do not take it back, so the cluster converges.
     #[test]
     fn the_important_have_their_room_and_nobody_ends_others_in_turn(
         sets in prop::collection::vec((0..4_usize, 1..4_i32, 1..5_i32), 1..7),
@@ -260,7 +260,7 @@ proptest! {
         cluster.settle(|_| {});
         let pods = cluster.pods();
         for pod in &pods {
-            prop_assert!(!is_going(pod), "all that was to end has ended");
+            prop_assert!(!is_going(pod), "no pod is still terminating");
         }
         let of = |node: &'static str| pods.iter().filter(move |pod| pod.spec.as_ref().unwrap().node_name == node).map(weight);
         for (cpu, priority) in of("").filter(|(_, priority)| *priority < 2000) {
@@ -302,13 +302,13 @@ fn a_budget_keeps_its_pods_where_others_can_end_instead() {
     assert_eq!(
         left(&cluster).split(' ').count(),
         4,
-        "where nothing else would do a budget is broken"
+        "a budget is violated only as a last resort"
     );
 }
 
 #[test]
 fn room_is_made_where_the_least_important_then_the_fewest_then_the_youngest_end() {
-    // Node, class and CPUs of each pod, the oldest first. The one to be taken is n2.
+    // The node, class and CPUs of each pod, oldest first. In each case n2 must be chosen.
     let cases: [&[(&str, &str, &str)]; 4] = [
         &[("n2", "low", "1"), ("n2", "low", "1"), ("n1", "middle", "2")],
         &[

@@ -1,4 +1,4 @@
-//! Random commands: whatever comes, the invariants hold, copies agree, and bytes come back as the same state.
+//! Property tests with random commands: the invariants hold, replicas agree, and snapshots round-trip.
 
 use proptest::prelude::*;
 use proto::Message;
@@ -102,7 +102,7 @@ fn any_object() -> impl Strategy<Value = Object> {
     })
 }
 
-/// A pod that takes something of its node: much, little or a port.
+/// Builds a pod with no, small or large requests, or with a host port.
 fn asking(number: i32) -> Pod {
     let requests = match number {
         0 => &[][..],
@@ -123,7 +123,7 @@ fn asking(number: i32) -> Pod {
     }
 }
 
-/// With a node that takes some pods, but not all.
+/// Creates a cluster with a node that fits only some of the pods.
 fn cluster_with_room() -> State {
     let mut state = cluster();
     applied(&state.apply(&join(0, "n1")));
@@ -132,7 +132,7 @@ fn cluster_with_room() -> State {
     state
 }
 
-/// One of some pods that come and go: by chance alone hardly any would get as far as a node.
+/// Picks one of a few pod names. Fully random commands would hardly ever bind a pod.
 fn any_tenant() -> impl Strategy<Value = String> {
     (0..4).prop_map(|number| format!("p{number}"))
 }
@@ -232,7 +232,7 @@ proptest! {
         for command in &commands {
             let before = state.clone();
             let before_bytes = bytes(&before);
-            // Its indices and sums are made of the objects alone.
+            // Decoding rebuilds all indices from the objects.
             let mut anew = State::decode([&before_bytes]).unwrap();
             let outcome = state.apply(command);
             prop_assert_eq!(&anew.apply(command), &outcome);
@@ -241,13 +241,13 @@ proptest! {
             if let (Some(Body::Status(batch)), "") = (&command.kind, command.request_id.as_str()) {
                 let time = command.time.unwrap_or_default();
                 let is_news = batch.pods.iter().any(|update| before.is_news(update, time));
-                prop_assert_eq!(is_news, !outcome.changes.is_empty(), "what is news can be said without a change");
+                prop_assert_eq!(is_news, !outcome.changes.is_empty(), "a report's effect can be predicted without applying it");
             }
             if !outcome.applied() {
                 let kept = |state: &State| bytes(&state.for_backup());
-                prop_assert_eq!(kept(&state), kept(&before), "a refusal leaves nothing but its answer");
+                prop_assert_eq!(kept(&state), kept(&before), "a rejection changes only the reply cache");
             }
-            // A step for each change, and none without.
+            // The revision rises by exactly one for each change.
             let steps: Vec<u64> = outcome.changes.iter().map(|change| change.revision).collect();
             prop_assert_eq!(steps, (before.revision() + 1..=state.revision()).collect::<Vec<_>>());
             prop_assert_eq!(bytes(&before), before_bytes, "a snapshot never changes");
@@ -281,7 +281,7 @@ proptest! {
         prop_assert_eq!(bytes(&between), between_bytes, "a snapshot never changes");
     }
 
-    /// From any state the loops come to rest, and what they say never breaks anything.
+    /// From any state the reconcilers converge, and their commands keep the invariants.
     #[test]
     fn the_loops_come_to_rest(commands in prop::collection::vec(any_command(), 1..60), lost in any::<bool>()) {
         let mut state = cluster();
@@ -310,7 +310,7 @@ proptest! {
                 return Ok(());
             }
         }
-        prop_assert!(false, "the loops never rest");
+        prop_assert!(false, "the reconcilers never converge");
     }
 
     #[test]
@@ -320,7 +320,7 @@ proptest! {
             state.apply(&command);
             invariant::check(&state).unwrap();
         }
-        // Refused or not: it must come back.
+        // Decoding may fail, but must not panic.
         drop(State::decode([bytes]));
     }
 

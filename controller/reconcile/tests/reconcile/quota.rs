@@ -1,4 +1,4 @@
-//! What a namespace may take: quotas are never passed, whoever writes, and say at once what is taken; LimitRanges hold for each pod.
+//! ResourceQuotas are enforced for every writer and report their usage at once. LimitRanges apply to each pod.
 
 use model::object::{self, from};
 use model::{Kind, default, read};
@@ -31,7 +31,7 @@ pub(crate) fn quota(name: &str, hard: &[(&str, String)]) -> ResourceQuota {
     }
 }
 
-/// Of the cpu of each container: what it has if it does not say it, and the most.
+/// Builds a LimitRange with a default CPU request and a maximum per container.
 pub(crate) fn bounds(name: &str, usual: &str, most: &str) -> LimitRange {
     let of = |text: &str| [("cpu".to_owned(), amount(text))].into();
     LimitRange {
@@ -89,7 +89,7 @@ fn a_transaction_is_taken_or_refused_as_a_whole_and_says_what_is_left() {
          requests.cpu=500m, left: requests.cpu=1500m"
     );
     assert_eq!(used(&state, "pods"), "1");
-    // What goes in the same transaction makes room.
+    // A deletion in the same transaction frees quota.
     run(
         &mut state,
         1,
@@ -153,7 +153,7 @@ fn a_quota_of_cpu_asks_each_container_for_its_own_unless_a_limit_range_gives_it(
     assert_eq!(reason, "Forbidden");
     assert_eq!(
         message,
-        "limitrange bounds: container main: the most cpu is 1, and the limit is 1500m"
+        "limitrange bounds: container main: the maximum cpu is 1, and the limit is 1500m"
     );
 }
 
@@ -221,7 +221,7 @@ fn objects_are_counted_by_kind_and_namespace() {
     assert_eq!(used(&state, "configmaps"), "1");
 }
 
-/// The pod of this container and these volumes under a LimitRange of one item, or why there is none.
+/// Creates a pod with these resources and volumes under a LimitRange of one item. Returns the pod or the rejection.
 fn bounded(item: &str, container: &str, volumes: &str) -> Result<Pod, String> {
     let made = |kind: &str, name: &str, spec: String| {
         let text = format!("{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}");
@@ -268,31 +268,31 @@ fn a_limit_range_gives_and_bounds_huge_pages_and_their_request_stays_their_limit
             usual,
             "limits: {hugepages-2Mi: 2Mi}",
             "",
-            "the least hugepages-2Mi is 4Mi, and the request is 2Mi",
+            "the minimum hugepages-2Mi is 4Mi, and the request is 2Mi",
         ),
         (
             usual,
             "limits: {hugepages-2Mi: 10Mi}",
             "",
-            "the most hugepages-2Mi is 8Mi, and the limit is 10Mi",
+            "the maximum hugepages-2Mi is 8Mi, and the limit is 10Mi",
         ),
         (
             usual,
             "limits: {hugepages-1Gi: 1Gi}",
             volume,
-            "volume v: with what a LimitRange gives, the pod has pages of two sizes",
+            "volume v: with the LimitRange defaults, the pod has pages of two sizes",
         ),
         (
             "type: Container, min: {hugepages-2Mi: 2Mi}",
             "",
             "",
-            "and not the same limit: write a limit",
+            "without an equal limit: set a limit",
         ),
         (
             "type: Pod, max: {hugepages-2Mi: 2Mi}",
             "limits: {hugepages-2Mi: 4Mi}",
             "",
-            "the pod: the most hugepages-2Mi is 2Mi",
+            "the pod: the maximum hugepages-2Mi is 2Mi",
         ),
     ] {
         let refusal = bounded(item, container, volumes).unwrap_err();

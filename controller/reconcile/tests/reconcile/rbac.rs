@@ -1,4 +1,4 @@
-//! Service accounts, default roles, and who may do what.
+//! Service accounts, default roles and authorization.
 
 use model::{Kind, object};
 use proto::state::v1::Apply;
@@ -18,7 +18,7 @@ fn texts(words: &str) -> Vec<String> {
     words.split(',').map(|word| word.trim().to_owned()).collect()
 }
 
-/// `GROUPS RESOURCES VERBS`, each a list with commas; the group of v1 is `v1` here.
+/// Parses `GROUPS RESOURCES VERBS`, each a comma-separated list. `v1` stands for the core group.
 fn rule(text: &str) -> PolicyRule {
     let mut words = text.split(' ');
     let mut next = || texts(words.next().unwrap());
@@ -104,7 +104,7 @@ fn who(name: &str, groups: &[&str]) -> Who {
     Who::authenticated(name, &groups)
 }
 
-/// `VERB RESOURCE[/PART] NAMESPACE [NAME]`; `-` for no namespace.
+/// Parses `VERB RESOURCE[/SUBRESOURCE] NAMESPACE [NAME]`; `-` stands for no namespace.
 fn access(text: &str) -> Access {
     let words: Vec<&str> = text.split(' ').collect();
     let (resource, part) = match words[1].split_once('/') {
@@ -124,7 +124,7 @@ fn may(state: &State, who: &Who, text: &str) -> bool {
     rbac::allows(state, who, &access(text)).is_some()
 }
 
-/// What the leader's loop does until it has nothing to do.
+/// Runs the reconcilers until they produce no step.
 fn settle(state: &mut State) {
     for _ in 0..20 {
         let commands = planned(state, 1_000, &World::default());
@@ -136,7 +136,7 @@ fn settle(state: &mut State) {
             state.apply(&command);
         }
     }
-    panic!("the plans do not come to rest");
+    panic!("the reconcilers never converge");
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn rules_mean_what_they_mean_in_kubernetes() {
     let reader = who("rita", &["readers"]);
     let robot = who("system:serviceaccount:default:robot", &[]);
     for (who, text, expected) in [
-        // Of the cluster: in each namespace and over all of them.
+        // A ClusterRoleBinding applies in each namespace and across all of them.
         (&reader, "get pods shop web", true),
         (&reader, "list pods -", true),
         (&reader, "get pods/log shop web", true),
@@ -184,23 +184,23 @@ fn rules_mean_what_they_mean_in_kubernetes() {
         (&reader, "watch pods shop", false),
         (&reader, "get secrets shop db", false),
         (&reader, "get deployments shop web", false),
-        // A ClusterRole that a RoleBinding names holds in its namespace.
+        // A RoleBinding limits a ClusterRole to its namespace.
         (&bob, "list pods default", true),
         (&bob, "list pods shop", false),
         (&bob, "list pods -", false),
-        // A part of everything that has it, and not the whole.
+        // A subresource wildcard does not cover the resource itself.
         (&ann, "update deployments/scale default web", true),
         (&ann, "update deployments default web", false),
-        // Names.
+        // `resourceNames`.
         (&ann, "get secrets default db", true),
         (&ann, "get secrets default other", false),
         (&ann, "list secrets default", false),
         (&ann, "get secrets shop db", false),
-        // A service account, and others of the like name.
+        // A service account does not match a user of the same name.
         (&robot, "delete deployments default web", true),
         (&robot, "delete deployments shop web", false),
         (&who("robot", &[]), "delete deployments default web", false),
-        // The namespace itself, and no other.
+        // A RoleBinding covers its own Namespace object and no other.
         (&robot, "get namespaces - default", true),
         (&robot, "get namespaces - shop", false),
         (&robot, "create namespaces - default", false),
@@ -211,7 +211,7 @@ fn rules_mean_what_they_mean_in_kubernetes() {
             "get pods default",
             false,
         ),
-        // A binding to a role that is not there gives nothing.
+        // A binding to a missing role grants nothing.
         (&eve, "get pods default web", false),
         (&who("x", &["bulkhead:admins"]), "delete nodes - n1", true),
     ] {
@@ -245,7 +245,7 @@ fn nobody_gives_what_they_do_not_hold() {
         rbac::holds(&state, &dev, namespace, &rules)
     };
     assert_eq!(holds("default", &["v1 pods get", "apps deployments *"]), Ok(()));
-    // Together from several rules.
+    // Several rules can cover one together.
     assert_eq!(holds("default", &["v1,apps pods get"]), Ok(()));
     assert_eq!(holds("default", &["v1 nodes/status get"]), Ok(()));
     for (namespace, wanted, missing) in [
@@ -262,7 +262,7 @@ fn nobody_gives_what_they_do_not_hold() {
     let admin = who("root", &["bulkhead:admins"]);
     assert_eq!(rbac::holds(&state, &admin, "", &[rule("* * *")]), Ok(()));
 
-    // A name is less than all names.
+    // A rule for all names covers a rule for one name.
     let mut one = rule("v1 pods get");
     one.resource_names = vec!["web".to_owned()];
     assert_eq!(rbac::holds(&state, &dev, "default", &[one]), Ok(()));
@@ -303,7 +303,7 @@ fn each_namespace_has_a_service_account_and_the_cluster_its_roles() {
     let binding = object::key_of(Kind::ClusterRoleBinding, "", "cluster-admin");
     assert!(state.get(&binding).is_some());
 
-    // It comes again, as another one.
+    // A deleted default account is recreated with a new uid.
     let key = object::key(&first);
     let gone = proto::state::v1::operation::Operation::Delete(proto::state::v1::DeleteOp {
         key: Some(key),
@@ -314,7 +314,7 @@ fn each_namespace_has_a_service_account_and_the_cluster_its_roles() {
     let second = account(&state, "shop").unwrap();
     assert_ne!(object::meta(&first).uid, object::meta(&second).uid);
 
-    // Not in a namespace that goes: it would never be empty.
+    // It is not recreated in a terminating namespace, which would then never become empty.
     run(&mut state, 3, vec![delete("Namespace", "shop")]);
     settle(&mut state);
     assert!(state.get(&key_of_namespace("shop")).is_none());
@@ -370,7 +370,7 @@ fn a_reader_reads_no_secrets_and_an_editor_gives_no_rights() {
     assert!(may(&state, &admin, "create rolebindings default"));
     assert!(!may(&state, &admin, "create clusterrolebindings -"));
     assert!(!may(&state, &admin, "list nodes -"));
-    // An admin of a namespace can give the role on, and none of the cluster's.
+    // A namespace's admin can grant `admin`, but not `cluster-admin`.
     let rules = |name: &str| {
         let role = role_ref("ClusterRole", name).unwrap();
         rbac::rules_of(&state, "default", &role).unwrap().to_vec()
@@ -410,11 +410,11 @@ fn a_pod_needs_the_service_account_that_it_names() {
             "{message}"
         );
     }
-    // In one transaction in any order; and the one that every namespace has always.
+    // Within a transaction the order does not matter. The default account is always accepted.
     run(&mut state, 2, vec![named("robot"), account]);
     assert_eq!(get_pod(&state, "web").spec.unwrap().service_account_name, "robot");
     run(&mut state, 3, vec![delete("ServiceAccount", "robot")]);
-    // What is there already stays as it is.
+    // An existing pod is not checked again.
     run(&mut state, 4, vec![named("robot")]);
     run(&mut state, 5, vec![put(object::from(pod("other")))]);
     assert_eq!(
@@ -489,7 +489,7 @@ fn a_namespace_takes_its_service_accounts_and_roles_along() {
     assert!(state.get(&key_of_namespace("shop")).is_none());
 }
 
-/// A ClusterRole with this label.
+/// Builds a ClusterRole with this label.
 fn labelled(name: &str, label: &str, rules: &[&str]) -> Object {
     let mut role = cluster_role(name, rules);
     let labels = &mut object::meta_mut(&mut role).labels;
@@ -558,7 +558,7 @@ fn a_cluster_that_learns_of_aggregated_roles_keeps_what_people_added() {
     assert!(rules_in(&state, "admin").contains(&rule("v1 nodes get")));
     assert!(!rules_in(&state, "view").contains(&rule("v1 nodes get")));
 
-    // What is given to readers, editors and admins have too.
+    // Rules aggregated into `view` also reach `edit` and `admin`.
     let label = "rbac.authorization.k8s.io/aggregate-to-view";
     run(
         &mut state,
@@ -570,7 +570,7 @@ fn a_cluster_that_learns_of_aggregated_roles_keeps_what_people_added() {
         assert!(rules_in(&state, name).contains(&rule("batch jobs get")), "{name}");
     }
 
-    // A new cluster comes to the same roles.
+    // A new cluster gets the same roles.
     let mut new = cluster();
     raise(&mut new, SCHEMA_LEVEL);
     settle(&mut new);
@@ -587,7 +587,7 @@ fn a_cluster_that_learns_of_aggregated_roles_keeps_what_people_added() {
     assert_eq!(sorted(&new, "view"), sorted(&state, "view"));
     assert_eq!(sorted(&new, "edit").len() + 1, sorted(&state, "edit").len());
 
-    // Whose rules nobody selects any more is not given the same for ever.
+    // The reconciler converges even if the source role has lost its label.
     let mut part = object::from(read(&state, "system:aggregate-to-edit"));
     object::meta_mut(&mut part).labels.clear();
     run(&mut state, 4, vec![put(part), put(object::from(edit))]);

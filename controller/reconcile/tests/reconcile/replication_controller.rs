@@ -1,4 +1,4 @@
-//! ReplicationControllers do what ReplicaSets do.
+//! ReplicationControllers behave like ReplicaSets.
 
 use model::Kind;
 use model::object::{self, from, meta_mut};

@@ -1,4 +1,4 @@
-//! What nodes have besides cpu and memory, nodes that are short of something, and pods that are resized.
+//! Extended resources, huge pages, node pressure and in-place resize.
 
 use model::object::{self, from};
 use proto::state::v1::command::Kind as Body;
@@ -20,7 +20,7 @@ fn asking(name: &str, requests: &[(&str, &str)]) -> Pod {
     }
 }
 
-/// What the agent of a node with two processors says: of this level, with so much of something besides, and with these conditions true.
+/// Builds the status report of a node with two CPUs, this schema level, one more resource and these true conditions.
 fn says(node: &str, level: u32, besides: (&str, &str), conditions: &[&str]) -> proto::state::v1::Command {
     let amounts = [("cpu", "2"), ("memory", "4Gi"), besides];
     let mut command = node_status(1, node, &amounts);
@@ -59,7 +59,7 @@ impl Leader {
         self.rest();
     }
 
-    /// The node of a pod says that it knows this generation of it.
+    /// Reports a pod's status with this observed generation.
     fn reports(&mut self, pod: &str, generation: i32, conditions: &[&str]) {
         let mut status = PodStatus {
             observed_generation: generation,
@@ -104,7 +104,7 @@ fn huge_pages_are_given_out_once() {
     let mut leader = Leader::with_nodes(&["n1"]);
     leader.hear("n1", "0", &[]);
     leader.make(asking("a", &[(PAGES, "4Mi")]));
-    assert!(why(&leader.state, "a").starts_with("have no hugepages-2Mi (their kernels"));
+    assert!(why(&leader.state, "a").starts_with("have no hugepages-2Mi (reserve huge pages"));
     assert!(leader.apply(&says("n1", SCHEMA_LEVEL, (PAGES, "6144Ki"), &[])));
     leader.make(asking("b", &[(PAGES, "4Mi")]));
     assert_eq!(node_of(&leader.state, "a"), "n1");
@@ -187,7 +187,7 @@ fn pressure_keeps_no_pod_away_while_a_member_would_not_know_that() {
     }
 }
 
-/// A node with two processors, and on it pod a with so much of them.
+/// Creates a node with two CPUs, and on it a pod `a` with this CPU request.
 fn with_pod(cpu: &str) -> Leader {
     let mut leader = Leader::with_nodes(&["n1"]);
     leader.hear("n1", "0", &[]);
@@ -208,7 +208,7 @@ fn a_pod_that_shrinks_holds_its_room_until_its_node_has_done_it() {
     leader.make(asking("a", &[("cpu", "1")]));
     let mut shown = get_pod(&leader.state, "a");
     assert!(shown.spec.as_ref().unwrap().held_requests.is_empty());
-    // Neither another change of the pod nor a report of what it was gives the room back.
+    // Neither another change of the pod nor an incomplete resize releases the capacity.
     let labels = &mut shown.metadata.as_mut().unwrap().labels;
     labels.insert("a".to_owned(), "b".to_owned());
     leader.make(shown);
@@ -250,7 +250,7 @@ fn a_resize_keeps_to_its_class_its_node_and_the_bounds_of_its_namespace() {
         .as_mut()
         .unwrap();
     resources.limits = resources.requests.clone();
-    assert!(refusal(&state, guaranteed).ends_with("is Burstable, and would be Guaranteed"));
+    assert!(refusal(&state, guaranteed).ends_with("from Burstable to Guaranteed"));
     run(
         &mut state,
         3,
@@ -260,7 +260,7 @@ fn a_resize_keeps_to_its_class_its_node_and_the_bounds_of_its_namespace() {
     run(&mut state, 3, vec![put(from(bounds("usual", "1", "1500m")))]);
     has(&state, "1600m", "LimitRange");
     applied(&state.apply(&report(4, "a", "n1", running(true))));
-    has(&state, "500m", "has not taken it up yet");
+    has(&state, "500m", "has not started the pod yet");
     applied(&state.apply(&says("n1", 11, (GPU, "0"), &[])));
     has(&state, "500m", "upgrade it first");
 }

@@ -1,4 +1,4 @@
-//! A backup comes back: all of it or nothing, into an empty cluster, and nothing of the old machines.
+//! A restore is atomic, needs an empty cluster, and drops the data about the old machines.
 
 use model::Kind;
 use model::object::{from, meta};
@@ -16,7 +16,7 @@ use crate::support::*;
 
 mod reattach;
 
-/// The commands that restore these parts, the first at this time.
+/// Returns the commands that restore these parts.
 fn restoring(id: &str, now: i64, parts: &[Vec<u8>]) -> Vec<Command> {
     let mut commands: Vec<Command> = (0..)
         .zip(parts)
@@ -54,7 +54,7 @@ fn abandon(id: &str, now: i64) -> Command {
 }
 
 fn parts(state: &State) -> Vec<Vec<u8>> {
-    // Smaller than the encoder cuts them, at the ends of records.
+    // One part per record, which is smaller than the encoder's chunks.
     let bytes = bytes(&state.for_backup());
     let mut parts = Vec::new();
     let mut rest = &bytes[..];
@@ -68,7 +68,7 @@ fn parts(state: &State) -> Vec<Vec<u8>> {
     parts
 }
 
-/// Restores into a cluster, as members do that all get the same commands, one of them by a snapshot in between.
+/// Restores into two members. One of them is rebuilt from a snapshot before each command.
 #[track_caller]
 fn restored_into(mut target: State, source: &State) -> State {
     let mut late = target.clone();
@@ -76,7 +76,7 @@ fn restored_into(mut target: State, source: &State) -> State {
         late = State::decode(late.encode()).unwrap();
         let outcome = target.apply(&command);
         applied(&outcome);
-        assert!(outcome.changes.is_empty(), "watches begin anew");
+        assert!(outcome.changes.is_empty(), "watches must list again");
         assert_eq!(late.apply(&command), outcome);
         invariant::check(&target).unwrap();
     }
@@ -105,7 +105,7 @@ fn node(state: &State, name: &str) -> Node {
     }
 }
 
-/// With a Deployment that runs on two nodes, a pod of nobody, one that has ended and one that goes.
+/// Creates a cluster with a Deployment on two nodes, a bare pod, a finished pod and a terminating pod.
 fn old_cluster() -> Cluster {
     let mut old = Cluster::new(&["n1", "n2"]);
     let mut web = transaction(old.now, vec![put(from(deployment("web", 4, "web:1")))]);
@@ -166,7 +166,7 @@ fn no_pod_is_believed_to_run_before_its_node_has_joined() {
     let mut state = restored_into(new_cluster(), &old);
     assert!(
         state.get(&key("Pod", "goes")).is_none(),
-        "its node was asked to end it"
+        "a terminating pod is not restored"
     );
     for pod in of_kind(&state, Kind::Pod) {
         let Some(Pod { spec, status, .. }) = model::object::into(pod.clone()) else {
@@ -179,7 +179,7 @@ fn no_pod_is_believed_to_run_before_its_node_has_joined() {
         let version: u64 = meta(&pod).resource_version.parse().unwrap();
         assert!(version > old.revision() + REVISION_JUMP, "{name} has changed");
     }
-    // Of the old nodes nothing is heard: nothing is placed, and nothing is removed.
+    // While the old nodes are silent, nothing is scheduled or removed.
     let mut cluster = Cluster::new(&[]);
     cluster.state = state.clone();
     cluster.silence("n1");
@@ -204,7 +204,7 @@ fn no_pod_is_believed_to_run_before_its_node_has_joined() {
         "{}",
         ready.message
     );
-    // One joins under its name: all that runs goes there, and what has ended stays so.
+    // A node joins under its old name. All unfinished pods go there, and the finished pod stays finished.
     assert!(cluster.apply(&join(cluster.now, "n2")));
     let room = [("cpu", "8"), ("memory", "16Gi"), ("pods", "110")];
     assert!(cluster.apply(&node_status(cluster.now, "n2", &room)));
@@ -213,7 +213,7 @@ fn no_pod_is_believed_to_run_before_its_node_has_joined() {
     assert_eq!(cluster.spread()["n2"], 5);
     assert_eq!(cluster.spread()[""], 1);
     assert_eq!(get_pod(&cluster.state, "done").status.unwrap().phase, "Succeeded");
-    // Nodes themselves can be taken away.
+    // A node that has not joined can be deleted.
     run(&mut state, 9_000, vec![delete("Node", "n1")]);
 }
 
@@ -230,7 +230,7 @@ fn nodes_keep_what_people_set_and_have_ranges_of_the_new_cluster() {
     let mut cordoned = node(&old, "n3");
     cordoned.spec.as_mut().unwrap().unschedulable = true;
     run(&mut old, 1, vec![put(labelled), put(from(cordoned))]);
-    // In the new cluster two have joined, one under a name of before, and have the first two ranges.
+    // Two nodes have joined the new cluster, one under an old name, and have the first two pod CIDRs.
     let mut new = new_cluster();
     applied(&new.apply(&join(0, "n9")));
     applied(&new.apply(&join(0, "n3")));
@@ -289,7 +289,7 @@ fn tokens_and_answers_of_the_old_cluster_do_not_come_back_and_those_of_the_new_s
     }
     let mut new = new_cluster();
     applied(&new.apply(&token("new")));
-    // Whoever makes a backup by hand gets nothing by it either.
+    // A hand-made backup that contains them does not restore them either.
     let mut by_hand = new.clone();
     applied(&by_hand.apply(&restore("h", 1, 0, &bytes(&old))));
     let last = Restore {
@@ -319,7 +319,7 @@ fn a_cluster_that_has_something_is_left_alone() {
         assert!(message.contains("ConfigMap default/mine"), "{message}");
     }
     assert_eq!(bytes(&new), before);
-    // What the leader makes by itself, and nodes, are nothing.
+    // Default objects and nodes do not count as content.
     let mut own = Cluster::new(&["n1"]);
     own.settle(|_| {});
     assert!(own.state.occupied().is_none());
@@ -364,25 +364,25 @@ fn until_the_last_part_the_cluster_is_as_empty_as_before_and_what_was_put_aside_
         "a member that joins now gets the parts too"
     );
 
-    // Given up, also by somebody who was late.
+    // Only an abandon command with the right id drops the parts.
     let mut given_up = begun.clone();
     applied(&given_up.apply(&abandon("other", 2)));
     assert_eq!(bytes(&given_up), bytes(&begun));
     applied(&given_up.apply(&abandon("r", 2)));
     assert_eq!(bytes(&given_up), bytes(&before));
 
-    // Another one takes its place; the first finds out.
+    // A second attempt replaces the first, whose next part is rejected.
     let mut other = begun.clone();
     applied(&part(&mut other, "s", 2, 0));
     assert_eq!(refused(&part(&mut other, "r", 2, 3)).0, "Conflict");
     applied(&part(&mut other, "s", 2, 1));
 
-    // A part is missing, or comes twice.
+    // A part is skipped or repeated.
     assert_eq!(refused(&part(&mut begun, "r", 2, 4)).0, "Conflict");
     assert_eq!(refused(&part(&mut begun, "r", 2, 2)).0, "Conflict");
     applied(&part(&mut begun, "r", 2, 3));
 
-    // Nobody goes on with it for ten minutes.
+    // The attempt expires after ten minutes without a part.
     let tick = |now| command(now, Body::Status(Default::default()));
     applied(&begun.apply(&tick(600_002)));
     applied(&part(&mut begun.clone(), "r", 600_002, 4));
@@ -419,7 +419,7 @@ fn a_backup_that_is_damaged_or_cut_changes_nothing() {
         let (mut state, outcome) = tried(&parts);
         let (reason, message) = refused(&outcome);
         assert_eq!(reason, "Invalid");
-        assert!(message.starts_with("it is no whole backup"), "{message}");
+        assert!(message.starts_with("the backup is incomplete"), "{message}");
         applied(&state.apply(&abandon("r", 1)));
         assert_eq!(bytes(&state), bytes(&new_cluster()));
     }
@@ -427,7 +427,7 @@ fn a_backup_that_is_damaged_or_cut_changes_nothing() {
 
 #[test]
 fn a_state_that_never_was_is_refused() {
-    // An object whose namespace is not in it: every record can be read, and together they are no state.
+    // The backup has an object without its namespace: each record decodes, but the state is inconsistent.
     let mut old = cluster();
     run(&mut old, 1, vec![put(namespace("a"))]);
     let mut inside = config("c", "1");
@@ -443,7 +443,7 @@ fn a_state_that_never_was_is_refused() {
         .cloned()
         .collect();
     assert_eq!(bare.len(), whole.len() - 1);
-    // The end counts the records.
+    // The end marker has the number of records.
     let mut bare = bare;
     let end = bare.pop().unwrap();
     let at = end.len() - 1;
@@ -472,7 +472,7 @@ fn restores_without_an_id_or_with_a_senseless_one_are_refused() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever state there was: it comes back, the invariants hold, and nothing of it is newer than the jump.
+    /// Any state can be restored, keeps the invariants, and gets the revision jump.
     #[test]
     fn every_state_comes_back(commands in prop::collection::vec(any_command(), 1..60)) {
         let mut old = cluster();
@@ -529,7 +529,7 @@ fn a_backup_that_is_older_than_volumes_has_none_made_anew_and_none_removed() {
         vec![put(from(claim("db", "1Gi"))), put(from(having("a", &["db"])))],
     );
     assert_eq!(place(&mut source), [""; 0]);
-    // The backup is of before the node has made the volume and the pod has written to it, and of before another volume.
+    // The backup predates the provisioning of this volume, and the creation of another.
     assert!(!volumes(&source)[0].status.as_ref().unwrap().made);
     let mut target = cluster();
     raise(&mut target, state::SCHEMA_LEVEL);

@@ -1,4 +1,4 @@
-//! Certificates that are refused.
+//! Certificate revocations.
 
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, RaiseLevel, Revocation};
@@ -55,7 +55,7 @@ fn revocations_are_bounded_and_part_of_a_snapshot() {
     applied(&state.apply(&revoke(0, "user7", 6_000, 90_000)));
     let copy = State::decode(state.encode()).unwrap();
     assert_eq!(copy.revocations(), state.revocations());
-    // Room again.
+    // Expired revocations are dropped at the limit.
     applied(&state.apply(&revoke(90_000, "ann", 90_000, 180_000)));
     assert_eq!(known(&state), [("ann", 90)]);
 }

@@ -1,4 +1,4 @@
-//! What a Deployment and its revisions say of a rollout.
+//! The status and revisions of a Deployment during rollouts.
 
 use proto::v1::PodStatus;
 use proto::v1::object::Object as Any;
@@ -49,7 +49,7 @@ fn what_follows_a_failed_rollout_does_not_begin_as_failed() {
 #[test]
 fn each_revision_keeps_why_it_was_made() {
     let mut cluster = Cluster::new(&["n1"]);
-    // The last one is a rollback: nobody says anything new.
+    // The last one is a rollback, which leaves the annotation unchanged.
     for (image, cause) in [("web:1", "first"), ("web:2", "second"), ("web:1", "second")] {
         let mut object = model::object::from(deployment("web", 2, image));
         let annotations = &mut model::object::meta_mut(&mut object).annotations;
@@ -103,7 +103,7 @@ fn ready_pods_count_at_once_whatever_their_nodes_clock_says() {
         let mut cluster = Cluster::new(&["n1"]);
         cluster.put(object.clone());
         cluster.settle(|_| {});
-        // They become ready again, an hour from now.
+        // The pods become ready again, with a timestamp an hour ahead.
         let mut ahead = running(true);
         for condition in &mut ahead.conditions {
             condition.last_transition_time = Some(time(cluster.now + HOUR_MS));
@@ -150,7 +150,7 @@ fn a_template_in_another_notation_is_the_revision_that_there_was() {
         .iter()
         .find(|set| model::object::meta(set).uid == runs(&cluster))
         .unwrap();
-    // A version that compared texts made one for each notation; the one that runs is to run on.
+    // An older version created one ReplicaSet per notation. The exact match must be the current revision.
     let mut second = first.clone();
     let meta = model::object::meta_mut(&mut second);
     (meta.name, meta.uid) = ("web-second".to_owned(), uid("second"));

@@ -1,4 +1,4 @@
-//! The change to a new CA: its phases, and what it is to snapshots and backups.
+//! CA rotation: its phases, and its place in snapshots and backups.
 
 use proto::state::v1::ca_step::Step;
 use proto::state::v1::command::Kind as Body;
@@ -8,7 +8,7 @@ use state::{State, level};
 
 use crate::support::*;
 
-/// What a CA of this number is named by.
+/// Returns the hash that identifies test CA `number`.
 pub(crate) fn ca_id(number: u8) -> String {
     format!("{number:064x}")
 }
@@ -30,7 +30,7 @@ fn step(now: i64, step: Step) -> Command {
     command(now, Body::CaStep(CaStep { step: Some(step) }))
 }
 
-/// Phase and holders.
+/// Returns the phase and the members that have the key.
 fn shown(state: &State) -> (&str, &[u64]) {
     let rotation = state.ca_rotation().unwrap();
     (&rotation.phase, &rotation.members)
@@ -62,7 +62,7 @@ fn a_new_ca_spreads_signs_and_is_left_alone_in_this_order() {
     applied(&state.apply(&step(4000, Step::Hold(ca_holder(1, 4)))));
     assert_eq!(shown(&state), (ISSUING, &[1, 2, 3, 4][..]));
     assert_eq!(state.ca_rotation().unwrap().since, Some(time(3000)));
-    // Two old ones would have to be trusted.
+    // Another rotation now would need two old CAs to be trusted.
     assert_eq!(refused(&state.apply(&step(0, ca_begin(2, 1, 1)))).0, "Conflict");
     for _again in 0..2 {
         applied(&state.apply(&step(5000, Step::Finish(ca_id(1)))));
@@ -72,7 +72,7 @@ fn a_new_ca_spreads_signs_and_is_left_alone_in_this_order() {
         refused(&state.apply(&step(0, ca_begin(1, 1, 0)))).0,
         "AlreadyExists"
     );
-    // By a member that does not know yet which one the cluster has.
+    // This member still assumes the previous CA.
     assert_eq!(refused(&state.apply(&step(0, ca_begin(2, 1, 0)))).0, "Conflict");
     applied(&state.apply(&step(6000, ca_begin(2, 1, 1))));
     assert_eq!(shown(&state), (SPREADING, &[1][..]));

@@ -1,4 +1,4 @@
-//! Where pods go, and what is said when they go nowhere.
+//! Scheduling, and the reasons of unschedulable pods.
 
 use model::object::from;
 use proto::v1::object::Object as Any;
@@ -8,7 +8,7 @@ use state::{SCHEMA_LEVEL, State};
 
 use crate::support::*;
 
-/// Nodes that are ready, with CPU and memory.
+/// Creates ready nodes with this CPU and memory.
 fn nodes(nodes: &[(&str, &str, &str)]) -> State {
     let mut state = cluster();
     for (name, cpu, memory) in nodes {
@@ -34,7 +34,7 @@ fn change_node(state: &mut State, name: &str, change: impl Fn(&mut Node)) {
     run(state, 1, vec![put(object)]);
 }
 
-/// Places everything; the messages of what could not be.
+/// Schedules all pods. Returns the reasons of the unschedulable ones.
 fn place(state: &mut State, now: i64) -> Vec<String> {
     let (commands, unplaced) = placed(state, now);
     for command in commands {
@@ -193,7 +193,7 @@ fn labels_ports_and_names_are_respected() {
         [
             "0 of 2 nodes fit: 2 with host port 8080/TCP taken",
             "0 of 2 nodes fit: 2 without the label disk=tape",
-            "node n9, which the pod asks for, does not exist",
+            "node n9, which the pod requests, does not exist",
         ]
     );
     assert_eq!(
@@ -225,7 +225,7 @@ fn a_host_port_is_taken_on_its_address_alone() {
     let mut state = nodes(&[("n1", "4", "4Gi")]);
     run(&mut state, 1, vec![taking("a", here, "TCP")]);
     assert_eq!(place(&mut state, 2), [""; 0]);
-    // What members of the version before make of it.
+    // Below the schema level, a port is reserved on all addresses.
     let taken = ["0 of 1 nodes fit: 1 with host port 53/TCP taken"];
     assert_eq!(one(&mut state, "b", "10.0.0.2", "TCP"), taken);
     raise(&mut state, SCHEMA_LEVEL);

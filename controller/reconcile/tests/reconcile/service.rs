@@ -1,4 +1,4 @@
-//! What the cluster says of Services.
+//! The status of LoadBalancer Services, and port conflicts with pods.
 
 use model::object::{self, from};
 use proto::state::v1::command::Kind as Body;

@@ -1,5 +1,4 @@
-//! A whole cluster without a machine: the leader's loop over the state, agents that report after a while, nodes that fall
-//! silent and come back.
+//! A simulated cluster: the leader's loop, agents that report with a delay, and nodes that stop and resume their heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,24 +10,24 @@ use state::{State, invariant};
 
 use crate::support::*;
 
-/// How long a lease is where nothing else was said.
+/// The default lease length.
 pub(crate) const LEASE_MS: i64 = 6000;
-/// A step of the simulation.
+/// The simulated time per step.
 const STEP_MS: i64 = 500;
 
 pub(crate) struct Cluster {
     pub state: State,
     pub now: i64,
-    /// The leader's, which follows what happens.
+    /// The leader's reconciler, which observes every change.
     board: Board,
-    /// Nodes whose agent is silent, with the time of the last word.
+    /// Nodes without heartbeats, with the time of their last one.
     silent: BTreeMap<String, i64>,
-    /// Time from a pod's start to readiness, and from the word to its end.
+    /// The time that a pod takes to become ready, and to terminate.
     pub start_ms: i64,
     pub end_ms: i64,
-    /// Images whose pods never get ready.
+    /// Images whose pods never become ready.
     pub broken: BTreeSet<String>,
-    /// When agents first saw a pod, and when they saw it end.
+    /// When the agents first saw each pod, and when they saw its deletion.
     seen: BTreeMap<String, i64>,
     ending: BTreeMap<String, i64>,
 }
@@ -38,7 +37,7 @@ impl Cluster {
         Cluster::of(cluster(), nodes)
     }
 
-    /// Of a state without nodes.
+    /// Adds nodes to a state that has none.
     pub(crate) fn of(state: State, nodes: &[&str]) -> Cluster {
         let mut cluster = Cluster {
             board: Board::of(&state),
@@ -62,7 +61,7 @@ impl Cluster {
         cluster
     }
 
-    /// Whether it was carried out.
+    /// Applies a command and returns whether it was accepted.
     pub(crate) fn apply(&mut self, command: &Command) -> bool {
         let mut copy = self.state.clone();
         let outcome = self.state.apply(command);
@@ -106,25 +105,25 @@ impl Cluster {
         }
     }
 
-    /// One pass of the leader and of every agent. Whether anything happened.
+    /// Runs the leader and every agent once. Returns whether anything changed.
     pub(crate) fn step(&mut self) -> bool {
         self.now += STEP_MS;
         let before = self.state.revision();
         if self.board.revision() != self.state.revision() {
-            self.board = Board::of(&self.state); // a test has changed the state by itself
+            self.board = Board::of(&self.state); // a test has changed the state directly
         }
         self.board.hear(self.world());
         for batch in self.board.plan(&self.state, self.now) {
             self.propose(&batch);
         }
         for batch in self.board.place(&self.state, self.now) {
-            assert!(self.propose(&batch), "what was placed just now can be bound");
+            assert!(self.propose(&batch), "a fresh binding is accepted");
         }
         self.agents();
         self.state.revision() != before
     }
 
-    /// Every agent that is heard tells of its pods.
+    /// Lets every agent with heartbeats report its pods.
     pub(crate) fn agents(&mut self) {
         let names: Vec<String> = self
             .state
@@ -150,7 +149,7 @@ impl Cluster {
         applied
     }
 
-    /// What an agent says of one of its pods.
+    /// Reports the status of one pod.
     fn agent(&mut self, node: &str, pod: &Pod) {
         let metadata = pod.metadata.as_ref().unwrap();
         if metadata.deletion_timestamp.is_some() {
@@ -175,7 +174,7 @@ impl Cluster {
         ));
     }
 
-    /// Goes on until nothing happens for longer than anything waits.
+    /// Steps until nothing has changed for longer than any timer. `each` is called after every step.
     pub(crate) fn settle(&mut self, mut each: impl FnMut(&Cluster)) {
         let mut quiet = 0;
         for _ in 0..2000 {
@@ -186,10 +185,10 @@ impl Cluster {
                 return;
             }
         }
-        panic!("the cluster never rests");
+        panic!("the cluster never converges");
     }
 
-    /// Nothing happens, and nothing was overlooked: a leader that looks at everything finds nothing to do either.
+    /// Asserts that neither the incremental nor a full reconcile finds anything to do.
     fn rests(&self) {
         let mut board = self.board.clone();
         assert_eq!(board.next(&self.state, self.now), []);
@@ -207,7 +206,7 @@ impl Cluster {
         .collect()
     }
 
-    /// Pods that are not on their way out, and those of them that are ready.
+    /// Counts the pods that are not terminating, and the ready ones among them.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let pods = self.pods();
         let active = pods
@@ -222,7 +221,7 @@ impl Cluster {
         (active.clone().count(), active.filter(ready).count())
     }
 
-    /// How many pods each node has.
+    /// Counts the pods on each node.
     pub(crate) fn spread(&self) -> BTreeMap<String, usize> {
         let mut spread = BTreeMap::new();
         for pod in self.pods() {

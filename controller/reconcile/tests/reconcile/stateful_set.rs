@@ -1,4 +1,4 @@
-//! StatefulSets on a cluster: names that last, rollouts that can be mended, and nodes that are lost.
+//! StatefulSets in a simulated cluster: pod identity, rollouts and lost nodes.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,7 @@ fn each_pod_has_the_identity_of_its_ordinal() {
     let mut cluster = new_cluster(&["n1"]);
     let mut set = stateful_set("db", 2, "db:1");
     let spec = set.spec.as_mut().unwrap();
-    // The nodes here do not know of subdomains, so that nothing gets ready.
+    // The simulated agents are too old for subdomains, so no pod becomes ready.
     "peers".clone_into(&mut spec.service_name);
     "Parallel".clone_into(&mut spec.pod_management_policy);
     cluster.put(from(set));
@@ -135,7 +135,7 @@ fn the_highest_go_first_and_one_by_one() {
     cluster.put(from(stateful_set("db", 1, "db:1")));
     cluster.settle(|cluster| {
         let active = cluster.counts().0;
-        assert!(names(cluster).len() <= active + 1, "two go at a time");
+        assert!(names(cluster).len() <= active + 1, "two pods terminate at once");
         assert!(names(cluster).iter().any(|name| name == "db-0"));
     });
     assert_eq!(names(&cluster), ["db-0"]);
@@ -214,10 +214,10 @@ fn on_a_lost_node_a_pod_stays_until_it_can_not_run_there() {
         (cluster, node)
     };
     let (cluster, _) = fenced(true);
-    assert_eq!(cluster.counts(), (1, 1), "it has ended for certain, and moved");
+    assert_eq!(cluster.counts(), (1, 1), "the fenced pod was replaced");
     let (mut cluster, node) = fenced(false);
     assert_eq!(cluster.counts(), (1, 0));
-    // Neither a new template nor a deletion makes a second one.
+    // A new template does not create a second pod.
     let before = uids(&cluster);
     cluster.put(from(stateful_set("db", 1, "db:2")));
     cluster.settle(|_| {});
@@ -269,7 +269,7 @@ fn a_pod_that_ends_is_followed_whatever_it_says() {
     }
 }
 
-/// Numbers of the templates that are kept.
+/// Returns the numbers of the retained revisions.
 fn revisions(cluster: &Cluster) -> Vec<i32> {
     let all = cluster.state.list(model::Kind::ControllerRevision, None, None);
     let all = all.filter_map(model::object::into::<proto::v1::ControllerRevision>);

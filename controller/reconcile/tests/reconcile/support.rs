@@ -1,4 +1,4 @@
-//! Objects and commands as tests write them.
+//! Builders for test objects and commands, and helpers that apply them.
 
 use std::collections::BTreeMap;
 
@@ -86,14 +86,14 @@ pub(crate) fn settings() -> ClusterSettings {
     }
 }
 
-/// A cluster with its settings and the namespace default.
+/// Creates a state with settings and the `default` namespace.
 pub(crate) fn cluster() -> State {
     let mut state = State::new();
     applied(&state.apply(&command(0, Body::Settings(settings()))));
     state
 }
 
-/// A uid that looks like one, from a name.
+/// Derives a readable uid from a name.
 pub(crate) fn uid(name: &str) -> String {
     format!("uid-{name}")
 }
@@ -107,7 +107,7 @@ pub(crate) fn meta(name: &str) -> ObjectMeta {
     }
 }
 
-/// Of an object that is called as another one.
+/// Builds metadata with a distinct uid, for an object that has the same name as another.
 pub(crate) fn beside(name: &str) -> ObjectMeta {
     ObjectMeta {
         uid: uid(&format!("{name}-too")),
@@ -190,7 +190,7 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
     }
 }
 
-/// A Job with this spec; of a template that it lacks there is one.
+/// Builds a Job with this spec, and a default template if the spec has none.
 pub(crate) fn job(name: &str, spec: JobSpec) -> Job {
     let template = || {
         PodTemplateSpec::from(PodTemplate {
@@ -209,7 +209,7 @@ pub(crate) fn job(name: &str, spec: JobSpec) -> Job {
     }
 }
 
-/// Of the same pods as a Deployment.
+/// Builds a StatefulSet with the same pods as [`deployment`].
 pub(crate) fn stateful_set(name: &str, replicas: i32, image: &str) -> StatefulSet {
     let spec = deployment(name, replicas, image).spec.unwrap();
     StatefulSet {
@@ -330,7 +330,7 @@ pub(crate) fn applied(outcome: &Outcome) {
     assert!(outcome.applied(), "{:?}", outcome.reply);
 }
 
-/// The reason and text of a refusal.
+/// Asserts that a command was rejected, and returns the reason and the message.
 #[track_caller]
 pub(crate) fn refused(outcome: &Outcome) -> (String, String) {
     assert!(outcome.changes.is_empty(), "a refused command changes nothing");
@@ -340,7 +340,7 @@ pub(crate) fn refused(outcome: &Outcome) -> (String, String) {
     }
 }
 
-/// Applies operations that are to succeed.
+/// Applies operations that must succeed.
 #[track_caller]
 pub(crate) fn run(state: &mut State, now: i64, operations: Vec<Op>) -> Outcome {
     let outcome = state.apply(&transaction(now, operations));
@@ -363,7 +363,7 @@ pub(crate) fn get_pod(state: &State, name: &str) -> Pod {
     }
 }
 
-/// A cluster with a node n1 that has room, and a pod bound to it.
+/// Creates a cluster with a node n1 and a pod bound to it.
 pub(crate) fn cluster_with_bound_pod(name: &str) -> State {
     let mut state = cluster();
     applied(&state.apply(&join(0, "n1")));
@@ -376,7 +376,7 @@ pub(crate) fn bytes(state: &State) -> Vec<u8> {
     state.encode().flatten().collect()
 }
 
-/// As the leader does once it hears the node's agent.
+/// Marks a node ready, as the leader does after a heartbeat.
 pub(crate) fn make_ready(state: &mut State, name: &str) {
     let ready = Node {
         metadata: Some(ObjectMeta {
@@ -396,12 +396,12 @@ pub(crate) fn make_ready(state: &mut State, name: &str) {
     run(state, 0, vec![Op::SetStatus(Box::new(set))]);
 }
 
-/// Every member knows that much from now on.
+/// Raises the cluster's schema level.
 pub(crate) fn raise(state: &mut State, level: u32) {
     applied(&state.apply(&command(1, Body::RaiseLevel(RaiseLevel { level }))));
 }
 
-/// What the loops say of everything that there is.
+/// Returns the commands of a full reconcile.
 pub(crate) fn planned(state: &State, now: i64, world: &World) -> Vec<Command> {
     let mut board = Board::of(state);
     board.hear(world.clone());
@@ -409,7 +409,7 @@ pub(crate) fn planned(state: &State, now: i64, world: &World) -> Vec<Command> {
     batches.map(|batch| batch.command).collect()
 }
 
-/// Where all pods go that wait; and why each of the others goes nowhere.
+/// Returns the commands of a full scheduling turn, and the reasons of the unschedulable pods.
 pub(crate) fn placed(state: &State, now: i64) -> (Vec<Command>, Vec<String>) {
     let mut board = Board::of(state);
     let batches = board.place(state, now).into_iter();
@@ -417,7 +417,7 @@ pub(crate) fn placed(state: &State, now: i64) -> (Vec<Command>, Vec<String>) {
     (commands, board.unplaced().map(str::to_owned).collect())
 }
 
-/// Carries out what the loops say until they say nothing.
+/// Runs the reconcilers until they produce no step.
 pub(crate) fn settle(state: &mut State) {
     for _ in 0..50 {
         let commands = planned(state, 100_000, &World::default());
@@ -429,10 +429,10 @@ pub(crate) fn settle(state: &mut State) {
             invariant::check(state).unwrap();
         }
     }
-    panic!("the loops never rest");
+    panic!("the reconcilers never converge");
 }
 
-/// A ConfigMap that belongs to another one.
+/// Builds a ConfigMap that another ConfigMap owns.
 pub(crate) fn owned(name: &str, owner: &str) -> Object {
     let mut object = config(name, "1");
     model::object::meta_mut(&mut object).owner_references = vec![OwnerReference {

@@ -1,4 +1,4 @@
-//! Taints of nodes: which pods come, stay and go.
+//! Taints and tolerations, for scheduling and for eviction.
 
 use model::object::{self, from};
 use model::{Kind, taint};
@@ -20,7 +20,7 @@ pub(crate) fn toleration(key: &str, effect: &str, seconds: Option<i32>) -> Toler
 }
 
 impl Leader {
-    /// Gives a node this one taint, or none.
+    /// Replaces a node's taints with this one, or with none.
     pub(crate) fn taint(&mut self, node: &str, taint: Option<Taint>) {
         let Some(mut object) = self.state.get(&key("Node", node)) else {
             return;
@@ -38,7 +38,7 @@ impl Leader {
         assert!(self.run(vec![put(from(object))]));
     }
 
-    /// The nodes of the pods whose names begin so, without those that are to go.
+    /// Returns the nodes of the pods with this name prefix that are not terminating.
     fn places(&self, prefix: &str) -> Vec<String> {
         let pods = self.state.list(Kind::Pod, None, None);
         let pods = pods.filter_map(object::into::<Pod>).filter(|pod| {
@@ -99,7 +99,7 @@ fn a_toleration_counts_from_when_a_pod_gets_it() {
     while leader.turn() {}
     assert!(
         !leader.places("web").contains(&"n1".to_owned()),
-        "its patience is over"
+        "its tolerationSeconds have passed"
     );
 }
 
@@ -128,7 +128,7 @@ fn no_execute_ends_pods_once_their_patience_is_over() {
     while leader.turn() {}
     assert_eq!(leader.places("web"), [""], "the next one waits");
     assert_eq!(leader.places("short"), ["n1"]);
-    // A put of the same taint changes nothing of its time.
+    // Writing the same taint again keeps its `timeAdded`.
     leader.now += 20_000;
     leader.taint("n1", Some(taint::own("gpu", taint::NO_EXECUTE)));
     while leader.turn() {}

@@ -93,7 +93,7 @@ fn a_token_without_a_hash_or_role_is_refused() {
     }
 }
 
-/// A machine joins as this node, in one step with the use of its token.
+/// Builds the command with which a machine uses a token and joins as this node.
 fn joining(id: &str, name: &str, machine: u8) -> Command {
     let metadata = ObjectMeta {
         name: name.to_owned(),
@@ -117,7 +117,7 @@ fn joining(id: &str, name: &str, machine: u8) -> Command {
     )
 }
 
-/// With tokens of one use each, for any name.
+/// Creates a cluster with single-use tokens for any name.
 fn with_tokens(ids: &[&str]) -> State {
     let mut state = cluster();
     raise(&mut state, SCHEMA_LEVEL);
@@ -137,7 +137,7 @@ fn the_machine_that_used_a_token_may_use_it_again_and_nobody_else() {
     assert_eq!(level::of(&joining("t", "n1", 1)), 7);
     applied(&state.apply(&joining("t", "n1", 1)));
     assert_eq!(state.token("t").unwrap().uses_left, 0);
-    // The answer was lost.
+    // A retry after a lost reply.
     applied(&state.apply(&joining("t", "n1", 1)));
     assert_eq!(state.nodes().count(), 1);
     for (name, machine) in [("n1", 2), ("n2", 1)] {
@@ -147,7 +147,7 @@ fn the_machine_that_used_a_token_may_use_it_again_and_nobody_else() {
             ("Forbidden", "the token has been used")
         );
     }
-    // Whoever finds the name taken has not used the token.
+    // A join that is rejected for its name does not use up the token.
     assert_eq!(refused(&state.apply(&joining("u", "n1", 2))).0, "AlreadyExists");
     applied(&state.apply(&joining("u", "n2", 2)));
 }

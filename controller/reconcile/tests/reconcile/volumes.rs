@@ -1,4 +1,4 @@
-//! Claims get their volumes with their first pod, and keep pods on the volumes' nodes.
+//! PersistentVolumeClaims are bound with their first pod, and keep later pods on the volume's node.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use state::{SCHEMA_LEVEL, State};
 
 use crate::support::*;
 
-/// A node whose agent is of this version.
+/// Builds the status report of an agent at the current schema level.
 pub(crate) fn node_says(now: i64, name: &str, change: impl FnOnce(&mut NodeStatus)) -> Command {
     let mut command = node_status(now, name, &[("cpu", "4"), ("memory", "4Gi")]);
     let Some(Body::Status(StatusBatch { nodes, .. })) = &mut command.kind else {
@@ -87,7 +87,7 @@ pub(crate) fn having(name: &str, claims: &[&str]) -> Pod {
     pod
 }
 
-/// Places everything; the messages of what could not be.
+/// Schedules all pods. Returns the reasons of the unschedulable ones.
 pub(crate) fn place(state: &mut State) -> Vec<String> {
     for _ in 0..10 {
         let (commands, unplaced) = placed(state, 100_000);
@@ -100,7 +100,7 @@ pub(crate) fn place(state: &mut State) -> Vec<String> {
             return unplaced;
         }
     }
-    panic!("it never rests");
+    panic!("scheduling never converges");
 }
 
 fn node_of(state: &State, name: &str) -> String {
@@ -155,7 +155,7 @@ fn all_pods_of_a_claim_go_to_the_node_of_the_first() {
         assert_eq!(node_of(&state, name), home);
     }
     assert_eq!(volumes(&state).len(), 1);
-    // Whoever decided did not know of it.
+    // A binding that ignores the volume's node is rejected.
     run(&mut state, 1, vec![put(from(having("e", &["db"])))]);
     let other = if home == "n1" { "n2" } else { "n1" };
     let (reason, message) = refused(&state.apply(&transaction(2, vec![bind("e", other)])));
@@ -164,7 +164,7 @@ fn all_pods_of_a_claim_go_to_the_node_of_the_first() {
         message.ends_with(&format!("pvc/db: its data are on {home}")),
         "{message}"
     );
-    // As the node hears of it.
+    // The pod as its node receives it.
     let told = state.with_volumes(get_pod(&state, "a"));
     let Some(Source::PersistentVolumeClaim(source)) = &told.spec.unwrap().volumes[0].source else {
         panic!("no claim");
@@ -201,7 +201,7 @@ fn a_pod_brings_claims_of_its_own_and_they_go_with_it() {
     assert!(state.contains(&key("PersistentVolumeClaim", "a-work")));
     let first = volume_of(&state, "a");
 
-    // Another pod of its name finds nothing of the first, however soon it comes.
+    // A new pod of the same name gets a fresh volume, however soon it is created.
     run(&mut state, 2, vec![delete("Pod", "a")]);
     applied(&state.apply(&gone(2, "first", "n1")));
     run(&mut state, 3, vec![bringing("a", "second")]);
@@ -212,7 +212,7 @@ fn a_pod_brings_claims_of_its_own_and_they_go_with_it() {
     settle(&mut state);
     assert!(!state.contains(&key("PersistentVolumeClaim", "a-work")));
 
-    // What was there before is not the pod's.
+    // The pod does not use an existing claim of that name.
     run(
         &mut state,
         5,
@@ -220,7 +220,7 @@ fn a_pod_brings_claims_of_its_own_and_they_go_with_it() {
     );
     let waits = place(&mut state);
     assert!(
-        waits[0].starts_with("pvc/b-work: it was there before the pod"),
+        waits[0].starts_with("pvc/b-work: it is not owned by the pod"),
         "{waits:?}"
     );
 }
@@ -266,7 +266,7 @@ fn a_deleted_claim_waits_for_its_pods_and_its_volume_for_the_node() {
         uid: String::new(),
     });
     refused(&state.apply(&transaction(2, vec![early])));
-    // A node that lists nothing, or says it is gone unasked, changes nothing.
+    // A report of an unrequested removal changes nothing.
     applied(&state.apply(&says("n1", &uid_of_volume, true)));
     assert_eq!(
         (phase(&volumes(&state)[0]), removals(&state)),
@@ -280,7 +280,7 @@ fn a_deleted_claim_waits_for_its_pods_and_its_volume_for_the_node() {
         (phase(&volumes(&state)[0]), removals(&state)),
         (("Released", true), 1)
     );
-    // A claim of the same name has nothing to do with it.
+    // A new claim of the same name gets a new volume.
     let mut again = claim("db", "1Gi");
     again.metadata.as_mut().unwrap().uid = uid("second");
     run(
@@ -326,7 +326,7 @@ fn retained_data_stay_and_are_another_claims_once_nobody_is_named() {
         vec![put(from(second)), put(from(having("b", &["new"])))],
     );
     let told = place(&mut state);
-    assert!(told[0].contains("is kept for another claim"), "{told:?}");
+    assert!(told[0].contains("is reserved for another claim"), "{told:?}");
     volume.spec.as_mut().unwrap().claim_ref = None;
     run(&mut state, 5, vec![put(from(volume))]);
     assert_eq!(place(&mut state), [""; 0]);
@@ -356,7 +356,7 @@ fn a_volume_was_made_once_its_node_says_so_and_a_lost_node_is_waited_for() {
     assert!(told(&state) > before, "the agent waits for that");
     applied(&state.apply(&node_says(9, &home, |_| {})));
     assert!(is_made(&state), "a node that does not list it has lost it");
-    // The node is deleted: its data may come back.
+    // The volume stays after its node is deleted, because the node may join again.
     let delete_pod = Op::Delete(DeleteOp {
         key: Some(key("Pod", "a")),
         grace_period_seconds: Some(0),
@@ -365,7 +365,7 @@ fn a_volume_was_made_once_its_node_says_so_and_a_lost_node_is_waited_for() {
     run(&mut state, 5, vec![delete_pod, delete("Node", &home)]);
     run(&mut state, 6, vec![put(from(having("b", &["db"])))]);
     let told = place(&mut state);
-    assert!(told[0].contains("no node of the cluster any more"), "{told:?}");
+    assert!(told[0].contains("no longer a node of the cluster"), "{told:?}");
     assert_eq!(volumes(&state).len(), 1);
 }
 
@@ -452,7 +452,7 @@ fn a_claim_takes_the_smallest_written_volume_that_fits_and_its_data_are_never_re
             volumes_of("fits", "manual", "10Gi"),
         ],
     );
-    // Before any pod: nobody chooses a node for it.
+    // The claim is bound without a pod, because no node has to be chosen.
     settle(&mut state);
     let bound: PersistentVolumeClaim = object::into(get(&state, "PersistentVolumeClaim", "db")).unwrap();
     assert_eq!(bound.spec.unwrap().volume_name, "fits");
@@ -545,7 +545,7 @@ fn a_claim_for_one_pod_has_one_and_a_claim_that_waits_for_none_gets_its_volume_a
     run(&mut state, 3, vec![put(from(having("b", &["db"])))]);
     assert_eq!(
         place(&mut state),
-        ["pvc/db: pod/a has it, and it is for one pod (ReadWriteOncePod)"]
+        ["pvc/db: pod/a uses it, and it is for one pod (ReadWriteOncePod)"]
     );
     run(&mut state, 4, vec![delete("Pod", "a")]);
     applied(&state.apply(&gone(5, "a", "n1")));

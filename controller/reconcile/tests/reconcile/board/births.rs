@@ -1,4 +1,4 @@
-//! Pods that are made with their node. Each node has room for two of them.
+//! Pods that are scheduled at creation. Each node fits two of them.
 
 use model::Kind;
 use model::object::{self, from};
@@ -17,7 +17,7 @@ fn spec(class: &str) -> PodSpec {
     }
 }
 
-/// What makes all its pods in the next turn.
+/// Builds a Job that creates all its pods in the next turn.
 fn work(name: &str, count: i32, pods: PodSpec) -> Op {
     let size = JobSpec {
         parallelism: Some(count),
@@ -36,7 +36,7 @@ fn resting(level: u32, nodes: &[&str]) -> Leader {
     leader
 }
 
-/// Of the pods whose names begin so; empty for one that waits.
+/// Returns the nodes of the pods with this name prefix; empty for an unscheduled pod.
 fn nodes(leader: &Leader, name: &str) -> Vec<String> {
     let pods = leader.state.list(Kind::Pod, None, None);
     let pods = pods.filter(|pod| object::meta(pod).name.starts_with(name));

@@ -1,8 +1,8 @@
-//! What may happen to a cluster, at random.
+//! Random events in a cluster, for property tests.
 
 use super::*;
 
-/// What happens to a cluster.
+/// One event.
 #[derive(Clone, Debug)]
 pub(super) enum Incident {
     Deploy {
@@ -25,7 +25,7 @@ pub(super) enum Incident {
         shape: usize,
     },
     DeleteJob(usize),
-    /// A StatefulSet, with this many of its pods left as they are.
+    /// A StatefulSet with a rolling update partition.
     Set {
         replicas: i32,
         image: usize,
@@ -34,7 +34,7 @@ pub(super) enum Incident {
     },
     DeleteSet(&'static str),
     Controller(i32),
-    /// An agent says something of a pod.
+    /// An agent reports a pod's status.
     Report {
         pod: usize,
         phase: &'static str,
@@ -42,27 +42,27 @@ pub(super) enum Incident {
     },
     DeletePod(usize),
     Evict(usize),
-    /// Of one app, or of all pods.
+    /// A PodDisruptionBudget for one app, or for all pods.
     Budget {
         app: usize,
         bound: Bound,
     },
     DeleteBudget,
-    /// So many pods at most, and so much of a CPU.
+    /// A ResourceQuota for pods and CPU.
     Quota {
         pods: usize,
         cpu: usize,
     },
     DeleteQuota,
-    /// What each container may have of a CPU; none: no bounds.
+    /// A LimitRange with this maximum CPU per container; `None` deletes it.
     Bounds(Option<usize>),
-    /// Takes a pod out of its set, or puts it back.
+    /// Relabels a pod out of its ReplicaSet, or back into it.
     Label {
         pod: usize,
         app: usize,
     },
     Bare(usize),
-    /// A pod on every node, or on each with a label, in one of several ways.
+    /// A DaemonSet in one of several variants.
     Daemon {
         image: usize,
         shape: usize,
@@ -84,7 +84,7 @@ pub(super) enum Incident {
         node: usize,
         cpu: usize,
     },
-    /// A node has some of the images, of so many MiB.
+    /// A node reports these images, with their sizes in MiB.
     Images {
         node: usize,
         images: Vec<(&'static str, i64)>,
@@ -96,7 +96,7 @@ pub(super) enum Incident {
     Namespace {
         deleted: bool,
     },
-    /// The priority class that some deployments name.
+    /// Creates or deletes the PriorityClass that some Deployments use.
     Class {
         deleted: bool,
     },
@@ -168,9 +168,8 @@ pub(super) fn any_incident() -> impl Strategy<Value = Incident> {
     ]
 }
 
-/// Of twelve sorts: plain, one that takes much room, one with a port of its node, one whose pods have to be ready for a while,
-/// one whose pods must not run twice, one that goes first, one that bears for a while what others flee; and those that look at the pods
-/// that are there.
+/// Builds one of twelve Deployment variants: plain, large requests, a host port, `minReadySeconds`, at-most-once, high priority, timed
+/// tolerations, and five with inter-pod constraints.
 pub(super) fn deployment_of(name: &str, replicas: i32, image: usize, shape: usize) -> Deployment {
     let mut deployment = deployment(name, replicas, &format!("web:{image}"));
     let spec = deployment.spec.as_mut().unwrap();
@@ -220,8 +219,8 @@ pub(super) fn deployment_of(name: &str, replicas: i32, image: usize, shape: usiz
     }
 }
 
-/// Of nine sorts: plain, a queue, one that is suspended, one with a time, one that goes by itself, one that is tried again in its
-/// place, one with parts, one whose parts are tried one by one, one that follows what has ended.
+/// Builds one of nine Job variants: plain, work queue, suspended, deadline, TTL, `OnFailure`, Indexed, per-index backoff, and
+/// `podReplacementPolicy: Failed`.
 pub(super) fn job_of(name: &str, parallelism: i32, shape: usize) -> Job {
     let mut job = job(
         name,
@@ -359,7 +358,7 @@ impl Leader {
             }
             Incident::Quota { pods, cpu } => {
                 let hard = [("pods", pods.to_string()), ("requests.cpu", cpu.to_string())];
-                // The second asks each pod to say what it needs.
+                // A CPU quota requires each pod to specify a request.
                 let hard = &hard[..if *cpu == 0 { 1 } else { 2 }];
                 self.run(vec![put(from(quota("quota", hard)))]);
             }
