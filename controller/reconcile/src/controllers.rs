@@ -3,11 +3,13 @@
 //! state produces no step.
 //!
 //! **To add a reconciler**, with DaemonSets as the example:
-//! 1. Write `controllers/daemon_set.rs` with `pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult`. The object may be deleted.
+//! 1. Write `controllers/daemon_set.rs` with `pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult`.
+//!    The object may be deleted.
 //! 2. Add it to [`LOOPS`]. It then runs when the object, one of its dependents or the counts of its pods change.
 //! 3. Count pods with [`View::classes`], whose cost does not depend on the number of pods.
 //! 4. Set [`Look::again`] for timers, and add other triggers to `cache/triggers.rs`.
-//! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps (`incremental/incident.rs`).
+//! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps
+//!    (`incremental/random_events.rs`).
 
 mod budget;
 mod cron_job;
