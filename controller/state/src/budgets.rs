@@ -14,8 +14,8 @@ use proto::state::v1::Key;
 use proto::v1::int_or_string::Value;
 use proto::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 
+use crate::int_or_percent::share;
 use crate::key::ObjectKey;
-use crate::loops::share;
 use crate::record::{PodRecord, Record, controller};
 use crate::store::State;
 
@@ -185,7 +185,11 @@ pub struct Kept {
 impl std::fmt::Display for Kept {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = Kind::PodDisruptionBudget.singular();
-        write!(f, "{kind}/{} keeps it: {}", self.budget.name, self.reason)
+        write!(
+            f,
+            "{kind}/{} blocks the eviction: {}",
+            self.budget.name, self.reason
+        )
     }
 }
 
@@ -265,7 +269,7 @@ impl State {
     }
 
     /// Returns, for pods that would be evicted together in this order, whether a budget blocks each.
-    pub(crate) fn kept_of(&self, pods: &[(&ObjectKey, &Arc<PodRecord>)]) -> Vec<bool> {
+    pub fn kept_of(&self, pods: &[(&ObjectKey, &Arc<PodRecord>)]) -> Vec<bool> {
         let budgets = &self.indices.budgets;
         if budgets.sums.is_empty() {
             return vec![false; pods.len()];
@@ -331,18 +335,18 @@ fn reason(spec: &PodDisruptionBudgetSpec, standing: Standing, is_ready: bool) ->
     } = standing;
     let mut text = format!("{healthy} of {replicas} pods are ready, and {desired} have to be ({field})");
     if standing.is_never_met() {
-        text.push_str(", so it never lets one go");
+        text.push_str(", so it never allows an eviction");
     }
     if !is_ready {
         text.push_str(
-            "; the pod is not ready itself: unhealthyPodEvictionPolicy: AlwaysAllow lets such pods go",
+            "; the pod is not ready itself: unhealthyPodEvictionPolicy: AlwaysAllow allows evicting such pods",
         );
     }
     text
 }
 
 /// Whether budgets read the desired replicas from objects of this kind.
-pub(crate) fn is_counted_by(kind: Kind) -> bool {
+pub fn is_counted_by(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::Deployment

@@ -61,14 +61,21 @@ pub struct Change {
 }
 
 /// The old and new value of a change; `None` where the object does not exist.
-pub(crate) enum Sides<'a> {
+pub enum Sides<'a> {
+    /// A pod, in its compact form.
     Pod {
+        /// The pod's key.
         key: &'a ObjectKey,
+        /// The old value.
         before: Option<&'a PodRecord>,
+        /// The new value.
         after: Option<&'a PodRecord>,
     },
+    /// An object of any other kind.
     Whole {
+        /// The old value.
         before: Option<&'a Object>,
+        /// The new value.
         after: Option<&'a Object>,
     },
 }
@@ -197,7 +204,7 @@ impl Change {
     }
 
     /// Returns the old and new value in their stored form.
-    pub(crate) fn sides(&self) -> Sides<'_> {
+    pub fn sides(&self) -> Sides<'_> {
         let (before, after) = match self.happened {
             Happened::Deleted => (Some(&self.object), None),
             Happened::Added | Happened::Modified => (self.before.as_ref(), Some(&self.object)),

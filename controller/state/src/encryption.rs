@@ -1,8 +1,7 @@
-//! How far the cluster is with encrypting what pods send to other nodes.
+//! The progress of enabling encryption for pod traffic between nodes.
 //!
-//! The namespace `kube-system` is asked for it by an annotation, and says by conditions how far it is. `loops/encryption.rs` takes one
-//! step after the other, each once all nodes have done the one before, so that no packet is lost on the way there, nor on the way
-//! back.
+//! An annotation on the `kube-system` namespace requests encryption, and the namespace's conditions report the progress. The encryption
+//! controller advances one phase at a time, after all nodes have completed the previous one, so enabling or disabling it loses no packet.
 
 use model::encryption::NAMESPACE;
 use proto::v1::{Condition, Node, NodeSystemInfo};
@@ -11,32 +10,33 @@ use crate::conditions;
 use crate::level::{ENCRYPTION, of_node};
 use crate::store::State;
 
-/// The condition that says how far it is: its reason.
-pub(crate) const ENCRYPTED: &str = "PodTrafficEncrypted";
-/// The condition that says which keys are in use.
-pub(crate) const KEYS: &str = "PodTrafficKeys";
-/// Keys of a node: one to send with, and the next one.
-pub(crate) const KEYS_OF_NODE: u32 = 2;
+/// The condition whose reason is the current phase.
+pub const ENCRYPTED: &str = "PodTrafficEncrypted";
+/// The condition whose reason names the keys in use.
+pub const KEYS: &str = "PodTrafficKeys";
+/// The number of keys per node: the current one and the next one.
+pub const KEYS_OF_NODE: u32 = 2;
 
-/// What nodes do.
+/// How nodes send and accept pod traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
-    /// They send as their agents are set to.
+pub enum Phase {
+    /// Nodes send as their agents are configured.
     #[default]
     Plain,
-    /// The same, but they have keys and know those of the others.
+    /// Like `Plain`, but nodes have keys and know each other's.
     Prepared,
-    /// They send encrypted, and take what comes in either way.
+    /// Nodes send encrypted traffic and accept both kinds.
     Switching,
-    /// They take nothing else.
+    /// Nodes accept only encrypted traffic.
     Closed,
 }
 
 impl Phase {
-    pub(crate) const ALL: [Self; 4] = [Self::Plain, Self::Prepared, Self::Switching, Self::Closed];
+    /// All phases, in order.
+    pub const ALL: [Self; 4] = [Self::Plain, Self::Prepared, Self::Switching, Self::Closed];
 
-    /// The reason of the condition.
-    pub(crate) fn word(self) -> &'static str {
+    /// Returns the condition's reason for this phase.
+    pub fn word(self) -> &'static str {
         match self {
             Self::Plain => "Waiting",
             Self::Prepared => "Preparing",
@@ -46,16 +46,18 @@ impl Phase {
     }
 }
 
-/// What the conditions say.
+/// The encryption status, parsed from the conditions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
-    pub(crate) phase: Phase,
-    /// Which of its keys a node sends with.
-    pub(crate) key: u32,
+pub struct Standing {
+    /// The current phase.
+    pub phase: Phase,
+    /// The index of the key with which nodes send.
+    pub key: u32,
 }
 
 impl Standing {
-    pub(crate) fn of(conditions: &[Condition]) -> Self {
+    /// Parses the conditions of the `kube-system` namespace.
+    pub fn of(conditions: &[Condition]) -> Self {
         let reason = |name| conditions::get(conditions, name).map(|condition| condition.reason.as_str());
         let phase = reason(ENCRYPTED);
         let phase = Phase::ALL.into_iter().find(|known| phase == Some(known.word()));
@@ -66,8 +68,8 @@ impl Standing {
     }
 }
 
-/// The reason of the condition that says which keys are in use.
-pub(crate) fn key_word(key: u32) -> &'static str {
+/// Returns the reason of the [`KEYS`] condition for a key index.
+pub fn key_word(key: u32) -> &'static str {
     match key {
         0 => "First",
         _ => "Second",
@@ -81,13 +83,13 @@ impl State {
     }
 }
 
-/// What a node said of itself; none before its agent has spoken.
-pub(crate) fn info(node: &Node) -> Option<&NodeSystemInfo> {
+/// Returns the node's system info; `None` before its agent's first report.
+pub fn info(node: &Node) -> Option<&NodeSystemInfo> {
     let info = node.status.as_ref()?.node_info.as_ref()?;
     (!info.agent_version.is_empty()).then_some(info)
 }
 
 /// Whether a node is able to encrypt.
-pub(crate) fn is_able(node: &Node) -> bool {
+pub fn is_able(node: &Node) -> bool {
     of_node(node) >= ENCRYPTION && info(node).is_some_and(|info| info.wireguard)
 }

@@ -22,8 +22,9 @@ const HEAD_BYTES: usize = 37;
 /// Keys are compared constantly, and following a pointer in each comparison would miss the cache. So most keys are entirely inline, and
 /// are built, copied and compared as a few integers.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ObjectKey {
-    pub(crate) kind: Kind,
+pub struct ObjectKey {
+    /// The object's kind.
+    pub kind: Kind,
     /// The first bytes of the string, padded with zeros.
     head: [u8; HEAD_BYTES],
     /// The length of an inline string; `split` is that of its namespace.
@@ -63,13 +64,15 @@ impl Ord for ObjectKey {
 }
 
 impl PartialOrd for ObjectKey {
+    #[inline]
     fn partial_cmp(&self, other: &ObjectKey) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
 impl ObjectKey {
-    pub(crate) fn new(kind: Kind, namespace: &str, name: &str) -> ObjectKey {
+    /// Creates a key. The namespace is ignored for cluster-scoped kinds.
+    pub fn new(kind: Kind, namespace: &str, name: &str) -> ObjectKey {
         let namespace = if kind.namespaced() { namespace } else { "" };
         let (split, length) = (namespace.len(), namespace.len() + 1 + name.len());
         let mut key = ObjectKey {
@@ -105,19 +108,23 @@ impl ObjectKey {
         u64::from_be_bytes(bytes)
     }
 
+    #[inline]
     fn part(&self, from: u8, to: u8) -> &str {
-        str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` has copied it from a text")
+        str::from_utf8(&self.head[from.into()..to.into()]).expect("`new` copied valid UTF-8")
     }
 
-    /// Empty for cluster-scoped kinds.
-    pub(crate) fn namespace(&self) -> &str {
+    /// Returns the namespace; empty for cluster-scoped kinds.
+    #[inline]
+    pub fn namespace(&self) -> &str {
         match &self.long {
             Some(long) => &long.text[..long.split],
             None => self.part(0, self.split),
         }
     }
 
-    pub(crate) fn name(&self) -> &str {
+    /// Returns the name.
+    #[inline]
+    pub fn name(&self) -> &str {
         match &self.long {
             Some(long) => &long.text[long.split + 1..],
             None => self.part(self.split + 1, self.length),
@@ -125,19 +132,20 @@ impl ObjectKey {
     }
 
     /// Returns `None` for an unknown kind.
-    pub(crate) fn from_proto(key: &Key) -> Option<ObjectKey> {
+    pub fn from_proto(key: &Key) -> Option<ObjectKey> {
         let kind = Kind::named(&key.kind)?;
         Some(ObjectKey::new(kind, &key.namespace, &key.name))
     }
 
-    /// `None` for an empty `Object`.
-    pub(crate) fn of(object: &Object) -> Option<ObjectKey> {
+    /// Returns an object's key; `None` for an empty `Object`.
+    pub fn of(object: &Object) -> Option<ObjectKey> {
         let kind = object::try_kind(object)?;
         let meta = object::meta(object);
         Some(ObjectKey::new(kind, &meta.namespace, &meta.name))
     }
 
-    pub(crate) fn to_proto(&self) -> Key {
+    /// Converts the key to its protobuf form.
+    pub fn to_proto(&self) -> Key {
         Key {
             kind: self.kind.as_str().to_owned(),
             namespace: self.namespace().to_owned(),
@@ -170,7 +178,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Texts that are alike far into them, and end before, at and behind the end of a head, also within a letter.
+        /// The strings share a long prefix and end before, at or after the end of the inline part, also within a character.
         #[test]
         fn keys_are_in_the_order_of_their_texts_however_long(
             sides in prop::array::uniform2((any::<bool>(), "a{7,8}", "a{24,30}[ab\u{0}ü]{0,5}")),

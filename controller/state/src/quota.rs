@@ -246,10 +246,11 @@ impl Sums {
 
 /// How many pods of a template may be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Allowance {
-    pub(crate) pods: usize,
+pub struct Allowance {
+    /// The number of allowed pods.
+    pub pods: usize,
     /// The reason why fewer than requested are allowed.
-    pub(crate) why: Option<String>,
+    pub why: Option<String>,
     /// The same reason, with the current usage.
     now: Option<String>,
 }
@@ -328,7 +329,7 @@ impl State {
             let missing: Vec<String> = missing.collect();
             if !missing.is_empty() {
                 return Err(format!(
-                    "failed quota: {}: must specify {} (or a LimitRange gives them defaults)",
+                    "failed quota: {}: must specify {} (or set defaults with a LimitRange)",
                     key.name(),
                     missing.join("; ")
                 ));
@@ -353,7 +354,7 @@ impl State {
     }
 
     /// Returns how many pods of a template the quotas allow.
-    pub(crate) fn allowance(&self, namespace: &str, template: &PodTemplateSpec, wanted: usize) -> Allowance {
+    pub fn allowance(&self, namespace: &str, template: &PodTemplateSpec, wanted: usize) -> Allowance {
         let all = Allowance {
             pods: wanted,
             why: None,

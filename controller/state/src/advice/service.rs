@@ -1,11 +1,11 @@
-//! Services that wish for an address which nobody gives them.
+//! Warnings for Services whose `loadBalancerIP` is not the address of a node.
 
 use model::kinds::service::LOAD_BALANCER;
 use model::object;
 use proto::v1::{Object, Service};
 
 use super::Said;
-use crate::loops::entrance;
+use crate::nodes::entrance;
 use crate::store::State;
 
 pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
@@ -16,8 +16,8 @@ pub(super) fn said(state: &State, applied: &Object) -> Option<Said> {
         return None;
     }
     let message = format!(
-        "nobody brings {wish} to the nodes: they serve the Service at their own addresses; if something leads {wish} there, write \
-         externalIPs: [{wish}]"
+        "Bulkhead does not route {wish} to the nodes: they serve the Service at their own addresses; if your network routes {wish} to \
+         them, set externalIPs: [{wish}]"
     );
     Some(("spec.loadBalancerIP".to_owned(), message))
 }

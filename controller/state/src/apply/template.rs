@@ -19,7 +19,7 @@ use crate::store::State;
 
 impl State {
     /// Returns the owner and the shared template of the pods that an operation would create; `None` if the template would be rejected.
-    pub(crate) fn foresee(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
+    pub fn foresee(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
         let owner = ObjectKey::from_proto(create.owner.as_ref()?)?;
         let record = self.records.get(&owner)?;
         let content = self.template_of(&owner, record, &create.revision).ok()?;
@@ -60,7 +60,7 @@ impl State {
             return Ok(content);
         }
         if !matches!(owner.kind, Kind::StatefulSet | Kind::DaemonSet) {
-            return refuse(Reason::Invalid, format!("{owner} makes no pods"));
+            return refuse(Reason::Invalid, format!("{owner} does not create pods"));
         }
         let key = ObjectKey::new(Kind::ControllerRevision, owner.namespace(), revision);
         let kept = self.records.get(&key).filter(|kept| {

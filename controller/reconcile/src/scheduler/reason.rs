@@ -1,0 +1,154 @@
+//! Explains why a pod is unschedulable, and writes that to its `PodScheduled` condition.
+
+use std::collections::BTreeMap;
+
+use model::object;
+use proto::state::v1::operation::Operation as Op;
+use proto::v1::{Condition, ObjectMeta, Pod, PodStatus};
+use state::conditions;
+use state::fit::{Misfit, Slot, tell};
+use state::key::ObjectKey;
+use state::record::{PodRecord, Template, millis, timestamp};
+
+use super::{Bonds, NodeReason};
+use crate::controllers::set_status;
+
+/// The shortest interval between updates of a pod's reason, so that pending pods do not flood the log.
+pub(crate) const REASON_MS: i64 = 10_000;
+/// If only the numbers in a reason have changed, each group of this many pending pods lengthens that interval by [`REASON_MS`].
+const TOLD_MAX: usize = 100;
+
+/// The nodes, grouped by why they reject a template.
+pub(crate) struct Reasons<'a> {
+    template: &'a Template,
+    bonds: &'a Bonds<'a>,
+    /// The only candidate node; empty for all nodes.
+    named: &'a str,
+    groups: BTreeMap<Misfit, Vec<(&'a str, &'a Slot)>>,
+}
+
+impl<'a> Reasons<'a> {
+    /// Returns `None` if a node fits. `pinned`: the only node that the pods may use.
+    pub(crate) fn of(
+        nodes: impl Iterator<Item = (&'a str, &'a Slot)>,
+        template: &'a Template,
+        bonds: &'a Bonds<'a>,
+        pinned: Option<&'a str>,
+    ) -> Option<Reasons<'a>> {
+        let asked = template.spec().map_or("", |spec| spec.node_name.as_str());
+        let named = pinned.unwrap_or(asked);
+        let mut groups: BTreeMap<Misfit, Vec<(&str, &Slot)>> = BTreeMap::new();
+        for (name, slot) in nodes.filter(|(name, _)| named.is_empty() || *name == named) {
+            let misfit = slot.misfit(template, pinned);
+            let misfit = misfit.or_else(|| bonds.misfit(slot).map(Misfit::Bond))?;
+            groups.entry(misfit).or_default().push((name, slot));
+        }
+        Some(Reasons {
+            template,
+            bonds,
+            named,
+            groups,
+        })
+    }
+
+    pub(crate) fn told(&self) -> Vec<NodeReason> {
+        if self.groups.is_empty() {
+            let message = match self.named {
+                "" => "no node has joined".to_owned(),
+                named => format!("node {named}, which the pod requests, does not exist"),
+            };
+            return vec![NodeReason {
+                nodes: Vec::new(),
+                message,
+            }];
+        }
+        let groups = self.groups.iter().map(|(misfit, nodes)| {
+            let slots: Vec<&Slot> = nodes.iter().map(|(_, slot)| *slot).collect();
+            NodeReason {
+                message: match misfit {
+                    Misfit::Bond(rule) => self.bonds.tell(*rule, &slots),
+                    _ => tell(misfit, &slots, self.template),
+                },
+                nodes: nodes.iter().map(|(name, _)| (*name).to_owned()).collect(),
+            }
+        });
+        groups.collect()
+    }
+}
+
+/// Formats reasons as one line, such as `0 of 5 nodes fit: 3 lack memory (need 2Gi, most free 1Gi), 2 cordoned`.
+pub(crate) fn summary(reasons: &[NodeReason]) -> String {
+    let considered: usize = reasons.iter().map(|reason| reason.nodes.len()).sum();
+    let parts: Vec<String> = reasons
+        .iter()
+        .map(|reason| match reason.nodes.len() {
+            0 => reason.message.clone(),
+            count => format!("{count} {}", reason.message),
+        })
+        .collect();
+    match considered {
+        0 => parts.join(", "),
+        _ => format!("0 of {considered} nodes fit: {}", parts.join(", ")),
+    }
+}
+
+/// The decision about updating a pod's reason.
+pub(crate) enum Said {
+    /// The pod already has this reason.
+    Same,
+    /// The reason was updated recently; retry at this time.
+    Later(i64),
+    /// The operation that sets the new `PodScheduled=False` condition.
+    Now(Op),
+}
+
+/// Decides whether to update a pod's reason. `others`: the number of pending pods in its class.
+pub(crate) fn say(key: &ObjectKey, pod: &PodRecord, message: &str, others: usize, now: i64) -> Said {
+    let status = pod.status.decoded();
+    if let Some(there) = conditions::get(&status.conditions, "PodScheduled")
+        && there.status == "False"
+    {
+        if there.message == message {
+            return Said::Same;
+        }
+        let times = match kind(&there.message).eq(kind(message)) {
+            true => 1 + others / TOLD_MAX,
+            false => 1,
+        };
+        let stays = REASON_MS.saturating_mul(i64::try_from(times).unwrap_or(i64::MAX));
+        // A time in the future means that the clock was set back, and causes no delay.
+        let since = millis(there.last_update_time.as_ref());
+        if (0..stays).contains(&now.saturating_sub(since)) {
+            return Said::Later(since.saturating_add(stays));
+        }
+    }
+    let condition = Condition {
+        r#type: "PodScheduled".to_owned(),
+        status: "False".to_owned(),
+        reason: "Unschedulable".to_owned(),
+        message: message.to_owned(),
+        last_update_time: Some(timestamp(now)),
+        ..Default::default()
+    };
+    let pod = Pod {
+        metadata: Some(ObjectMeta {
+            name: key.name().to_owned(),
+            namespace: key.namespace().to_owned(),
+            uid: pod.uid.as_ref().to_owned(),
+            ..Default::default()
+        }),
+        status: Some(PodStatus {
+            conditions: vec![condition],
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    Said::Now(set_status(object::from(pod), Vec::new()))
+}
+
+/// Returns the words of a message that contain no digit.
+fn kind(message: &str) -> impl Iterator<Item = &str> {
+    message
+        .split(' ')
+        .filter(|word| !word.contains(|c: char| c.is_ascii_digit()))
+}

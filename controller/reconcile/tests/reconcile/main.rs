@@ -1,0 +1,54 @@
+//! Integration tests of `state` and `reconcile`: the rules of `apply`, random commands, and simulated clusters.
+
+// Clippy's exception for tests does not cover their helpers, and this whole program is a test.
+#![allow(clippy::unwrap_used)]
+
+mod adoption;
+mod advice;
+mod affinity;
+mod apply;
+mod autoscaler;
+mod board;
+mod budget;
+mod claims;
+mod cluster;
+mod cron_job;
+mod daemon_set;
+mod deletion;
+mod encryption;
+mod fencing;
+mod finalizers;
+mod finished_pods;
+mod history;
+mod images;
+mod indexed_job;
+mod ingress;
+mod ingress_features;
+mod job;
+mod leaders;
+mod level;
+mod lost_nodes;
+mod namespace_deletion;
+mod namespaces;
+mod pod_security;
+mod priority;
+mod properties;
+mod quota;
+mod rbac;
+mod replication_controller;
+mod resources;
+mod restore;
+mod retries;
+mod revoke;
+mod rollout;
+mod rotation;
+mod schedule;
+mod select;
+mod service;
+mod simulation;
+mod stateful_set;
+mod status;
+mod support;
+mod taints;
+mod token;
+mod volumes;

@@ -1,0 +1,239 @@
+//! A simulated cluster: the leader's loop, agents that report with a delay, and nodes that stop and resume their heartbeats.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::state::v1::Command;
+use proto::v1::Pod;
+use proto::v1::object::Object as Any;
+use reconcile::{Batch, Board, Lease, World};
+use state::{State, invariant};
+
+use crate::support::*;
+
+/// The default lease length.
+pub(crate) const LEASE_MS: i64 = 6000;
+/// The simulated time per step.
+const STEP_MS: i64 = 500;
+
+pub(crate) struct Cluster {
+    pub state: State,
+    pub now: i64,
+    /// The leader's reconciler, which observes every change.
+    board: Board,
+    /// Nodes without heartbeats, with the time of their last one.
+    silent: BTreeMap<String, i64>,
+    /// The time that a pod takes to become ready, and to terminate.
+    pub start_ms: i64,
+    pub end_ms: i64,
+    /// Images whose pods never become ready.
+    pub broken: BTreeSet<String>,
+    /// When the agents first saw each pod, and when they saw its deletion.
+    seen: BTreeMap<String, i64>,
+    ending: BTreeMap<String, i64>,
+}
+
+impl Cluster {
+    pub(crate) fn new(nodes: &[&str]) -> Cluster {
+        Cluster::of(cluster(), nodes)
+    }
+
+    /// Adds nodes to a state that has none.
+    pub(crate) fn of(state: State, nodes: &[&str]) -> Cluster {
+        let mut cluster = Cluster {
+            board: Board::of(&state),
+            state,
+            now: 1_000_000,
+            silent: BTreeMap::new(),
+            start_ms: 1000,
+            end_ms: 0,
+            broken: BTreeSet::new(),
+            seen: BTreeMap::new(),
+            ending: BTreeMap::new(),
+        };
+        for name in nodes {
+            cluster.apply(&join(cluster.now, name));
+            cluster.apply(&node_status(
+                cluster.now,
+                name,
+                &[("cpu", "8"), ("memory", "16Gi"), ("pods", "110")],
+            ));
+        }
+        cluster
+    }
+
+    /// Applies a command and returns whether it was accepted.
+    pub(crate) fn apply(&mut self, command: &Command) -> bool {
+        let mut copy = self.state.clone();
+        let outcome = self.state.apply(command);
+        assert_eq!(copy.apply(command), outcome, "apply is deterministic");
+        invariant::check(&self.state).unwrap();
+        outcome
+            .changes
+            .iter()
+            .for_each(|change| self.board.follow(change));
+        outcome.applied()
+    }
+
+    pub(crate) fn put(&mut self, object: proto::v1::Object) {
+        let command = transaction(self.now, vec![put(object)]);
+        let mut copy = self.state.clone();
+        assert!(self.apply(&command), "{:?}", copy.apply(&command).reply);
+    }
+
+    pub(crate) fn silence(&mut self, node: &str) {
+        self.silent.insert(node.to_owned(), self.now);
+    }
+
+    pub(crate) fn wake(&mut self, node: &str) {
+        self.silent.remove(node);
+    }
+
+    pub(crate) fn world(&self) -> World {
+        let length = i64::from(self.state.lease_ms());
+        let lease = |name: &str| match self.silent.get(name) {
+            Some(last) if last + length <= self.now => Lease::Lost {
+                since: last + length,
+                past_ms: self.now - last - length,
+            },
+            _ => Lease::Live,
+        };
+        World {
+            leases: World::nodes(&self.state)
+                .map(|name| (name.to_owned(), lease(name)))
+                .collect(),
+            ..World::default()
+        }
+    }
+
+    /// Runs the leader and every agent once. Returns whether anything changed.
+    pub(crate) fn step(&mut self) -> bool {
+        self.now += STEP_MS;
+        let before = self.state.revision();
+        if self.board.revision() != self.state.revision() {
+            self.board = Board::of(&self.state); // a test has changed the state directly
+        }
+        self.board.hear(self.world());
+        for batch in self.board.plan(&self.state, self.now) {
+            self.propose(&batch);
+        }
+        for batch in self.board.place(&self.state, self.now) {
+            assert!(self.propose(&batch), "a fresh binding is accepted");
+        }
+        self.agents();
+        self.state.revision() != before
+    }
+
+    /// Lets every agent with heartbeats report its pods.
+    pub(crate) fn agents(&mut self) {
+        let names: Vec<String> = self
+            .state
+            .nodes()
+            .map(|n| n.metadata.as_ref().unwrap().name.clone())
+            .collect();
+        for name in &names {
+            if self.silent.contains_key(name) {
+                continue;
+            }
+            let pods: Vec<Pod> = self.state.pods_on(name).collect();
+            for pod in pods {
+                self.agent(name, &pod);
+            }
+        }
+    }
+
+    fn propose(&mut self, batch: &Batch) -> bool {
+        let applied = self.apply(&batch.command);
+        if !applied {
+            self.board.refused(batch, self.now);
+        }
+        applied
+    }
+
+    /// Reports the status of one pod.
+    fn agent(&mut self, node: &str, pod: &Pod) {
+        let metadata = pod.metadata.as_ref().unwrap();
+        if metadata.deletion_timestamp.is_some() {
+            let since = *self.ending.entry(metadata.uid.clone()).or_insert(self.now);
+            if self.now < since + self.end_ms {
+                return;
+            }
+            self.apply(&report_by_uid(self.now, &metadata.uid, node, None, true));
+            return;
+        }
+        let seen = *self.seen.entry(metadata.uid.clone()).or_insert(self.now);
+        let broken = self
+            .broken
+            .contains(&pod.spec.as_ref().unwrap().containers[0].image);
+        let ready = self.now >= seen + self.start_ms && !broken;
+        self.apply(&report_by_uid(
+            self.now,
+            &metadata.uid,
+            node,
+            Some(running(ready)),
+            false,
+        ));
+    }
+
+    /// Steps until nothing has changed for longer than any timer. `each` is called after every step.
+    pub(crate) fn settle(&mut self, mut each: impl FnMut(&Cluster)) {
+        let mut quiet = 0;
+        for _ in 0..2000 {
+            quiet = if self.step() { 0 } else { quiet + 1 };
+            each(self);
+            if quiet > 30 + self.end_ms / STEP_MS {
+                self.rests();
+                return;
+            }
+        }
+        panic!("the cluster never converges");
+    }
+
+    /// Asserts that neither the incremental nor a full reconcile finds anything to do.
+    fn rests(&self) {
+        let mut board = self.board.clone();
+        assert_eq!(board.next(&self.state, self.now), []);
+        assert_eq!(board.differs(&self.state), None);
+        assert_eq!(planned(&self.state, self.now, &self.world()), []);
+        assert_eq!(placed(&self.state, self.now).0, []);
+    }
+
+    pub(crate) fn pods(&self) -> Vec<Pod> {
+        let pods = self.state.list(model::Kind::Pod, None, None);
+        pods.filter_map(|object| match object.object {
+            Some(Any::Pod(pod)) => Some(*pod),
+            _ => None,
+        })
+        .collect()
+    }
+
+    /// Counts the pods that are not terminating, and the ready ones among them.
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        let pods = self.pods();
+        let active = pods
+            .iter()
+            .filter(|pod| pod.metadata.as_ref().unwrap().deletion_timestamp.is_none());
+        let ready = |pod: &&Pod| {
+            let conditions = &pod.status.as_ref().unwrap().conditions;
+            conditions
+                .iter()
+                .any(|condition| condition.r#type == "Ready" && condition.status == "True")
+        };
+        (active.clone().count(), active.filter(ready).count())
+    }
+
+    /// Counts the pods on each node.
+    pub(crate) fn spread(&self) -> BTreeMap<String, usize> {
+        let mut spread = BTreeMap::new();
+        for pod in self.pods() {
+            *spread.entry(pod.spec.unwrap().node_name).or_default() += 1;
+        }
+        spread
+    }
+
+    pub(crate) fn images(&self) -> BTreeSet<String> {
+        self.pods()
+            .iter()
+            .map(|pod| pod.spec.as_ref().unwrap().containers[0].image.clone())
+            .collect()
+    }
+}
