@@ -15,6 +15,7 @@ mod custom;
 mod dev;
 mod error;
 mod files;
+mod help;
 mod made;
 mod output;
 mod pods;
@@ -260,7 +261,7 @@ async fn run(arguments: Arguments, out: &mut Output) -> Result<(), CtlError> {
 
 /// The whole command line, for completion scripts and the test over all flags.
 fn command() -> clap::Command {
-    <Arguments as clap::CommandFactory>::command()
+    help::extend(<Arguments as clap::CommandFactory>::command())
 }
 
 #[cfg(test)]

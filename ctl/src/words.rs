@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
-use clap::{ArgAction, Args, Command, FromArgMatches, Parser, Subcommand};
+use clap::{ArgAction, Args, Command, FromArgMatches, Subcommand};
 use model::{Kind, KindError};
 
 use crate::{Arguments, Global, VERBS, Verb};
@@ -61,7 +61,7 @@ pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
     read.or_else(|error| match error.kind() {
         // Help shows plain flags, without the `=true` form.
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            Arguments::try_parse_from(words)
+            Arguments::from_arg_matches(&crate::command().try_get_matches_from(words)?)
         }
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {
             Err(instead(&error, words).unwrap_or(error))
@@ -189,6 +189,7 @@ mod tests {
             verb.clone()
                 .about(None)
                 .long_about(None)
+                .after_help(None)
                 .render_long_help()
                 .to_string()
         };
