@@ -10,32 +10,32 @@ use model::read::{self, Manifest, Refusals};
 use crate::custom;
 use crate::error::CtlError;
 
-/// Largest manifest file that is read: `model`'s own limit, so that a huge file is refused before it is in memory.
+/// The size limit of a manifest file. It equals the limit of `model`, so a huge file is rejected before it is in memory.
 const FILE_BYTES_MAX: u64 = read::TEXT_BYTES_MAX as u64;
-/// Most files of one command.
+/// The maximum number of files that one command reads.
 const FILES_MAX: usize = 10_000;
 
-/// How a refusal of a kind ends that is not known here.
+/// The end of the parser's error message for an unknown kind.
 const STRANGE: &str = "take this object out to apply the rest";
 
-/// Arguments of verbs that take manifests.
+/// The flags of commands that read manifests.
 #[derive(clap::Args, Clone, Default)]
 pub(crate) struct Files {
-    /// Manifests: files, directories (their .yaml, .yml and .json files), or - for standard input
+    /// Manifest file, directory (its .yaml, .yml and .json files), or - for standard input; may be repeated
     #[arg(short = 'f', long = "filename", value_name = "FILE|DIR|-")]
     pub(crate) filename: Vec<PathBuf>,
-    /// Descend into directories
+    /// Also read the subdirectories of a directory
     #[arg(short = 'R', long)]
     pub(crate) recursive: bool,
 }
 
 impl Files {
-    /// Every manifest of every file; every refusal of every file when there is one.
+    /// Reads the manifests of the `-f` paths and of `further`. On failure, returns the errors of all files.
     pub(crate) fn read(&self, further: &[PathBuf]) -> Result<Vec<Manifest>, CtlError> {
         parse(&self.load(further)?, read::manifests_with)
     }
 
-    /// The same; where a kind is strange here, `ask` the cluster for those that programs have brought along.
+    /// As [`Self::read`], but if a kind is unknown, calls `ask` to fetch the CRDs and parses again.
     pub(crate) async fn read_with(
         &self,
         further: &[PathBuf],
@@ -53,7 +53,7 @@ impl Files {
         }
     }
 
-    /// The same, but for objects of kinds that the cluster does not have: each is told to `left_out`.
+    /// As [`Self::read_with`], but skips objects whose kind the cluster does not support, and reports each to `left_out`.
     pub(crate) async fn read_known(
         &self,
         further: &[PathBuf],
@@ -74,7 +74,7 @@ impl Files {
         })
     }
 
-    /// The names and bytes of all files.
+    /// Returns the name and content of each file.
     fn load(&self, further: &[PathBuf]) -> Result<Vec<(String, Vec<u8>)>, CtlError> {
         let mut paths = Vec::new();
         for path in self.filename.iter().chain(further) {
@@ -141,7 +141,7 @@ impl Files {
     }
 }
 
-/// With the kinds that are known, those included that the files bring along.
+/// Parses all files. Custom kinds come from the fetched CRDs and from CRDs in the files themselves.
 fn parse(
     files: &[(String, Vec<u8>)],
     mut manifests: impl FnMut(&str, &[u8], &Definitions) -> Result<Vec<Manifest>, Refusals>,
@@ -171,7 +171,7 @@ fn parse(
     Ok(all)
 }
 
-/// A file's shown name and its bytes.
+/// Reads a file, or standard input for `-`. Returns its display name and content.
 pub(crate) fn load(path: &Path) -> Result<(String, Vec<u8>), CtlError> {
     let stdin = path == Path::new("-");
     let name = if stdin {

@@ -10,33 +10,33 @@ use crate::output::Output;
 use crate::verb::apply;
 use crate::{rows, target};
 
-/// Arguments of such verbs.
+/// The flags of commands that create an object from their arguments.
 #[derive(clap::Args, Default)]
 pub(crate) struct Made {
-    /// client: only make the object, for -o, and ask no cluster; server: let the cluster decide and change nothing
+    /// Do not create the object: `client` only builds it locally, `server` also validates it in the cluster
     #[arg(long, value_name = "WHERE", value_parser = ["client", "server", "none"], default_value = "none")]
     dry_run: String,
-    /// yaml, json or name: show the object
+    /// Print the object in this format
     #[arg(short, long, value_name = "FORMAT", value_parser = ["yaml", "json", "name"])]
     output: Option<String>,
-    /// Nothing is said of what was created.
+    /// Suppresses the output about the created objects.
     #[arg(skip)]
     pub(crate) is_silent: bool,
 }
 
 impl Made {
-    /// Whether the object is for a file, and for a cluster perhaps later.
+    /// Returns whether `--dry-run=client` is set.
     pub(crate) fn is_for_client(&self) -> bool {
         self.dry_run == "client"
     }
 
-    /// Whether the cluster is only to decide.
+    /// Returns whether `--dry-run=server` is set.
     pub(crate) fn is_for_server(&self) -> bool {
         self.dry_run == "server"
     }
 
-    /// Creates the objects in the namespace that is meant, all or none; one of their names is not touched. Where the first is
-    /// then, if it is.
+    /// Creates the objects in the selected namespace, in one transaction that fails if one of them exists. Returns the connection and the
+    /// key of the first object, or `None` after a dry run.
     pub(crate) async fn create(
         &self,
         verb: &str,
@@ -78,7 +78,7 @@ impl Made {
         Ok(first.filter(|_| !dry_run).map(|key| (cluster, key)))
     }
 
-    /// Says what was created, or would be.
+    /// Prints the objects that were created, or that a dry run would create.
     pub(crate) fn show(&self, objects: &[Object], out: &mut Output) -> Result<(), CtlError> {
         let suffix = match self.dry_run.as_str() {
             "client" => " (dry run)",
@@ -101,7 +101,7 @@ impl Made {
     }
 }
 
-/// The last part of an image's reference, as a name.
+/// Derives a container or pod name from the last path segment of an image reference.
 pub(crate) fn image_name(image: &str) -> String {
     // Only the last path segment counts, because a registry's port also has a colon.
     let last = image.rsplit('/').next().unwrap_or_default();

@@ -37,7 +37,7 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// Runs containers across a cluster
+/// Command-line client for Bulkhead clusters
 #[derive(Parser)]
 #[command(name = "ctl", version, disable_help_subcommand = true)]
 struct Arguments {
@@ -49,18 +49,19 @@ struct Arguments {
 
 #[derive(clap::Args)]
 struct Global {
-    /// Namespace of names that are given without one
+    /// Namespace for this command (`default` if omitted)
     #[arg(short, long, global = true, value_name = "NAMESPACE")]
     namespace: Option<String>,
-    /// Which cluster of the configuration
+    /// Context of the configuration file to use instead of the current context
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
-    /// The configuration [default: ~/.config/bulkhead/config.yaml]
+    /// Path of the configuration file [default: ~/.config/bulkhead/config.yaml]
     #[arg(long, global = true, env = "BULKHEAD_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-/// Makes `Verb`, and `VERBS` of the same lines.
+/// Defines the `Verb` enum and the `VERBS` table from one list. With the table, start-up builds only the subcommands that the command line
+/// names.
 macro_rules! verbs {
     ($($(#[$($attribute:tt)*])* $name:ident($($arguments:tt)*),)*) => {
         #[derive(Subcommand)]
@@ -68,101 +69,101 @@ macro_rules! verbs {
             $($(#[$($attribute)*])* $name($($arguments)*),)*
         }
 
-        /// Each case's name, and what gives a command its arguments.
+        /// The name of each variant, and the function that adds its arguments to a command.
         const VERBS: &[(&str, fn(clap::Command) -> clap::Command)] =
             &[$((stringify!($name), <$($arguments)* as clap::Args>::augment_args),)*];
     };
 }
 
 verbs! {
-    /// Create or update what manifests describe: all of it or nothing
+    /// Create or update objects from manifests, in one transaction
     Apply(verb::apply::Apply),
-    /// Show what an apply would change
+    /// Show the differences between manifests and the live objects
     Diff(verb::diff::Diff),
-    /// List objects
+    /// List objects, or print them as YAML or JSON
     Get(verb::get::Get),
-    /// Show everything about an object, its events and its last words
+    /// Show the details and recent events of objects
     Describe(verb::describe::Describe),
-    /// Delete objects and what they own
+    /// Delete objects by name, label selector or manifest
     Delete(verb::delete::Delete),
-    /// Print a container's output
+    /// Print the logs of a container
     Logs(verb::logs::Logs),
-    /// Run a program in a container
+    /// Run a command in a container
     Exec(verb::exec::Exec),
-    /// Look into a pod that runs with the programs of another image
+    /// Add an ephemeral debug container to a running pod
     Debug(verb::debug::Debug),
-    /// Copy files and directories from and to containers
+    /// Copy files and directories to and from containers
     Cp(verb::cp::Copy),
-    /// Have ports of this machine lead to a pod
+    /// Forward local ports to a pod
     PortForward(verb::port_forward::PortForward),
-    /// Show what a container writes from now on, and give it input
+    /// Attach to the main process of a running container
     Attach(verb::attach::Attach),
-    /// Run a single container
+    /// Run an image in a new pod
     Run(verb::run::Run),
-    /// Create a Service for the pods of a Deployment, ReplicaSet, Pod or Service
+    /// Create a Service for a Deployment, ReplicaSet, Pod or Service
     Expose(verb::expose::Expose),
-    /// Set or remove labels
+    /// Set or remove labels of objects
     Label(verb::label::Change),
-    /// Set or remove annotations
+    /// Set or remove annotations of objects
     Annotate(verb::label::Change),
-    /// Change an object in your editor
+    /// Edit an object in a text editor
     Edit(verb::edit::Edit),
-    /// Change what a patch says of an object
+    /// Update fields of an object with a patch
     Patch(verb::patch::Patch),
-    /// Set the images or the resources of containers
+    /// Set the images or the resource requests and limits of containers
     Set(verb::set::Set),
-    /// Set how many replicas there are
+    /// Set the number of replicas of a workload
     Scale(verb::scale::Scale),
-    /// Have as many replicas as their pods' use of cpu and memory asks for
+    /// Create a HorizontalPodAutoscaler for a workload
     Autoscale(verb::autoscale::Autoscale),
-    /// Show what pods or nodes use
+    /// Show the CPU and memory usage of pods or nodes
     Top(verb::top::Top),
-    /// Show who changed an object, when, and what
+    /// List the changes to an object, with their author and time
     History(verb::history::History),
-    /// Bring an earlier form of an object back
+    /// Restore an earlier revision of any object
     Undo(verb::history::Undo),
-    /// Follow, list, restart or take back the revisions of what rolls out
+    /// Manage rollouts of Deployments, StatefulSets and DaemonSets
     Rollout(verb::rollout::Rollout),
-    /// Wait until objects are in a condition
+    /// Wait until objects reach a condition
     Wait(verb::wait::Wait),
-    /// Show what happened
+    /// List events, the oldest first
     Events(verb::events::Events),
-    /// Say why an object is not as it should be
+    /// Diagnose why an object is not ready, and suggest a fix
     Why(verb::why::Why),
-    /// Close nodes for new pods
+    /// Mark nodes as unschedulable
     Cordon(verb::cordon::Cordon),
-    /// Open nodes for new pods again
+    /// Mark nodes as schedulable
     Uncordon(verb::cordon::Uncordon),
-    /// Keep pods off nodes that do not tolerate what is said of them
+    /// Add or remove taints of nodes
     Taint(verb::taint::Taints),
-    /// Close nodes and move their pods elsewhere
+    /// Cordon nodes and evict their pods
     Drain(verb::drain::Drain),
-    /// Show each layer of a pod's isolation, as the kernel has it
+    /// Verify a pod's isolation against the state of the kernel
     Inspect(verb::inspect::Inspect),
-    /// Import and list images
+    /// Import images to nodes without a registry, and list them
     Image(verb::image::Image),
-    /// Create objects that are not there yet, and tokens of service accounts
+    /// Create objects from manifests or from arguments
     Create(verb::create::Create),
-    /// Create, list and revoke join tokens
+    /// Manage the join tokens of nodes and controllers
     Token(verb::token::Token),
-    /// Issue certificates for people, say who may do what
+    /// Manage user certificates and the CA, and check permissions
     Auth(verb::auth::Auth),
-    /// List and remove controllers; back the cluster up and restore it
+    /// List or remove controllers; back up or restore the cluster
     Cluster(verb::members::ClusterVerb),
-    /// Show and choose contexts
+    /// Manage the contexts in the client configuration
     Config(verb::contexts::ConfigVerb),
-    /// Bring a whole cluster up on this machine, or remove it
+    /// Run a development cluster on this machine
     Dev(dev::Dev),
-    /// List the kinds of objects, with their names
+    /// List the built-in resource types and their short names
     ApiResources(verb::kinds::Kinds),
-    /// Say what a kind or a field is for
+    /// Show the documentation of a kind or field
     Explain(verb::explain::Explain),
-    /// Print a shell's completion script
+    /// Print a shell completion script
     Completion(verb::completion::Completion),
-    /// Write the manual pages
+    /// Generate the manual pages
     #[command(hide = true)]
     Manual(verb::manual::Manual),
-    /// Print the versions of ctl and of the cluster
+    /// Print the client and controller versions
     Version(verb::version::Version),
 }
 
@@ -259,7 +260,7 @@ async fn run(arguments: Arguments, out: &mut Output) -> Result<(), CtlError> {
     }
 }
 
-/// The whole command line, for completion scripts and the test over all flags.
+/// Builds the full command definition, for help, usage errors, completion scripts and manual pages.
 fn command() -> clap::Command {
     help::extend(<Arguments as clap::CommandFactory>::command())
 }

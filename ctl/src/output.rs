@@ -1,4 +1,4 @@
-//! What a verb shows: the answer on standard output, everything else on standard error. A closed pipe is no error.
+//! Prints results to standard output, and all other messages to standard error. A closed pipe is not an error.
 //!
 //! Users and containers control much of the printed text, so every method except [`Output::bytes`] escapes control characters.
 
@@ -14,19 +14,19 @@ pub(crate) enum Colour {
     Yellow = 33,
 }
 
-/// The two streams and what they can show.
+/// Standard output and standard error, and their terminal capabilities.
 pub(crate) struct Output {
     stdout: io::Stdout,
     /// Standard output is a terminal.
     terminal: bool,
-    /// Colours are wanted: a terminal, and `NO_COLOR` is not set (no-color.org).
+    /// Colours are enabled: standard output is a terminal, and `NO_COLOR` is not set (no-color.org).
     pub(crate) colours: bool,
-    /// Standard error is a terminal: progress may be drawn.
+    /// Standard error is a terminal, so progress messages are printed.
     pub(crate) progress: bool,
 }
 
 impl Output {
-    /// The process's own streams.
+    /// Detects the capabilities of this process's streams.
     pub(crate) fn new() -> Self {
         let terminal = io::stdout().is_terminal();
         let colours = terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -38,12 +38,12 @@ impl Output {
         }
     }
 
-    /// One line of the answer.
+    /// Prints one line to standard output.
     pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), CtlError> {
         closed_is_fine(writeln!(self.stdout, "{}", escape(&text.to_string())))
     }
 
-    /// A line that begins with a word, coloured if colours are wanted.
+    /// Prints a line whose first word is coloured if colours are enabled.
     pub(crate) fn highlighted(
         &mut self,
         colour: Option<Colour>,
@@ -62,18 +62,18 @@ impl Output {
         self.line(rest)
     }
 
-    /// Several lines for people, without an added line break.
+    /// Prints human-readable text without adding a line break.
     pub(crate) fn text(&mut self, text: &str) -> Result<(), CtlError> {
         self.bytes(escape(text).as_bytes())
     }
 
-    /// JSON text. The serializer leaves C1 controls in strings; a parser reads these escapes back as the original characters.
+    /// Prints JSON. The serializer leaves C1 controls in strings, so they are escaped here; a parser restores the original characters.
     pub(crate) fn json(&mut self, text: &str) -> Result<(), CtlError> {
         let escaped = replace_controls(text, |c| format!("\\u{:04x}", u32::from(c)));
         self.bytes(escaped.as_bytes())
     }
 
-    /// Data that a program may read, such as YAML or the result of `-o jsonpath`. It is exact in a pipe or file and escaped on a terminal.
+    /// Prints machine-readable data, such as YAML or the result of `-o jsonpath`: unmodified to a pipe or file, escaped on a terminal.
     pub(crate) fn data(&mut self, text: &str) -> Result<(), CtlError> {
         match self.terminal {
             true => self.text(text),
@@ -81,24 +81,24 @@ impl Output {
         }
     }
 
-    /// Unmodified bytes, flushed at once. Only for a container's own streams, which the user asked to see.
+    /// Prints and flushes unmodified bytes. Use it only for a container's own streams, which the user requested.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CtlError> {
         closed_is_fine(self.stdout.write_all(bytes).and_then(|()| self.stdout.flush()))
     }
 
-    /// A line beside the answer.
+    /// Prints one line to standard error.
     pub(crate) fn note(&mut self, text: impl std::fmt::Display) {
-        // Who reads both streams through a pipe may have left: that is no reason to panic.
+        // The pipe may be closed, which must not cause a panic.
         writeln!(io::stderr(), "{}", escape(&text.to_string())).unwrap_or_default();
     }
 
-    /// A row that comes after its table was printed.
+    /// Prints one unaligned row after its table, as a watch does.
     pub(crate) fn row(&mut self, cells: Vec<String>) -> Result<(), CtlError> {
         let cells: Vec<String> = cells.into_iter().map(|cell| clean(&cell)).collect();
         self.line(cells.join("   "))
     }
 
-    /// A table: no borders, two spaces between columns, the last column uncut.
+    /// Prints a table without borders, with two spaces between columns. No cell is truncated.
     pub(crate) fn table(&mut self, table: &Table) -> Result<(), CtlError> {
         for line in table.lines() {
             self.line(line)?;
@@ -107,7 +107,7 @@ impl Output {
     }
 }
 
-/// The reader of a pipe may leave when it has seen enough: the process then ends quietly, as `yes | head` does.
+/// Converts a broken pipe into a silent exit with code 0, because a reader such as `head` may close the pipe early.
 fn closed_is_fine(result: io::Result<()>) -> Result<(), CtlError> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(CtlError::Exited(0)),
@@ -115,7 +115,7 @@ fn closed_is_fine(result: io::Result<()>) -> Result<(), CtlError> {
     }
 }
 
-/// Rows below a heading.
+/// A text table with column headings.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     heading: Vec<String>,
@@ -123,7 +123,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// A table with these columns.
+    /// Creates an empty table with these column headings.
     pub(crate) fn new<'a>(heading: impl IntoIterator<Item = &'a str>) -> Self {
         Self {
             heading: heading.into_iter().map(str::to_owned).collect(),
@@ -137,7 +137,7 @@ impl Table {
             .push(cells.into_iter().map(|cell| clean(&cell)).collect());
     }
 
-    /// Width of each column, for rows that are printed as they come.
+    /// Returns the width of the widest cell in each column.
     fn widths(&self) -> Vec<usize> {
         let mut widths: Vec<usize> = self.heading.iter().map(|cell| cell.chars().count()).collect();
         for row in &self.rows {
@@ -148,7 +148,7 @@ impl Table {
         widths
     }
 
-    /// The heading (when there is one) and the rows as lines.
+    /// Formats the rows as aligned lines, after the headings unless all of those are empty.
     pub(crate) fn lines(&self) -> Vec<String> {
         let widths = self.widths();
         let heading =
@@ -157,8 +157,8 @@ impl Table {
     }
 }
 
-/// An empty cell shows as `-`, a line break as a space, so that one object stays one line. Programs and containers write into cells, and
-/// nothing of theirs is an order to the terminal.
+/// Replaces an empty cell with `-` and line breaks with spaces, so that each object takes one line. Escapes control characters, because
+/// users and containers control the content of cells.
 fn clean(cell: &str) -> String {
     if cell.is_empty() {
         return "-".to_owned();
@@ -167,7 +167,7 @@ fn clean(cell: &str) -> String {
     escape(&line).into_owned()
 }
 
-/// Shows control characters as `\u{1b}`.
+/// Escapes control characters in the form `\u{1b}`.
 fn escape(text: &str) -> Cow<'_, str> {
     replace_controls(text, |c| c.escape_unicode().to_string())
 }
@@ -186,7 +186,7 @@ fn replace_controls(text: &str, replacement: fn(char) -> String) -> Cow<'_, str>
     Cow::Owned(safe)
 }
 
-/// C0 and C1 controls (ECMA-48) except line feed and tab, and the characters that reorder text (UAX #9).
+/// Returns whether `c` is a C0 or C1 control (ECMA-48) other than line feed and tab, or a bidirectional override (UAX #9).
 fn controls_terminal(c: char) -> bool {
     (c.is_control() && !matches!(c, '\n' | '\t'))
         || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

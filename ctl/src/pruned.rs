@@ -6,25 +6,25 @@ use rpc::v1::Prune;
 
 use crate::error::CtlError;
 
-/// By this label the objects of a named set are known.
+/// The label that identifies the objects of a named set.
 const APPLYSET: &str = "bulkhead.io/applyset";
 
-/// The set.
+/// Selects the set of objects to prune.
 #[derive(clap::Args)]
 pub(crate) struct Pruned {
-    /// Remove what this field manager applied before and the manifests leave out; needs -l or --applyset
+    /// Delete objects that this field manager applied earlier and that the manifests omit; requires -l or --applyset
     #[arg(long)]
     prune: bool,
-    /// With --prune: which labels say that an object belongs to the set; the manifests need them
+    /// Label selector of the objects that --prune may delete; the manifests must have these labels
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     selector: Option<String>,
-    /// With --prune: the set's name, which every object gets as its label bulkhead.io/applyset
+    /// Name of the set that --prune applies to; sets the label bulkhead.io/applyset on every object
     #[arg(long, value_name = "NAME", conflicts_with = "selector")]
     applyset: Option<String>,
 }
 
 impl Pruned {
-    /// As the cluster is asked; a named set's label comes into the manifests.
+    /// Builds the prune options of the request. For a named set, also adds its label to the manifests.
     pub(crate) fn request(&self, manifests: &mut [Manifest]) -> Result<Option<Prune>, CtlError> {
         let given = self.selector.is_some() || self.applyset.is_some();
         if self.prune != given {

@@ -8,10 +8,10 @@ use crate::custom;
 use crate::error::CtlError;
 use crate::target::{self, Targets};
 
-/// The flags beside the names.
+/// The flags that select objects instead of names.
 #[derive(clap::Args)]
 pub(crate) struct Selected {
-    /// All objects of the kind with these labels
+    /// Select objects by label, such as app=web,tier!=db
     #[arg(
         short = 'l',
         long,
@@ -20,18 +20,18 @@ pub(crate) struct Selected {
         hide_default_value = true
     )]
     selector: String,
-    /// All objects of the kind in the namespace
+    /// Select all objects of the kind in the namespace
     #[arg(long)]
     all: bool,
 }
 
 impl Selected {
-    /// Whether the flags choose objects.
+    /// Returns whether `-l` or `--all` is set.
     pub(crate) fn is_given(&self) -> bool {
         self.all || !self.selector.is_empty()
     }
 
-    /// The objects that the words name, or those of the kinds there that the flags choose.
+    /// Returns the keys of the named objects, or of the objects of the named kinds that the flags select.
     pub(crate) async fn keys(&self, words: &[String], cluster: &Cluster) -> Result<Vec<Key>, CtlError> {
         let chosen = self.is_given();
         custom::learn(words, cluster).await?;

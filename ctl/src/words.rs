@@ -1,5 +1,5 @@
-//! kubectl compatibility of the command line: boolean flags accept `=true` and `=false`, and an unsupported kubectl word produces a
-//! hint with its equivalent.
+//! Parses the command line with kubectl compatibility: boolean flags accept `=true` and `=false`, and an unsupported kubectl command or
+//! flag produces a hint with its equivalent.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -12,7 +12,7 @@ use crate::{Arguments, Global, VERBS, Verb};
 
 const KUSTOMIZE: &str = "`kustomize build DIR | ctl apply -f -`";
 const SELECTOR: &str = "name one pod, or what has pods: `ctl logs deploy/NAME`";
-/// Words of kubectl's, with the verb that they stand behind where others may have them, and what to do instead.
+/// Unsupported kubectl commands and flags, as (parent command or empty for any, command or flag, hint).
 const INSTEAD: &[(&str, &str, &str)] = &[
     ("", "-k", KUSTOMIZE),
     ("", "--kustomize", KUSTOMIZE),
@@ -53,7 +53,7 @@ const INSTEAD: &[(&str, &str, &str)] = &[
     ("events", "--for", "`ctl events KIND/NAME`"),
 ];
 
-/// What the words of a command line mean, the program's name being the first.
+/// Parses a command line. The first element is the program name.
 pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
     let by = |command| Arguments::from_arg_matches(&with_values(command).try_get_matches_from(words)?);
     // Help and errors need the command definition with all subcommands.
@@ -70,7 +70,7 @@ pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
     })
 }
 
-/// The command with only those verbs that are among the words: to make all takes as long as a call.
+/// Builds a command with only the subcommands that the arguments name. Building all of them takes as long as an API call.
 fn of_named_verbs(words: &[OsString]) -> Command {
     let words = words.iter().filter_map(|word| word.to_str());
     let named: BTreeSet<&str> = words.filter(|word| Verb::has_subcommand(word)).collect();
@@ -84,7 +84,7 @@ fn of_named_verbs(words: &[OsString]) -> Command {
         .subcommands(verbs)
 }
 
-/// Lets each flag take a value, behind `=` alone, so that `-it` and `--wait pod/web` stay what they are.
+/// Lets each boolean flag take a value. The value requires `=`, so `-it` and `--wait pod/web` keep their meaning.
 fn with_values(command: Command) -> Command {
     let command = command.mut_args(|argument| {
         if matches!(argument.get_action(), ArgAction::SetTrue) {
@@ -99,6 +99,7 @@ fn with_values(command: Command) -> Command {
     command.mut_subcommands(with_values)
 }
 
+/// Replaces clap's error for an unknown argument with a hint, if the argument is an unsupported kubectl command, flag or kind.
 fn instead(error: &Error, words: &[OsString]) -> Option<Error> {
     let unknown = error
         .get(ContextKind::InvalidArg)

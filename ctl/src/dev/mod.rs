@@ -29,18 +29,18 @@ pub(crate) struct Dev {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Bring a cluster up on this machine and make it the current context
+    /// Start a cluster on this machine and make it the current context
     Up(Up),
-    /// Remove the cluster and every trace of it
+    /// Stop the cluster and delete its data, logs, network and context
     Down(Which),
-    /// Show the cluster's processes
+    /// List the cluster's controller and agent processes
     Status(Status),
 }
 
-/// Which of this machine's clusters is meant.
+/// Selects one of the development clusters on this machine.
 #[derive(clap::Args, Clone)]
 struct Which {
-    /// The cluster's name: its context, bridge, cgroup and directories are called after it
+    /// Name of the cluster; also names its context, bridge, cgroup and directories
     #[arg(long, default_value = "dev", value_name = "NAME")]
     name: String,
 }
@@ -49,25 +49,25 @@ struct Which {
 struct Up {
     #[command(flatten)]
     which: Which,
-    /// How many controllers: 1, 3 or 5
+    /// Number of controllers: 1, 3 or 5
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_controllers)]
     controllers: u32,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     nodes: u32,
-    /// The /24 that controllers and nodes share; its first address is the controllers'. Each cluster of a machine has another one
+    /// The /24 subnet of controllers and nodes, unique for each cluster on this machine. Controllers use its first address
     #[arg(long, default_value = addresses::SUBNET, value_name = "ADDRESS")]
     subnet: std::net::Ipv4Addr,
-    /// Where the binaries are [default: beside ctl]
+    /// Directory of the Bulkhead binaries [default: the directory of ctl]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// A further argument for each agent; may be repeated
+    /// Extra argument for each agent; may be repeated
     #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true)]
     agent_arg: Vec<String>,
-    /// A further argument for each controller's `run`; may be repeated
+    /// Extra argument for each `bulkhead-controller run`; may be repeated
     #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true)]
     controller_arg: Vec<String>,
-    /// Give up after this many seconds
+    /// Seconds to wait for the cluster to become ready
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     timeout: u64,
 }
@@ -76,7 +76,7 @@ struct Up {
 struct Status {
     #[command(flatten)]
     which: Which,
-    /// json for programs
+    /// Output format; without it, a table
     #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
     output: Option<String>,
 }

@@ -19,34 +19,36 @@ use crate::{target, waiting};
 /// Arguments of `ctl apply`.
 #[derive(clap::Args)]
 pub(crate) struct Apply {
-    /// Manifests: files, directories or -
+    /// Manifest files or directories, or - for standard input (same as -f)
     #[arg(value_name = "FILE|DIR|-")]
     paths: Vec<PathBuf>,
     #[command(flatten)]
     files: Files,
-    /// Leave out objects of kinds that clusters do not have, name them, and apply the others
+    /// Skip and report objects of unsupported kinds, and apply the rest
     #[arg(long)]
     skip_unsupported: bool,
-    /// server: let the cluster decide everything and change nothing; client: only read the manifests, and look what is there if a cluster is configured
+    /// Change nothing: `server` runs all checks in the cluster; `client` only parses the manifests and, if a cluster is configured, checks
+    /// which objects exist
     #[arg(long, value_name = "WHERE", value_parser = ["server", "client", "none"], default_value = "none")]
     dry_run: String,
     #[command(flatten)]
     pruned: Pruned,
-    /// Who applies: what it applied before and leaves out now is removed, what others set stays
+    /// Name of the field manager. Fields that it applied earlier and now omits are removed; fields of other managers are kept
     #[arg(long, value_name = "NAME", default_value = "ctl")]
     field_manager: String,
-    /// Wait until what was applied is ready
+    /// Wait until the applied objects are ready
     #[arg(long)]
     wait: bool,
-    /// How long to wait
+    /// How long --wait waits for each object
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::parse)]
     timeout: u64,
-    /// yaml, json or name: show the objects as they are now
+    /// Print the resulting objects in this format
     #[arg(short, long, value_name = "FORMAT", value_parser = ["yaml", "json", "name"])]
     output: Option<String>,
 }
 
-/// Reads all, asks once, prints a line for each object. What is wrong with a manifest is told also where no cluster is known.
+/// Reads all manifests, applies them in one call, and prints a line for each object. Manifest errors are reported even if no cluster is
+/// configured.
 pub(crate) async fn run(
     args: Apply,
     open: impl Fn() -> Result<Cluster, CtlError>,
@@ -104,7 +106,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Tells what is not what it would be in Kubernetes: at its line, or of which object where there is no manifest.
+/// Prints the server's warnings about differences from Kubernetes, each with its manifest position or else with its object.
 pub(crate) fn warn(manifests: &[Manifest], response: &ApplyResponse, out: &mut Output) {
     for warning in &response.warnings {
         let item = warning.item as usize;
@@ -130,7 +132,7 @@ pub(crate) fn warn(manifests: &[Manifest], response: &ApplyResponse, out: &mut O
     }
 }
 
-/// Prints what became of each object; those that are there now.
+/// Prints the outcome for each object. Returns the objects that were not pruned.
 fn show(
     args: &Apply,
     response: ApplyResponse,
@@ -154,7 +156,7 @@ fn show(
     Ok(applied)
 }
 
-/// Each manifest as it is sent to be merged.
+/// Converts manifests to request items in the default (merge) mode.
 pub(crate) fn items(manifests: &[Manifest]) -> Vec<ApplyItem> {
     let item = |manifest: &Manifest| ApplyItem {
         object: Some(manifest.object.clone()),
@@ -164,8 +166,8 @@ pub(crate) fn items(manifests: &[Manifest]) -> Vec<ApplyItem> {
     manifests.iter().map(item).collect()
 }
 
-/// What an apply would do by what is there, without asking the cluster to decide anything. Where none is configured, as where
-/// manifests are only checked, nothing is there.
+/// Implements `--dry-run=client`: predicts each outcome only from whether the object exists. Without a configured cluster, as in offline
+/// validation, no object exists.
 async fn look(
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     manifests: &[Manifest],
@@ -202,7 +204,7 @@ async fn look(
     Ok(response)
 }
 
-/// One `Apply` call for all, without a manifest behind it.
+/// Writes objects that have no manifest in one `Apply` call.
 pub(crate) async fn send(
     cluster: &Cluster,
     objects: Vec<Object>,
@@ -230,7 +232,7 @@ pub(crate) async fn send(
         .await
 }
 
-/// Unique to this call, so that a retry after a lost answer is not a second write.
+/// Generates a random request id, so that a retry after a lost response does not write twice.
 pub(crate) fn request_id() -> Result<String, tonic::Status> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
@@ -238,7 +240,7 @@ pub(crate) fn request_id() -> Result<String, tonic::Status> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Refuses what only the cluster itself makes.
+/// Rejects kinds that only the cluster may create.
 pub(crate) fn applicable(manifests: &[Manifest]) -> Result<(), CtlError> {
     let refused = manifests.iter().filter_map(|manifest| {
         let message = object::kind(&manifest.object).refusal()?;
@@ -252,7 +254,7 @@ pub(crate) fn applicable(manifests: &[Manifest]) -> Result<(), CtlError> {
     }
 }
 
-/// Gives each object its namespace: its own, else that of `-n`, else `default`. Two different ones are refused.
+/// Sets each object's namespace: from its manifest, else from `-n`, else `default`. Fails if the manifest and `-n` differ.
 pub(crate) fn place(manifests: &mut [Manifest], flag: Option<&str>) -> Result<(), CtlError> {
     let mut refusals = Vec::new();
     for manifest in manifests {
@@ -279,7 +281,7 @@ pub(crate) fn place(manifests: &mut [Manifest], flag: Option<&str>) -> Result<()
     }
 }
 
-/// The server's refusals, each at its line of its file.
+/// Converts a rejected apply into errors that start with the file, line and column of the offending field.
 pub(crate) fn refuse(cluster: &Cluster, manifests: &[Manifest], status: tonic::Status) -> CtlError {
     use proto::Message;
     let refusals = match Refusals::decode(status.details()) {

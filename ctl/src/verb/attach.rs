@@ -14,21 +14,21 @@ use crate::{pods, target};
 /// Arguments of `ctl attach`.
 #[derive(Args)]
 pub(crate) struct Attach {
-    /// The pod, as pod/web-1 or web-1; or one of what has pods, as deploy/web
+    /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
-    /// The container; without it the first one, or that of the pod's annotation kubectl.kubernetes.io/default-container
+    /// Container name [default: the pod's kubectl.kubernetes.io/default-container annotation, or else its first container]
     #[arg(short, long, value_name = "CONTAINER")]
     container: Option<String>,
-    /// Connect standard input: the container needs `stdin: true`
+    /// Pass standard input to the container, which must have `stdin: true`
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Connect this terminal with that of the container, which needs `tty: true`
+    /// Connect this terminal to the container's TTY, which requires `tty: true`
     #[arg(short = 't', long)]
     tty: bool,
 }
 
-/// Ends with the container, and with its exit code; until then it goes on when this is ended.
+/// Stays attached until the container exits, and returns its exit code. If `ctl` exits first, the container keeps running.
 pub(crate) async fn run(args: Attach, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let name = pods::find(cluster, &args.pod, out).await?;
     let key = target::key(Kind::Pod, &cluster.namespace, name.clone());
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: Attach, cluster: &Cluster, out: &mut Output) -> Re
     exec::talk(cluster, start, out).await
 }
 
-/// Connects with the program of a pod that has one container.
+/// Attaches to a pod that has a single container.
 pub(super) async fn to(
     cluster: &Cluster,
     pod: &str,

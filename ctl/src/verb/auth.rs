@@ -20,7 +20,7 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 use crate::target;
 
-/// Before a node's name in its certificate.
+/// The prefix of a node's identity in its certificate.
 const NODE: &str = "system:node:";
 
 /// Arguments of `ctl auth`.
@@ -32,76 +32,76 @@ pub(crate) struct Auth {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a key and have a certificate issued for it, as a configuration for its user
+    /// Generate a key and a client certificate for a user, and write them to a configuration file
     Issue(Issue),
-    /// Renew the key and the certificate of your context, with the CA that the cluster has now
+    /// Replace the key and certificate of your context, and update its CA
     Renew,
-    /// Change the cluster's CA for a new one, while everything goes on
+    /// Replace the cluster's CA without downtime
     RotateCa(rotate::RotateCa),
-    /// Have every certificate or token refused that a user, a node or a service account was issued so far
+    /// Revoke all certificates or tokens issued so far to a user, node or ServiceAccount
     Revoke(Revoke),
-    /// List whose certificates and tokens are refused
+    /// List the identities whose certificates or tokens are revoked
     Revocations,
-    /// Say whether something may be done
+    /// Check whether RBAC allows an action
     CanI(CanI),
-    /// Say as whom the cluster knows you
+    /// Show your user name, groups and credential expiry
     Whoami,
 }
 
 #[derive(clap::Args)]
 struct Issue {
-    /// The user: letters, digits and -._@:+/
+    /// User name: letters, digits and `-._@:+/`
     name: String,
-    /// A group of the user's; more than one with more of them
+    /// Group of the user; may be repeated
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
-    /// How long the certificate is good, at most a year
+    /// Lifetime of the certificate, at most one year
     #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = age::parse)]
     ttl: u64,
-    /// Where to write the configuration, which must not be there [default: NAME.yaml]
+    /// Configuration file to create; it must not exist [default: NAME.yaml]
     #[arg(short = 'f', long, value_name = "FILE", conflicts_with = "add_context")]
     file: Option<PathBuf>,
-    /// Add it to your own configuration instead, as a context of this name
+    /// Add the credentials to your own configuration as this context, instead of writing a file
     #[arg(long, value_name = "CONTEXT")]
     add_context: Option<String>,
 }
 
 #[derive(clap::Args)]
 struct Revoke {
-    /// The user, node/NAME, or serviceaccount/NAME in the namespace
+    /// The identity to revoke. A ServiceAccount is looked up in the selected namespace
     #[arg(value_name = "USER | node/NAME | serviceaccount/NAME")]
     whose: String,
 }
 
 #[derive(clap::Args)]
 struct CanI {
-    /// get, list, create, delete, ...
+    /// RBAC verb, such as get, list, create or delete
     #[arg(required_unless_present = "list")]
     verb: Option<String>,
-    /// RESOURCE or RESOURCE/NAME, as pods, secrets/db, deployments.apps; * for all
+    /// Resource, such as pods, secrets/db or deployments.apps; `*` for all
     #[arg(required_unless_present = "list", value_name = "RESOURCE[/NAME]")]
     resource: Option<String>,
-    /// List all that may be done in the namespace
+    /// List all permissions in the namespace
     #[arg(long, conflicts_with_all = ["verb", "resource", "subresource", "all_namespaces", "quiet"])]
     list: bool,
-    /// A part of the resource, as log, exec, scale
+    /// Subresource, such as log, exec or scale
     #[arg(long, value_name = "PART", default_value = "", hide_default_value = true)]
     subresource: String,
-    /// In all namespaces
+    /// Check the action in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Of this user instead of yourself, for those who may impersonate them
+    /// Check for this user instead of yourself; requires permission to impersonate the user
     #[arg(long = "as", value_name = "USER")]
     user: Option<String>,
-    /// With these groups
+    /// Group of the --as user; may be repeated
     #[arg(long = "as-group", value_name = "GROUP", requires = "user")]
     groups: Vec<String>,
-    /// Say nothing, only end with 0 or 1
+    /// Print nothing; exit with 0 if the action is allowed and with 1 if not
     #[arg(short, long)]
     quiet: bool,
 }
 
-/// Runs `ctl auth`. `config` is the caller's own configuration, `used` the one that `cluster` was found in.
+/// Runs `ctl auth`. `config` is the user's own configuration file, and `used` is the file that `cluster` was loaded from.
 pub(crate) async fn run(
     args: Auth,
     cluster: &Cluster,
@@ -180,7 +180,7 @@ async fn issue(
     ))
 }
 
-/// A key, PEM, and what asks for a certificate of it. It never leaves this machine: only its public half is signed.
+/// Generates a private key (PEM) and a certificate signing request (DER). The private key never leaves this machine.
 fn new_key() -> Result<(String, Vec<u8>), CtlError> {
     let failed = |cause: rcgen::Error| CtlError::refused(format!("failed to make a key: {cause}"));
     let key = KeyPair::generate().map_err(failed)?;
@@ -213,7 +213,7 @@ async fn renew(cluster: &Cluster, config: &std::path::Path, out: &mut Output) ->
     out.line(format_args!("context {name} is renewed, until {expires}"))
 }
 
-/// A user's name may have a slash.
+/// Returns the default file name for a user. A user name may contain a slash, which must not become a directory.
 fn file_name(user: &str) -> String {
     format!("{}.yaml", user.replace(['/', ':'], "-"))
 }

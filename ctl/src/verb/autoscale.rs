@@ -1,4 +1,4 @@
-//! `ctl autoscale deployment web --min 2 --max 10 --cpu 80%`: a HorizontalPodAutoscaler.
+//! `ctl autoscale deployment web --min 2 --max 10 --cpu 80%`: creates a HorizontalPodAutoscaler.
 
 use model::kinds::horizontal_pod_autoscaler::{RESOURCE, UTILIZATION};
 use model::object;
@@ -16,32 +16,32 @@ use crate::target;
 /// Arguments of `ctl autoscale`.
 #[derive(clap::Args)]
 pub(crate) struct Autoscale {
-    /// What to scale, as deployment/web
+    /// Workload to scale, such as deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
-    /// The least replicas
+    /// Minimum number of replicas
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     min: Option<i32>,
-    /// The most replicas
+    /// Maximum number of replicas
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     max: i32,
-    /// Cpu that is to be used: 80% of what pods request, or 500m each [default: 80%]
+    /// Target CPU usage: a percentage of the request (80%) or an amount per pod (500m). Without any target, 80% is used
     #[arg(long, value_name = "AMOUNT")]
     cpu: Option<String>,
-    /// Memory that is to be used: 80% of what pods request, or 1Gi each
+    /// Target memory usage: a percentage of the request (80%) or an amount per pod (1Gi)
     #[arg(long, value_name = "AMOUNT")]
     memory: Option<String>,
-    /// As --cpu, in percent
+    /// Target CPU usage in percent of the request; an alternative to --cpu
     #[arg(long, value_name = "PERCENT", conflicts_with = "cpu", value_parser = clap::value_parser!(i32).range(1..))]
     cpu_percent: Option<i32>,
-    /// The autoscaler's name [default: that of the object]
+    /// Name of the autoscaler [default: the name of the workload]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
     made: Made,
 }
 
-/// Creates the autoscaler; one of its name is not touched.
+/// Creates the autoscaler. Fails if it already exists.
 pub(crate) async fn run(
     args: Autoscale,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
@@ -88,7 +88,7 @@ impl Autoscale {
     }
 }
 
-/// Validation refuses what is no amount.
+/// Builds a resource metric from a percentage or a quantity. The server validates the quantity.
 fn metric(name: &str, amount: &str) -> MetricSpec {
     let share = amount.strip_suffix('%').and_then(|percent| percent.parse().ok());
     let target = match share {

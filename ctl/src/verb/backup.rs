@@ -27,16 +27,16 @@ const PARTS_MAX: usize = 4;
 /// Arguments of `ctl cluster backup`.
 #[derive(clap::Args)]
 pub(crate) struct Backup {
-    /// The file to write
+    /// Backup file to write
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Seal it with the key in this file: 32 random bytes, in hex or base64
+    /// Encrypt the backup with the key in this file: 32 random bytes in hex or base64
     #[arg(long, value_name = "KEY")]
     key_file: Option<PathBuf>,
-    /// Make a key, in a new file of this name, and seal the backup with it
+    /// Generate a key, write it to this new file, and encrypt the backup with it
     #[arg(long, value_name = "KEY", conflicts_with = "key_file")]
     new_key_file: Option<PathBuf>,
-    /// Also when the file is there already
+    /// Overwrite the backup file if it exists
     #[arg(long)]
     force: bool,
 }
@@ -44,10 +44,10 @@ pub(crate) struct Backup {
 /// Arguments of `ctl cluster verify`.
 #[derive(clap::Args)]
 pub(crate) struct Verify {
-    /// The backup
+    /// Backup file to verify
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The key that it was sealed with; without it only checksums are looked at
+    /// File with the backup's encryption key; without it, only the checksums are verified
     #[arg(long, value_name = "KEY")]
     key_file: Option<PathBuf>,
 }
@@ -55,10 +55,10 @@ pub(crate) struct Verify {
 /// Arguments of `ctl cluster restore`.
 #[derive(clap::Args)]
 pub(crate) struct Restore {
-    /// The backup
+    /// Backup file to restore
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The key that it was sealed with
+    /// File with the backup's encryption key (required)
     #[arg(long, value_name = "KEY")]
     key_file: Option<PathBuf>,
 }
@@ -129,7 +129,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
     written
         .into_inner()
         .map_err(|cause| cause.into_error())
-        .and_then(|file| file.sync_all()) // or the rename could reach the disk ahead of the bytes
+        .and_then(|file| file.sync_all()) // otherwise the rename could reach the disk before the data
         .map_err(CtlError::io(failed()))?;
     // The file is read back, as a restore would read it, before it can replace an older backup.
     let checked = check::file(target.temporary(), Some(&key))?;

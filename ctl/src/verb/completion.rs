@@ -1,11 +1,11 @@
-//! `ctl completion SHELL`: a completion script on standard output.
+//! `ctl completion SHELL`: prints a shell completion script.
 
 use crate::error::CtlError;
 
 /// Arguments of `ctl completion`.
 #[derive(clap::Args)]
 pub(crate) struct Completion {
-    /// Which shell
+    /// Shell to generate the script for
     shell: clap_complete::Shell,
 }
 

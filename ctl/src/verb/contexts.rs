@@ -22,31 +22,31 @@ enum Verb {
     /// List the contexts
     #[command(visible_alias = "list")]
     GetContexts,
-    /// Print the current context's name
+    /// Print the name of the current context
     CurrentContext,
-    /// Make another context the current one
+    /// Set the current context
     UseContext {
-        /// Its name
+        /// Name of the context
         name: String,
     },
-    /// Forget a context and its key
+    /// Delete a context and its credentials
     DeleteContext {
-        /// Its name
+        /// Name of the context
         name: String,
     },
-    /// Print a context as a configuration for kubectl, helm and others, with its key: write it to a file that is yours alone
+    /// Print a context as a kubeconfig for kubectl, Helm and other clients. The output contains your credentials
     Kubeconfig {
-        /// Its name [default: the current one]
+        /// Name of the context [default: the current context]
         name: Option<String>,
     },
-    /// Take over the contexts of another file, as a controller's admin.yaml
+    /// Import the contexts of another configuration file, such as a controller's admin.yaml
     Import {
-        /// The file
+        /// Configuration file to import
         file: PathBuf,
     },
 }
 
-/// Runs `ctl config`; calls are made with the configuration `used`.
+/// Runs `ctl config`. `path` is the user's own configuration file, and `used` is the file that API calls use.
 pub(crate) fn run(args: ConfigVerb, path: &Path, used: &Path, out: &mut Output) -> Result<(), CtlError> {
     let mut config = Config::read(path)?;
     match args.verb {

@@ -9,7 +9,7 @@ use crate::output::Output;
 /// Arguments of `ctl cordon`.
 #[derive(clap::Args)]
 pub(crate) struct Cordon {
-    /// Nodes to close for new pods
+    /// Nodes to mark as unschedulable; their running pods are not affected
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
@@ -17,22 +17,22 @@ pub(crate) struct Cordon {
 /// Arguments of `ctl uncordon`.
 #[derive(clap::Args)]
 pub(crate) struct Uncordon {
-    /// Nodes to open for new pods
+    /// Nodes to mark as schedulable
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
 
-/// Closes nodes.
+/// Runs `ctl cordon`.
 pub(crate) async fn cordon(args: Cordon, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     set(cluster, &args.nodes, true, out).await
 }
 
-/// Opens nodes.
+/// Runs `ctl uncordon`.
 pub(crate) async fn uncordon(args: Uncordon, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     set(cluster, &args.nodes, false, out).await
 }
 
-/// One transaction: all of them or none.
+/// Sets `unschedulable` on all nodes in one transaction.
 pub(crate) async fn set(
     cluster: &Cluster,
     nodes: &[String],

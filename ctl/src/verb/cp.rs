@@ -17,35 +17,35 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::pods;
 
-/// Pieces of an archive on their way between the container and the disk.
+/// Archive chunks that are buffered between the container and the disk.
 const PIECES_MAX: usize = 8;
-/// Bytes of an archive that are sent at a time.
+/// The size of an archive chunk.
 const PIECE_BYTES: usize = 32 << 10;
-/// What is kept of what a program in the container says against it.
+/// Bytes of the remote program's standard error that are kept for the error message.
 const SAID_BYTES_MAX: usize = 4 << 10;
-/// Links that are followed one after the other, as Linux does.
+/// The longest symlink chain that is followed, as in Linux.
 const LINKS_MAX: usize = 40;
-/// What an exec calls the node's program (`agent/runtime/oci/src/files.rs`).
+/// The exec command name of the node's copy helper (`agent/runtime/oci/src/files.rs`).
 const FILES: &str = "bulkhead:files";
 
 /// Arguments of `ctl cp`.
 #[derive(clap::Args)]
 pub(crate) struct Copy {
-    /// A file or directory: a path of this machine, or POD:PATH, also NAMESPACE/POD:PATH
+    /// Source file or directory: a local path, POD:PATH or NAMESPACE/POD:PATH
     #[arg(value_name = "FROM")]
     from: String,
-    /// Where it goes: into a directory that is there, else this is its new name
+    /// Destination, in the same forms: an existing directory to copy into, or the new name
     #[arg(value_name = "TO")]
     to: String,
-    /// The container; without it the first one, or that of the pod's annotation kubectl.kubernetes.io/default-container
+    /// Container name [default: the pod's kubectl.kubernetes.io/default-container annotation, or else its first container]
     #[arg(short, long, value_name = "CONTAINER")]
     container: Option<String>,
-    /// Files in the container are as new as the copy, not as their originals
+    /// Do not preserve modification times when copying into a container
     #[arg(long)]
     no_preserve: bool,
 }
 
-/// One side of a copy.
+/// The source or destination of a copy: a local path or a path in a container.
 #[derive(Debug, PartialEq, Eq)]
 enum Place<'a> {
     Here(&'a Path),
@@ -57,7 +57,7 @@ enum Place<'a> {
 }
 
 impl Place<'_> {
-    /// A name with a colon is one of this machine if it begins with a directory: `./a:b`.
+    /// Parses an argument. A path with a colon is local if it starts with `.` or `/`, as in `./a:b`.
     fn of(text: &str) -> Place<'_> {
         let Some((pod, path)) = text.split_once(':').filter(|_| !text.starts_with(['.', '/'])) else {
             return Place::Here(Path::new(text));
@@ -78,7 +78,7 @@ impl Place<'_> {
     }
 }
 
-/// Copies in whichever direction was asked for.
+/// Copies from or to a container, depending on which argument names a pod.
 pub(crate) async fn run(args: Copy, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let usage = |text: &str| Err(CtlError::Usage(text.to_owned()));
     let (namespace, pod, path) = match (Place::of(&args.from), Place::of(&args.to)) {
@@ -124,7 +124,7 @@ pub(crate) async fn run(args: Copy, cluster: &Cluster, out: &mut Output) -> Resu
     }
 }
 
-/// Directory and name of a path in a container; no name where the directory's content is meant.
+/// Splits a container path into directory and name. The name is `None` if the path refers to the directory's content.
 fn split(path: &str) -> (String, Option<&str>) {
     let trimmed = path.trim_end_matches('/');
     let (directory, name) = match trimmed.rsplit_once('/') {
@@ -138,7 +138,7 @@ fn split(path: &str) -> (String, Option<&str>) {
     }
 }
 
-/// A path that no program takes for an option.
+/// Prefixes `./` to a path that a program would parse as an option.
 fn plain(path: &str) -> String {
     match path.starts_with('-') {
         true => format!("./{path}"),
@@ -146,17 +146,17 @@ fn plain(path: &str) -> String {
     }
 }
 
-/// A container that is copied from or to.
+/// The container side of a copy.
 struct There<'a> {
     cluster: &'a Cluster,
     pod: PodRef,
     packer: Packer,
 }
 
-/// Which program packs and unpacks in the container.
+/// The program that packs and unpacks archives in the container.
 enum Packer {
     Node,
-    /// With the reason why the node's does not run.
+    /// The image's `tar`, with the reason why the node's helper failed.
     Tar(String),
 }
 
@@ -182,14 +182,14 @@ fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// How a program in a container ended, and what it said against it.
+/// The exit status and standard error of a program in the container.
 struct Ended {
     end: ExecEnd,
     said: String,
 }
 
 impl There<'_> {
-    /// Finds out which program runs in the container, by asking it whether a path is a directory.
+    /// Returns whether `path` is a directory in the container. Falls back to `tar` if the node's helper cannot run this check.
     async fn find_packer(&mut self, path: &str) -> Result<bool, CtlError> {
         let answer = self
             .run(words(&[FILES, "is-directory", path]), None, None)
@@ -240,7 +240,7 @@ impl There<'_> {
         )))
     }
 
-    /// `path` ends with a slash where it is a directory to copy into.
+    /// Copies a local path into the container. A `path` that ends with a slash is the directory to copy into.
     async fn send(&self, from: &Path, path: &str, is_new: bool, out: &mut Output) -> Result<(), CtlError> {
         let failed = || CtlError::io(format!("cannot copy {}", from.display()));
         let whole = fs::canonicalize(from).map_err(failed())?;
@@ -284,7 +284,7 @@ impl There<'_> {
         Ok(())
     }
 
-    /// Runs a program to its end, with an archive as its input, or as its output.
+    /// Runs a program in the container to completion, with an archive as its standard input or output.
     async fn run(
         &self,
         command: Vec<String>,
@@ -339,7 +339,7 @@ impl There<'_> {
         })
     }
 
-    /// A program that did not end well.
+    /// Returns an error if the program failed.
     fn check(&self, ended: &Ended, path: &str) -> Result<(), CtlError> {
         if ended.is_well() {
             return Ok(());
@@ -372,7 +372,7 @@ impl Ended {
     }
 }
 
-/// Where something from a container goes: into a directory that is there, or to a name of its own.
+/// Resolves the local destination of a download: an existing directory to copy into, or a new name.
 fn local(to: &Path, name: Option<&str>) -> io::Result<Target> {
     let is_directory = to.is_dir();
     let Some(name) = name else {
@@ -406,7 +406,7 @@ fn local(to: &Path, name: Option<&str>) -> io::Result<Target> {
     Ok(target)
 }
 
-/// Pieces as one stream, read on a thread of its own.
+/// Adapts a channel of chunks to `Read`. It blocks, so it needs its own thread.
 struct Pieces {
     rest: mpsc::Receiver<Vec<u8>>,
     piece: io::Cursor<Vec<u8>>,
@@ -434,7 +434,7 @@ impl Read for Pieces {
     }
 }
 
-/// The other direction.
+/// Adapts a channel of chunks to `Write`. It blocks, so it needs its own thread.
 struct Sink(mpsc::Sender<Vec<u8>>);
 
 impl Write for Sink {

@@ -39,69 +39,69 @@ pub(crate) struct Create {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a token of a service account and print it, this once
+    /// Request a token for a ServiceAccount and print it; it cannot be shown again
     Token(Token),
     #[command(flatten)]
     Object(Words),
 }
 
-/// Objects that a few words describe, with the words of kubectl.
+/// The subcommands that build an object from arguments, with kubectl's names and flags.
 #[derive(Subcommand)]
 enum Words {
-    /// Create a namespace
+    /// Create a Namespace
     #[command(visible_alias = "ns")]
     Namespace(Bare),
-    /// Create a service account
+    /// Create a ServiceAccount
     #[command(name = "serviceaccount", visible_alias = "sa")]
     Account(Bare),
-    /// Create a ConfigMap of words and files
+    /// Create a ConfigMap from literals, files or directories
     #[command(name = "configmap", visible_alias = "cm")]
     Map(data::Map),
     /// Create a Secret
     Secret(data::SecretVerb),
-    /// Create a storage class: its claims get a directory on the node of their first pod
+    /// Create a StorageClass whose volumes are directories on the node of their first pod
     #[command(name = "storageclass", visible_alias = "sc")]
     Class(Bare),
-    /// Create a Deployment of an image
+    /// Create a Deployment that runs an image
     #[command(visible_alias = "deploy")]
     Deployment(deployment::DeploymentArgs),
-    /// Create a Job: an image that runs to its end
+    /// Create a Job from an image or from a CronJob
     Job(job::JobArgs),
-    /// Create a CronJob: an image that runs again and again
+    /// Create a CronJob that runs an image on a schedule
     #[command(name = "cronjob", visible_alias = "cj")]
     CronJob(cron_job::CronJobArgs),
-    /// Create a Service for the pods with its name as their label `app`
+    /// Create a Service that selects the pods with the label app=NAME
     #[command(visible_alias = "svc")]
     Service(service::ServiceVerb),
-    /// Create an Ingress: where visitors from outside go, by host and path
+    /// Create an Ingress that routes HTTP requests to Services by host and path
     #[command(visible_alias = "ing")]
     Ingress(ingress::IngressArgs),
-    /// Create a priority class: how important pods are
+    /// Create a PriorityClass
     #[command(name = "priorityclass", visible_alias = "pc")]
     Priority(priority::PriorityArgs),
-    /// Create a PodDisruptionBudget: how many pods may be missing while nodes are emptied
+    /// Create a PodDisruptionBudget, which limits evictions during a drain
     #[command(name = "poddisruptionbudget", visible_alias = "pdb")]
     Budget(budget::BudgetArgs),
-    /// Create a ResourceQuota: how much a namespace may take in all
+    /// Create a ResourceQuota, which limits the total resources of a namespace
     #[command(name = "quota", visible_alias = "resourcequota")]
     Quota(quota::QuotaArgs),
-    /// Create a role: what may be done in a namespace
+    /// Create a Role with permissions in one namespace
     Role(rights::RoleArgs),
-    /// Create a role for the whole cluster
+    /// Create a ClusterRole
     #[command(name = "clusterrole")]
     ClusterRole(rights::ClusterRoleArgs),
-    /// Give a role to users, groups and service accounts, in a namespace
+    /// Grant a role to users, groups and ServiceAccounts in one namespace
     #[command(name = "rolebinding")]
     RoleBinding(rights::RoleBindingArgs),
-    /// Give a ClusterRole to users, groups and service accounts, everywhere
+    /// Grant a ClusterRole to users, groups and ServiceAccounts in the whole cluster
     #[command(name = "clusterrolebinding")]
     ClusterRoleBinding(rights::ClusterRoleBindingArgs),
 }
 
-/// What has a name and nothing else.
+/// The arguments for a kind that needs only a name.
 #[derive(clap::Args)]
 struct Bare {
-    /// Its name
+    /// Name of the new object
     name: String,
     #[command(flatten)]
     made: Made,
@@ -109,18 +109,18 @@ struct Bare {
 
 #[derive(clap::Args)]
 struct Token {
-    /// The service account
+    /// Name of the ServiceAccount
     name: String,
-    /// How long it is good for, from 10 minutes to a day
+    /// Lifetime of the token, from 10 minutes to one day
     #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = age::parse)]
     duration: u64,
-    /// Kind of what the token ends with
+    /// Kind of the object whose deletion invalidates the token
     #[arg(long, value_name = "KIND", value_parser = ["Pod"], requires = "bound_object_name")]
     bound_object_kind: Option<String>,
-    /// Its name: a pod that runs as the account
+    /// Name of the bound pod, which must run as this ServiceAccount
     #[arg(long, value_name = "NAME", requires = "bound_object_kind")]
     bound_object_name: Option<String>,
-    /// Its uid, if it has to be that one
+    /// UID that the bound pod must have
     #[arg(long, value_name = "UID", requires = "bound_object_name")]
     bound_object_uid: Option<String>,
 }
@@ -160,7 +160,7 @@ pub(crate) async fn run(
 }
 
 impl Words {
-    /// The object, without a namespace, and what is to become of it.
+    /// Returns the object, without a namespace, and the dry-run and output flags.
     fn made(self) -> Result<(Object, Made), CtlError> {
         let bare = |kind, args: Bare| (object::named(kind, "", &args.name), args.made);
         Ok(match self {
@@ -185,7 +185,7 @@ impl Words {
     }
 }
 
-/// What is only a name yet.
+/// Returns metadata that has only a name.
 fn named(name: &str) -> ObjectMeta {
     ObjectMeta {
         name: name.to_owned(),
@@ -193,7 +193,7 @@ fn named(name: &str) -> ObjectMeta {
     }
 }
 
-/// Creates what manifests describe: all of it, or nothing when one of them is there.
+/// Creates the objects of the manifests in one transaction, which fails if one of them exists.
 async fn manifests(
     files: &Files,
     made: &Made,
@@ -247,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    /// What `ctl create` makes of a line that people know.
+    /// Returns the object that `ctl create` builds from these arguments, as JSON. `~` stands for a space within an argument.
     fn made(line: &str) -> Result<Value, String> {
         let words: Vec<OsString> = format!("ctl create {line} --dry-run=client -o yaml")
             .replace(

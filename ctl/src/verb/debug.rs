@@ -12,41 +12,41 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::{pods, target, waiting};
 
-/// How long its image may take to be pulled.
+/// How long to wait for the container to start, including the image pull.
 const START_SECONDS: u64 = 300;
-/// Letters of the request's id that make the name one of its own.
+/// Characters of the request id that make the default container name unique.
 const SUFFIX: usize = 5;
 
 /// Arguments of `ctl debug`.
 #[derive(clap::Args)]
 pub(crate) struct Debug {
-    /// The pod, as pod/web-1 or web-1; or one of what has pods, as deploy/web
+    /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
-    /// The image with the programs
+    /// Image of the debug container
     #[arg(long, value_name = "IMAGE")]
     image: String,
-    /// See the processes of this container; its files are below /proc/1/root
+    /// Share the PID namespace of this container; its files appear under /proc/1/root
     #[arg(long, value_name = "CONTAINER")]
     target: Option<String>,
-    /// What the new container is called
+    /// Name of the debug container [default: debugger and a random suffix]
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
-    /// Connect standard input
+    /// Attach, and pass standard input to the container
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Give the program a terminal
+    /// Attach, and allocate a TTY
     #[arg(short = 't', long)]
     tty: bool,
-    /// Variables, as NAME=VALUE
+    /// Environment variable of the debug container; may be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// The program and its arguments, in place of the image's own
+    /// Command and arguments that replace the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
-/// Adds the container, waits until it runs, and connects this terminal with it where that was asked for.
+/// Adds the container, waits until it has started, and attaches to it if `-i` or `-t` is set.
 pub(crate) async fn run(args: Debug, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let name = pods::find(cluster, &args.pod, out).await?;
     let key = target::key(Kind::Pod, &cluster.namespace, name.clone());
@@ -131,7 +131,7 @@ fn container_of(args: &Debug, name: &str) -> Result<Container, CtlError> {
     })
 }
 
-/// How far the container is.
+/// Returns whether the ephemeral container has started, or the reason why it is waiting.
 fn progress(pod: Option<&Object>, name: &str) -> Progress {
     let Some(pod) = pod.and_then(object::of::<Pod>) else {
         return Progress::Failed("it is gone".to_owned());

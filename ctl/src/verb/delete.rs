@@ -20,51 +20,52 @@ use crate::waiting;
 /// Arguments of `ctl delete`.
 #[derive(clap::Args)]
 pub(crate) struct Delete {
-    /// KIND/NAME..., KIND NAME..., or a kind with -l or --all
+    /// Objects to delete: KIND/NAME..., KIND NAME..., or a kind with -l or --all
     #[arg(value_name = "KIND/NAME")]
     targets: Vec<String>,
     #[command(flatten)]
     files: Files,
     #[command(flatten)]
     selected: Selected,
-    /// What becomes of what the object owns
+    /// How to treat dependents: delete them afterwards (`background`), delete them first (`foreground`), or keep them (`orphan`)
     #[arg(long, value_name = "HOW", default_value = "background", value_parser = ["background", "foreground", "orphan"])]
     cascade: String,
-    /// Seconds that a pod may take to end; 0 kills at once
+    /// Seconds that a pod gets to terminate; 0 kills it immediately
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(i32).range(0..))]
     grace_period: Option<i32>,
-    /// Give pods one second to end
+    /// Use a grace period of one second
     #[arg(long, conflicts_with_all = ["grace_period", "force"])]
     now: bool,
-    /// Kill at once and forget pods whose node is lost; one that must not run twice first has ended for certain
+    /// Kill pods immediately, and remove pods of lost nodes. An at-most-once pod is removed only after it has certainly stopped
     #[arg(long)]
     force: bool,
-    /// No error when an object is not there
+    /// Succeed if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
-    /// Do not wait until it is gone
+    /// Return without waiting for the deletion to complete
     #[arg(long = "no-wait", conflicts_with = "wait")]
     no_wait: bool,
-    /// Wait until it is gone, or not
+    /// Wait until the deletion is complete
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: bool,
-    /// How long to wait; 0 for ever
+    /// How long to wait for each object; 0 waits forever
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::patience)]
     timeout: u64,
-    /// server: let the cluster decide everything and change nothing
+    /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }
 
-/// One object to delete, as it is now.
+/// An existing object that will be deleted.
 struct Found {
     key: Key,
     uid: String,
-    /// Data that go with it.
+    /// A notice about the volume data that the deletion destroys.
     lost: Option<String>,
 }
 
-/// Finds, deletes what is there in one transaction, waits; then says what was not there, which is an error unless it may be.
+/// Deletes the existing objects in one transaction and waits for them. Missing objects are then reported as an error, unless
+/// `--ignore-not-found` is set.
 pub(crate) async fn run(
     args: Delete,
     cluster: &Cluster,
@@ -141,7 +142,7 @@ async fn delete(args: &Delete, cluster: &Cluster, found: &[Found], out: &mut Out
     Ok(())
 }
 
-/// Says for whom a claim stays.
+/// Prints the pods that block the deletion of a PersistentVolumeClaim.
 async fn tell_users(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
     if key.kind != Kind::PersistentVolumeClaim.as_str() {
         return Ok(());
@@ -161,12 +162,12 @@ async fn tell_users(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<()
     Ok(())
 }
 
-/// Whether it is a namespace that can't be deleted.
+/// Returns whether `key` is a system namespace, which cannot be deleted.
 fn stays(key: &Key) -> bool {
     key.kind == Kind::Namespace.as_str() && state::namespaces::stays(state::SCHEMA_LEVEL, &key.name)
 }
 
-/// What is meant, each once; the last named file's objects first, so that what came first goes last.
+/// Returns the keys to delete. Objects from manifests are deduplicated and returned in reverse order of their creation.
 async fn keys(
     args: &Delete,
     cluster: &Cluster,

@@ -24,10 +24,10 @@ use crate::{age, custom};
 /// Arguments of `ctl describe`.
 #[derive(clap::Args)]
 pub(crate) struct Describe {
-    /// KIND/NAME..., KIND NAME..., or a kind for all of it
+    /// Objects to describe: KIND/NAME..., KIND NAME..., or a kind for all its objects
     #[arg(required = true, value_name = "KIND/NAME")]
     targets: Vec<String>,
-    /// Of a kind only those with these labels
+    /// Filter by label, such as app=web,tier!=db
     #[arg(
         short = 'l',
         long,
@@ -38,7 +38,7 @@ pub(crate) struct Describe {
     selector: String,
 }
 
-/// Prints each object asked for.
+/// Prints a description of each selected object.
 pub(crate) async fn run(args: Describe, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let mut objects = Vec::new();
     custom::learn(&args.targets, cluster).await?;
@@ -197,7 +197,7 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
     out.table(&table)
 }
 
-/// As `kubectl describe` has them: a line for each resource of a rule.
+/// Prints RBAC rules as `kubectl describe` does, with one line for each resource of a rule.
 fn rules(out: &mut Output, rules: &[PolicyRule]) -> Result<(), CtlError> {
     if rules.is_empty() {
         return field(out, "Rules", "none");
@@ -250,7 +250,7 @@ fn binding(out: &mut Output, role: Option<&RoleRef>, subjects: &[Subject]) -> Re
     out.table(&table)
 }
 
-/// Spec and status as they stand in a manifest.
+/// Prints an object as YAML, without its type and metadata.
 fn body(object: &Object, out: &mut Output) -> Result<(), CtlError> {
     if object::kind(object).is_custom() {
         let mut said = custom::json(object);
@@ -441,13 +441,13 @@ fn state(out: &mut Output, title: &str, state: Option<&ContainerState>) -> Resul
     Ok(())
 }
 
-/// A line of the head.
+/// Prints a top-level `Name: value` line.
 fn field(out: &mut Output, name: &str, value: &str) -> Result<(), CtlError> {
     let value = if value.is_empty() { "-" } else { value };
     out.line(format_args!("{:<14}{value}", format!("{name}:")))
 }
 
-/// A line of a container.
+/// Prints an indented `Name: value` line of a container, unless the value is empty.
 fn inner(out: &mut Output, name: &str, value: &str) -> Result<(), CtlError> {
     if value.is_empty() {
         return Ok(());

@@ -18,25 +18,25 @@ use crate::output::Output;
 use crate::pruned::Pruned;
 use crate::unified;
 
-/// Code for what failed: 1 says that something differs.
+/// The exit code after an error, because 1 means that differences were found.
 const FAILED: i32 = 2;
 
 /// Arguments of `ctl diff`.
 #[derive(clap::Args)]
 pub(crate) struct Diff {
-    /// Manifests: files, directories or -
+    /// Manifest files or directories, or - for standard input (same as -f)
     #[arg(value_name = "FILE|DIR|-")]
     paths: Vec<PathBuf>,
     #[command(flatten)]
     files: Files,
     #[command(flatten)]
     pruned: Pruned,
-    /// Who would apply
+    /// Name of the field manager that would apply the manifests
     #[arg(long, value_name = "NAME", default_value = "ctl")]
     field_manager: String,
 }
 
-/// Prints what differs.
+/// Prints the differences, and maps the result to the exit code.
 pub(crate) async fn run(
     args: Diff,
     open: impl Fn() -> Result<Cluster, CtlError>,
@@ -107,7 +107,7 @@ async fn compare(
     Ok(differs)
 }
 
-/// As kubectl names them: `apps.v1.Deployment.default.web`.
+/// Returns an object's name in the diff header, as kubectl formats it: `apps.v1.Deployment.default.web`.
 fn name(object: &Object) -> String {
     let kind = object::kind(object);
     let meta = object::meta(object);
@@ -119,7 +119,7 @@ fn name(object: &Object) -> String {
     format!("{version}.{kind}{namespace}.{}", meta.name)
 }
 
-/// Both as text, without what the cluster sets; of a Secret only whether values differ.
+/// Renders both objects as YAML, without server-set fields. Secret values are masked and show only whether they differ.
 fn shown(live: Option<Object>, merged: Option<Object>) -> (String, String) {
     let either = merged.as_ref().or(live.as_ref());
     let secret = either.is_some_and(|object| matches!(object.object, Some(Any::Secret(_))));

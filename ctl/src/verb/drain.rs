@@ -19,30 +19,30 @@ use crate::{claims, target, waiting};
 /// Arguments of `ctl drain`.
 #[derive(clap::Args)]
 pub(crate) struct Drain {
-    /// Nodes to empty
+    /// Nodes to drain
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
-    /// Also end pods that nothing will make again
+    /// Also evict pods that have no controller to recreate them
     #[arg(long)]
     force: bool,
-    /// Also end pods whose emptyDir volumes are lost by it
+    /// Also evict pods with emptyDir volumes, whose data is lost
     #[arg(long)]
     delete_emptydir_data: bool,
-    /// Leave pods of DaemonSets where they are: each would come again at once
+    /// Leave DaemonSet pods running instead of failing on them
     #[arg(long)]
     ignore_daemonsets: bool,
-    /// Seconds that a pod may take to end [default: its own]
+    /// Seconds that each pod gets to terminate [default: the pod's own grace period]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(i32).range(0..))]
     grace_period: Option<i32>,
-    /// Ask no PodDisruptionBudget: pods are deleted, however few are left
+    /// Delete pods instead of evicting them, which bypasses PodDisruptionBudgets
     #[arg(long)]
     disable_eviction: bool,
-    /// How long to wait for budgets, and until the nodes are empty; 0 for ever
+    /// How long to wait for PodDisruptionBudgets, and for each pod to terminate; 0 waits forever
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::patience)]
     timeout: u64,
 }
 
-/// Cordons, then evicts and waits.
+/// Cordons the nodes, evicts their pods, and waits until the pods are deleted.
 pub(crate) async fn run(args: Drain, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     cordon::set(cluster, &args.nodes, true, out).await?;
     let mut pods = Vec::new();
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: Drain, cluster: &Cluster, out: &mut Output) -> Res
     Ok(())
 }
 
-/// Ends pods in one transaction.
+/// Deletes pods in one transaction.
 async fn delete(pods: &[&Object], grace_period: Option<i32>, cluster: &Cluster) -> Result<(), CtlError> {
     let target = |pod: &&Object| DeleteOp {
         key: Some(object::key(pod)),
@@ -107,7 +107,7 @@ async fn delete(pods: &[&Object], grace_period: Option<i32>, cluster: &Cluster) 
     Ok(())
 }
 
-/// Whether a pod is left alone: a DaemonSet has one on cordoned nodes too, and would make it again.
+/// Returns whether a pod is an unfinished DaemonSet pod. A drain skips it, because a DaemonSet recreates its pods on cordoned nodes too.
 fn stays(pod: &Object) -> bool {
     let mut owners = object::meta(pod).owner_references.iter();
     let owned = owners.any(|owner| owner.controller == Some(true) && owner.kind == Kind::DaemonSet.as_str());
@@ -119,7 +119,7 @@ fn has_ended(pod: &Object) -> bool {
     status.is_some_and(|status| matches!(status.phase.as_str(), "Succeeded" | "Failed"))
 }
 
-/// Why a pod is not ended without a word from its owner; none when it may be.
+/// Returns the reason why evicting a pod needs a flag that is not set, or `None` if the pod does not block the drain.
 fn obstacle(pod: &Object, args: &Drain) -> Option<String> {
     // As in kubectl, a finished pod can always be deleted.
     if has_ended(pod) {

@@ -17,11 +17,11 @@ use crate::output::Output;
 use crate::verb::apply;
 use crate::{change, target};
 
-/// How often a change of the status alone is stepped over.
+/// Attempts to save after conflicts that only a status update caused.
 const ATTEMPTS_MAX: u32 = 16;
-/// What shells say of a program that SIGINT ended.
+/// The exit code that shells report for a process that SIGINT terminated.
 const INTERRUPTED: i32 = 128 + 2;
-/// Above what is edited.
+/// The comment at the top of the edited file.
 const HEADER: &str =
     "# Edit the object below. Lines that begin with # are ignored; an empty file, or one that is not
 # changed, cancels the edit. If it is refused, it is opened again with the reasons.
@@ -30,12 +30,12 @@ const HEADER: &str =
 /// Arguments of `ctl edit`.
 #[derive(clap::Args)]
 pub(crate) struct Edit {
-    /// The object, as deployment/web; $VISUAL, $EDITOR or vi edits it
+    /// Object to edit, such as deployment/web. The editor is $VISUAL, $EDITOR or vi
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
 }
 
-/// Opens the editor until what it leaves is taken, or nothing more is changed.
+/// Reopens the editor until the cluster accepts the result or the user makes no further change.
 pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let key = target::one(&args.target, &cluster.namespace)?;
     let there = cluster.get(key.clone()).await?;
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Resu
     }
 }
 
-/// Writes what was edited; whether it differs from what is there.
+/// Saves the edited object. Returns whether it differs from the live object.
 async fn save(draft: &str, key: &Key, there: &Object, cluster: &Cluster) -> Result<bool, CtlError> {
     let mut edited = change::manifest("edited", draft.as_bytes(), there)?;
     let mut base = there.clone();
@@ -125,7 +125,7 @@ async fn save(draft: &str, key: &Key, there: &Object, cluster: &Cluster) -> Resu
     )))
 }
 
-/// What is edited: not the status, which is the cluster's.
+/// Renders an object for editing. The status is omitted, because the cluster owns it.
 fn text(object: &Object) -> String {
     let mut object = object.clone();
     object::clear_status(&mut object);
@@ -150,7 +150,7 @@ fn editor() -> String {
         .unwrap_or_else(|| "vi".to_owned())
 }
 
-/// Runs the editor as git does: a shell splits its words.
+/// Runs the editor through a shell, as git does, so the variable may contain arguments.
 async fn edit(editor: &str, path: &Path, interrupts: &mut Signal) -> Result<(), CtlError> {
     let failed = || format!("failed to run the editor `{editor}`");
     let mut running = Command::new("sh")
@@ -178,7 +178,7 @@ async fn edit(editor: &str, path: &Path, interrupts: &mut Signal) -> Result<(), 
     }
 }
 
-/// The file that is edited; for its owner alone, it may hold a Secret.
+/// The temporary file that is edited. Its mode is 0600, because it may contain a Secret.
 struct Draft {
     path: PathBuf,
 }
@@ -202,7 +202,7 @@ impl Draft {
         written.map_err(CtlError::io(format!("failed to write {}", self.path.display())))
     }
 
-    /// Without the lines that are comments.
+    /// Reads the file without its comment lines.
     fn read(&self) -> Result<String, CtlError> {
         let text = std::fs::read_to_string(&self.path);
         let text = text.map_err(CtlError::io(format!("failed to read {}", self.path.display())))?;

@@ -13,21 +13,21 @@ use crate::target::{self, Targets};
 /// Arguments of `ctl events`.
 #[derive(clap::Args)]
 pub(crate) struct Events {
-    /// Only about this object, as pod/web-1
+    /// Show only the events of this object, such as pod/web-1
     #[arg(value_name = "KIND/NAME", num_args = 0..=2)]
     target: Vec<String>,
-    /// Of all namespaces
+    /// List the events of all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Only Normal or Warning
+    /// Show only events of this type
     #[arg(long, value_name = "TYPE", value_parser = ["Normal", "Warning"])]
     types: Option<String>,
-    /// Go on with what comes
+    /// After listing, watch for new events
     #[arg(short, long)]
     watch: bool,
 }
 
-/// Lists, then follows when asked to.
+/// Lists the events, then watches if `--watch` is set.
 pub(crate) async fn run(args: Events, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let mut fields = Vec::new();
     let mut namespace = if args.all_namespaces {
@@ -82,7 +82,7 @@ fn cells(event: Event) -> Vec<String> {
     )
 }
 
-/// The event of an object, if it is one.
+/// Downcasts an object to an Event.
 pub(crate) fn typed(object: Object) -> Option<Event> {
     match object.object {
         Some(Any::Event(event)) => Some(*event),
@@ -90,7 +90,7 @@ pub(crate) fn typed(object: Object) -> Option<Event> {
     }
 }
 
-/// By when each was last seen.
+/// Sorts events by their last occurrence, the oldest first.
 pub(crate) fn sort(events: &mut [Event]) {
     let seen = |event: &Event| {
         event

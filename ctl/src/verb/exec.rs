@@ -18,30 +18,30 @@ use crate::pods;
 
 /// Bytes read from standard input at a time.
 const INPUT_BYTES: usize = 32 << 10;
-/// Input frames on their way; reading stops while the container does not take them.
+/// Input frames that are buffered. Reading pauses while the container does not consume them.
 const INPUT_FRAMES_MAX: usize = 8;
 
 /// Arguments of `ctl exec`.
 #[derive(clap::Args)]
 pub(crate) struct Exec {
-    /// The pod, as pod/web-1 or web-1; or one of what has pods, as deploy/web
+    /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
-    /// The container; without it the first one, or that of the pod's annotation kubectl.kubernetes.io/default-container
+    /// Container name [default: the pod's kubectl.kubernetes.io/default-container annotation, or else its first container]
     #[arg(short, long, value_name = "CONTAINER")]
     container: Option<String>,
-    /// Connect standard input
+    /// Pass standard input to the command
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Give the program a terminal
+    /// Allocate a TTY
     #[arg(short = 't', long)]
     tty: bool,
-    /// The program and its arguments
+    /// Command and its arguments
     #[arg(required = true, last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
-/// Runs it and ends with its exit code.
+/// Runs the command and returns its exit code.
 pub(crate) async fn run(args: Exec, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let name = pods::find(cluster, &args.pod, out).await?;
     let container = pods::container(cluster, &name, args.container, out).await?;
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: Exec, cluster: &Cluster, out: &mut Output) -> Resu
     talk(cluster, start, out).await
 }
 
-/// Connects this terminal or these pipes with a program, to its end.
+/// Connects this process's standard streams to a process in a container, until that process exits.
 pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Output) -> Result<(), CtlError> {
     let (stdin, tty) = (start.stdin, start.tty);
     let size = terminal_size().filter(|_| tty);
@@ -114,7 +114,7 @@ pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Outp
     }
 }
 
-/// Begins the call. What the program is to know from its start on is there before it.
+/// Opens the exec stream. The start frame and the terminal size are queued first, so the process has them when it starts.
 pub(super) async fn open(
     cluster: &Cluster,
     start: &ExecStart,
@@ -131,12 +131,12 @@ pub(super) async fn open(
     Ok((input, answer.into_inner()))
 }
 
-/// Whether the call still takes input.
+/// Sends an input frame. Returns false if the stream has closed.
 async fn send(input: &mpsc::Sender<ExecInput>, frame: Input) -> bool {
     input.send(ExecInput { input: Some(frame) }).await.is_ok()
 }
 
-/// Copies standard input, on a thread of its own: a read of a terminal cannot be taken back.
+/// Forwards standard input. It needs its own thread, because a read from a terminal cannot be cancelled.
 fn read_input(input: &mpsc::Sender<ExecInput>) {
     let mut stdin = std::io::stdin().lock();
     let mut buffer = vec![0; INPUT_BYTES];
@@ -152,7 +152,7 @@ fn read_input(input: &mpsc::Sender<ExecInput>) {
     }
 }
 
-/// Tells the terminal's size whenever it changes.
+/// Sends the terminal size whenever it changes.
 async fn follow_size(input: mpsc::Sender<ExecInput>, told: Option<TerminalSize>) {
     let Ok(mut changes) = signal(SignalKind::window_change()) else {
         return;
@@ -173,7 +173,7 @@ async fn follow_size(input: mpsc::Sender<ExecInput>, told: Option<TerminalSize>)
     }
 }
 
-/// Of the terminal that somebody looks at; none where there is none, or it does not know.
+/// Returns the size of the first standard stream that is a terminal with a known size.
 fn terminal_size() -> Option<TerminalSize> {
     let sizes = [
         rustix::termios::tcgetwinsize(std::io::stdin()),
@@ -190,11 +190,11 @@ fn terminal_size() -> Option<TerminalSize> {
     })
 }
 
-/// The terminal in raw mode; put back on drop.
+/// Keeps the terminal in raw mode, and restores its settings on drop.
 struct RawTerminal(Termios);
 
 impl RawTerminal {
-    /// None where standard input is no terminal.
+    /// Switches to raw mode. Returns `None` if standard input is not a terminal.
     fn enter() -> Result<Option<Self>, CtlError> {
         let Ok(before) = tcgetattr(std::io::stdin()) else {
             return Ok(None);

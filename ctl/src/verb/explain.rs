@@ -12,26 +12,26 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// Where lines are broken.
+/// The column at which descriptions are wrapped.
 const WIDTH: usize = 80;
-/// Deepest level that is shown: no manifest is nested deeper, and a schema may contain itself.
+/// The deepest level that is shown. A schema may be recursive, and no manifest is nested deeper.
 const DEPTH_MAX: usize = 32;
 
 /// Arguments of `ctl explain`.
 #[derive(clap::Args)]
 pub(crate) struct Explain {
-    /// A kind or a field of one, as deployment.spec.strategy
+    /// Kind or field path, such as deployment.spec.strategy
     #[arg(value_name = "KIND[.FIELD]", required_unless_present = "all")]
     path: Option<String>,
-    /// All fields below it, with their types alone
+    /// List all nested fields with their types, without descriptions
     #[arg(long)]
     recursive: bool,
-    /// Every field of every kind, as a page in Markdown
+    /// Print the reference of all built-in kinds as Markdown
     #[arg(long, conflicts_with_all = ["path", "recursive"])]
     all: bool,
 }
 
-/// Prints what is known of it.
+/// Prints the documentation of the kind or field.
 pub(crate) async fn run(
     args: &Explain,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
@@ -75,7 +75,7 @@ impl Explain {
         self.path.as_deref().unwrap_or_default()
     }
 
-    /// Whether every cluster has the kind.
+    /// Returns whether the kind is built in.
     pub(crate) fn is_known(&self) -> bool {
         Kind::parse(self.whole().split('.').next().unwrap_or_default()).is_ok()
     }
@@ -130,7 +130,7 @@ fn line(text: &mut String, line: impl std::fmt::Display) {
     writeln!(text, "{line}").unwrap_or_default();
 }
 
-/// Name and type, and whether it has to be written.
+/// Formats a field's name and type, and marks a required field.
 fn title(field: &Explained, between: &str) -> String {
     let required = if field.is_required() { " -required-" } else { "" };
     format!("{}{between}<{}>{required}", field.name(), field.kind())
@@ -145,7 +145,7 @@ fn tree(text: &mut String, field: &Explained, depth: usize) {
     }
 }
 
-/// What it is for, indented, and an empty line.
+/// Appends indented, wrapped paragraphs and an empty line.
 fn paragraphs(text: &mut String, about: &[String]) {
     for paragraph in about {
         let mut row = "   ".to_owned();

@@ -18,35 +18,35 @@ use crate::verb::get;
 /// Arguments of `ctl expose`.
 #[derive(clap::Args)]
 pub(crate) struct Expose {
-    /// KIND/NAME or KIND NAME: a Deployment, ReplicaSet, Pod or Service
+    /// Deployment, ReplicaSet, ReplicationController, Pod or Service to expose, as KIND/NAME or KIND NAME
     #[arg(required = true, value_name = "KIND/NAME")]
     target: Vec<String>,
-    /// Its port [default: the ports that the containers have]
+    /// Port of the Service [default: the ports of the containers]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(i32).range(1..=65535))]
     port: Option<i32>,
-    /// The pods' port, or its name, where it is another one
+    /// Number or name of the container port [default: the port of the Service]
     #[arg(long, value_name = "PORT")]
     target_port: Option<String>,
-    /// TCP, UDP or SCTP
+    /// Protocol of the ports
     #[arg(long, value_name = "PROTOCOL", ignore_case = true, value_parser = ["TCP", "UDP", "SCTP"])]
     protocol: Option<String>,
-    /// The Service's name [default: that of the object]
+    /// Name of the Service [default: the name of the exposed object]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// ClusterIP, NodePort or LoadBalancer
+    /// Type of the Service
     #[arg(long = "type", value_name = "TYPE", default_value = CLUSTER_IP, value_parser = [CLUSTER_IP, NODE_PORT, LOAD_BALANCER])]
     of: String,
-    /// Its address; None: its name leads to the pods themselves
+    /// Cluster IP, or `None` for a headless Service [default: a free address]
     #[arg(long, value_name = "ADDRESS")]
     cluster_ip: Option<String>,
-    /// None, or ClientIP: a client stays with its pod
+    /// `ClientIP` routes all connections of a client to the same pod
     #[arg(long, value_name = "AFFINITY", value_parser = ["None", "ClientIP"])]
     session_affinity: Option<String>,
     #[command(flatten)]
     made: Made,
 }
 
-/// Creates the Service; one of its name is not touched.
+/// Creates the Service. Fails if it already exists.
 pub(crate) async fn run(
     args: Expose,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
@@ -100,7 +100,7 @@ impl Expose {
         }))
     }
 
-    /// The one that was asked for, or those that the containers have.
+    /// Returns the port from `--port`, or else the ports of the exposed object.
     fn ports(&self, exposed: &Object, containers: &[Container]) -> Vec<ServicePort> {
         let target = self.target_port.as_deref().map(target_port);
         if let Some(port) = self.port {
@@ -140,7 +140,7 @@ impl Expose {
     }
 }
 
-/// Labels by which an object's pods are found, and their containers.
+/// Returns the labels that select an object's pods, and the containers of those pods.
 fn pods(object: &Object) -> Result<(BTreeMap<String, String>, Vec<Container>), &'static str> {
     let containers = |spec: Option<&PodSpec>| spec.map(|spec| spec.containers.clone()).unwrap_or_default();
     let by = |selector: Option<&LabelSelector>| match selector {

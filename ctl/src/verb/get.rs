@@ -19,15 +19,15 @@ use crate::{custom, rows, waiting};
 /// Arguments of `ctl get`.
 #[derive(clap::Args)]
 pub(crate) struct Get {
-    /// KIND, KIND,KIND, KIND NAME... or KIND/NAME...
+    /// Objects to show: KIND, KIND,KIND, KIND NAME... or KIND/NAME...
     #[arg(value_name = "KIND[/NAME]")]
     targets: Vec<String>,
     #[command(flatten)]
     files: Files,
-    /// Of all namespaces
+    /// List the objects of all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Only with these labels, as app=web,tier!=db
+    /// Filter by label, such as app=web,tier!=db
     #[arg(
         short = 'l',
         long,
@@ -36,22 +36,22 @@ pub(crate) struct Get {
         hide_default_value = true
     )]
     selector: String,
-    /// Only with these fields, as spec.nodeName=node-1
+    /// Filter by field, such as spec.nodeName=node-1
     #[arg(long, value_name = "SELECTOR", default_value = "", hide_default_value = true)]
     field_selector: String,
-    /// wide, yaml, json, name, jsonpath=TEMPLATE or custom-columns=HEADING:PATH,...
+    /// Output format: wide, yaml, json, name, jsonpath=TEMPLATE or custom-columns=HEADING:PATH,...
     #[arg(short, long, value_name = "FORMAT", value_parser = format)]
     output: Option<Format>,
-    /// No error when an object is not there
+    /// Succeed if a named object does not exist
     #[arg(long)]
     ignore_not_found: bool,
-    /// Go on showing what changes
+    /// After listing, watch for changes
     #[arg(short, long)]
     watch: bool,
-    /// Leave the heading out
+    /// Omit the column headings
     #[arg(long)]
     no_headers: bool,
-    /// Show the labels too
+    /// Add a column with the labels
     #[arg(long)]
     show_labels: bool,
 }
@@ -83,7 +83,7 @@ fn format(text: &str) -> Result<Format, String> {
     })
 }
 
-/// Asks and prints; with `-w` until it is interrupted.
+/// Fetches and prints the objects. With `--watch`, it runs until it is interrupted.
 pub(crate) async fn run(
     args: Get,
     cluster: &Cluster,
@@ -118,7 +118,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Shows those that are there, and then which are not.
+/// Prints the named objects that exist, then fails with the missing ones.
 async fn named(args: &Get, cluster: &Cluster, keys: &[Key], out: &mut Output) -> Result<(), CtlError> {
     if args.watch && keys.len() > 1 {
         return Err(CtlError::Usage("-w watches one kind or one object".to_owned()));
@@ -162,7 +162,7 @@ async fn named(args: &Get, cluster: &Cluster, keys: &[Key], out: &mut Output) ->
     }
 }
 
-/// Shows whole kinds.
+/// Lists and prints all matching objects of these kinds.
 async fn all(args: &Get, cluster: &Cluster, kinds: &[Of], out: &mut Output) -> Result<(), CtlError> {
     if args.watch && kinds.len() > 1 {
         return Err(CtlError::Usage("-w watches one kind".to_owned()));
@@ -206,7 +206,7 @@ async fn all(args: &Get, cluster: &Cluster, kinds: &[Of], out: &mut Output) -> R
     Ok(())
 }
 
-/// How a missing object is spoken of.
+/// Formats the error message for a missing object.
 pub(crate) fn not_found(kind: Kind, name: &str, namespace: &str) -> String {
     let place = if kind.namespaced() {
         format!(" in namespace {namespace}")
@@ -227,7 +227,7 @@ fn revision_of(objects: &[Object]) -> u64 {
         .unwrap_or_default()
 }
 
-/// `one`: a single object was asked for, and not a list that may have one.
+/// Prints objects in the selected format. `one` is true if a single object was named, as opposed to a list with one item.
 fn print(args: &Get, objects: &[Object], one: bool, out: &mut Output) -> Result<(), CtlError> {
     match &args.output {
         // One document for each object, like the changes that follow.
@@ -256,7 +256,7 @@ fn print(args: &Get, objects: &[Object], one: bool, out: &mut Output) -> Result<
     }
 }
 
-/// What scripts read: of a single object that was asked for the object, of everything else a List, as kubectl has it.
+/// Formats machine-readable output as kubectl does: the object itself if a single one was named, or else a List.
 fn text(format: &Format, objects: &[Object], one: bool) -> Result<String, CtlError> {
     let value = match objects {
         [object] if one => custom::json(object),
@@ -273,14 +273,14 @@ fn text(format: &Format, objects: &[Object], one: bool) -> Result<String, CtlErr
     })
 }
 
-/// Without a line break of its own, as kubectl: scripts take it as it is.
+/// Evaluates a JSONPath template. As in kubectl, no line break is added, because scripts use the exact output.
 fn fill(template: &Template, value: &serde_json::Value) -> Result<String, CtlError> {
     template
         .fill(value)
         .map_err(|error| CtlError::refused(format!("-o jsonpath: {error}")))
 }
 
-/// The definition of an object of a program's kind; empty for others.
+/// Returns the CRD name of a custom resource; empty for a built-in kind.
 fn definition(object: &Object) -> String {
     match object::kind(object).is_custom() {
         true => model::custom::split(&object::meta(object).name).0.to_owned(),
@@ -329,7 +329,7 @@ fn cells(args: &Get, object: &Object, wide: bool) -> Vec<String> {
     cells
 }
 
-/// Prints a change as it comes.
+/// Prints one watch event.
 fn show_change(args: &Get, object: &Object, deleted: bool, out: &mut Output) -> Result<(), CtlError> {
     match &args.output {
         Some(Format::Name) => out.line(target::shown(&object::key(object)))?,

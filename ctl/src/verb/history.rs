@@ -12,13 +12,13 @@ use crate::{age, target};
 /// Arguments of `ctl history`.
 #[derive(clap::Args)]
 pub(crate) struct History {
-    /// The object, as deployment/web; also one that is gone
+    /// Object, such as deployment/web; it may have been deleted
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
-    /// Show what the object was at this revision
+    /// Print the object as it was at this revision
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     revision: Option<u64>,
-    /// yaml or json, with --revision
+    /// Output format for --revision (yaml if omitted)
     #[arg(short, long, value_name = "FORMAT", value_parser = ["yaml", "json"], requires = "revision")]
     output: Option<String>,
 }
@@ -26,18 +26,18 @@ pub(crate) struct History {
 /// Arguments of `ctl undo`.
 #[derive(clap::Args)]
 pub(crate) struct Undo {
-    /// The object whose last change is to be undone, as deployment/web, or that change by its revision
+    /// Object whose last change to revert, such as deployment/web, or the revision of the change to revert
     #[arg(required = true, value_name = "KIND/NAME|REVISION", num_args = 1..=2)]
     target: Vec<String>,
-    /// Go back to what the object was at this revision
+    /// Restore the object as it was at this revision
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     to_revision: Option<u64>,
-    /// server: let the cluster decide everything and change nothing
+    /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }
 
-/// Asks and prints.
+/// Runs `ctl history`.
 pub(crate) async fn run(args: History, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let key = target::one(&args.target, &cluster.namespace)?;
     let request = HistoryRequest {
@@ -94,7 +94,7 @@ fn row(entry: &HistoryEntry) -> Vec<String> {
     ]
 }
 
-/// Asks and says what the object is as now.
+/// Runs `ctl undo` and prints the restored revision.
 pub(crate) async fn undo(args: Undo, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (key, revision) = undone(&args, &cluster.namespace)?;
     let dry_run = args.dry_run == "server";
@@ -126,7 +126,7 @@ pub(crate) async fn undo(args: Undo, cluster: &Cluster, out: &mut Output) -> Res
     }
 }
 
-/// Of which object, and which change: a lone number is a revision.
+/// Parses the target into an object key or a revision. A single number is a revision.
 fn undone(args: &Undo, namespace: &str) -> Result<(Option<Key>, u64), CtlError> {
     if let [word] = args.target.as_slice()
         && let Ok(revision) = word.parse::<u64>()

@@ -16,7 +16,7 @@ use crate::output::{Output, Table};
 
 /// Bytes of the archive in one message.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Messages on their way; reading stops while the nodes do not take them.
+/// Messages that are buffered. Reading pauses while the nodes do not consume them.
 const CHUNKS_MAX: usize = 8;
 
 /// Arguments of `ctl image`.
@@ -28,12 +28,12 @@ pub(crate) struct Image {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Put an image on the nodes: an OCI or docker archive, or a root file system (directory or tar)
+    /// Import an OCI archive, a Docker archive or a root file system (directory or tar) on the nodes
     Import(Import),
-    /// List the images of the nodes
+    /// List the images on the nodes
     #[command(visible_alias = "list")]
     Ls {
-        /// Only this node; may be repeated
+        /// List only this node; may be repeated
         #[arg(long, value_name = "NODE")]
         node: Vec<String>,
     },
@@ -41,13 +41,13 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Import {
-    /// The archive or directory; - for standard input
+    /// Archive or directory, or - for standard input
     #[arg(value_name = "FILE|DIR|-")]
     source: PathBuf,
-    /// Its name [default: the archive's own; needed for a root file system]
+    /// Name of the image; required for a root file system [default: the name in the archive]
     #[arg(value_name = "NAME[:TAG]")]
     reference: Option<String>,
-    /// Only to this node; may be repeated [default: all that are ready]
+    /// Import only on this node; may be repeated [default: all ready nodes]
     #[arg(long, value_name = "NODE")]
     node: Vec<String>,
 }
@@ -116,7 +116,7 @@ async fn import(args: Import, cluster: &Cluster, out: &mut Output) -> Result<(),
     }
 }
 
-/// Where an archive comes from; a directory is packed by tar(1), which keeps owners, links and attributes.
+/// The source of an archive. A directory is packed by tar(1), which preserves owners, links and extended attributes.
 enum Source {
     File(tokio::fs::File),
     Stdin(tokio::fs::File),
@@ -161,7 +161,7 @@ impl Source {
         }
     }
 
-    /// After the last byte: whether all of it was there.
+    /// Fails if `tar` failed, because the archive is then incomplete. Call it after the last read.
     async fn finish(self) -> std::io::Result<()> {
         let Self::Tar { mut child, .. } = self else {
             return Ok(());
@@ -213,7 +213,7 @@ async fn list(nodes: Vec<String>, cluster: &Cluster, out: &mut Output) -> Result
     }
 }
 
-/// A size in powers of 1024 with one digit.
+/// Formats a size in binary units with one decimal place.
 pub(crate) fn size(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1024 {

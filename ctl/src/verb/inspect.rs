@@ -10,15 +10,15 @@ use crate::{age, pods};
 /// Arguments of `ctl inspect`.
 #[derive(clap::Args)]
 pub(crate) struct Inspect {
-    /// The pod, as pod/web-1 or web-1
+    /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
-    /// Only this container
+    /// Inspect only this container
     #[arg(short, long, value_name = "CONTAINER")]
     container: Option<String>,
 }
 
-/// Asks the pod's node and prints a table for each container. Ends with 1 when a layer is weaker than asked for.
+/// Queries the pod's node and prints a table for each container. Exits with 1 if a layer is weaker than the spec requires.
 pub(crate) async fn run(args: Inspect, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let request = PodRef {
         namespace: cluster.namespace.clone(),

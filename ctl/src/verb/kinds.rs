@@ -8,13 +8,13 @@ use crate::output::{Output, Table};
 /// Arguments of `ctl api-resources`.
 #[derive(clap::Args)]
 pub(crate) struct Kinds {
-    /// Only those whose objects are in a namespace, or (=false) are in none
+    /// List only namespaced resources, or with =false only cluster-scoped resources
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     namespaced: Option<bool>,
-    /// Leave the heading out
+    /// Omit the column headings
     #[arg(long)]
     no_headers: bool,
-    /// name: only what `ctl get` takes
+    /// Output format; `name` prints only the resource names
     #[arg(short, long, value_name = "FORMAT", value_parser = ["name"])]
     output: Option<String>,
 }

@@ -15,23 +15,23 @@ use crate::target;
 /// Arguments of `ctl label` and `ctl annotate`.
 #[derive(clap::Args)]
 pub(crate) struct Change {
-    /// KIND NAME... or KIND/NAME..., then KEY=VALUE to set and KEY- to remove
+    /// Objects as KIND NAME... or KIND/NAME..., followed by KEY=VALUE to set a key or KEY- to remove it
     #[arg(required = true, value_name = "KIND/NAME KEY=VALUE|KEY-")]
     words: Vec<String>,
-    /// Give keys that have a value already another one
+    /// Allow replacing the value of an existing key
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
     selected: Selected,
-    /// Show what the objects have
+    /// Print all keys and values of the objects
     #[arg(long)]
     list: bool,
-    /// server: let the cluster decide everything and change nothing
+    /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }
 
-/// Which of the two maps.
+/// The metadata map that a command changes.
 #[derive(Clone, Copy)]
 enum Map {
     Labels,
@@ -64,7 +64,7 @@ pub(crate) async fn annotate(args: Change, cluster: &Cluster, out: &mut Output) 
     run(args, Map::Annotations, cluster, out).await
 }
 
-/// What to do with one key.
+/// The change to one key.
 #[derive(Debug, PartialEq)]
 enum Step {
     Set(String, String),
@@ -130,7 +130,7 @@ fn change_one(map: &mut BTreeMap<String, String>, steps: &[Step], overwrite: boo
     Ok(())
 }
 
-/// The words before the first KEY=VALUE or KEY-, and what these say.
+/// Splits the arguments into object references and changes, at the first KEY=VALUE or KEY-.
 fn split(words: &[String]) -> Result<(Vec<String>, Vec<Step>), CtlError> {
     let is_step = |word: &String| word.contains('=') || word.ends_with('-');
     let first = words.iter().position(is_step).unwrap_or(words.len());

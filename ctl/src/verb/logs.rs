@@ -11,42 +11,41 @@ use crate::error::{self, CtlError};
 use crate::output::Output;
 use crate::{age, pods};
 
-/// How long it is tried to go on elsewhere: a node whose controller is gone has another one in some seconds, and one whose agent
-/// is replaced has it again as soon.
+/// How long to retry resuming an interrupted stream. A node reconnects within seconds after its controller fails or its agent restarts.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two tries.
+/// The delay between retries.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Arguments of `ctl logs`.
 #[derive(clap::Args)]
 pub(crate) struct Logs {
-    /// The pod, as pod/web-1 or web-1; or one of what has pods, as deploy/web
+    /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
-    /// The container; without it the first one, or that of the pod's annotation kubectl.kubernetes.io/default-container
+    /// Container name (same as -c)
     #[arg(value_name = "CONTAINER", conflicts_with = "container")]
     second: Option<String>,
-    /// The container; without it the first one, or that of the pod's annotation kubectl.kubernetes.io/default-container
+    /// Container name [default: the pod's kubectl.kubernetes.io/default-container annotation, or else its first container]
     #[arg(short, long, value_name = "CONTAINER")]
     container: Option<String>,
-    /// Go on with what comes
+    /// Keep streaming new output
     #[arg(short, long)]
     follow: bool,
-    /// The run before the current one
+    /// Print the logs of the container's previous run
     #[arg(short, long)]
     previous: bool,
-    /// Only the last N lines
+    /// Print only the last N lines; all lines if omitted
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(-1..))]
     tail: Option<i32>,
-    /// Only what is younger, as 10m
+    /// Print only lines newer than this duration, such as 10m
     #[arg(long, value_name = "DURATION", value_parser = age::parse)]
     since: Option<u64>,
-    /// Begin each line with its time
+    /// Prefix each line with its timestamp
     #[arg(long)]
     timestamps: bool,
 }
 
-/// Prints the output of a pod that has one container; with `follow` until that ends.
+/// Prints the logs of a pod that has a single container. With `follow`, it streams until the container exits.
 pub(super) async fn print(
     cluster: &Cluster,
     pod: &str,
@@ -66,7 +65,7 @@ pub(super) async fn print(
     run(args, cluster, out).await
 }
 
-/// Prints until the end, or for ever with `-f`.
+/// Prints the logs, and resumes the stream if a controller or the agent restarts.
 pub(crate) async fn run(args: Logs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let since = args.since.map(|seconds| Timestamp {
         seconds: age::now().saturating_sub(i64::try_from(seconds).unwrap_or(i64::MAX)),
@@ -116,7 +115,7 @@ async fn logs(mut api: Api, request: LogsRequest) -> Result<tonic::Response<Stre
     api.logs(request).await
 }
 
-/// Goes on behind what was shown, at whichever controller reaches the node.
+/// Reopens the stream at the last printed position, through any controller that reaches the node.
 async fn go_on(cluster: &Cluster, request: &LogsRequest) -> Result<Streaming<LogChunk>, CtlError> {
     let began = Instant::now();
     loop {

@@ -7,7 +7,7 @@ use crate::error::CtlError;
 /// Arguments of `ctl manual`.
 #[derive(clap::Args)]
 pub(crate) struct Manual {
-    /// Where to write them
+    /// Existing directory to write the pages to
     directory: PathBuf,
 }
 

@@ -18,23 +18,23 @@ pub(crate) struct ClusterVerb {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the members
+    /// List the controllers with their Raft role, lag and health
     Members,
-    /// Take a controller out of the cluster, dead or alive; another can join under its name
+    /// Remove a running or failed controller from the cluster; its name can then be reused
     Remove(Remove),
-    /// Write everything that the cluster has replicated into one sealed file
+    /// Write the cluster's replicated state to an encrypted file. Volume data is not included
     Backup(backup::Backup),
-    /// Check a backup and show what it is of; asks no cluster
+    /// Check the integrity of a backup and summarize it, without contacting a cluster
     Verify(backup::Verify),
-    /// Put a backup into a new cluster, before anything is applied to it
+    /// Restore a backup into a new cluster to which nothing has been applied yet
     Restore(backup::Restore),
 }
 
 #[derive(clap::Args)]
 struct Remove {
-    /// The controller, as `ctl cluster members` names it
+    /// Name of the controller, as `ctl cluster members` lists it
     name: String,
-    /// Also when fewer than a majority of those that stay answer
+    /// Remove it even if no quorum of the remaining controllers responds
     #[arg(long)]
     force: bool,
 }

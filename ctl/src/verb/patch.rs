@@ -13,29 +13,28 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::{change, target};
 
-/// Largest patch: of all that it could say, an object holds less.
+/// The size limit of a patch. It exceeds the size limit of an object.
 const PATCH_BYTES_MAX: u64 = 4 << 20;
 
 /// Arguments of `ctl patch`.
 #[derive(clap::Args)]
 pub(crate) struct Patch {
-    /// The object, as deployment/web
+    /// Object to patch, such as deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
     /// The patch, as JSON or YAML
     #[arg(short, long, value_name = "PATCH", required_unless_present = "patch_file")]
     patch: Option<String>,
-    /// A file with the patch; - is standard input
+    /// Read the patch from this file, or from standard input for -
     #[arg(long, value_name = "FILE", conflicts_with = "patch")]
     patch_file: Option<PathBuf>,
-    /// strategic: a part of the object, lists merged by the names of their items; merge: RFC 7396, a part with whole lists; json:
-    /// RFC 6902, a list of operations
+    /// Patch type: strategic merge patch (`strategic`), RFC 7396 JSON merge patch (`merge`) or RFC 6902 JSON patch (`json`)
     #[arg(long = "type", value_name = "TYPE", default_value = "strategic", value_parser = ["strategic", "merge", "json"])]
     how: String,
-    /// resize: the patch gives containers of a pod other amounts of cpu and memory, while they run
+    /// Patch a subresource; `resize` changes the CPU and memory of a running pod's containers
     #[arg(long, value_name = "PART", value_parser = ["resize"])]
     subresource: Option<String>,
-    /// server: let the cluster decide everything and change nothing
+    /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }

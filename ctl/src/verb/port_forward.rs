@@ -23,25 +23,25 @@ use crate::error::{self, CtlError};
 use crate::output::Output;
 use crate::{age, pods, target, waiting};
 
-/// Connections at a time, each with one to a controller; more wait in the kernel until one ends.
+/// Concurrent connections, each with its own connection to a controller. Further clients wait in the kernel's accept queue.
 const CONNECTIONS_MAX: usize = 100;
 /// Bytes read from a client at a time.
 const INPUT_BYTES: usize = 32 << 10;
-/// Input frames on their way; reading stops while the program does not take them.
+/// Input frames that are buffered. Reading pauses while the pod does not consume them.
 const INPUT_FRAMES_MAX: usize = 8;
-/// After a failed accept (no descriptors left), before the next try.
+/// The delay after a failed accept, for example when no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Arguments of `ctl port-forward`.
 #[derive(clap::Args)]
 pub(crate) struct PortForward {
-    /// The pod, as pod/web-1 or web-1; or one of what has pods, as deploy/web or service/web
+    /// Pod, such as web-1 or pod/web-1; or a workload or Service, such as deploy/web or service/web, to use one of its pods
     #[arg(required = true, value_name = "POD")]
     pod: String,
-    /// [LOCAL:]REMOTE, the latter a number or a name; :REMOTE takes any local port that is free
+    /// Port mapping `[LOCAL:]REMOTE`. REMOTE is a number or a port name; `:REMOTE` picks a free local port
     #[arg(required = true, value_name = "PORT")]
     ports: Vec<String>,
-    /// Where to listen: addresses of this machine, or localhost
+    /// Local IP addresses to listen on, or localhost
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -49,19 +49,19 @@ pub(crate) struct PortForward {
         default_value = "localhost"
     )]
     address: Vec<String>,
-    /// How long to wait for the pod to run
+    /// How long to wait until the pod is running
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = age::parse)]
     pod_running_timeout: u64,
 }
 
-/// A port of this machine, 0 for any, and the pod's that it leads to.
+/// A local port (0 for any free port) and the pod port that it forwards to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Forward {
     local: u16,
     remote: u16,
 }
 
-/// Listens until it is interrupted, or the pod is gone.
+/// Forwards connections until `ctl` is interrupted or the pod is deleted.
 pub(crate) async fn run(args: PortForward, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let addresses = addresses(&args.address)?;
     let (kind, name) = target::pod_or_workload(&args.pod)?;
@@ -134,7 +134,7 @@ fn running(pod: Option<&Object>) -> Progress {
     }
 }
 
-/// Each with what else is tried where it is not to be had; `localhost` is two addresses, of which one is enough.
+/// Parses each listen address into its alternatives. `localhost` has two, IPv4 and IPv6, and one of them is enough.
 fn addresses(words: &[String]) -> Result<Vec<Vec<IpAddr>>, CtlError> {
     let address = |word: &String| match word.as_str() {
         "localhost" => Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]),
@@ -148,7 +148,7 @@ fn addresses(words: &[String]) -> Result<Vec<Vec<IpAddr>>, CtlError> {
     words.iter().map(address).collect()
 }
 
-/// What `[LOCAL:]REMOTE` means for a pod, or for a Service that leads to it: there REMOTE is the Service's port.
+/// Parses `[LOCAL:]REMOTE`. With a Service, REMOTE is a Service port and is mapped to the pod's port.
 fn forward(text: &str, pod: &Pod, service: Option<&Service>) -> Result<Forward, CtlError> {
     let refused = |what: &str| CtlError::Usage(format!("`{text}`: {what}"));
     let (local, remote) = match text.split_once(':') {
@@ -173,7 +173,7 @@ fn forward(text: &str, pod: &Pod, service: Option<&Service>) -> Result<Forward, 
     Ok(Forward { local, remote })
 }
 
-/// A port by its number or its name.
+/// Resolves a port number or name against a pod's containers.
 fn of_pod(pod: &PodSpec, word: &str) -> Result<u16, String> {
     let ports = || sidecar::lasting(pod).flat_map(|container| &container.ports);
     let is_tcp = |port: &ContainerPort| port.protocol.is_empty() || port.protocol == "TCP";
@@ -192,7 +192,7 @@ fn of_pod(pod: &PodSpec, word: &str) -> Result<u16, String> {
     }
 }
 
-/// The Service's port and the pod's, by the former's number or name.
+/// Resolves the number or name of a Service port. Returns the Service port and its target port in the pod.
 fn of_service(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16), String> {
     let spec = service.spec.clone().unwrap_or_default();
     let number = word.parse::<i32>().ok();
@@ -217,7 +217,7 @@ fn of_service(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16)
     }
 }
 
-/// Listens at each port that is to be had, and says so; an error where none is.
+/// Binds and prints each available port. Fails only if no port could be bound.
 async fn listen(
     addresses: &[Vec<IpAddr>],
     forwards: &[Forward],
@@ -260,7 +260,7 @@ async fn bind(address: IpAddr, port: u16) -> io::Result<(TcpListener, SocketAddr
     Ok((listener, at))
 }
 
-/// Hands connections over, one at a time, for as long as somebody takes them. Others wait in the kernel.
+/// Passes accepted connections to the channel, one at a time, until it closes. Further clients wait in the kernel's accept queue.
 async fn accept(listener: TcpListener, forward: Forward, accepted: mpsc::Sender<(TcpStream, Forward)>) {
     loop {
         match listener.accept().await {
@@ -274,7 +274,7 @@ async fn accept(listener: TcpListener, forward: Forward, accepted: mpsc::Sender<
     }
 }
 
-/// Passes on what a client and the program say, until the program has ended or the client has left.
+/// Relays data in both directions until the pod closes the connection or the client disconnects.
 async fn carry(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> Result<(), Status> {
     let (input, frames) = mpsc::channel(INPUT_FRAMES_MAX);
     let frame = |input| PortForwardInput { input: Some(input) };
@@ -330,7 +330,7 @@ async fn carry(mut api: Api, pod: PodRef, port: u16, mut stream: TcpStream) -> R
 mod tests {
     use super::*;
 
-    /// As the cluster has it.
+    /// Parses a manifest and applies the server's defaults.
     fn read(text: &str) -> Object {
         let mut read = model::read::manifests("m.yaml", text.as_bytes()).unwrap();
         let mut object = read.remove(0).object;

@@ -13,11 +13,11 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 use crate::{age, change, target, waiting};
 
-/// Where a ReplicaSet keeps its revision, Kubernetes' own annotation.
+/// The Kubernetes annotation that holds a ReplicaSet's revision.
 const REVISION: &str = "deployment.kubernetes.io/revision";
-/// When the pods were last restarted for no other reason, Kubernetes' own annotation.
+/// The annotation that `kubectl rollout restart` sets to the time of the restart.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// Why a change was made, when somebody said so.
+/// The optional annotation in which a user records the reason for a change.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
 /// Arguments of `ctl rollout`.
@@ -29,45 +29,45 @@ pub(crate) struct Rollout {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Wait until the latest revision runs everywhere
+    /// Wait until the latest revision is rolled out
     Status {
-        /// What has the pods, as deployment/web
+        /// Deployment, StatefulSet or DaemonSet, such as deployment/web
         #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
         target: Vec<String>,
-        /// How long to wait; 0 for ever
+        /// How long to wait; 0 waits forever
         #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = age::patience)]
         timeout: u64,
     },
-    /// List the revisions
+    /// List the revisions of a workload
     History {
-        /// What has the pods, as deployment/web
+        /// Deployment, StatefulSet or DaemonSet, such as deployment/web
         #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
         target: Vec<String>,
     },
-    /// Replace every pod, with nothing else changed
+    /// Replace all pods of a workload without changing their configuration
     Restart {
-        /// What has the pods, as deployment/web
+        /// Deployment, StatefulSet or DaemonSet, such as deployment/web
         #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
         target: Vec<String>,
     },
-    /// Let changes of the template wait
+    /// Pause a Deployment, so that template changes start no rollout
     Pause {
-        /// The Deployment, as deployment/web
+        /// Deployment, such as deployment/web
         #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
         target: Vec<String>,
     },
-    /// Roll out what waits
+    /// Resume a paused Deployment
     Resume {
-        /// The Deployment, as deployment/web
+        /// Deployment, such as deployment/web
         #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
         target: Vec<String>,
     },
-    /// Go back to an earlier revision
+    /// Roll back to an earlier revision
     Undo {
-        /// What has the pods, as deployment/web
+        /// Deployment, StatefulSet or DaemonSet, such as deployment/web
         #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
         target: Vec<String>,
-        /// Which revision; 0 is the one before the current
+        /// Revision to roll back to; 0 is the previous revision
         #[arg(long, value_name = "N", default_value_t = 0)]
         to_revision: u32,
     },
@@ -100,7 +100,7 @@ fn deployment(words: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
     one_of(|kind| kind == Kind::Deployment, words, cluster)
 }
 
-/// What replaces its pods when the template changes.
+/// Parses a reference to a workload that replaces its pods when its template changes.
 fn rolled(words: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
     one_of(Kind::rolls_out, words, cluster)
 }
@@ -133,7 +133,7 @@ async fn status(key: &Key, timeout: u64, cluster: &Cluster, out: &mut Output) ->
     out.line(format_args!("{} successfully rolled out", target::shown(key)))
 }
 
-/// As kubectl: a note in the template makes another revision of it.
+/// Sets a template annotation, which creates a new revision, as kubectl does.
 async fn restart(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let now = age::stamp(&proto::Timestamp {
         seconds: age::now(),
@@ -189,17 +189,17 @@ fn is_paused(deployment: &Deployment) -> bool {
     deployment.spec.as_ref().is_some_and(|spec| spec.paused)
 }
 
-/// A template that pods have or had.
+/// A current or earlier pod template of a workload.
 struct Revision {
     number: u64,
     meta: ObjectMeta,
-    /// Of a ReplicaSet.
+    /// Set only for a ReplicaSet.
     replicas: Option<i32>,
     template: PodTemplateSpec,
 }
 
 impl Revision {
-    /// A Deployment's is a ReplicaSet, that of others a ControllerRevision.
+    /// Reads the revision from a Deployment's ReplicaSet, or from another workload's ControllerRevision.
     fn of(object: Object) -> Option<Revision> {
         match object.object? {
             Any::ReplicaSet(set) => {

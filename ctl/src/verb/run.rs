@@ -23,19 +23,19 @@ use session::Session;
 /// Arguments of `ctl run`.
 #[derive(clap::Args)]
 pub(crate) struct Run {
-    /// The image; with `--image` the pod's name
+    /// Container image; or the name of the pod if --image is set
     #[arg(value_name = "IMAGE")]
     image: String,
-    /// The image, when the pod's name stands first: `ctl run web --image nginx`
+    /// Container image, for kubectl's form `ctl run NAME --image IMAGE`
     #[arg(long = "image", value_name = "IMAGE", conflicts_with = "name")]
     named_image: Option<String>,
-    /// The pod's name [default: the image's, with a random ending]
+    /// Name of the pod [default: the image name and a random suffix]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// A variable of its environment; may be repeated
+    /// Environment variable of the container; may be repeated
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// A label; may be repeated
+    /// Label of the pod; may be repeated
     #[arg(
         short,
         long,
@@ -44,37 +44,37 @@ pub(crate) struct Run {
         value_delimiter = ','
     )]
     label: Vec<String>,
-    /// A port that it listens on
+    /// Port that the container listens on
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(i32).range(1..=65535))]
     port: Option<i32>,
-    /// Create a Service of the same name, with that port
+    /// Also create a Service with the same name for --port
     #[arg(long, requires = "port")]
     expose: bool,
-    /// A limit, as cpu=500m or memory=64Mi; may be repeated
+    /// Resource limit, such as cpu=500m or memory=64Mi; may be repeated
     #[arg(long, value_name = "NAME=AMOUNT")]
     limit: Vec<String>,
-    /// Always, OnFailure or Never [default: Always; Never with -i, -t, --attach or --rm]
+    /// Restart policy [default: Always; Never with -i, -t, --attach or --rm]
     #[arg(long, value_name = "POLICY", value_parser = ["Always", "OnFailure", "Never"])]
     restart: Option<String>,
-    /// Always, IfNotPresent or Never
+    /// Image pull policy
     #[arg(long, value_name = "POLICY", value_parser = ["Always", "IfNotPresent", "Never"])]
     image_pull_policy: Option<String>,
-    /// Take the words after `--` as the program, not as its arguments
+    /// Use the arguments after `--` as the command, instead of passing them to the image's entrypoint
     #[arg(long)]
     command: bool,
-    /// Wait until it is ready
+    /// Wait until the pod is ready
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
     session: Session,
     #[command(flatten)]
     made: Made,
-    /// Arguments of the image's program
+    /// Arguments for the image's entrypoint
     #[arg(last = true, value_name = "ARGUMENT")]
     args: Vec<String>,
 }
 
-/// Creates the pod; one of that name is not touched.
+/// Creates the pod. Fails if it already exists.
 pub(crate) async fn run(
     args: Run,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
@@ -173,7 +173,7 @@ pub(crate) async fn run(
     }
 }
 
-/// A Service by which the pod is found.
+/// Builds a Service that selects the pod.
 fn service(pod: &Pod, port: i32) -> Object {
     let meta = pod.metadata.clone().unwrap_or_default();
     object::from(Service {
@@ -193,7 +193,7 @@ fn service(pod: &Pod, port: i32) -> Object {
     })
 }
 
-/// The image's name, made unique.
+/// Returns the image name with a random suffix.
 fn default_name(image: &str, id: &str) -> String {
     let id: String = id.chars().take(5).collect();
     format!("{}-{id}", made::image_name(image))

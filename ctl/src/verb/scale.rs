@@ -10,18 +10,18 @@ use crate::target;
 /// Arguments of `ctl scale`.
 #[derive(clap::Args)]
 pub(crate) struct Scale {
-    /// What to scale, as deployment/web
+    /// Workload to scale, such as deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
-    /// How many replicas there are to be
+    /// Desired number of replicas
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     replicas: i32,
-    /// Refuse unless there are to be this many now
+    /// Fail unless the desired number of replicas currently has this value
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     current_replicas: Option<i32>,
 }
 
-/// Scales and says so.
+/// Runs `ctl scale`.
 pub(crate) async fn run(args: Scale, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let key = target::one(&args.target, &cluster.namespace)?;
     let shown = target::shown(&key);

@@ -22,20 +22,20 @@ pub(crate) struct Set {
 
 #[derive(Subcommand)]
 enum What {
-    /// Set the images of containers
+    /// Set the container images of a pod or workload
     Image {
-        /// The pod or what makes pods, as deployment/web, then CONTAINER=IMAGE; * for every container
+        /// Pod or workload, such as deployment/web, followed by CONTAINER=IMAGE pairs; the name `*` selects all containers
         #[arg(required = true, value_name = "KIND/NAME CONTAINER=IMAGE")]
         words: Vec<String>,
-        /// server: let the cluster decide everything and change nothing
+        /// `server` runs all checks in the cluster but changes nothing
         #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
         dry_run: String,
     },
-    /// Set requests and limits of containers: a pod is resized while it runs, what makes pods makes new ones
+    /// Set the requests and limits of containers. A pod is resized in place; a workload replaces its pods
     Resources(resources::Resources),
 }
 
-/// Sets and says so.
+/// Runs `ctl set`.
 pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (words, dry_run) = match args.what {
         What::Image { words, dry_run } => (words, dry_run),

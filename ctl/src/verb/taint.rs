@@ -14,25 +14,25 @@ use crate::target;
 /// Arguments of `ctl taint`.
 #[derive(clap::Args)]
 pub(crate) struct Taints {
-    /// nodes NODE... or node/NODE..., then KEY=VALUE:EFFECT or KEY:EFFECT to set, KEY:EFFECT- or KEY- to remove. An effect is
-    /// NoSchedule, PreferNoSchedule or NoExecute
+    /// Nodes as `nodes NODE...` or `node/NODE...`, followed by KEY=VALUE:EFFECT or KEY:EFFECT to add a taint, or KEY:EFFECT- or KEY- to
+    /// remove one. EFFECT is NoSchedule, PreferNoSchedule or NoExecute
     #[arg(required = true, value_name = "node/NODE KEY=VALUE:EFFECT|KEY-")]
     words: Vec<String>,
-    /// Give taints that are there already another value
+    /// Allow replacing the value of an existing taint
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
     selected: Selected,
-    /// server: let the cluster decide everything and change nothing
+    /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }
 
-/// What to do with one key.
+/// The change to one taint.
 #[derive(Debug, PartialEq)]
 enum Step {
     Set(Taint),
-    /// Without an effect: whatever it is.
+    /// An empty `effect` removes the key's taints of all effects.
     Remove {
         key: String,
         effect: String,
@@ -103,7 +103,7 @@ fn carry_out(object: &mut Object, steps: &[Step], overwrite: bool) -> Result<(),
     Ok(())
 }
 
-/// The words before the first taint, and what the rest says.
+/// Splits the arguments into node references and changes, at the first taint.
 fn split(words: &[String]) -> Result<(Vec<String>, Vec<Step>), CtlError> {
     let is_step = |word: &String| word.contains([':', '=']) || word.ends_with('-');
     let first = words.iter().position(is_step).unwrap_or(words.len());

@@ -17,29 +17,29 @@ pub(crate) struct Token {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a token and print it, this once
+    /// Create a join token and print it; it cannot be shown again
     Create(Create),
-    /// List tokens, without their secrets
+    /// List the join tokens, without their secrets
     List,
-    /// End a token before its time
+    /// Revoke a join token before it expires
     Revoke {
-        /// Its id: the part after `bh1.`
+        /// Id of the token (the part after `bh1.`), or the whole token
         id: String,
     },
 }
 
 #[derive(clap::Args)]
 struct Create {
-    /// Who may join with it
+    /// Role of the joining machine: `node` for an agent, `member` for a controller
     #[arg(long, default_value = "node", value_parser = ["node", "member"])]
     role: String,
-    /// Only for the node or member of this name
+    /// Accept only the node or controller with this name
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME")]
     name: String,
-    /// How long it is good for
+    /// Lifetime of the token
     #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = age::parse)]
     ttl: u64,
-    /// How many may join with it
+    /// Number of machines that may join with the token
     #[arg(long, default_value_t = 1, value_name = "N")]
     uses: u32,
 }

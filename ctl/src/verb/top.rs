@@ -24,10 +24,10 @@ pub(crate) struct Top {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// What pods use
+    /// Show the CPU and memory usage of pods
     #[command(visible_aliases = ["pod", "po"])]
     Pods(Pods),
-    /// What nodes use, and of how much
+    /// Show the CPU and memory usage of nodes, also as a percentage of allocatable
     #[command(visible_aliases = ["node", "no"])]
     Nodes(Shown),
 }
@@ -36,20 +36,20 @@ enum Verb {
 struct Pods {
     #[command(flatten)]
     shown: Shown,
-    /// Of all namespaces
+    /// List the pods of all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Each container by itself
+    /// Show one row for each container
     #[arg(long)]
     containers: bool,
 }
 
 #[derive(clap::Args)]
 struct Shown {
-    /// Only this one
+    /// Show only the object with this name
     #[arg(value_name = "NAME")]
     name: Option<String>,
-    /// Those with these labels
+    /// Filter by label, such as app=web,tier!=db
     #[arg(
         short = 'l',
         long,
@@ -58,10 +58,10 @@ struct Shown {
         hide_default_value = true
     )]
     selector: String,
-    /// Who uses most of it first
+    /// Sort by this resource, the highest usage first
     #[arg(long, value_name = "FIGURE")]
     sort_by: Option<Figure>,
-    /// Rows alone
+    /// Omit the column headings
     #[arg(long)]
     no_headers: bool,
 }
@@ -72,7 +72,7 @@ enum Figure {
     Memory,
 }
 
-/// Asks, then prints a table as kubectl's.
+/// Fetches the usage and prints it in kubectl's table format.
 pub(crate) async fn run(args: Top, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     match args.verb {
         Verb::Pods(args) => {
@@ -164,7 +164,7 @@ impl Pods {
     }
 }
 
-/// What a node has for pods: microseconds of cpu in a second, and bytes.
+/// A node's allocatable resources: CPU in microseconds per second, and memory in bytes.
 struct Room {
     cpu: u64,
     memory: u64,
@@ -207,7 +207,7 @@ fn sum(containers: &[ContainerUsage]) -> (u64, u64) {
     containers.iter().fold((0, 0), add)
 }
 
-/// Thousandths of a core, rounded up.
+/// Formats CPU usage in millicores, rounded up.
 fn cores(micros: u64) -> String {
     format!("{}m", micros.div_ceil(1000))
 }

@@ -9,12 +9,12 @@ use crate::output::Output;
 /// Arguments of `ctl version`.
 #[derive(clap::Args)]
 pub(crate) struct Version {
-    /// Only this client's
+    /// Print only the client version, without contacting a cluster
     #[arg(long)]
     client: bool,
 }
 
-/// Prints a line for each.
+/// Runs `ctl version`.
 pub(crate) async fn run(
     args: Version,
     open: impl FnOnce() -> Result<Cluster, CtlError>,

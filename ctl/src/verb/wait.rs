@@ -14,15 +14,15 @@ use crate::{target, waiting};
 /// Arguments of `ctl wait`.
 #[derive(clap::Args)]
 pub(crate) struct Wait {
-    /// KIND/NAME..., or a kind with -l or --all
+    /// Objects to wait for: KIND/NAME..., or a kind with -l or --all
     #[arg(required = true, value_name = "KIND/NAME")]
     targets: Vec<String>,
-    /// ready, create, delete, condition=NAME[=STATUS], phase=PHASE or jsonpath=PATH[=VALUE]
+    /// Condition to wait for: `ready`, `create`, `delete`, `condition=NAME[=STATUS]`, `phase=PHASE` or `jsonpath=PATH[=VALUE]`
     #[arg(long = "for", value_name = "WHAT", default_value = "ready")]
     what: String,
     #[command(flatten)]
     selected: Selected,
-    /// How long to wait for all of them
+    /// How long to wait in total
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::age::parse)]
     timeout: u64,
 }
@@ -35,7 +35,7 @@ enum Goal {
         name: String,
         status: String,
     },
-    /// A value at the path; any, if none is said.
+    /// The JSONPath has this value, or any value if `value` is empty.
     Value {
         path: Template,
         value: String,
@@ -81,7 +81,7 @@ fn template(text: &str) -> Result<Template, CtlError> {
         .map_err(|error| CtlError::Usage(format!("--for jsonpath: {error}")))
 }
 
-/// How far an object is from a goal; what is not there can come to nothing.
+/// Evaluates a predicate on an object. A missing object fails the wait.
 fn judge(object: Option<&Object>, holds: impl FnOnce(&Object) -> bool) -> Progress {
     match object {
         None => Progress::Failed("not found".to_owned()),
@@ -90,7 +90,7 @@ fn judge(object: Option<&Object>, holds: impl FnOnce(&Object) -> bool) -> Progre
     }
 }
 
-/// Waits for each in turn, all within one time.
+/// Waits for each object in turn, with one shared timeout.
 pub(crate) async fn run(args: Wait, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let goal = goal(&args.what)?;
     let began = tokio::time::Instant::now();

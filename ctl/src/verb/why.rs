@@ -1,4 +1,4 @@
-//! `ctl why KIND/NAME`: every reason why an object is not as it should be, the most important first.
+//! `ctl why KIND/NAME`: prints the reasons why an object has not reached its desired state, the most important first.
 
 use rpc::v1::GetRequest;
 
@@ -10,12 +10,12 @@ use crate::target;
 /// Arguments of `ctl why`.
 #[derive(clap::Args)]
 pub(crate) struct Why {
-    /// What is meant, as pod/web-1 or deployment/web
+    /// Object to diagnose, such as pod/web-1 or deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
 }
 
-/// Asks and prints a paragraph for each reason.
+/// Prints each reason and its hint.
 pub(crate) async fn run(args: Why, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let key = target::one(&args.target, &cluster.namespace)?;
     let request = GetRequest {

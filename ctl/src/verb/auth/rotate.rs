@@ -10,22 +10,22 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Between two looks at how far the controllers are.
+/// The polling interval for the progress of the rotation.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
 pub(super) struct RotateCa {
-    /// Only say how far the change is, and who still has a certificate of the old CA
+    /// Only show the progress, and the controllers and nodes that still use the old CA
     #[arg(long, conflicts_with_all = ["finish", "force"])]
     status: bool,
-    /// Retire the old CA: nobody takes what it signed any more
+    /// Retire the old CA; its certificates are rejected from then on
     #[arg(long)]
     finish: bool,
-    /// Begin: with another new CA, when no controller is left that has the key of this one. Finish: though nodes have to join
-    /// again
+    /// Restart the rotation with another new CA if no controller has the key of the pending one. With --finish: proceed even if nodes must
+    /// join again
     #[arg(long)]
     force: bool,
-    /// How long to wait for the controllers to take the new CA over
+    /// How long to wait until all controllers have the new CA
     #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = age::parse)]
     timeout: u64,
 }
@@ -113,7 +113,7 @@ fn show(progress: &RotateCaResponse, out: &mut Output) -> Result<(), CtlError> {
     out.table(&table)
 }
 
-/// Says how nodes come back that have no certificate of the new CA.
+/// Prints how to rejoin each node that has no certificate from the new CA.
 fn rejoin(nodes: &[String], out: &mut Output) -> Result<(), CtlError> {
     for node in nodes {
         out.line(format_args!(

@@ -12,12 +12,12 @@ use crate::made::Made;
 /// Arguments of `ctl create poddisruptionbudget`.
 #[derive(clap::Args)]
 pub(super) struct BudgetArgs {
-    /// Its name
+    /// Name of the PodDisruptionBudget
     name: String,
-    /// Labels of its pods, as app=web
+    /// Labels of the protected pods, such as app=web
     #[arg(long, value_name = "LABELS")]
     selector: String,
-    /// How many have to stay ready, as 2 or 50%
+    /// Pods that must stay ready, such as 2 or 50%
     #[arg(
         long,
         value_name = "N",
@@ -25,7 +25,7 @@ pub(super) struct BudgetArgs {
         conflicts_with = "max_unavailable"
     )]
     min_available: Option<String>,
-    /// How many may be missing, as 1 or 25%
+    /// Pods that may be unavailable, such as 1 or 25%
     #[arg(long, value_name = "N")]
     max_unavailable: Option<String>,
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub(super) struct BudgetArgs {
 }
 
 impl BudgetArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         Ok(object::from(PodDisruptionBudget {
             metadata: Some(named(&self.name)),
@@ -48,7 +48,7 @@ impl BudgetArgs {
     }
 }
 
-/// Validation refuses what is neither a number nor a share.
+/// Parses a number or a percentage. The server rejects any other string.
 fn share(text: &str) -> IntOrString {
     let number = text.parse().map(Value::Number);
     IntOrString {
@@ -56,7 +56,7 @@ fn share(text: &str) -> IntOrString {
     }
 }
 
-/// Labels with their values: whoever needs more writes a manifest.
+/// Parses an equality-based selector. Other operators need a manifest.
 fn selector(text: &str) -> Result<LabelSelector, CtlError> {
     Labels::parse(text).map_err(|error| CtlError::Usage(format!("--selector {text}: {error}")))?;
     let pairs = text.split(',').map(|pair| {

@@ -9,32 +9,32 @@ use crate::error::CtlError;
 use crate::made::Made;
 use crate::target;
 
-/// Says of a Job that a person has made it, in kubectl's words.
+/// The annotation with which kubectl marks a manually created Job.
 const INSTANTIATED: (&str, &str) = ("cronjob.kubernetes.io/instantiate", "manual");
 
 /// Arguments of `ctl create cronjob`.
 #[derive(clap::Args)]
 pub(super) struct CronJobArgs {
-    /// Its name
+    /// Name of the CronJob
     name: String,
-    /// The image
+    /// Container image to run
     #[arg(long, value_name = "IMAGE")]
     image: String,
-    /// When it runs: minute, hour, day of the month, month, day of the week
+    /// Cron schedule: minute, hour, day of month, month, day of week
     #[arg(long, value_name = "SCHEDULE")]
     schedule: String,
-    /// Whether containers that failed are started again, or followed by another pod
+    /// Restart policy: `OnFailure` restarts a failed container, `Never` replaces its pod
     #[arg(long, value_name = "POLICY", value_parser = ["OnFailure", "Never"], default_value = "OnFailure")]
     restart: String,
     #[command(flatten)]
     pub(super) made: Made,
-    /// The program and its arguments, in place of the image's
+    /// Command and arguments that replace the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl CronJobArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Object {
         object::from(CronJob {
             metadata: Some(named(&self.name)),
@@ -51,7 +51,7 @@ impl CronJobArgs {
     }
 }
 
-/// The Job that a CronJob would make now; it is the CronJob's, as its others are.
+/// Fetches a CronJob and builds a Job from its template. The CronJob owns this Job like its scheduled ones.
 pub(super) async fn run_of(cluster: &Cluster, from: &str, name: &str) -> Result<Object, CtlError> {
     let word = from.split_once('/').ok_or_else(|| another(from))?;
     if Kind::parse(word.0).ok() != Some(Kind::CronJob) {

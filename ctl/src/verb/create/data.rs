@@ -18,7 +18,7 @@ use crate::made::Made;
 /// Arguments of `ctl create configmap`.
 #[derive(clap::Args)]
 pub(super) struct Map {
-    /// Its name
+    /// Name of the ConfigMap
     name: String,
     #[command(flatten)]
     data: Data,
@@ -35,16 +35,16 @@ pub(super) struct SecretVerb {
 
 #[derive(Subcommand)]
 pub(super) enum SecretKind {
-    /// Create a Secret of words and files
+    /// Create a Secret from literals, files or directories
     Generic(Generic),
-    /// Create a Secret of a certificate and its key
+    /// Create a TLS Secret from a certificate and its private key
     Tls(Tls),
-    /// Create a Secret with the password of a registry
+    /// Create an image pull Secret with the credentials of a registry
     DockerRegistry(Registry),
 }
 
 impl SecretKind {
-    /// The object, without a namespace, and what is to become of it.
+    /// Returns the Secret, without a namespace, and the dry-run and output flags.
     pub(super) fn made(self) -> Result<(Object, Made), CtlError> {
         Ok(match self {
             Self::Generic(args) => (args.object()?, args.made),
@@ -56,12 +56,12 @@ impl SecretKind {
 
 #[derive(clap::Args)]
 pub(super) struct Tls {
-    /// Its name
+    /// Name of the Secret
     name: String,
-    /// The certificate, with those that vouch for it behind it, PEM
+    /// PEM file with the certificate, followed by any intermediate certificates
     #[arg(long, value_name = "FILE")]
     cert: PathBuf,
-    /// Its key, PEM
+    /// PEM file with the private key
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
     #[command(flatten)]
@@ -70,33 +70,33 @@ pub(super) struct Tls {
 
 #[derive(clap::Args)]
 pub(super) struct Registry {
-    /// Its name
+    /// Name of the Secret
     name: String,
-    /// The registry
+    /// Address of the registry
     #[arg(
         long = "docker-server",
         value_name = "SERVER",
         default_value = "https://index.docker.io/v1/"
     )]
     server: String,
-    /// Who logs in
+    /// User name for the registry
     #[arg(
         long = "docker-username",
         value_name = "NAME",
         required_unless_present = "from_file"
     )]
     username: Option<String>,
-    /// With this password
+    /// Password for the registry
     #[arg(
         long = "docker-password",
         value_name = "PASSWORD",
         required_unless_present = "from_file"
     )]
     password: Option<String>,
-    /// And this address
+    /// Email address for the registry
     #[arg(long = "docker-email", value_name = "EMAIL")]
     email: Option<String>,
-    /// What `docker login` wrote, as ~/.docker/config.json
+    /// Read the credentials from a Docker configuration file, such as ~/.docker/config.json
     #[arg(long, value_name = "FILE", conflicts_with_all = ["username", "password", "email"])]
     from_file: Option<String>,
     #[command(flatten)]
@@ -105,11 +105,11 @@ pub(super) struct Registry {
 
 #[derive(clap::Args)]
 pub(super) struct Generic {
-    /// Its name
+    /// Name of the Secret
     name: String,
     #[command(flatten)]
     data: Data,
-    /// What it is for, as kubernetes.io/tls: says which keys it needs
+    /// Type of the Secret, such as kubernetes.io/tls; it determines the required keys
     #[arg(
         long = "type",
         value_name = "TYPE",
@@ -123,19 +123,19 @@ pub(super) struct Generic {
 
 #[derive(clap::Args)]
 struct Data {
-    /// A key and its value; may be repeated
+    /// Add a key with a literal value; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     from_literal: Vec<String>,
-    /// A file, as its name or as KEY, or each file of a directory; may be repeated
+    /// Add a file under its name or under KEY, or add each file of a directory; may be repeated
     #[arg(long, value_name = "[KEY=]FILE|DIR")]
     from_file: Vec<String>,
-    /// A file of lines KEY=VALUE; of a line KEY the value is that of our environment
+    /// Add the KEY=VALUE lines of a file. A line with only KEY takes the value from the environment
     #[arg(long, value_name = "FILE")]
     from_env_file: Vec<PathBuf>,
 }
 
 impl Map {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         let mut map = ConfigMap {
             metadata: Some(named(&self.name)),
@@ -156,7 +156,7 @@ impl Map {
 }
 
 impl Generic {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         Ok(secret(&self.name, &self.of, self.data.read()?))
     }
@@ -178,7 +178,7 @@ impl Tls {
     }
 }
 
-/// Refuses what no server could use. A kind of key that is unknown here may be known there.
+/// Rejects invalid PEM and a key that does not match the certificate. An unknown key type is accepted, because the consumer may support it.
 fn fit(cert: &[u8], key: &[u8]) -> Result<(), String> {
     let text = |bytes| std::str::from_utf8(bytes).map_err(|_| "not PEM".to_owned());
     let certificates = rpc::tls::certificates(text(cert)?, "certificate").map_err(|error| chain(&error))?;
@@ -267,7 +267,7 @@ impl Data {
     }
 }
 
-/// What an env file says, as kubectl reads it: no quotes, `#` only at the beginning of a line.
+/// Parses an env file as kubectl does: quotes have no meaning, and `#` starts a comment only at the beginning of a line.
 fn variables(text: &str) -> impl Iterator<Item = (String, String)> {
     let text = text.trim_start_matches('\u{feff}');
     let lines = text.lines().map(str::trim_start);
@@ -278,7 +278,7 @@ fn variables(text: &str) -> impl Iterator<Item = (String, String)> {
     })
 }
 
-/// A file, or those that stand in a directory, without what stands in directories there.
+/// Returns `path` itself if it is a file, or else the files directly in that directory.
 fn files_of(path: &Path) -> Result<Vec<PathBuf>, CtlError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

@@ -15,26 +15,26 @@ use crate::made::{self, Made};
 /// Arguments of `ctl create deployment`.
 #[derive(clap::Args)]
 pub(super) struct DeploymentArgs {
-    /// Its name, and the value of its pods' label `app`
+    /// Name of the Deployment, and the value of its pods' `app` label
     name: String,
-    /// The image; repeated, each has a container of its own
+    /// Container image; if repeated, each image gets its own container
     #[arg(long = "image", required = true, value_name = "IMAGE", value_delimiter = ',')]
     images: Vec<String>,
-    /// How many replicas there are to be
+    /// Number of replicas
     #[arg(short, long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(i32).range(0..))]
     replicas: i32,
-    /// A port that it listens on
+    /// Port that the first container listens on
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(i32).range(1..=65535))]
     port: Option<i32>,
     #[command(flatten)]
     pub(super) made: Made,
-    /// The program and its arguments, in place of the image's
+    /// Command and arguments that replace the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl DeploymentArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         if self.images.len() > 1 && !self.command.is_empty() {
             let message = "a program belongs to one image: write a manifest where there are several";

@@ -15,15 +15,15 @@ use crate::made::Made;
 /// Arguments of `ctl create ingress`.
 #[derive(clap::Args)]
 pub(super) struct IngressArgs {
-    /// Its name
+    /// Name of the Ingress
     name: String,
-    /// Where requests go; a path that ends with * has everything below it too. May be repeated
+    /// Routing rule. A path that ends with `*` is a prefix, any other path matches exactly; may be repeated
     #[arg(long, value_name = "HOST/PATH=SERVICE:PORT[,tls=SECRET]")]
     rule: Vec<String>,
-    /// Who gets what no rule takes
+    /// Backend for requests that match no rule
     #[arg(long, value_name = "SERVICE:PORT")]
     default_backend: Option<String>,
-    /// Its class [default: the cluster's]
+    /// IngressClass [default: the cluster's default class]
     #[arg(long, value_name = "CLASS")]
     class: Option<String>,
     #[command(flatten)]
@@ -31,7 +31,7 @@ pub(super) struct IngressArgs {
 }
 
 impl IngressArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         if self.rule.is_empty() && self.default_backend.is_none() {
             let message = "say where requests go, with --rule or --default-backend";

@@ -9,9 +9,9 @@ use crate::made::{self, Made};
 /// Arguments of `ctl create job`.
 #[derive(clap::Args)]
 pub(super) struct JobArgs {
-    /// Its name
+    /// Name of the Job
     pub(super) name: String,
-    /// The image
+    /// Container image to run
     #[arg(
         long,
         value_name = "IMAGE",
@@ -19,18 +19,18 @@ pub(super) struct JobArgs {
         conflicts_with = "from"
     )]
     image: Option<String>,
-    /// Run this CronJob now, as cronjob/NAME
+    /// Create the Job from the template of a CronJob, given as cronjob/NAME
     #[arg(long, value_name = "CRONJOB", conflicts_with = "command")]
     pub(super) from: Option<String>,
     #[command(flatten)]
     pub(super) made: Made,
-    /// The program and its arguments, in place of the image's
+    /// Command and arguments that replace the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl JobArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Object {
         let image = self.image.as_deref().unwrap_or_default();
         object::from(Job {
@@ -41,7 +41,7 @@ impl JobArgs {
     }
 }
 
-/// A Job of one image.
+/// Builds the spec of a Job with one container.
 pub(super) fn spec(image: &str, command: &[String], restart_policy: &str) -> JobSpec {
     let container = Container {
         name: made::image_name(image),

@@ -9,18 +9,18 @@ use crate::made::Made;
 /// Arguments of `ctl create priorityclass`.
 #[derive(clap::Args)]
 pub(super) struct PriorityArgs {
-    /// Its name
+    /// Name of the PriorityClass
     name: String,
-    /// The higher goes first
+    /// Priority; pods with a higher value are scheduled first
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     value: i32,
-    /// Give it to pods that name no class
+    /// Use this class for pods that specify none
     #[arg(long)]
     global_default: bool,
-    /// When it is to be named, for people
+    /// Free text that explains when to use this class
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
-    /// PreemptLowerPriority, or Never: no pod is ended to make room for its pods
+    /// `PreemptLowerPriority`, or `Never` if pods of this class must not preempt other pods
     #[arg(long, value_name = "POLICY", default_value = "PreemptLowerPriority")]
     preemption_policy: String,
     #[command(flatten)]
@@ -28,7 +28,7 @@ pub(super) struct PriorityArgs {
 }
 
 impl PriorityArgs {
-    /// The object.
+    /// Builds the PriorityClass.
     pub(super) fn object(&self) -> Object {
         object::from(PriorityClass {
             metadata: Some(named(&self.name)),

@@ -12,12 +12,12 @@ use crate::made::Made;
 /// Arguments of `ctl create quota`.
 #[derive(clap::Args)]
 pub(super) struct QuotaArgs {
-    /// Its name
+    /// Name of the ResourceQuota
     name: String,
-    /// What there may be of what, as pods=10,requests.cpu=4,limits.memory=8Gi,count/deployments.apps=5
+    /// Limits, such as pods=10,requests.cpu=4,limits.memory=8Gi,count/deployments.apps=5
     #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',')]
     hard: Vec<String>,
-    /// Count only pods of which all of these hold, as BestEffort or NotTerminating
+    /// Count only pods that match all these scopes, such as BestEffort or NotTerminating
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
     scopes: Vec<String>,
     #[command(flatten)]
@@ -25,7 +25,7 @@ pub(super) struct QuotaArgs {
 }
 
 impl QuotaArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         let mut hard = BTreeMap::new();
         for one in &self.hard {

@@ -13,13 +13,13 @@ use crate::error::CtlError;
 use crate::made::Made;
 use crate::target;
 
-/// Group of roles, users and groups.
+/// The API group of roles, users and groups.
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 /// Arguments of `ctl create role`.
 #[derive(clap::Args)]
 pub(super) struct RoleArgs {
-    /// Its name
+    /// Name of the Role
     name: String,
     #[command(flatten)]
     rules: Rules,
@@ -30,11 +30,11 @@ pub(super) struct RoleArgs {
 /// Arguments of `ctl create clusterrole`.
 #[derive(clap::Args)]
 pub(super) struct ClusterRoleArgs {
-    /// Its name
+    /// Name of the ClusterRole
     name: String,
     #[command(flatten)]
     rules: Rules,
-    /// Take the rules of every ClusterRole with these labels
+    /// Aggregate the rules of all ClusterRoles with these labels
     #[arg(long, value_name = "LABEL=VALUE", value_delimiter = ',', conflicts_with_all = ["verbs", "resources", "names"])]
     aggregation_rule: Vec<String>,
     #[command(flatten)]
@@ -43,10 +43,10 @@ pub(super) struct ClusterRoleArgs {
 
 #[derive(clap::Args)]
 struct Rules {
-    /// What is allowed, as get,list,watch; * for all
+    /// Allowed verbs, such as get,list,watch; `*` for all
     #[arg(id = "verbs", long = "verb", value_name = "VERB", value_delimiter = ',')]
     verbs: Vec<String>,
-    /// On what, as pods, deployments.apps, pods/log; * for all
+    /// Resources, such as pods,deployments.apps,pods/log; `*` for all
     #[arg(
         id = "resources",
         long = "resource",
@@ -54,7 +54,7 @@ struct Rules {
         value_delimiter = ','
     )]
     resources: Vec<String>,
-    /// Only on the objects of this name; may be repeated
+    /// Limit the rule to objects with this name; may be repeated
     #[arg(
         id = "names",
         long = "resource-name",
@@ -67,9 +67,9 @@ struct Rules {
 /// Arguments of `ctl create rolebinding`.
 #[derive(clap::Args)]
 pub(super) struct RoleBindingArgs {
-    /// Its name
+    /// Name of the RoleBinding
     name: String,
-    /// The Role that it gives
+    /// Role to grant
     #[arg(
         long,
         value_name = "NAME",
@@ -77,7 +77,7 @@ pub(super) struct RoleBindingArgs {
         required_unless_present = "clusterrole"
     )]
     role: Option<String>,
-    /// The ClusterRole that it gives, in this namespace
+    /// ClusterRole to grant within the namespace
     #[arg(long, value_name = "NAME")]
     clusterrole: Option<String>,
     #[command(flatten)]
@@ -89,9 +89,9 @@ pub(super) struct RoleBindingArgs {
 /// Arguments of `ctl create clusterrolebinding`.
 #[derive(clap::Args)]
 pub(super) struct ClusterRoleBindingArgs {
-    /// Its name
+    /// Name of the ClusterRoleBinding
     name: String,
-    /// The ClusterRole that it gives, everywhere
+    /// ClusterRole to grant
     #[arg(long, value_name = "NAME")]
     clusterrole: String,
     #[command(flatten)]
@@ -102,19 +102,19 @@ pub(super) struct ClusterRoleBindingArgs {
 
 #[derive(clap::Args)]
 struct Subjects {
-    /// A user who gets it; may be repeated
+    /// User to bind; may be repeated
     #[arg(long = "user", value_name = "NAME")]
     users: Vec<String>,
-    /// A group that gets it; may be repeated
+    /// Group to bind; may be repeated
     #[arg(long = "group", value_name = "NAME")]
     groups: Vec<String>,
-    /// A service account that gets it; may be repeated
+    /// ServiceAccount to bind; may be repeated
     #[arg(long = "serviceaccount", value_name = "NAMESPACE:NAME")]
     accounts: Vec<String>,
 }
 
 impl RoleArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         Ok(object::from(Role {
             metadata: Some(named(&self.name)),
@@ -155,7 +155,7 @@ impl ClusterRoleArgs {
 }
 
 impl Rules {
-    /// A rule for each group, as kubectl makes them.
+    /// Builds one rule for each API group, as kubectl does.
     fn policy(&self) -> Result<Vec<PolicyRule>, CtlError> {
         if self.verbs.is_empty() || self.resources.is_empty() {
             let message = "say what is allowed: --verb get,list --resource pods";
@@ -195,7 +195,7 @@ impl Rules {
 }
 
 impl RoleBindingArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         let role = match (&self.role, &self.clusterrole) {
             (Some(role), _) => reference("Role", role),

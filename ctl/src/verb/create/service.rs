@@ -21,25 +21,25 @@ pub(super) struct ServiceVerb {
 
 #[derive(Subcommand)]
 enum ServiceType {
-    /// Create a Service with an address inside the cluster
+    /// Create a ClusterIP Service, which is reachable inside the cluster
     #[command(name = "clusterip")]
     ClusterIp(ClusterIp),
-    /// Create a Service with a port at every node
+    /// Create a NodePort Service, which is reachable on a node port of every node
     #[command(name = "nodeport")]
     NodePort(NodePort),
-    /// Create a Service with its own ports at every node
+    /// Create a LoadBalancer Service, which is reachable on its own ports on every node
     #[command(name = "loadbalancer")]
     LoadBalancer(Ports),
-    /// Create a Service that stands for another name
+    /// Create an ExternalName Service, which is a DNS alias
     #[command(name = "externalname")]
     ExternalName(ExternalName),
 }
 
 #[derive(clap::Args)]
 struct Ports {
-    /// Its name, and the value of its pods' label `app`
+    /// Name of the Service, and the value of the `app` label that it selects
     name: String,
-    /// Its port, and that of the pods where it is another one; may be repeated
+    /// Service port, and the target port of the pods if it differs; may be repeated
     #[arg(long, value_name = "PORT[:TARGET]", value_delimiter = ',')]
     tcp: Vec<String>,
     #[command(flatten)]
@@ -50,7 +50,7 @@ struct Ports {
 struct ClusterIp {
     #[command(flatten)]
     ports: Ports,
-    /// Its address; None: its name leads to the pods themselves
+    /// Cluster IP, or `None` for a headless Service [default: a free address]
     #[arg(long = "clusterip", value_name = "ADDRESS")]
     address: Option<String>,
 }
@@ -59,7 +59,7 @@ struct ClusterIp {
 struct NodePort {
     #[command(flatten)]
     ports: Ports,
-    /// The port at every node [default: a free one]
+    /// Port to open on every node [default: a free port]
     #[arg(long, value_name = "PORT")]
     node_port: Option<i32>,
 }
@@ -68,13 +68,13 @@ struct NodePort {
 struct ExternalName {
     #[command(flatten)]
     ports: Ports,
-    /// The name that it stands for
+    /// DNS name that the Service resolves to
     #[arg(long, value_name = "NAME")]
     external_name: String,
 }
 
 impl ServiceVerb {
-    /// The object, without a namespace, and what is to become of it.
+    /// Returns the Service, without a namespace, and the dry-run and output flags.
     pub(super) fn made(self) -> Result<(Object, Made), CtlError> {
         let mut spec = ServiceSpec::default();
         let (of, ports) = match self.verb {
@@ -125,7 +125,7 @@ impl ServiceVerb {
     }
 }
 
-/// `80`, `80:8080` or `80:http`; named as kubectl names them.
+/// Parses `80`, `80:8080` or `80:http`. The port gets the name that kubectl would give it.
 fn port(text: &str) -> Result<ServicePort, CtlError> {
     let (port, target) = text.split_once(':').unwrap_or((text, text));
     let Ok(number) = port.parse() else {
@@ -142,7 +142,7 @@ fn port(text: &str) -> Result<ServicePort, CtlError> {
     })
 }
 
-/// A port of pods: its number or its name.
+/// Parses a target port, which is a number or a name.
 pub(crate) fn target(text: &str) -> IntOrString {
     let value = match text.parse() {
         Ok(number) => Value::Number(number),

@@ -12,33 +12,33 @@ use crate::output::Output;
 use crate::verb::{apply, attach, logs};
 use crate::{target, waiting};
 
-/// How long its image may take to come.
+/// How long to wait for the container to start, including the image pull.
 const START_SECONDS: u64 = 300;
 
-/// How somebody is connected.
+/// The flags that attach `ctl run` to its pod.
 #[derive(clap::Args)]
 pub(super) struct Session {
-    /// Give the program the standard input of this command
+    /// Attach, and pass standard input to the container
     #[arg(short = 'i', long)]
     pub(super) stdin: bool,
-    /// Give it a terminal, this one
+    /// Attach, and allocate a TTY
     #[arg(short = 't', long)]
     pub(super) tty: bool,
-    /// Show what it writes until it ends, and end with its exit code
+    /// Print the container's output until it exits, and return its exit code
     #[arg(long)]
     attach: bool,
-    /// Delete the pod then
+    /// Attach, and delete the pod when the session finishes
     #[arg(long)]
     rm: bool,
 }
 
 impl Session {
-    /// Whether there is one.
+    /// Returns whether any flag requests a session.
     pub(super) fn is_held(&self) -> bool {
         self.stdin || self.tty || self.attach || self.rm
     }
 
-    /// Goes on until the program ends.
+    /// Stays attached until the container exits, then deletes the pod if `--rm` is set.
     pub(super) async fn hold(&self, cluster: &Cluster, key: &Key, out: &mut Output) -> Result<(), CtlError> {
         let ended = self.follow(cluster, key, out).await;
         if self.rm {
@@ -63,7 +63,7 @@ impl Session {
     }
 }
 
-/// Whether the program has begun, or why not.
+/// Returns whether the container has started, or the reason why it is waiting.
 fn begun(object: Option<&Object>) -> Progress {
     let Some(pod) = object.and_then(object::of::<Pod>) else {
         return Progress::Failed("it is gone".to_owned());
@@ -87,7 +87,7 @@ fn begun(object: Option<&Object>) -> Progress {
     }
 }
 
-/// How the program has ended, if it has.
+/// Returns the container's terminated state, if it has exited.
 async fn end(cluster: &Cluster, key: &Key) -> Result<Option<ContainerStateTerminated>, CtlError> {
     let pod = cluster.get(key.clone()).await?;
     let status = object::into::<Pod>(pod).and_then(|pod| pod.status);

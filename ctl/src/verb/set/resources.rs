@@ -12,19 +12,19 @@ use crate::{change, target};
 /// Arguments of `ctl set resources`.
 #[derive(clap::Args)]
 pub(super) struct Resources {
-    /// The pod, or what makes pods, as pod/web-1
+    /// Pod or workload, such as pod/web-1 or deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
-    /// The container or sidecar; without it each of the pod's `containers`
+    /// Container or sidecar to change [default: all containers except init containers]
     #[arg(short, long, value_name = "CONTAINER", alias = "containers")]
     container: Option<String>,
-    /// What is kept free for it, as cpu=500m,memory=256Mi
+    /// Resource requests, such as cpu=500m,memory=256Mi
     #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount, required_unless_present = "limits")]
     requests: Vec<(String, Quantity)>,
-    /// What it may use at most, likewise
+    /// Resource limits, such as cpu=1,memory=512Mi
     #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount)]
     limits: Vec<(String, Quantity)>,
-    /// server: let the cluster decide everything and change nothing
+    /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }
@@ -36,7 +36,7 @@ fn amount(word: &str) -> Result<(String, Quantity), String> {
     Ok((name.to_owned(), Quantity { text }))
 }
 
-/// Sets and says so.
+/// Runs `ctl set resources`.
 pub(super) async fn run(args: Resources, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let key = target::one(&args.target, &cluster.namespace)?;
     let dry_run = args.dry_run == "server";
