@@ -48,11 +48,11 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
     if !digits.is_empty() {
         let seconds: u64 = digits
             .parse()
-            .map_err(|_| format!("`{text}` is more than {} s", u64::MAX))?;
+            .map_err(|_| format!("`{text}` exceeds the maximum of {} seconds", u64::MAX))?;
         total = total.saturating_add(seconds);
     }
     if text.is_empty() {
-        Err("a duration such as 30s is missing".to_owned())
+        Err("expected a duration such as 30s".to_owned())
     } else {
         Ok(total)
     }

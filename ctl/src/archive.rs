@@ -51,7 +51,7 @@ mod tests {
         assert!(copy.join("empty").is_dir());
         let sparse = fs::metadata(copy.join("sparse")).unwrap();
         assert_eq!(sparse.len(), 64 << 20);
-        assert!(sparse.blocks() * 512 < 1 << 20, "its holes are holes again");
+        assert!(sparse.blocks() * 512 < 1 << 20, "the copy is not sparse");
         assert!(fs::read(copy.join("sparse")).unwrap().starts_with(b"begin\0"));
     }
 

@@ -46,7 +46,7 @@ impl Token {
         if token.is_empty() || token.len() as u64 > TOKEN_BYTES_MAX {
             let bytes = token.len();
             return Err(Status::failed_precondition(format!(
-                "a token of {bytes} bytes can't be one: expected 1 to {TOKEN_BYTES_MAX}"
+                "invalid token: it has {bytes} bytes, expected 1 to {TOKEN_BYTES_MAX}"
             )));
         }
         Ok(token.to_owned())
@@ -59,8 +59,11 @@ impl Interceptor for Bearer {
             return Ok(request);
         };
         let value = format!("Bearer {}", token.read()?);
-        let mut value = AsciiMetadataValue::try_from(value)
-            .map_err(|_| Status::failed_precondition("the token has letters that no token has"))?;
+        let mut value = AsciiMetadataValue::try_from(value).map_err(|_| {
+            Status::failed_precondition(
+                "invalid token: it contains characters that are not allowed in an HTTP header",
+            )
+        })?;
         value.set_sensitive(true);
         request.metadata_mut().insert("authorization", value);
         Ok(request)

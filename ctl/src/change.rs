@@ -59,7 +59,7 @@ async fn in_mode(
         }
     }
     Err(CtlError::refused(format!(
-        "{} kept changing; try again",
+        "{} was modified concurrently on every attempt; try again",
         shown(key)
     )))
 }
@@ -100,14 +100,20 @@ pub(crate) fn manifest(file: &str, bytes: &[u8], before: &Object) -> Result<Obje
     };
     let manifests = read::changed(file, bytes, before).map_err(refused)?;
     let [manifest] = manifests.as_slice() else {
-        let message = format!("one object is {file}, not {}", manifests.len());
+        let message = format!(
+            "the {file} manifest must contain exactly one object, but contains {}",
+            manifests.len()
+        );
         return Err(CtlError::refused(message));
     };
     let mut object = manifest.object.clone();
     model::default::object(&mut object);
     let key = object::key(before);
     if object::key(&object) != key {
-        let message = format!("kind, namespace and name stay: this is not {}", shown(&key));
+        let message = format!(
+            "the kind, namespace and name of {} cannot be changed",
+            shown(&key)
+        );
         return Err(CtlError::refused(message));
     }
     Ok(object)

@@ -55,7 +55,7 @@ pub(crate) async fn held_by_data(cluster: &Cluster, pods: &[Object]) -> Result<V
         let mut own = homes.iter().filter(|(_, claim)| claim.namespace == meta.namespace);
         let (node, claim) = own.find(|(_, claim)| has(pod, &claim.name))?;
         Some(format!(
-            "pod/{} (namespace {}) cannot move: the data of pvc/{} are on {node}, and its next pod waits for `ctl uncordon {node}`",
+            "pod/{} (namespace {}) cannot move: the data of pvc/{} is on {node}, so its replacement stays pending until `ctl uncordon {node}`",
             meta.name, meta.namespace, claim.name
         ))
     });
@@ -95,8 +95,6 @@ pub(crate) async fn lost_with(cluster: &Cluster, object: &Object) -> Result<Opti
         .get(..TOLD_MAX.min(sizes.len()))
         .unwrap_or_default()
         .join(", ");
-    Ok(
-        (!told.is_empty())
-            .then(|| format!("data that go too, unless their class retains them: {told}{more}")),
-    )
+    Ok((!told.is_empty())
+        .then(|| format!("volume data is deleted too, unless its reclaim policy is Retain: {told}{more}")))
 }

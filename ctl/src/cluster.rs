@@ -110,16 +110,16 @@ impl Cluster {
     pub(crate) fn error(&self, status: Status) -> CtlError {
         if of_another_ca(&status) {
             return CtlError::refused(format!(
-                "{} and context {} do not have the same CA: either that is another cluster, or its CA was changed meanwhile. \
-                 Then ask for a new certificate (`ctl auth issue`), or make one on a controller's machine \
+                "{} and context {} do not have the same CA: either the address belongs to another cluster, or the CA was rotated. \
+                 After a rotation, ask an administrator for a new certificate (`ctl auth issue`), or issue one on a controller's machine \
                  (`bulkhead-controller issue-admin`)",
                 self.endpoints, self.context
             ));
         }
         if says(&status, &THEIR_TIME) {
             return CtlError::refused(format!(
-                "{} does not accept the certificate of context {}: it has expired, or a clock is wrong, here or there. Ask for a \
-                 new one (`ctl auth issue`), or make one on a controller's machine (`bulkhead-controller issue-admin`)",
+                "{} does not accept the certificate of context {}: it has expired, or the clock of this machine or the controller is wrong. Request a \
+                 new one (`ctl auth issue`), or issue one on a controller's machine (`bulkhead-controller issue-admin`)",
                 self.endpoints, self.context
             ));
         }
@@ -129,7 +129,7 @@ impl Cluster {
                 nanos: 0,
             };
             return CtlError::refused(format!(
-                "the certificate of {} is not good at this machine's time, {}: is the clock right, here and there?",
+                "the certificate of {} is not valid at this machine's time, {}: check the clocks of this machine and the controller",
                 self.endpoints,
                 age::stamp(&now)
             ));
@@ -149,7 +149,9 @@ impl Cluster {
                 self.context,
                 status.message()
             )),
-            Code::DeadlineExceeded => CtlError::refused(format!("{} did not answer in time", self.endpoints)),
+            Code::DeadlineExceeded => {
+                CtlError::refused(format!("{} did not answer in time", self.endpoints))
+            }
             _ => CtlError::Refused(error::lines(&status)),
         }
     }

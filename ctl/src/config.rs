@@ -70,13 +70,13 @@ impl Context {
     pub(crate) fn credentials(&self) -> Result<Credentials<'_>, CtlError> {
         let refused = |why: &str| {
             Err(CtlError::refused(format!(
-                "context {}: {why}: give it either cert and key, or token, or tokenFile",
+                "context {}: {why}: set exactly one of cert and key, token, or tokenFile",
                 self.name
             )))
         };
         let (cert, key) = (self.cert.as_str(), self.key.as_str());
         match (cert, key, self.token.as_str(), self.token_file.as_str()) {
-            ("", "", "", "") => refused("it says nobody"),
+            ("", "", "", "") => refused("it has no credentials"),
             ("", "", token, "") => Ok(Credentials::Token(Token::Text(token.to_owned()))),
             // A relative path would depend on the working directory.
             ("", "", "", file) if !Path::new(file).is_absolute() => Err(CtlError::refused(format!(
@@ -87,7 +87,7 @@ impl Context {
             ("", _, "", "") => refused("it has a key and no certificate"),
             (_, "", "", "") => refused("it has a certificate and no key"),
             (cert, key, "", "") => Ok(Credentials::Certificate { cert, key }),
-            _ => refused("it says more than one"),
+            _ => refused("it has more than one type of credentials"),
         }
     }
 }
@@ -199,7 +199,7 @@ impl Config {
                     .map(|context| context.name.as_str())
                     .collect();
                 CtlError::Usage(format!(
-                    "no context `{wanted}` in {shown}; there are: {}",
+                    "no context `{wanted}` in {shown}; available contexts: {}",
                     known.join(", ")
                 ))
             })
@@ -237,7 +237,7 @@ mod tests {
 
     fn refused(credentials: &str) -> String {
         match context(credentials).unwrap().credentials() {
-            Ok(_) => panic!("{credentials} is taken"),
+            Ok(_) => panic!("{credentials} was accepted"),
             Err(error) => error.to_string(),
         }
     }
@@ -257,7 +257,7 @@ mod tests {
             Ok(Credentials::Token(Token::File(path))) if path == Path::new("/run/token")
         ));
         for (credentials, why) in [
-            ("", "nobody"),
+            ("", "no credentials"),
             ("cert: C", "no key"),
             ("key: K", "no certificate"),
             ("cert: C, key: K, token: t", "more than one"),
@@ -268,7 +268,7 @@ mod tests {
             let message = refused(credentials);
             assert!(message.contains(why), "{credentials}: {message}");
         }
-        assert!(context("tokenfile: /t").is_err(), "an unknown field is taken");
+        assert!(context("tokenfile: /t").is_err(), "an unknown field was accepted");
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let (own, administrator) = (home.path().join("config.yaml"), home.path().join("admin.yaml"));
         let first = |context| first_that_knows(&own, &administrator, context);
-        assert_eq!(first(None), own, "neither is there");
+        assert_eq!(first(None), own, "neither file exists");
         std::fs::write(&administrator, "").unwrap();
         assert_eq!(first(None), administrator);
         let mut config = Config::default();
@@ -289,12 +289,16 @@ mod tests {
             (first(None), first(Some("c"))),
             (administrator.as_path(), own.as_path())
         );
-        assert_eq!(config.context(None, &own).unwrap().name, "c", "the only one");
+        assert_eq!(
+            config.context(None, &own).unwrap().name,
+            "c",
+            "a single context is the default"
+        );
         config.forget("c");
         config.write(&own).unwrap();
         assert_eq!(first(None), administrator);
         std::fs::write(&own, "contexts: 1").unwrap();
-        assert_eq!(first(None), own, "it is damaged");
+        assert_eq!(first(None), own, "an invalid file is not skipped");
     }
 
     #[test]

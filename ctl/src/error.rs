@@ -17,7 +17,7 @@ pub(crate) enum CtlError {
     Usage(String),
     /// No cluster is configured.
     #[error(
-        "no cluster is configured in {config}; bring one up with `ctl dev up`, or copy admin.yaml from a controller's config directory there"
+        "no cluster is configured in {config}; start one with `ctl dev up`, or copy admin.yaml from a controller's config directory to that path"
     )]
     NoCluster {
         /// The path of the configuration file.

@@ -98,7 +98,9 @@ impl Files {
     fn expand(&self, path: &Path, named: bool, paths: &mut Vec<PathBuf>) -> Result<(), CtlError> {
         let failed = || format!("failed to read {}", path.display());
         if paths.len() >= FILES_MAX {
-            return Err(CtlError::refused(format!("more than {FILES_MAX} files")));
+            return Err(CtlError::refused(format!(
+                "more than {FILES_MAX} manifest files; split them across several commands"
+            )));
         }
         if path == Path::new("-") {
             paths.push(path.to_owned());

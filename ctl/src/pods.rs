@@ -27,7 +27,11 @@ pub(crate) async fn find(cluster: &Cluster, word: &str, out: &mut Output) -> Res
         .and_then(|pod| pod.metadata.as_ref())
         .ok_or_else(|| CtlError::refused(format!("{word} has no pods")))?;
     if pods.len() > 1 {
-        out.note(format_args!("of {} pods: pod/{}", pods.len(), chosen.name));
+        out.note(format_args!(
+            "found {} pods, using pod/{}",
+            pods.len(),
+            chosen.name
+        ));
     }
     Ok(chosen.name.clone())
 }

@@ -30,9 +30,9 @@ impl Pruned {
         if self.prune != given {
             let words = match self.prune {
                 true => {
-                    "--prune needs -l SELECTOR or --applyset NAME: it removes what has these labels and is in no manifest"
+                    "--prune needs -l SELECTOR or --applyset NAME: it deletes the matching objects that are in no manifest"
                 }
-                false => "-l and --applyset say what --prune may remove: add --prune",
+                false => "-l and --applyset only select the objects to prune: add --prune",
             };
             return Err(CtlError::Usage(words.to_owned()));
         }

@@ -53,7 +53,8 @@ impl Selected {
         let mut keys = Vec::new();
         for kind in kinds {
             if *kind == Kind::Event {
-                let message = "events are made by the cluster and go by themselves";
+                let message =
+                    "events cannot be selected: the cluster creates them, and they expire automatically";
                 return Err(CtlError::Usage(message.to_owned()));
             }
             let query = Query {

@@ -127,7 +127,7 @@ pub(crate) fn one(words: &[String], namespace: &str) -> Result<Key, CtlError> {
         Targets::Named(named) => match <[_; 1]>::try_from(named) {
             Ok([(kind, name)]) => Ok(key(kind, namespace, name)),
             Err(named) => Err(CtlError::Usage(format!(
-                "one object is meant, {} were given",
+                "expected one object, but {} were given",
                 named.len()
             ))),
         },
@@ -144,7 +144,7 @@ pub(crate) fn pod_or_workload(word: &str) -> Result<(Kind, String), CtlError> {
     match matches!(kind, Kind::Pod | Kind::Service) || kind.makes_pods() {
         true => Ok((kind, name)),
         false => Err(CtlError::Usage(format!(
-            "`{word}`: a pod is meant, or what has pods, not a {kind}"
+            "`{word}`: expected a pod, workload or Service, not a {kind}"
         ))),
     }
 }

@@ -141,10 +141,17 @@ pub(crate) async fn until_gone(
     seconds: u64,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    until(cluster, key, "to be gone", seconds, out, |object| match object {
-        Some(object) if object::meta(object).uid == uid => Progress::Waiting(String::new()),
-        _ => Progress::Reached,
-    })
+    until(
+        cluster,
+        key,
+        "to be deleted",
+        seconds,
+        out,
+        |object| match object {
+            Some(object) if object::meta(object).uid == uid => Progress::Waiting(String::new()),
+            _ => Progress::Reached,
+        },
+    )
     .await
 }
 

@@ -10,47 +10,51 @@ use model::{Kind, KindError};
 
 use crate::{Arguments, Global, VERBS, Verb};
 
-const KUSTOMIZE: &str = "`kustomize build DIR | ctl apply -f -`";
-const SELECTOR: &str = "name one pod, or what has pods: `ctl logs deploy/NAME`";
+const KUSTOMIZE: &str = "run `kustomize build DIR | ctl apply -f -`";
+const SELECTOR: &str = "name one pod or workload, such as `ctl logs deploy/NAME`";
 /// Unsupported kubectl commands and flags, as (parent command or empty for any, command or flag, hint).
 const INSTEAD: &[(&str, &str, &str)] = &[
     ("", "-k", KUSTOMIZE),
     ("", "--kustomize", KUSTOMIZE),
     ("", "kustomize", KUSTOMIZE),
-    ("", "api-versions", "`ctl api-resources` shows them"),
+    (
+        "",
+        "api-versions",
+        "`ctl api-resources` shows the API version of each kind",
+    ),
     (
         "",
         "proxy",
-        "calls are gRPC, with the certificate of the configuration",
+        "ctl uses gRPC; for the Kubernetes API, export credentials with `ctl config kubeconfig`",
     ),
-    ("", "replace", "`ctl apply -f FILE`"),
+    ("", "replace", "use `ctl apply -f FILE`"),
     (
         "config",
         "set-context",
-        "a namespace is given to each call, with -n",
+        "contexts have no default namespace; select one for each command with -n",
     ),
-    ("config", "set-cluster", "`ctl config import FILE`"),
+    ("config", "set-cluster", "use `ctl config import FILE`"),
     ("logs", "-l", SELECTOR),
     ("logs", "--selector", SELECTOR),
     (
         "",
         "--server-side",
-        "every apply is the cluster's to decide: leave it out",
+        "every apply is already server-side; omit the flag",
     ),
     (
         "",
         "--sort-by",
-        "`ctl events` has the newest last; rows: `ctl get KIND --no-headers | sort -k COLUMN`",
+        "`ctl events` lists the newest last; to sort other rows, run `ctl get KIND --no-headers | sort -k COLUMN`",
     ),
     (
         "",
         "cluster-info",
-        "`ctl cluster members` and `ctl get nodes -o wide`",
+        "use `ctl cluster members` and `ctl get nodes -o wide`",
     ),
-    ("", "help", "`ctl --help`, or `ctl VERB --help`"),
-    ("config", "view", "`ctl config get-contexts`"),
-    ("create", "pod", "`ctl run NAME --image IMAGE`"),
-    ("events", "--for", "`ctl events KIND/NAME`"),
+    ("", "help", "use `ctl --help` or `ctl COMMAND --help`"),
+    ("config", "view", "use `ctl config get-contexts`"),
+    ("create", "pod", "use `ctl run NAME --image IMAGE`"),
+    ("events", "--for", "use `ctl events KIND/NAME`"),
 ];
 
 /// Parses a command line. The first element is the program name.
@@ -169,17 +173,17 @@ mod tests {
             ("ctl replace -f web.yaml", "ctl apply -f FILE"),
             ("ctl config set-context --current --namespace=shop", "with -n"),
             ("ctl logs -l app=web", "deploy/NAME"),
-            ("ctl help apply", "ctl VERB --help"),
+            ("ctl help apply", "ctl COMMAND --help"),
             ("ctl get events --sort-by=.lastTimestamp", "newest last"),
         ] {
             let Err(error) = read(&words(line)) else {
-                panic!("{line} is read")
+                panic!("`{line}` was accepted")
             };
             assert!(error.to_string().contains(answer), "{line}: {error}");
             assert!(error.use_stderr(), "{line}");
         }
         let Err(help) = read(&words("ctl get --help")) else {
-            panic!("help is no verb")
+            panic!("--help was parsed as a command")
         };
         assert!(!help.to_string().contains("true|false"), "{help}");
     }

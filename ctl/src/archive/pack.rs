@@ -43,7 +43,7 @@ pub(crate) fn pack(path: &Path, name: &str, to: impl Write) -> io::Result<Vec<St
                 .map_err(about(&path))?;
         } else {
             left_out.push(format!(
-                "{}: neither a file, a directory nor a link",
+                "{}: not a regular file, directory or link",
                 path.display()
             ));
         }
@@ -73,7 +73,7 @@ impl Read for Exactly {
         let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
         let count = self.file.read(&mut buffer[..most])?;
         if count == 0 && most > 0 {
-            return Err(io::Error::other("it became shorter while it was read"));
+            return Err(io::Error::other("the file shrank while it was being read"));
         }
         self.left -= count as u64;
         Ok(count)

@@ -82,7 +82,7 @@ pub(crate) fn unpack(archive: impl Read, top: Option<&str>, target: &Target) -> 
                 if !stays(&leads_to, parents.len() - above) {
                     let (said, leads_to) = (said.display(), leads_to.display());
                     left_out.push(format!(
-                        "{said}: a link to {leads_to}, which is not in what is copied"
+                        "{said}: symlink to {leads_to}, which is outside the copied directory"
                     ));
                     continue;
                 }
@@ -93,7 +93,7 @@ pub(crate) fn unpack(archive: impl Read, top: Option<&str>, target: &Target) -> 
                 let other = entry.link_name()?.unwrap_or_default().into_owned();
                 let other = self::place(&other, top, target)?;
                 let Some((other, parents)) = other.split_last() else {
-                    return Err(refused(&said, "is a link to nothing"));
+                    return Err(refused(&said, "is a hard link without a target"));
                 };
                 let there = descend(root.as_fd(), parents).map_err(about(&said))?;
                 make_way(parent.as_fd(), name).map_err(about(&said))?;
@@ -101,7 +101,7 @@ pub(crate) fn unpack(archive: impl Read, top: Option<&str>, target: &Target) -> 
             }
             EntryType::XGlobalHeader => {}
             _ => left_out.push(format!(
-                "{}: neither a file, a directory nor a link",
+                "{}: not a regular file, directory or link",
                 said.display()
             )),
         }
@@ -117,16 +117,16 @@ fn place(said: &Path, top: Option<&str>, target: &Target) -> io::Result<Vec<OsSt
             Component::Normal(name) => names.push(name.to_owned()),
             Component::CurDir => {}
             Component::RootDir | Component::ParentDir | Component::Prefix(_) => {
-                return Err(refused(said, "would leave its target"));
+                return Err(refused(said, "would escape the destination directory"));
             }
         }
     }
     if names.len() > DEPTH_MAX {
-        return Err(refused(said, "is too deep"));
+        return Err(refused(said, "is nested too deeply"));
     }
     if let Some(top) = top {
         if names.first().is_none_or(|first| first != OsStr::new(top)) {
-            return Err(refused(said, "was not asked for"));
+            return Err(refused(said, "is outside the requested path"));
         }
         names.remove(0);
     }
@@ -212,7 +212,7 @@ fn set_time(file: &File, seconds: u64) -> io::Result<()> {
 fn refused(said: &Path, why: &str) -> io::Error {
     let name = model::text::printable(&String::from_utf8_lossy(said.as_os_str().as_bytes()));
     io::Error::other(format!(
-        "the container's archive has {name}, which {why}: nothing more is unpacked"
+        "the container's archive contains {name}, which {why}; the copy was aborted"
     ))
 }
 

@@ -50,10 +50,10 @@ pub(crate) enum CheckError {
     #[error(transparent)]
     Format(#[from] FormatError),
     /// The bytes are intact, but they are not a valid state.
-    #[error("what is in it is no state of a cluster: {0}")]
+    #[error("the backup does not contain a valid cluster state: {0}")]
     State(#[from] state::DecodeError),
     /// The records contradict the header.
-    #[error("it says that it has {what} {said}, and it has {found}")]
+    #[error("the backup is inconsistent: {what}: its header has {said}, but its records have {found}")]
     Claim {
         /// The property that differs.
         what: String,
@@ -132,9 +132,9 @@ fn claims(start: &BackupStart, state: &State) -> Result<(), CheckError> {
         }),
     };
     let cluster = state.settings().map_or("", |settings| &settings.cluster_id);
-    same("the cluster id", start.cluster_id.clone(), cluster.to_owned())?;
+    same("cluster id", start.cluster_id.clone(), cluster.to_owned())?;
     same(
-        "the revision",
+        "revision",
         start.revision.to_string(),
         state.revision().to_string(),
     )?;
@@ -217,7 +217,7 @@ mod tests {
             assert!(matches!(refused, CheckError::Claim { .. }), "{refused}");
             assert!(
                 checked(&lie, &chunks, false).is_ok(),
-                "nobody can see it without the key"
+                "the mismatch is undetectable without the key"
             );
         }
     }

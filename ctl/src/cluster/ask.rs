@@ -185,7 +185,9 @@ impl<'c> Changes<'c> {
             }
             self.cluster.settle().await?;
             if self.cluster.member.borrow().number != self.member {
-                return Err(Status::unavailable("this controller is cut off from the others"));
+                return Err(Status::unavailable(
+                    "this controller is partitioned from the other controllers",
+                ));
             }
         }
     }

@@ -49,7 +49,7 @@ impl Addresses {
         };
         if subnet != kept.subnet && subnet.to_string() != SUBNET {
             return Err(CtlError::refused(format!(
-                "cluster {} has the subnet {}; `ctl dev down` first for another one",
+                "cluster {} has the subnet {}; to change it, run `ctl dev down` first",
                 layout.name, kept.subnet
             )));
         }
@@ -81,7 +81,7 @@ pub(super) fn check(subnet: Ipv4Addr, taken: &[Taken]) -> Result<(), CtlError> {
     let free = others.find(|subnet| holder(*subnet, SUBNET_PREFIX, taken).is_none());
     let advice = free.map(|free| format!(", such as {free}")).unwrap_or_default();
     Err(CtlError::refused(format!(
-        "{subnet}/{SUBNET_PREFIX} is in use on this machine by {by}; a new cluster can have another one with --subnet{advice}"
+        "{subnet}/{SUBNET_PREFIX} is in use on this machine by {by}; choose another subnet with --subnet{advice}"
     )))
 }
 

@@ -33,7 +33,7 @@ pub(super) async fn down(layout: &Layout, config: &Path, out: &mut Output) -> Re
     }
     done(forget_context(layout, config));
     if problems.is_empty() {
-        out.note(format_args!("cluster {} is gone", layout.name));
+        out.note(format_args!("cluster {} removed", layout.name));
         return Ok(());
     }
     Err(CtlError::Refused(problems))
@@ -94,7 +94,10 @@ fn kill_strays(layout: &Layout) -> Result<(), CtlError> {
     if ended {
         Ok(())
     } else {
-        Err(CtlError::refused(format!("processes {:?} do not end", members())))
+        Err(CtlError::refused(format!(
+            "processes {:?} did not exit after SIGKILL",
+            members()
+        )))
     }
 }
 

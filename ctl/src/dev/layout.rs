@@ -32,7 +32,7 @@ impl Layout {
                 .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
         if !fits {
             return Err(CtlError::Usage(format!(
-                "`{name}` cannot name a cluster: up to {NAME_LENGTH_MAX} lower-case letters and digits"
+                "invalid cluster name `{name}`: use up to {NAME_LENGTH_MAX} lower-case letters and digits"
             )));
         }
         Ok(Self {
@@ -111,7 +111,9 @@ impl Cluster {
         let failed = format!("failed to read {}", path.display());
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
-                CtlError::refused(format!("{failed}: {error}; `ctl dev down` clears it away"))
+                CtlError::refused(format!(
+                    "{failed}: {error}; run `ctl dev down` to remove the cluster"
+                ))
             }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(CtlError::io(failed)(error)),

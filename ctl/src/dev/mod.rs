@@ -104,7 +104,7 @@ fn status(args: &Status, out: &mut Output) -> Result<(), CtlError> {
     let layout = Layout::new(&args.which.name)?;
     let cluster = Cluster::read(&layout)?.ok_or_else(|| {
         CtlError::refused(format!(
-            "no cluster `{}` here; `ctl dev up` makes one",
+            "no cluster `{}` on this machine; create it with `ctl dev up`",
             layout.name
         ))
     })?;

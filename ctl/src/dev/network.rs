@@ -38,7 +38,7 @@ async fn index(handle: &Handle, name: &str) -> Result<u32, CtlError> {
         .map_err(failed(format!("failed to find interface {name}")))?;
     found
         .map(|link| link.header.index)
-        .ok_or_else(|| CtlError::refused(format!("interface {name} is not there")))
+        .ok_or_else(|| CtlError::refused(format!("interface {name} does not exist")))
 }
 
 /// Returns the destinations of this machine's routes, except the routes through this bridge.
@@ -111,8 +111,8 @@ pub(super) fn check_ports(address: Ipv4Addr, ports: &[u16]) -> Result<(), CtlErr
         match std::net::TcpListener::bind((address, *port)) {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
                 return Err(CtlError::refused(format!(
-                    "port {port} is in use on all addresses of this machine, as by a cluster that an earlier version of ctl \
-                     brought up: `ctl dev down --name NAME` ends it"
+                    "port {port} is in use on all addresses of this machine, possibly by a cluster that an earlier version of ctl \
+                     started; remove that cluster with `ctl dev down --name NAME`"
                 )));
             }
             // The controller reports all other errors.
@@ -125,7 +125,7 @@ pub(super) fn check_ports(address: Ipv4Addr, ports: &[u16]) -> Result<(), CtlErr
 /// Creates the bridge and assigns the controllers' address to it.
 pub(super) async fn add_bridge(name: &str, address: Ipv4Addr) -> Result<(), CtlError> {
     let handle = connect()?;
-    let what = format!("failed to make bridge {name}");
+    let what = format!("failed to create bridge {name}");
     handle
         .link()
         .add(LinkBridge::new(name).build())
@@ -250,7 +250,7 @@ pub(super) async fn add_pod_route(range: Ipv4Addr, prefix: u8, node: Ipv4Addr) -
 /// Creates a network namespace that a bind mount at `path` keeps alive.
 fn new_netns(path: &Path) -> Result<OwnedFd, CtlError> {
     let path = path.to_owned();
-    let what = format!("failed to make the network namespace {}", path.display());
+    let what = format!("failed to create the network namespace {}", path.display());
     // unshare(2) moves the calling thread, so it runs on a new one.
     let made = std::thread::spawn(move || -> std::io::Result<OwnedFd> {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
@@ -271,7 +271,7 @@ pub(super) fn in_netns<T: Send + 'static>(
 ) -> Result<T, CtlError> {
     let netns = netns
         .try_clone()
-        .map_err(CtlError::io("failed to copy a descriptor"))?;
+        .map_err(CtlError::io("failed to duplicate a file descriptor"))?;
     let thread = std::thread::spawn(move || -> std::io::Result<T> {
         nix::sched::setns(&netns, CloneFlags::CLONE_NEWNET)?;
         Ok(work())

@@ -40,7 +40,7 @@ pub(super) fn run_to_end(command: &[String]) -> Result<(), CtlError> {
     }
     let text = String::from_utf8_lossy(&output.stderr);
     Err(CtlError::refused(format!(
-        "`{shown}` ended with {}: {}",
+        "`{shown}` failed with {}: {}",
         output.status,
         text.trim()
     )))
@@ -60,7 +60,7 @@ pub(super) fn start(
     let stdout = opened(log).map_err(CtlError::io(what))?;
     let stderr = stdout
         .try_clone()
-        .map_err(CtlError::io("failed to copy a descriptor"))?;
+        .map_err(CtlError::io("failed to duplicate a file descriptor"))?;
     let mut child = Command::new(program);
     child
         .args(args)
@@ -86,13 +86,13 @@ pub(super) fn start(
         }
     };
     let child = spawned.map_err(CtlError::io(what))?;
-    i32::try_from(child.id()).map_err(|_| CtlError::refused("a process id does not fit"))
+    i32::try_from(child.id()).map_err(|_| CtlError::refused("the process id is out of range"))
 }
 
 fn split(command: &[String]) -> Result<(&String, &[String]), CtlError> {
     command
         .split_first()
-        .ok_or_else(|| CtlError::refused("an empty command"))
+        .ok_or_else(|| CtlError::refused("the command is empty"))
 }
 
 /// Returns the start time in clock ticks since boot, or `None` for an exited process or a zombie (proc(5), stat fields 3, 20 and 22).
@@ -124,7 +124,7 @@ pub(super) fn stop(process: &Process, grace: Duration) -> Result<(), CtlError> {
         signal(process.pid, Signal::SIGKILL)?;
         if !wait_gone(|| !is_running(process), KILL_WAIT) {
             return Err(CtlError::refused(format!(
-                "{} (pid {}) does not end",
+                "{} (pid {}) did not exit after SIGKILL",
                 process.name, process.pid
             )));
         }

@@ -43,7 +43,7 @@ struct Run<'a> {
 pub(super) async fn up(layout: &Layout, args: &Up, config: &Path, out: &mut Output) -> Result<(), CtlError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(CtlError::refused(
-            "`ctl dev up` makes namespaces and cgroups: run it as root",
+            "`ctl dev up` creates namespaces and cgroups: run it as root",
         ));
     }
     if let Some(record) = Record::read(layout)? {
@@ -73,7 +73,7 @@ pub(super) async fn up(layout: &Layout, args: &Up, config: &Path, out: &mut Outp
         Ok(()) => Ok(()),
         Err(error) => {
             out.note(format_args!(
-                "logs are in {}; `ctl dev down` clears up",
+                "logs are in {}; run `ctl dev down` to clean up",
                 layout.log.display()
             ));
             Err(error)
@@ -93,7 +93,7 @@ async fn revive(
     let time = Time::of(args);
     if (record.controllers, record.nodes) != (args.controllers, args.nodes) {
         return Err(CtlError::refused(format!(
-            "cluster {} is up with {} controllers and {} nodes; `ctl dev down` first for another size",
+            "cluster {} is up with {} controllers and {} nodes; to change its size, run `ctl dev down` first",
             layout.name, record.controllers, record.nodes
         )));
     }
@@ -114,7 +114,7 @@ async fn revive(
     record.write(layout)?;
     let known = Config::read(config)?;
     let cluster = Cluster::connect(known.context(Some(&layout.name), config)?, None)?;
-    time.wait_until(&record, "a controller to lead", async || leads(&cluster).await)
+    time.wait_until(&record, "a leader to be elected", async || leads(&cluster).await)
         .await?;
     // A first `up` that was interrupted while it waited for the nodes has added no routes.
     add_pod_routes(layout, &cluster, record.subnet, out).await?;
@@ -133,7 +133,7 @@ impl Run<'_> {
         let mut members = kept.unwrap_or(0);
         if self.is_set_up(wanted + 1) {
             return Err(CtlError::refused(format!(
-                "cluster {} had more than {wanted} controllers before the reboot; `ctl dev down` first for another size",
+                "cluster {} had more than {wanted} controllers before the reboot; to change its size, run `ctl dev down` first",
                 self.layout.name
             )));
         }
@@ -164,7 +164,7 @@ impl Run<'_> {
             _ => self.administrator()?,
         };
         let cluster = Cluster::connect(&context, None)?;
-        self.wait_until("a controller to lead", async || leads(&cluster).await)
+        self.wait_until("a leader to be elected", async || leads(&cluster).await)
             .await?;
         for number in members + 1..=wanted {
             self.further_controller(&cluster, number).await?;
@@ -217,7 +217,7 @@ impl Run<'_> {
             }
         }
         Err(CtlError::refused(
-            "this machine has other routes to every range that the cluster's pods could have",
+            "no free pod CIDR: every candidate range conflicts with a route on this machine",
         ))
     }
 
@@ -328,7 +328,7 @@ impl Run<'_> {
         join.extend(self.directories(&name));
         process::run_to_end(&join)?;
         self.run_controller(number)?;
-        self.wait_until(&format!("{name} to vote"), async || {
+        self.wait_until(&format!("{name} to become a voting member"), async || {
             Ok(members(cluster)
                 .await?
                 .iter()
@@ -469,9 +469,9 @@ async fn add_pod_routes(
         if let (Some((range, prefix)), Some(number)) = (range, number) {
             if let Some(other) = addresses::holder(range, prefix, &taken) {
                 out.note(format_args!(
-                    "this machine does not reach the pods of {}: {range}/{prefix} leads to {}",
+                    "this machine cannot reach the pods of {}: {range}/{prefix} is already routed to {}",
                     meta.name,
-                    other.link.as_deref().unwrap_or("nobody")
+                    other.link.as_deref().unwrap_or("a reject route")
                 ));
                 continue;
             }
@@ -513,7 +513,7 @@ impl Time {
                 .find(|process| !process::is_running(process))
             {
                 return Err(CtlError::refused(format!(
-                    "{} ended: {}",
+                    "{} exited: {}",
                     ended.name,
                     last_line(&ended.log)
                 )));
@@ -551,7 +551,8 @@ fn port(first: u16, number: u32) -> u16 {
 }
 
 fn started_at(pid: i32, name: &str) -> Result<u64, CtlError> {
-    process::start_time(pid).ok_or_else(|| CtlError::refused(format!("{name} ended at once; see its log")))
+    process::start_time(pid)
+        .ok_or_else(|| CtlError::refused(format!("{name} exited immediately; see its log")))
 }
 
 /// Returns whether a node is ready and its agent has reported the boot id `boot`. After a reboot, nodes appear ready until their

@@ -74,7 +74,7 @@ pub(crate) async fn run(
     if args.dry_run == "client" {
         if prune.is_some() {
             return Err(CtlError::Usage(
-                "what --prune removes only the cluster knows: use --dry-run=server".to_owned(),
+                "only the cluster can determine what --prune deletes: use --dry-run=server".to_owned(),
             ));
         }
         let response = look(open, &manifests).await?;
@@ -236,7 +236,7 @@ pub(crate) async fn send(
 pub(crate) fn request_id() -> Result<String, tonic::Status> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
-        .map_err(|error| tonic::Status::internal(format!("no random numbers: {error}")))?;
+        .map_err(|error| tonic::Status::internal(format!("failed to generate a request id: {error}")))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 

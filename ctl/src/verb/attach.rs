@@ -39,7 +39,7 @@ pub(crate) async fn run(args: Attach, cluster: &Cluster, out: &mut Output) -> Re
         container.map_or((true, true), |container| (container.stdin, container.tty));
     if args.stdin && !has_input {
         return Err(CtlError::refused(format!(
-            "the container takes no input: it needs `stdin: true` in the manifest of pod/{name}"
+            "the container has no standard input: it needs `stdin: true` in the manifest of pod/{name}"
         )));
     }
     if args.tty && !has_terminal {

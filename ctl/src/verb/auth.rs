@@ -130,7 +130,7 @@ async fn issue(
     // Checked first, so that no certificate is issued that cannot be saved.
     if args.add_context.is_none() && file.exists() {
         return Err(CtlError::refused(format!(
-            "{} exists; name another with -f",
+            "{} exists; choose another file with -f",
             file.display()
         )));
     }
@@ -160,7 +160,7 @@ async fn issue(
         let mut mine = Config::read(config)?;
         if mine.contexts.iter().any(|known| known.name == name) {
             return Err(CtlError::refused(format!(
-                "there is a context {name} already; `ctl config delete-context {name}` forgets it"
+                "context {name} already exists; delete it with `ctl config delete-context {name}`"
             )));
         }
         mine.contexts.push(context(name.clone()));
@@ -182,7 +182,7 @@ async fn issue(
 
 /// Generates a private key (PEM) and a certificate signing request (DER). The private key never leaves this machine.
 fn new_key() -> Result<(String, Vec<u8>), CtlError> {
-    let failed = |cause: rcgen::Error| CtlError::refused(format!("failed to make a key: {cause}"));
+    let failed = |cause: rcgen::Error| CtlError::refused(format!("failed to generate a key: {cause}"));
     let key = KeyPair::generate().map_err(failed)?;
     let asked = CertificateParams::default().serialize_request(&key);
     Ok((key.serialize_pem(), asked.map_err(failed)?.der().to_vec()))

@@ -74,14 +74,14 @@ impl<'a> Source<'a> {
         match (&args.key_file, &args.new_key_file) {
             (Some(path), _) => Ok(Self::File(read_key(path, out)?)),
             (None, Some(path)) if path.exists() => Err(CtlError::refused(format!(
-                "{} exists: name it with --key-file to use it, or another one with --new-key-file",
+                "{} exists: use it with --key-file, or pass another path to --new-key-file",
                 path.display()
             ))),
             (None, Some(path)) => Ok(Self::Fresh(Fresh::make(), path)),
             (None, None) => Err(CtlError::Usage(
-                "a backup has every Secret of the cluster in it, so it is always sealed: name a key with --key-file \
-                 KEY, or have one made with --new-key-file KEY. Keep the key apart from the backup, and keep it: \
-                 nothing else opens the backup"
+                "a backup contains every Secret of the cluster, so it is always encrypted: pass a key with --key-file \
+                 KEY, or generate one with --new-key-file KEY. Store the key separately from the backup: \
+                 the backup cannot be restored without it"
                     .to_owned(),
             )),
         }
@@ -100,7 +100,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
     let path = &args.file;
     if path.exists() && !args.force {
         return Err(CtlError::refused(format!(
-            "{} exists; --force writes over it",
+            "{} exists; use --force to overwrite it",
             path.display()
         )));
     }
@@ -113,12 +113,12 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
         .await;
     let mut parts = answer.map_err(|status| cluster.error(status))?;
     let Some(Part::Start(start)) = next(&mut parts, cluster).await? else {
-        return Err(CtlError::refused("the cluster did not say what the backup is of"));
+        return Err(CtlError::refused("the cluster sent a backup without a header"));
     };
     if let Source::Fresh(fresh, path) = &source {
         fresh.write(path).map_err(key_error)?;
         out.note(format_args!(
-            "the key is in {}: keep it apart from the backup; nothing else opens it",
+            "the key is in {}: store it separately from the backup, which cannot be restored without it",
             path.display()
         ));
     }
@@ -152,7 +152,7 @@ pub(crate) async fn backup(args: Backup, cluster: &Cluster, out: &mut Output) ->
     }
     let mut claims = start.counts.iter();
     if claims.any(|of| of.kind == Kind::PersistentVolumeClaim.as_str() && of.count > 0) {
-        out.note("it has the claims of pods, and not their data, which are on the disks of the nodes");
+        out.note("the backup contains PersistentVolumeClaims but not their data, which is on the disks of the nodes");
     }
     Ok(())
 }
@@ -173,7 +173,7 @@ async fn receive<W: Write>(
             }
             _ => {
                 return Err(CtlError::refused(
-                    "the backup broke off before its end; begin it again",
+                    "the backup stream was interrupted; run the backup again",
                 ));
             }
         }
@@ -236,7 +236,7 @@ fn objects(counts: &[KindCount]) -> u64 {
 pub(crate) async fn restore(args: Restore, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let Some(path) = &args.key_file else {
         return Err(CtlError::Usage(
-            "a backup is sealed: name the key that it was made with with --key-file KEY".to_owned(),
+            "a backup is encrypted: pass its key with --key-file KEY".to_owned(),
         ));
     };
     let key = read_key(path, out)?;
@@ -255,7 +255,7 @@ pub(crate) async fn restore(args: Restore, cluster: &Cluster, out: &mut Output) 
         objects(&restored.counts),
         restored.revision
     ))?;
-    out.note("Nodes join again with new tokens, under their names; until then pods wait. Certificates of the old cluster are not good here.");
+    out.note("Join each node again with a new token and its old name; pods stay pending until then. Certificates of the old cluster are not valid in this one.");
     Ok(())
 }
 
@@ -263,7 +263,7 @@ fn failed(cluster: &Cluster, status: Status) -> CtlError {
     match cluster.error(status) {
         CtlError::Refused(mut lines) => {
             lines.push(
-                "nothing was restored, unless the connection was lost at the very end: `ctl get` shows it"
+                "nothing was restored, unless the connection was lost at the very end: check with `ctl get`"
                     .to_owned(),
             );
             CtlError::Refused(lines)
@@ -285,7 +285,7 @@ async fn send(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result
         let part = match reader.next_chunk() {
             Ok(Some(Chunk::Records(records))) => Part::Records(records),
             Ok(None) => Part::End(BackupEnd { parts: count }),
-            Ok(Some(Chunk::Sealed)) => return Err(CtlError::refused("the backup did not open")),
+            Ok(Some(Chunk::Sealed)) => return Err(CtlError::refused("the backup could not be decrypted")),
             Err(cause) => return Err(check::about(path, &cause.into())),
         };
         let ended = matches!(part, Part::End(_));

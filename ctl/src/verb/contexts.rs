@@ -87,7 +87,7 @@ pub(crate) fn run(args: ConfigVerb, path: &Path, used: &Path, out: &mut Output) 
             let other = Config::read(&file)?;
             if other.contexts.is_empty() {
                 return Err(CtlError::refused(format!(
-                    "{}: no contexts in it",
+                    "{}: the file contains no contexts",
                     file.display()
                 )));
             }

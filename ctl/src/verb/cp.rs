@@ -85,16 +85,16 @@ pub(crate) async fn run(args: Copy, cluster: &Cluster, out: &mut Output) -> Resu
         (Place::Here(_), Place::There { namespace, pod, path })
         | (Place::There { namespace, pod, path }, Place::Here(_)) => (namespace, pod, path),
         (Place::Here(_), Place::Here(_)) => {
-            return usage("one of both is in a container: write it as POD:PATH");
+            return usage("the source or the destination must be in a container: write it as POD:PATH");
         }
         _ => {
             return usage(
-                "one of both is a path of this machine: copy from container to container in two steps",
+                "the source or the destination must be a local path: copy between containers in two steps",
             );
         }
     };
     if pod.is_empty() || path.is_empty() {
-        return usage("write POD:PATH, as web-1:/var/log/web.log");
+        return usage("expected POD:PATH, such as web-1:/var/log/web.log");
     }
     let mut target = PodRef {
         namespace: namespace.unwrap_or(&cluster.namespace).to_owned(),
@@ -199,7 +199,7 @@ impl There<'_> {
             return Ok(answer.is_well());
         }
         self.packer = Packer::Tar(match error.as_str() {
-            "" => format!("it ended with exit code {exit_code}"),
+            "" => format!("it exited with code {exit_code}"),
             error => error.to_owned(),
         });
         let answer = self.run(words(&["test", "-d", &plain(path)]), None, None).await?;
@@ -236,7 +236,7 @@ impl There<'_> {
             }
         }
         Err(CtlError::refused(format!(
-            "{path}: too many links lead to each other"
+            "{path}: too many levels of symbolic links"
         )))
     }
 
@@ -253,7 +253,7 @@ impl There<'_> {
         };
         let Some(name) = name else {
             return Err(CtlError::Usage(format!(
-                "{}: give the copy a name",
+                "{}: the destination must include a file name",
                 from.display()
             )));
         };
@@ -353,13 +353,13 @@ impl There<'_> {
                 format!(" {container}")
             };
             return Err(CtlError::refused(format!(
-                "in the container{of} of pod/{name} runs neither its node's program for copies ({why}) nor a tar ({}); \
-                 `ctl debug {name} --image busybox --target CONTAINER` adds one that has, with the files of the other below /proc/1/root",
+                "the container{of} of pod/{name} can run neither the node's copy helper ({why}) nor tar ({}); \
+                 `ctl debug {name} --image busybox --target CONTAINER` adds a container that has tar and sees the target's files under /proc/1/root",
                 end.error
             )));
         }
         let said = match (said.as_str(), end.error.as_str()) {
-            ("", "") => format!("the copy ended with exit code {}", end.exit_code),
+            ("", "") => format!("the copy failed with exit code {}", end.exit_code),
             ("", said) | (said, _) => said.to_owned(),
         };
         Err(CtlError::refused(format!("pod/{name}:{path}: {said}")))
@@ -398,10 +398,7 @@ fn local(to: &Path, name: Option<&str>) -> io::Result<Target> {
     };
     if to.as_os_str().to_string_lossy().ends_with('/') || !target.directory.is_dir() || target.name.is_none()
     {
-        return Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            "there is no such directory",
-        ));
+        return Err(io::Error::new(io::ErrorKind::NotFound, "no such directory"));
     }
     Ok(target)
 }

@@ -134,7 +134,8 @@ pub(crate) async fn run(
 ) -> Result<(), CtlError> {
     let Some(verb) = args.verb else {
         if args.files.filename.is_empty() {
-            let message = "name a manifest: `ctl create -f FILE`, or what to create: see `ctl create --help`";
+            let message =
+                "name a manifest: `ctl create -f FILE`, or use a subcommand: see `ctl create --help`";
             return Err(CtlError::Usage(message.to_owned()));
         }
         return manifests(&args.files, &args.made, open, namespace, out).await;
@@ -219,7 +220,7 @@ async fn manifests(
 async fn token(args: Token, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     // The server would read 0 as an unset duration.
     if args.duration == 0 {
-        return Err(CtlError::Usage("--duration 0 is no time at all".to_owned()));
+        return Err(CtlError::Usage("--duration must be greater than 0".to_owned()));
     }
     let request = CreateServiceAccountTokenRequest {
         namespace: cluster.namespace.clone(),
@@ -263,7 +264,7 @@ mod tests {
             ..
         }) = read.verb
         else {
-            return Err("it makes no object".to_owned());
+            return Err("the command builds no object".to_owned());
         };
         let (object, made) = words.made().map_err(|error| error.to_string())?;
         assert!(made.is_for_client(), "{line}");

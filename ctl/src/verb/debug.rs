@@ -79,11 +79,17 @@ pub(crate) async fn run(args: Debug, cluster: &Cluster, out: &mut Output) -> Res
     apply::warn(&[], &response, out);
     out.note(format_args!("container {container} of pod/{name}"));
     let judge = |object: Option<&Object>| progress(object, &container);
-    waiting::until(cluster, &key, "to run it", START_SECONDS, out, judge).await?;
+    waiting::until(
+        cluster,
+        &key,
+        "to start the debug container",
+        START_SECONDS,
+        out,
+        judge,
+    )
+    .await?;
     if !args.stdin && !args.tty {
-        out.note(format_args!(
-            "`ctl logs {name} -c {container}` shows what it says"
-        ));
+        out.note(format_args!("`ctl logs {name} -c {container}` shows its output"));
         return Ok(());
     }
     let start = ExecStart {
@@ -134,7 +140,7 @@ fn container_of(args: &Debug, name: &str) -> Result<Container, CtlError> {
 /// Returns whether the ephemeral container has started, or the reason why it is waiting.
 fn progress(pod: Option<&Object>, name: &str) -> Progress {
     let Some(pod) = pod.and_then(object::of::<Pod>) else {
-        return Progress::Failed("it is gone".to_owned());
+        return Progress::Failed("the pod was deleted".to_owned());
     };
     let statuses = pod
         .status

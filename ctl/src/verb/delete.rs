@@ -154,7 +154,7 @@ async fn tell_users(cluster: &Cluster, key: &Key, out: &mut Output) -> Result<()
     };
     if !pods.is_empty() {
         out.note(format_args!(
-            "{} stays as long as pods have it: {}",
+            "{} is not deleted until these pods stop using it: {}",
             target::shown(key),
             pods.join(", ")
         ));
@@ -194,7 +194,7 @@ async fn keys(
         for key in staying {
             // Kubernetes also keeps this object and deletes the rest of the file.
             out.note(format_args!(
-                "{} stays: every cluster has it",
+                "{} is not deleted: it is a system namespace",
                 target::shown(&key)
             ));
         }

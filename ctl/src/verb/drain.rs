@@ -62,7 +62,7 @@ pub(crate) async fn run(args: Drain, cluster: &Cluster, out: &mut Output) -> Res
     let (stay, pods): (Vec<Object>, Vec<Object>) = pods.into_iter().partition(stays);
     if !stay.is_empty() {
         let names: Vec<String> = stay.iter().map(object::display).collect();
-        out.note(format_args!("left to their DaemonSets: {}", names.join(", ")));
+        out.note(format_args!("ignoring DaemonSet pods: {}", names.join(", ")));
     }
     for line in claims::held_by_data(cluster, &pods).await? {
         out.note(line);
@@ -129,7 +129,7 @@ fn obstacle(pod: &Object, args: &Drain) -> Option<String> {
     let shown = format!("pod/{} (namespace {})", meta.name, meta.namespace);
     if stays(pod) {
         let message =
-            format!("{shown}: its DaemonSet would make it again; --ignore-daemonsets leaves it there");
+            format!("{shown}: its DaemonSet would recreate it; use --ignore-daemonsets to leave it running");
         return (!args.ignore_daemonsets).then_some(message);
     }
     let owned = meta
@@ -138,7 +138,7 @@ fn obstacle(pod: &Object, args: &Drain) -> Option<String> {
         .any(|owner| owner.controller == Some(true));
     if !owned && !args.force {
         return Some(format!(
-            "{shown}: nothing would make it again; --force ends it all the same"
+            "{shown}: no controller would recreate it; use --force to evict it anyway"
         ));
     }
     let Some(Any::Pod(pod)) = &pod.object else {
@@ -160,7 +160,7 @@ fn obstacle(pod: &Object, args: &Drain) -> Option<String> {
         });
     if holds_data && !args.delete_emptydir_data {
         return Some(format!(
-            "{shown}: the data of its emptyDir would be lost; --delete-emptydir-data accepts that"
+            "{shown}: the data of its emptyDir would be lost; use --delete-emptydir-data to evict it anyway"
         ));
     }
     None

@@ -69,7 +69,7 @@ pub(crate) async fn run(args: Edit, cluster: &Cluster, out: &mut Output) -> Resu
             saved = save(&draft, &key, &there, cluster) => saved,
             _ = interrupts.recv() => {
                 out.note(format_args!(
-                    "interrupted: it is not known whether {} was changed; your changes are in {}",
+                    "interrupted: {} may or may not have been changed; your changes are in {}",
                     target::shown(&key),
                     file.path.display()
                 ));
@@ -105,7 +105,7 @@ async fn save(draft: &str, key: &Key, there: &Object, cluster: &Cluster) -> Resu
         let now = cluster.get(key.clone()).await?;
         if text(&without_version(now.clone())) != text(&without_version(there.clone())) {
             let message = format!(
-                "{} was changed meanwhile: take over what is new (`ctl get {} -o yaml`), with its resourceVersion {}",
+                "{} was modified concurrently: merge the changes (`ctl get {} -o yaml`) into this file, and set resourceVersion to {}",
                 target::shown(key),
                 target::shown(key),
                 object::meta(&now).resource_version
@@ -120,7 +120,7 @@ async fn save(draft: &str, key: &Key, there: &Object, cluster: &Cluster) -> Resu
         base = now;
     }
     Err(CtlError::refused(format!(
-        "{} keeps changing; save it again",
+        "{} was modified concurrently on every attempt; save it again",
         target::shown(key)
     )))
 }
@@ -192,7 +192,7 @@ impl Draft {
             .create_new(true)
             .mode(0o600)
             .open(&path);
-        made.map_err(CtlError::io(format!("failed to make {}", path.display())))?;
+        made.map_err(CtlError::io(format!("failed to create {}", path.display())))?;
         Ok(Self { path })
     }
 

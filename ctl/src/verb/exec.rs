@@ -100,7 +100,9 @@ pub(super) async fn talk(cluster: &Cluster, mut start: ExecStart, out: &mut Outp
     drop(raw);
     drop(input);
     match ended {
-        None => Err(CtlError::refused("the connection ended before the program did")),
+        None => Err(CtlError::refused(
+            "the connection closed before the command exited",
+        )),
         Some(end) if !end.error.is_empty() => {
             out.note(format_args!("error: {}", end.error));
             Err(CtlError::Exited(if end.exit_code == 0 {
@@ -210,7 +212,7 @@ impl RawTerminal {
 impl Drop for RawTerminal {
     fn drop(&mut self) {
         if let Err(error) = tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.0) {
-            eprintln!("failed to put the terminal back: {error}; `reset` helps");
+            eprintln!("failed to restore the terminal settings: {error}; run `reset`");
         }
     }
 }

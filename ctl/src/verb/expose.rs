@@ -79,7 +79,7 @@ impl Expose {
         let ports = self.ports(exposed, &containers);
         if ports.is_empty() {
             return Err(CtlError::refused(format!(
-                "{shown} names no port of its containers: say --port PORT"
+                "{shown} declares no container port: specify --port PORT"
             )));
         }
         Ok(object::from(Service {
@@ -177,12 +177,12 @@ fn pods(object: &Object) -> Result<(BTreeMap<String, String>, Vec<Container>), &
         }
         _ => {
             return Err(
-                "has no pods: a Deployment, ReplicaSet, ReplicationController, Pod or Service is meant",
+                "cannot be exposed: expected a Deployment, ReplicaSet, ReplicationController, Pod or Service",
             );
         }
     };
     match selector.is_empty() {
-        true => Err("has no labels by which its pods are found"),
+        true => Err("has no labels that a Service could select its pods by"),
         false => Ok((selector, containers)),
     }
 }

@@ -106,7 +106,8 @@ pub(crate) async fn run(
     match target::parse(&args.targets)? {
         Targets::Named(wanted) => {
             if args.all_namespaces && wanted.iter().any(|(kind, _)| kind.namespaced()) {
-                let message = "a name belongs to one namespace: say which with -n, not -A";
+                let message =
+                    "an object cannot be fetched by name across all namespaces: use -n instead of -A";
                 return Err(CtlError::Usage(message.to_owned()));
             }
             let keys = wanted

@@ -60,10 +60,7 @@ pub(crate) async fn run(args: History, cluster: &Cluster, out: &mut Output) -> R
         };
     }
     if answer.entries.is_empty() {
-        out.note(format_args!(
-            "nobody has changed {} as far as is known",
-            target::shown(&key)
-        ));
+        out.note(format_args!("no changes to {} are recorded", target::shown(&key)));
         return Ok(());
     }
     let mut table = Table::new(["REVISION", "WHEN", "WHO", "VERB", "CHANGED"]);
@@ -111,7 +108,9 @@ pub(crate) async fn undo(args: Undo, cluster: &Cluster, out: &mut Output) -> Res
         .map_err(|status| cluster.error(status))?;
     let object = answer.object.unwrap_or_default();
     let Some(kind) = model::object::try_kind(&object) else {
-        return Err(CtlError::refused("the cluster did not say what it brought back"));
+        return Err(CtlError::refused(
+            "the cluster's response does not contain the restored object",
+        ));
     };
     let shown = format!("{}/{}", kind.singular(), model::object::meta(&object).name);
     let suffix = if dry_run { " (server dry run)" } else { "" };

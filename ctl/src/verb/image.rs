@@ -170,7 +170,7 @@ impl Source {
         if status.success() {
             Ok(())
         } else {
-            Err(std::io::Error::other(format!("tar ended with {status}")))
+            Err(std::io::Error::other(format!("tar failed with {status}")))
         }
     }
 }
@@ -226,7 +226,7 @@ pub(crate) fn size(bytes: u64) -> String {
         }
         tenths /= 1024;
     }
-    unreachable!("the last unit ends the loop")
+    unreachable!("the loop returns at the last unit")
 }
 
 #[cfg(test)]

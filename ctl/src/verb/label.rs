@@ -75,7 +75,7 @@ async fn run(args: Change, map: Map, cluster: &Cluster, out: &mut Output) -> Res
     let (resources, steps) = split(&args.words)?;
     if steps.is_empty() && !args.list {
         return Err(CtlError::Usage(
-            "say what to change: KEY=VALUE or KEY-".to_owned(),
+            "specify at least one change: KEY=VALUE or KEY-".to_owned(),
         ));
     }
     let (verb, set, removed) = map.words();

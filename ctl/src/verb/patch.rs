@@ -72,7 +72,7 @@ fn carry_out(object: &mut Object, patch: &Value, how: How) -> Result<(), CtlErro
         patched(&before, patch, how).map_err(|cause| CtlError::refused(format!("the patch: {cause}")))?;
     if value.get("status").is_some() {
         return Err(CtlError::refused(
-            "the patch: status: is the cluster's, and nobody else writes it",
+            "the patch: status: cannot be patched, because only the cluster writes it",
         ));
     }
     // YAML has one field per line, so an error can name its position.

@@ -113,7 +113,7 @@ pub(crate) async fn run(args: PortForward, cluster: &Cluster, out: &mut Output) 
                 if status.code() == Code::NotFound {
                     let now = cluster.find(key.clone()).await?;
                     if now.is_none_or(|now| object::meta(&now).uid != meta.uid) {
-                        return Err(CtlError::refused(format!("lost connection to pod {}: it is gone", meta.name)));
+                        return Err(CtlError::refused(format!("lost connection to pod {}: it was deleted", meta.name)));
                     }
                 }
             }
@@ -128,7 +128,7 @@ fn running(pod: Option<&Object>) -> Progress {
     match pod.status.as_ref().map_or("", |status| &status.phase) {
         "Running" => Progress::Reached,
         ended @ ("Succeeded" | "Failed") => {
-            Progress::Failed(format!("its ports lead nowhere: it has ended ({ended})"))
+            Progress::Failed(format!("cannot forward ports: the pod has terminated ({ended})"))
         }
         _ => Progress::Waiting(String::new()),
     }
@@ -141,7 +141,7 @@ fn addresses(words: &[String]) -> Result<Vec<Vec<IpAddr>>, CtlError> {
         word => match word.parse() {
             Ok(address) => Ok(vec![address]),
             Err(_) => Err(CtlError::Usage(format!(
-                "--address {word}: neither an address nor localhost"
+                "--address {word}: expected an IP address or localhost"
             ))),
         },
     };
@@ -168,7 +168,7 @@ fn forward(text: &str, pod: &Pod, service: Option<&Service>) -> Result<Forward, 
         Some("") => 0,
         Some(number) => number
             .parse()
-            .map_err(|_| refused("the local port is a number up to 65535"))?,
+            .map_err(|_| refused("the local port must be a number up to 65535"))?,
     };
     Ok(Forward { local, remote })
 }
@@ -183,7 +183,7 @@ fn of_pod(pod: &PodSpec, word: &str) -> Result<u16, String> {
         None => port.name == word,
     };
     match (number, ports().filter(meant).find(|port| is_tcp(port))) {
-        (Some(0), _) => Err("the pod's port is a number from 1 to 65535".to_owned()),
+        (Some(0), _) => Err("the pod's port must be a number from 1 to 65535".to_owned()),
         (_, None) if ports().any(|port| meant(&port)) => Err("only TCP can be forwarded".to_owned()),
         // Containers need not declare their ports.
         (Some(number), _) => Ok(number),
@@ -213,7 +213,7 @@ fn of_service(service: &Service, pod: &PodSpec, word: &str) -> Result<(u16, u16)
     }
     match u16::try_from(pod_port(port, pod)) {
         Ok(port) if port > 0 => Ok((known, port)),
-        _ => Err("the pod has no port of the name that the service leads to".to_owned()),
+        _ => Err("the pod has no port with the name in the Service's targetPort".to_owned()),
     }
 }
 

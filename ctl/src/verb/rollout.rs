@@ -109,7 +109,7 @@ fn one_of(has: fn(Kind) -> bool, words: &[String], cluster: &Cluster) -> Result<
     let key = target::one(words, &cluster.namespace)?;
     if !Kind::named(&key.kind).is_some_and(has) {
         return Err(CtlError::Usage(format!(
-            "only a {} has rollouts of this kind, not {}",
+            "this command supports only a {}, not {}",
             Kind::those(has),
             target::shown(&key)
         )));
@@ -126,7 +126,7 @@ async fn status(key: &Key, timeout: u64, cluster: &Cluster, out: &mut Output) ->
         out,
         |object| match object {
             Some(object) => object::progress(object, age::now()),
-            None => Progress::Failed("it is not there".to_owned()),
+            None => Progress::Failed("not found".to_owned()),
         },
     )
     .await?;
@@ -152,7 +152,10 @@ async fn restart(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), C
     };
     let changed = change::one(cluster, key, "rollout restart", false, restart).await?;
     if !changed {
-        let message = format!("{} was restarted in this second already", target::shown(key));
+        let message = format!(
+            "{} was already restarted within this second; try again",
+            target::shown(key)
+        );
         return Err(CtlError::refused(message));
     }
     out.line(format_args!("{} restarted", target::shown(key)))
@@ -182,7 +185,7 @@ fn spec(object: &mut Object) -> Result<&mut DeploymentSpec, CtlError> {
 }
 
 fn another_kind() -> CtlError {
-    CtlError::refused("the cluster answered with another kind")
+    CtlError::refused("the cluster returned an object of an unexpected kind")
 }
 
 fn is_paused(deployment: &Deployment) -> bool {

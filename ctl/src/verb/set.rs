@@ -55,7 +55,9 @@ pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Resul
     });
     let pairs: Vec<(String, String)> = pairs.collect::<Result<_, _>>()?;
     if pairs.is_empty() {
-        return Err(CtlError::Usage("say which image: CONTAINER=IMAGE".to_owned()));
+        return Err(CtlError::Usage(
+            "specify at least one image: CONTAINER=IMAGE".to_owned(),
+        ));
     }
     let dry_run = dry_run == "server";
     let set = |object: &mut Object| images(object, &pairs);
@@ -68,8 +70,7 @@ pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Resul
 }
 
 fn images(object: &mut Object, pairs: &[(String, String)]) -> Result<(), CtlError> {
-    let spec =
-        pod_spec(object).ok_or_else(|| CtlError::refused("only pods, and what makes them, have images"))?;
+    let spec = pod_spec(object).ok_or_else(|| CtlError::refused("only pods and workloads have images"))?;
     for (name, image) in pairs {
         let mut found = false;
         let containers = spec.init_containers.iter_mut().chain(&mut spec.containers);

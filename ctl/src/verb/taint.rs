@@ -43,7 +43,7 @@ enum Step {
 pub(crate) async fn run(args: Taints, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (resources, steps) = split(&args.words)?;
     if steps.is_empty() {
-        let message = "say what to change: KEY=VALUE:EFFECT, or KEY- to remove it";
+        let message = "specify at least one taint: KEY=VALUE:EFFECT, or KEY- to remove it";
         return Err(CtlError::Usage(message.to_owned()));
     }
     let dry_run = args.dry_run == "server";
@@ -72,7 +72,9 @@ pub(crate) async fn run(args: Taints, cluster: &Cluster, out: &mut Output) -> Re
 fn carry_out(object: &mut Object, steps: &[Step], overwrite: bool) -> Result<(), CtlError> {
     let shown = object::display(object);
     let Some(Any::Node(node)) = &mut object.object else {
-        return Err(CtlError::refused("the cluster answered with another kind"));
+        return Err(CtlError::refused(
+            "the cluster returned an object of an unexpected kind",
+        ));
     };
     let taints = &mut node.spec.get_or_insert_default().taints;
     for step in steps {

@@ -121,9 +121,9 @@ impl Shown {
         let mut items = answer.items;
         if items.is_empty() {
             let message = match &self.name {
-                Some(name) => format!("nothing was measured of {} {name} yet", kind.singular()),
+                Some(name) => format!("no metrics are available for {} {name} yet", kind.singular()),
                 None => format!(
-                    "there are no such {0}, or nothing was measured yet: nodes say every 15 s what {0} use",
+                    "no matching {0} exist, or they have no metrics yet: nodes report the usage of {0} every 15 s",
                     kind.plural()
                 ),
             };

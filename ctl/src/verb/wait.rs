@@ -96,7 +96,7 @@ pub(crate) async fn run(args: Wait, cluster: &Cluster, out: &mut Output) -> Resu
     let began = tokio::time::Instant::now();
     let keys = args.selected.keys(&args.targets, cluster).await?;
     if keys.is_empty() && !matches!(goal, Goal::Gone) {
-        return Err(CtlError::refused("no such objects"));
+        return Err(CtlError::refused("no matching objects found"));
     }
     for key in keys {
         let left = args.timeout.saturating_sub(began.elapsed().as_secs());
@@ -112,7 +112,7 @@ pub(crate) async fn run(args: Wait, cluster: &Cluster, out: &mut Output) -> Resu
                 }
             }
             Goal::There => {
-                waiting::until(cluster, &key, "to be there", left, out, |object| match object {
+                waiting::until(cluster, &key, "to be created", left, out, |object| match object {
                     Some(_) => Progress::Reached,
                     None => Progress::Waiting(String::new()),
                 })
@@ -167,7 +167,7 @@ mod tests {
             ("jsonpath={.status.phase}", "Running", ""),
         ] {
             let Ok(Goal::Value { path, value }) = goal(text) else {
-                panic!("{text} is no value")
+                panic!("{text} was not parsed as a JSONPath goal")
             };
             let filled = path.fill(&serde_json::json!({"status": {"phase": "Running"}}));
             assert_eq!((filled.unwrap().as_str(), value.as_str()), (at, wanted), "{text}");

@@ -47,9 +47,9 @@ pub(super) async fn run(args: RotateCa, cluster: &Cluster, out: &mut Output) -> 
     while progress.phase == SPREADING {
         if began.elapsed() >= Duration::from_secs(args.timeout) {
             let what = match progress.members.as_slice() {
-                [] => "the new CA to sign".to_owned(),
+                [] => "the new CA to start signing".to_owned(),
                 members => format!(
-                    "these controllers to take the new CA over: {}; start them, or take them out with `ctl cluster remove`",
+                    "these controllers to receive the new CA: {}; start them, or remove them with `ctl cluster remove`",
                     members.join(", ")
                 ),
             };

@@ -48,7 +48,7 @@ fn server(endpoint: &str) -> Result<String, CtlError> {
     match parts {
         Some((host, port)) => Ok(format!("https://{host}:{port}")),
         None => Err(CtlError::refused(format!(
-            "{endpoint} is not HOST:PORT with a port above {BELOW_API}, below which Kubernetes' API is"
+            "{endpoint} is not HOST:PORT with a port above {BELOW_API}; the Kubernetes API listens {BELOW_API} ports below the native API"
         ))),
     }
 }

@@ -66,7 +66,7 @@ fn selector(text: &str) -> Result<LabelSelector, CtlError> {
     });
     let labels: Option<_> = pairs.collect();
     let match_labels = labels.ok_or_else(|| {
-        let message = format!("--selector {text}: labels with their values are meant, as app=web,tier=a");
+        let message = format!("--selector {text}: expected KEY=VALUE pairs, such as app=web,tier=a");
         CtlError::Usage(message)
     })?;
     Ok(LabelSelector {

@@ -64,7 +64,7 @@ pub(super) async fn run_of(cluster: &Cluster, from: &str, name: &str) -> Result<
 }
 
 fn another(from: &str) -> CtlError {
-    CtlError::Usage(format!("--from {from}: a CronJob is meant, as cronjob/NAME"))
+    CtlError::Usage(format!("--from {from}: expected a CronJob, as cronjob/NAME"))
 }
 
 fn job_of(cron: &CronJob, name: &str) -> Object {

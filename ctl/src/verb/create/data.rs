@@ -185,7 +185,9 @@ fn fit(cert: &[u8], key: &[u8]) -> Result<(), String> {
     let key = rpc::tls::private_key(text(key)?).map_err(|error| chain(&error))?;
     let provider = rustls::crypto::ring::default_provider();
     match rustls::sign::CertifiedKey::from_der(certificates, key, &provider) {
-        Err(rustls::Error::InconsistentKeys(_)) => Err("the key is not that of the certificate".to_owned()),
+        Err(rustls::Error::InconsistentKeys(_)) => {
+            Err("the private key does not match the certificate".to_owned())
+        }
         _ => Ok(()),
     }
 }
@@ -258,7 +260,7 @@ impl Data {
         for path in &self.from_env_file {
             let (name, bytes) = files::load(path)?;
             let text = String::from_utf8(bytes)
-                .map_err(|_| CtlError::refused(format!("{name}: is not text (UTF-8)")))?;
+                .map_err(|_| CtlError::refused(format!("{name}: not valid UTF-8")))?;
             for (key, value) in variables(&text) {
                 add(key, value.into_bytes())?;
             }

@@ -37,7 +37,7 @@ impl DeploymentArgs {
     /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         if self.images.len() > 1 && !self.command.is_empty() {
-            let message = "a program belongs to one image: write a manifest where there are several";
+            let message = "a command requires a single --image; write a manifest for several containers";
             return Err(CtlError::Usage(message.to_owned()));
         }
         let labels = BTreeMap::from([("app".to_owned(), self.name.clone())]);

@@ -34,7 +34,7 @@ impl IngressArgs {
     /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         if self.rule.is_empty() && self.default_backend.is_none() {
-            let message = "say where requests go, with --rule or --default-backend";
+            let message = "specify at least one --rule or a --default-backend";
             return Err(CtlError::Usage(message.to_owned()));
         }
         let mut rules: Vec<IngressRule> = Vec::new();

@@ -31,12 +31,12 @@ impl QuotaArgs {
         for one in &self.hard {
             let Some((name, text)) = one.split_once('=') else {
                 return Err(CtlError::Usage(format!(
-                    "--hard {one}: write NAME=AMOUNT, as pods=10"
+                    "--hard {one}: expected NAME=AMOUNT, such as pods=10"
                 )));
             };
             let text = text.trim().to_owned();
             if hard.insert(name.trim().to_owned(), Quantity { text }).is_some() {
-                return Err(CtlError::Usage(format!("--hard says {} twice", name.trim())));
+                return Err(CtlError::Usage(format!("--hard sets {} twice", name.trim())));
             }
         }
         Ok(object::from(ResourceQuota {

@@ -158,7 +158,7 @@ impl Rules {
     /// Builds one rule for each API group, as kubectl does.
     fn policy(&self) -> Result<Vec<PolicyRule>, CtlError> {
         if self.verbs.is_empty() || self.resources.is_empty() {
-            let message = "say what is allowed: --verb get,list --resource pods";
+            let message = "specify verbs and resources, such as --verb get,list --resource pods";
             return Err(CtlError::Usage(message.to_owned()));
         }
         let mut verbs: Vec<String> = Vec::new();

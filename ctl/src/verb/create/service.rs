@@ -84,7 +84,8 @@ impl ServiceVerb {
             }
             ServiceType::NodePort(args) => {
                 if args.node_port.is_some() && args.ports.tcp.len() > 1 {
-                    let message = "--node-port is of one port: write a manifest where there are several";
+                    let message =
+                        "--node-port requires a single --tcp port; write a manifest for several ports";
                     return Err(CtlError::Usage(message.to_owned()));
                 }
                 spec.ports.push(ServicePort {
@@ -102,7 +103,7 @@ impl ServiceVerb {
         let node_port = spec.ports.pop().map_or(0, |port| port.node_port);
         if ports.tcp.is_empty() && of != EXTERNAL_NAME && spec.cluster_ip != HEADLESS {
             return Err(CtlError::Usage(
-                "say which port it has: --tcp PORT[:TARGET]".to_owned(),
+                "specify a port with --tcp PORT[:TARGET]".to_owned(),
             ));
         }
         let written = ports.tcp.iter().map(|text| port(text));

@@ -16,7 +16,7 @@ pub(super) fn text(definition: &Definition, path: &str, recursive: bool) -> Resu
         version.ok_or_else(|| CtlError::refused(format!("no version of {} is served", names.kind)))?;
     let schema = version.schema_text().unwrap_or("{}");
     let schema: Value = serde_json::from_str(schema)
-        .map_err(|cause| CtlError::refused(format!("the schema of {} is damaged: {cause}", names.kind)))?;
+        .map_err(|cause| CtlError::refused(format!("the schema of {} is invalid: {cause}", names.kind)))?;
     let mut text = String::new();
     for (word, value) in [
         ("GROUP:", definition.group()),

@@ -9,16 +9,16 @@ use model::explain::{self, Explained};
 /// Returns the page: the kinds in alphabetical order with their fields, then each nested type once.
 pub(super) fn page() -> Result<String, String> {
     let mut text = String::from(
-        "# Every field of every kind\n\nMade of the schema by `ctl explain --all`; `ctl explain pod.spec` shows a part of it.\n",
+        "# Field reference\n\nThis page lists every field of every built-in kind. `ctl explain --all` generates it from the schema; `ctl explain pod.spec` shows a single field.\n",
     );
     let mut types = BTreeMap::new();
     let kinds: BTreeSet<&str> = Kind::ALL.into_iter().map(Kind::as_str).collect();
     for kind in kinds.into_iter().filter_map(Kind::named) {
         let found = explain::find(kind, "")?;
         let scope = if kind.namespaced() {
-            "in a namespace"
+            "namespaced"
         } else {
-            "of the whole cluster"
+            "cluster-scoped"
         };
         let short = kind.short_names().iter().map(|name| format!(", `{name}`"));
         let names: String = std::iter::once(format!("`{}`", kind.plural()))
@@ -49,7 +49,7 @@ fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Ex
     for paragraph in found.about() {
         line(text, format_args!("{paragraph}\n"));
     }
-    line(text, "| field | type | |\n|---|---|---|");
+    line(text, "| field | type | description |\n|---|---|---|");
     for field in found.fields() {
         let kind = field.kind();
         let own = kind.trim_start_matches("[]").trim_start_matches("map[string]");
@@ -62,7 +62,7 @@ fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Ex
         };
         let mut about = field.about().join(" ");
         if field.is_required() {
-            about.push_str(" **Has to be written.**");
+            about.push_str(" **Required.**");
         }
         let values = field.values();
         if !values.is_empty() {
@@ -76,7 +76,10 @@ fn section(text: &mut String, found: &Explained, types: &mut BTreeMap<String, Ex
     if !unsupported.is_empty() {
         line(
             text,
-            format_args!("\nRefused by name: {}.", unsupported.join(", ")),
+            format_args!(
+                "\nUnsupported fields, which are rejected: {}.",
+                unsupported.join(", ")
+            ),
         );
     }
 }
@@ -109,7 +112,7 @@ mod tests {
         let written = std::fs::read_to_string(path).unwrap();
         assert!(
             written.trim_end() == page().unwrap().trim_end(),
-            "write it anew: ctl explain --all >docs/fields.md"
+            "the field reference is out of date; run: ctl explain --all >docs/fields.md"
         );
     }
 
@@ -132,7 +135,7 @@ mod tests {
             .skip(1)
             .filter_map(|rest| rest.split(')').next())
         {
-            assert!(headings.contains(link), "{link} leads nowhere");
+            assert!(headings.contains(link), "broken link to {link}");
         }
     }
 }

@@ -66,7 +66,7 @@ impl Session {
 /// Returns whether the container has started, or the reason why it is waiting.
 fn begun(object: Option<&Object>) -> Progress {
     let Some(pod) = object.and_then(object::of::<Pod>) else {
-        return Progress::Failed("it is gone".to_owned());
+        return Progress::Failed("the pod was deleted".to_owned());
     };
     let status = pod.status.clone().unwrap_or_default();
     let state = status

@@ -30,7 +30,9 @@ pub(super) struct Resources {
 }
 
 fn amount(word: &str) -> Result<(String, Quantity), String> {
-    let (name, text) = word.split_once('=').ok_or("write NAME=AMOUNT, as cpu=500m")?;
+    let (name, text) = word
+        .split_once('=')
+        .ok_or("expected NAME=AMOUNT, such as cpu=500m")?;
     quantity::parse(text).map_err(|error| error.to_string())?;
     let text = text.to_owned();
     Ok((name.to_owned(), Quantity { text }))
@@ -52,7 +54,7 @@ pub(super) async fn run(args: Resources, cluster: &Cluster, out: &mut Output) ->
 
 fn set(object: &mut Object, args: &Resources) -> Result<(), CtlError> {
     let spec = pod_spec(object);
-    let spec = spec.ok_or_else(|| CtlError::refused("only pods, and what makes them, have resources"))?;
+    let spec = spec.ok_or_else(|| CtlError::refused("only pods and workloads have resources"))?;
     let containers: Vec<_> = match &args.container {
         None => spec.containers.iter_mut().collect(),
         Some(name) => {
