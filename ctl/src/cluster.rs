@@ -149,9 +149,7 @@ impl Cluster {
                 self.context,
                 status.message()
             )),
-            Code::DeadlineExceeded => {
-                CtlError::refused(format!("{} did not answer in time", self.endpoints))
-            }
+            Code::DeadlineExceeded => CtlError::refused(format!("{} did not answer in time", self.endpoints)),
             _ => CtlError::Refused(error::lines(&status)),
         }
     }

@@ -6,6 +6,7 @@
 //! interrupted start.
 
 mod addresses;
+mod deadline;
 mod down;
 mod layout;
 mod network;

@@ -3,12 +3,12 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use proto::v1::object::Object as Kind;
 use rpc::v1::{CreateTokenRequest, Member, MembersRequest};
 
 use super::addresses::{self, Addresses, PODS_PREFIX, SUBNET, Taken};
+use super::deadline::Time;
 use super::down::halt;
 use super::layout::{Cluster as Record, Layout, Process};
 use super::{Up, network, process};
@@ -26,8 +26,6 @@ const METRICS_PORT: u16 = 7480;
 const PORT_STEP: u16 = 10;
 /// The last byte of the first node's address.
 const FIRST_NODE: u8 = 11;
-/// The polling interval for readiness, because not every condition can be watched.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The lifetime of the join token, which only this run uses.
 const TOKEN_SECONDS: u32 = 600;
 
@@ -481,58 +479,6 @@ async fn add_pod_routes(
     Ok(())
 }
 
-/// The deadline for the whole `up`.
-struct Time {
-    deadline: Instant,
-    seconds: u64,
-}
-
-impl Time {
-    fn of(args: &Up) -> Self {
-        Self {
-            deadline: Instant::now() + Duration::from_secs(args.timeout),
-            seconds: args.timeout,
-        }
-    }
-
-    /// Polls until `ask` returns true. An error is final only after the deadline, or if a process of the cluster has exited.
-    async fn wait_until(
-        &self,
-        record: &Record,
-        what: &str,
-        mut ask: impl AsyncFnMut() -> Result<bool, CtlError>,
-    ) -> Result<(), CtlError> {
-        loop {
-            let answer = ask().await;
-            if matches!(answer, Ok(true)) {
-                return Ok(());
-            }
-            if let Some(ended) = record
-                .processes
-                .iter()
-                .find(|process| !process::is_running(process))
-            {
-                return Err(CtlError::refused(format!(
-                    "{} exited: {}",
-                    ended.name,
-                    last_line(&ended.log)
-                )));
-            }
-            if Instant::now() >= self.deadline {
-                let cause = answer
-                    .err()
-                    .map(|error| format!(" ({error})"))
-                    .unwrap_or_default();
-                return Err(CtlError::TimedOut {
-                    what: format!("{what}{cause}"),
-                    seconds: self.seconds,
-                });
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-    }
-}
-
 async fn members(cluster: &Cluster) -> Result<Vec<Member>, CtlError> {
     let answer = cluster.api().members(MembersRequest {}).await;
     Ok(answer
@@ -566,11 +512,6 @@ fn ready(object: &proto::v1::Object, boot: &str) -> bool {
         let mut conditions = status.conditions.iter();
         heard && conditions.any(|condition| condition.r#type == "Ready" && condition.status == "True")
     })
-}
-
-fn last_line(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_default();
-    text.lines().last().unwrap_or("its log is empty").to_owned()
 }
 
 fn binaries(args: &Up) -> Result<PathBuf, CtlError> {
