@@ -109,10 +109,13 @@ mod tests {
     #[test]
     fn the_documentation_is_this_page() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/fields.md");
+        if std::env::var_os("BULKHEAD_UPDATE_DOCS").is_some_and(|value| value == "1") {
+            std::fs::write(path, format!("{}\n", page().unwrap().trim_end())).unwrap();
+        }
         let written = std::fs::read_to_string(path).unwrap();
         assert!(
             written.trim_end() == page().unwrap().trim_end(),
-            "the field reference is out of date; run: ctl explain --all >docs/fields.md"
+            "the field reference is out of date; run `BULKHEAD_UPDATE_DOCS=1 cargo test -p ctl`"
         );
     }
 
