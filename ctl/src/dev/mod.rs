@@ -21,7 +21,6 @@ use self::layout::{Cluster, Layout};
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Arguments of `ctl dev`.
 #[derive(clap::Args)]
 pub(crate) struct Dev {
     #[command(subcommand)]

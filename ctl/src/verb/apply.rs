@@ -16,7 +16,6 @@ use crate::output::Output;
 use crate::pruned::Pruned;
 use crate::{target, waiting};
 
-/// Arguments of `ctl apply`.
 #[derive(clap::Args)]
 pub(crate) struct Apply {
     /// Manifest files or directories, or - for standard input (same as -f)

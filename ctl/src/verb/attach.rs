@@ -11,7 +11,6 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::{pods, target};
 
-/// Arguments of `ctl attach`.
 #[derive(Args)]
 pub(crate) struct Attach {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods

@@ -23,7 +23,6 @@ use crate::target;
 /// The prefix of a node's identity in its certificate.
 const NODE: &str = "system:node:";
 
-/// Arguments of `ctl auth`.
 #[derive(clap::Args)]
 pub(crate) struct Auth {
     #[command(subcommand)]

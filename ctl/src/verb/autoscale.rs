@@ -13,7 +13,6 @@ use crate::made::Made;
 use crate::output::Output;
 use crate::target;
 
-/// Arguments of `ctl autoscale`.
 #[derive(clap::Args)]
 pub(crate) struct Autoscale {
     /// Workload to scale, such as deployment/web

@@ -24,7 +24,6 @@ use crate::output::{Output, Table};
 /// Chunks that are buffered during a restore.
 const PARTS_MAX: usize = 4;
 
-/// Arguments of `ctl cluster backup`.
 #[derive(clap::Args)]
 pub(crate) struct Backup {
     /// Backup file to write
@@ -41,7 +40,6 @@ pub(crate) struct Backup {
     force: bool,
 }
 
-/// Arguments of `ctl cluster verify`.
 #[derive(clap::Args)]
 pub(crate) struct Verify {
     /// Backup file to verify
@@ -52,7 +50,6 @@ pub(crate) struct Verify {
     key_file: Option<PathBuf>,
 }
 
-/// Arguments of `ctl cluster restore`.
 #[derive(clap::Args)]
 pub(crate) struct Restore {
     /// Backup file to restore

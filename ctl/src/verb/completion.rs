@@ -2,7 +2,6 @@
 
 use crate::error::CtlError;
 
-/// Arguments of `ctl completion`.
 #[derive(clap::Args)]
 pub(crate) struct Completion {
     /// Shell to generate the script for

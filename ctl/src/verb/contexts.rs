@@ -10,7 +10,6 @@ use crate::config::Config;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Arguments of `ctl config`.
 #[derive(clap::Args)]
 pub(crate) struct ConfigVerb {
     #[command(subcommand)]

@@ -6,7 +6,6 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// Arguments of `ctl cordon`.
 #[derive(clap::Args)]
 pub(crate) struct Cordon {
     /// Nodes to mark as unschedulable; their running pods are not affected
@@ -14,7 +13,6 @@ pub(crate) struct Cordon {
     nodes: Vec<String>,
 }
 
-/// Arguments of `ctl uncordon`.
 #[derive(clap::Args)]
 pub(crate) struct Uncordon {
     /// Nodes to mark as schedulable

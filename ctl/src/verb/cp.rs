@@ -28,7 +28,6 @@ const LINKS_MAX: usize = 40;
 /// The exec command name of the node's copy helper (`agent/runtime/oci/src/files.rs`).
 const FILES: &str = "bulkhead:files";
 
-/// Arguments of `ctl cp`.
 #[derive(clap::Args)]
 pub(crate) struct Copy {
     /// Source file or directory: a local path, POD:PATH or NAMESPACE/POD:PATH

@@ -26,7 +26,6 @@ use crate::made::Made;
 use crate::output::Output;
 use crate::verb::apply;
 
-/// Arguments of `ctl create`.
 #[derive(clap::Args)]
 pub(crate) struct Create {
     #[command(flatten)]

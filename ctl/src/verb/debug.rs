@@ -17,7 +17,6 @@ const START_SECONDS: u64 = 300;
 /// Characters of the request id that make the default container name unique.
 const SUFFIX: usize = 5;
 
-/// Arguments of `ctl debug`.
 #[derive(clap::Args)]
 pub(crate) struct Debug {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods

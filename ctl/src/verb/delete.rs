@@ -17,7 +17,6 @@ use crate::target;
 use crate::verb::{apply, get};
 use crate::waiting;
 
-/// Arguments of `ctl delete`.
 #[derive(clap::Args)]
 pub(crate) struct Delete {
     /// Objects to delete: KIND/NAME..., KIND NAME..., or a kind with -l or --all

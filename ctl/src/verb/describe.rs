@@ -21,7 +21,6 @@ use crate::target::{self, Targets};
 use crate::verb::{events, get};
 use crate::{age, custom};
 
-/// Arguments of `ctl describe`.
 #[derive(clap::Args)]
 pub(crate) struct Describe {
     /// Objects to describe: KIND/NAME..., KIND NAME..., or a kind for all its objects

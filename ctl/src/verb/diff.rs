@@ -21,7 +21,6 @@ use crate::unified;
 /// The exit code after an error, because 1 means that differences were found.
 const FAILED: i32 = 2;
 
-/// Arguments of `ctl diff`.
 #[derive(clap::Args)]
 pub(crate) struct Diff {
     /// Manifest files or directories, or - for standard input (same as -f)

@@ -16,7 +16,6 @@ use crate::output::Output;
 use crate::verb::{apply, cordon};
 use crate::{claims, target, waiting};
 
-/// Arguments of `ctl drain`.
 #[derive(clap::Args)]
 pub(crate) struct Drain {
     /// Nodes to drain

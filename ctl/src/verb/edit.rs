@@ -27,7 +27,6 @@ const HEADER: &str =
 # changed, cancels the edit. If it is refused, it is opened again with the reasons.
 ";
 
-/// Arguments of `ctl edit`.
 #[derive(clap::Args)]
 pub(crate) struct Edit {
     /// Object to edit, such as deployment/web. The editor is $VISUAL, $EDITOR or vi

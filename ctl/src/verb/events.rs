@@ -10,7 +10,6 @@ use crate::output::{Output, Table};
 use crate::rows;
 use crate::target::{self, Targets};
 
-/// Arguments of `ctl events`.
 #[derive(clap::Args)]
 pub(crate) struct Events {
     /// Show only the events of this object, such as pod/web-1

@@ -21,7 +21,6 @@ const INPUT_BYTES: usize = 32 << 10;
 /// Input frames that are buffered. Reading pauses while the container does not consume them.
 const INPUT_FRAMES_MAX: usize = 8;
 
-/// Arguments of `ctl exec`.
 #[derive(clap::Args)]
 pub(crate) struct Exec {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods

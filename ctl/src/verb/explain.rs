@@ -17,7 +17,6 @@ const WIDTH: usize = 80;
 /// The deepest level that is shown. A schema may be recursive, and no manifest is nested deeper.
 const DEPTH_MAX: usize = 32;
 
-/// Arguments of `ctl explain`.
 #[derive(clap::Args)]
 pub(crate) struct Explain {
     /// Kind or field path, such as deployment.spec.strategy

@@ -15,7 +15,6 @@ use crate::target;
 use crate::verb::create::service::target as target_port;
 use crate::verb::get;
 
-/// Arguments of `ctl expose`.
 #[derive(clap::Args)]
 pub(crate) struct Expose {
     /// Deployment, ReplicaSet, ReplicationController, Pod or Service to expose, as KIND/NAME or KIND NAME

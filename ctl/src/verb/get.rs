@@ -16,7 +16,6 @@ use crate::target::{self, Of, Targets};
 use crate::verb::apply;
 use crate::{custom, rows, waiting};
 
-/// Arguments of `ctl get`.
 #[derive(clap::Args)]
 pub(crate) struct Get {
     /// Objects to show: KIND, KIND,KIND, KIND NAME... or KIND/NAME...

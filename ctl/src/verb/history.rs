@@ -9,7 +9,6 @@ use crate::output::{Output, Table};
 use crate::verb::apply;
 use crate::{age, target};
 
-/// Arguments of `ctl history`.
 #[derive(clap::Args)]
 pub(crate) struct History {
     /// Object, such as deployment/web; it may have been deleted
@@ -23,7 +22,6 @@ pub(crate) struct History {
     output: Option<String>,
 }
 
-/// Arguments of `ctl undo`.
 #[derive(clap::Args)]
 pub(crate) struct Undo {
     /// Object whose last change to revert, such as deployment/web, or the revision of the change to revert

@@ -19,7 +19,6 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Messages that are buffered. Reading pauses while the nodes do not consume them.
 const CHUNKS_MAX: usize = 8;
 
-/// Arguments of `ctl image`.
 #[derive(clap::Args)]
 pub(crate) struct Image {
     #[command(subcommand)]

@@ -7,7 +7,6 @@ use crate::error::CtlError;
 use crate::output::{Output, Table};
 use crate::{age, pods};
 
-/// Arguments of `ctl inspect`.
 #[derive(clap::Args)]
 pub(crate) struct Inspect {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods

@@ -5,7 +5,6 @@ use model::Kind;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Arguments of `ctl api-resources`.
 #[derive(clap::Args)]
 pub(crate) struct Kinds {
     /// List only namespaced resources, or with =false only cluster-scoped resources

@@ -16,7 +16,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The delay between retries.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Arguments of `ctl logs`.
 #[derive(clap::Args)]
 pub(crate) struct Logs {
     /// Pod, such as web-1 or pod/web-1; or a workload, such as deploy/web, to use one of its pods

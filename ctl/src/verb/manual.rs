@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use crate::error::CtlError;
 
-/// Arguments of `ctl manual`.
 #[derive(clap::Args)]
 pub(crate) struct Manual {
     /// Existing directory to write the pages to

@@ -9,7 +9,6 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Arguments of `ctl cluster`.
 #[derive(clap::Args)]
 pub(crate) struct ClusterVerb {
     #[command(subcommand)]

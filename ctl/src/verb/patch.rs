@@ -16,7 +16,6 @@ use crate::{change, target};
 /// The size limit of a patch. It exceeds the size limit of an object.
 const PATCH_BYTES_MAX: u64 = 4 << 20;
 
-/// Arguments of `ctl patch`.
 #[derive(clap::Args)]
 pub(crate) struct Patch {
     /// Object to patch, such as deployment/web

@@ -32,7 +32,6 @@ const INPUT_FRAMES_MAX: usize = 8;
 /// The delay after a failed accept, for example when no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Arguments of `ctl port-forward`.
 #[derive(clap::Args)]
 pub(crate) struct PortForward {
     /// Pod, such as web-1 or pod/web-1; or a workload or Service, such as deploy/web or service/web, to use one of its pods

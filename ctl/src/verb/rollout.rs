@@ -20,7 +20,6 @@ const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 /// The optional annotation in which a user records the reason for a change.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
-/// Arguments of `ctl rollout`.
 #[derive(clap::Args)]
 pub(crate) struct Rollout {
     #[command(subcommand)]

@@ -20,7 +20,6 @@ use crate::verb::apply;
 use crate::waiting;
 use session::Session;
 
-/// Arguments of `ctl run`.
 #[derive(clap::Args)]
 pub(crate) struct Run {
     /// Container image; or the name of the pod if --image is set

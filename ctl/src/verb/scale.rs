@@ -7,7 +7,6 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::target;
 
-/// Arguments of `ctl scale`.
 #[derive(clap::Args)]
 pub(crate) struct Scale {
     /// Workload to scale, such as deployment/web

@@ -13,7 +13,6 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::{change, target};
 
-/// Arguments of `ctl set`.
 #[derive(clap::Args)]
 pub(crate) struct Set {
     #[command(subcommand)]

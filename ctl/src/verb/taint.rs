@@ -11,7 +11,6 @@ use crate::output::Output;
 use crate::selected::Selected;
 use crate::target;
 
-/// Arguments of `ctl taint`.
 #[derive(clap::Args)]
 pub(crate) struct Taints {
     /// Nodes as `nodes NODE...` or `node/NODE...`, followed by KEY=VALUE:EFFECT or KEY:EFFECT to add a taint, or KEY:EFFECT- or KEY- to

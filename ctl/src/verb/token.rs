@@ -8,7 +8,6 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 
-/// Arguments of `ctl token`.
 #[derive(clap::Args)]
 pub(crate) struct Token {
     #[command(subcommand)]

@@ -15,7 +15,6 @@ use crate::output::{Output, Table};
 const CPU: &str = "CPU(cores)";
 const MEMORY: &str = "MEMORY(bytes)";
 
-/// Arguments of `ctl top`.
 #[derive(clap::Args)]
 pub(crate) struct Top {
     #[command(subcommand)]

@@ -6,7 +6,6 @@ use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// Arguments of `ctl version`.
 #[derive(clap::Args)]
 pub(crate) struct Version {
     /// Print only the client version, without contacting a cluster

@@ -11,7 +11,6 @@ use crate::output::Output;
 use crate::selected::Selected;
 use crate::{target, waiting};
 
-/// Arguments of `ctl wait`.
 #[derive(clap::Args)]
 pub(crate) struct Wait {
     /// Objects to wait for: KIND/NAME..., or a kind with -l or --all

@@ -7,7 +7,6 @@ use crate::error::CtlError;
 use crate::output::{Colour, Output};
 use crate::target;
 
-/// Arguments of `ctl why`.
 #[derive(clap::Args)]
 pub(crate) struct Why {
     /// Object to diagnose, such as pod/web-1 or deployment/web

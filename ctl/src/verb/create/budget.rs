@@ -9,7 +9,6 @@ use super::named;
 use crate::error::CtlError;
 use crate::made::Made;
 
-/// Arguments of `ctl create poddisruptionbudget`.
 #[derive(clap::Args)]
 pub(super) struct BudgetArgs {
     /// Name of the PodDisruptionBudget

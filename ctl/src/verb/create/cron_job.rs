@@ -12,7 +12,6 @@ use crate::target;
 /// The annotation with which kubectl marks a manually created Job.
 const INSTANTIATED: (&str, &str) = ("cronjob.kubernetes.io/instantiate", "manual");
 
-/// Arguments of `ctl create cronjob`.
 #[derive(clap::Args)]
 pub(super) struct CronJobArgs {
     /// Name of the CronJob

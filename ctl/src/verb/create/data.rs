@@ -15,7 +15,6 @@ use crate::error::CtlError;
 use crate::files;
 use crate::made::Made;
 
-/// Arguments of `ctl create configmap`.
 #[derive(clap::Args)]
 pub(super) struct Map {
     /// Name of the ConfigMap
@@ -26,7 +25,6 @@ pub(super) struct Map {
     pub(super) made: Made,
 }
 
-/// Arguments of `ctl create secret`.
 #[derive(clap::Args)]
 pub(super) struct SecretVerb {
     #[command(subcommand)]

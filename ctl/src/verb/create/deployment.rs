@@ -12,7 +12,6 @@ use super::named;
 use crate::error::CtlError;
 use crate::made::{self, Made};
 
-/// Arguments of `ctl create deployment`.
 #[derive(clap::Args)]
 pub(super) struct DeploymentArgs {
     /// Name of the Deployment, and the value of its pods' `app` label

@@ -12,7 +12,6 @@ use super::named;
 use crate::error::CtlError;
 use crate::made::Made;
 
-/// Arguments of `ctl create ingress`.
 #[derive(clap::Args)]
 pub(super) struct IngressArgs {
     /// Name of the Ingress

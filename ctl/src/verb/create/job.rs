@@ -6,7 +6,6 @@ use proto::v1::{Container, Job, JobSpec, Object, PodSpec, PodTemplate, PodTempla
 use super::named;
 use crate::made::{self, Made};
 
-/// Arguments of `ctl create job`.
 #[derive(clap::Args)]
 pub(super) struct JobArgs {
     /// Name of the Job

@@ -6,7 +6,6 @@ use proto::v1::{Object, PriorityClass};
 use super::named;
 use crate::made::Made;
 
-/// Arguments of `ctl create priorityclass`.
 #[derive(clap::Args)]
 pub(super) struct PriorityArgs {
     /// Name of the PriorityClass

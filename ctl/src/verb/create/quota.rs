@@ -9,7 +9,6 @@ use super::named;
 use crate::error::CtlError;
 use crate::made::Made;
 
-/// Arguments of `ctl create quota`.
 #[derive(clap::Args)]
 pub(super) struct QuotaArgs {
     /// Name of the ResourceQuota

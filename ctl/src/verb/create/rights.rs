@@ -16,7 +16,6 @@ use crate::target;
 /// The API group of roles, users and groups.
 const RBAC: &str = "rbac.authorization.k8s.io";
 
-/// Arguments of `ctl create role`.
 #[derive(clap::Args)]
 pub(super) struct RoleArgs {
     /// Name of the Role
@@ -27,7 +26,6 @@ pub(super) struct RoleArgs {
     pub(super) made: Made,
 }
 
-/// Arguments of `ctl create clusterrole`.
 #[derive(clap::Args)]
 pub(super) struct ClusterRoleArgs {
     /// Name of the ClusterRole
@@ -64,7 +62,6 @@ struct Rules {
     names: Vec<String>,
 }
 
-/// Arguments of `ctl create rolebinding`.
 #[derive(clap::Args)]
 pub(super) struct RoleBindingArgs {
     /// Name of the RoleBinding
@@ -86,7 +83,6 @@ pub(super) struct RoleBindingArgs {
     pub(super) made: Made,
 }
 
-/// Arguments of `ctl create clusterrolebinding`.
 #[derive(clap::Args)]
 pub(super) struct ClusterRoleBindingArgs {
     /// Name of the ClusterRoleBinding

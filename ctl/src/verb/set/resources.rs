@@ -9,7 +9,6 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::{change, target};
 
-/// Arguments of `ctl set resources`.
 #[derive(clap::Args)]
 pub(super) struct Resources {
     /// Pod or workload, such as pod/web-1 or deployment/web
