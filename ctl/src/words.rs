@@ -1,59 +1,63 @@
-//! kubectl compatibility of the command line: boolean flags accept `=true` and `=false`, and an unsupported kubectl word produces a
-//! hint with its equivalent.
+//! Parses the command line with kubectl compatibility: boolean flags accept `=true` and `=false`, and an unsupported kubectl command or
+//! flag produces a hint with its equivalent.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
-use clap::{ArgAction, Args, Command, FromArgMatches, Parser, Subcommand};
+use clap::{ArgAction, Args, Command, FromArgMatches, Subcommand};
 use model::{Kind, KindError};
 
 use crate::{Arguments, Global, VERBS, Verb};
 
-const KUSTOMIZE: &str = "`kustomize build DIR | ctl apply -f -`";
-const SELECTOR: &str = "name one pod, or what has pods: `ctl logs deploy/NAME`";
-/// Words of kubectl's, with the verb that they stand behind where others may have them, and what to do instead.
+const KUSTOMIZE: &str = "run `kustomize build DIR | ctl apply -f -`";
+const SELECTOR: &str = "name one pod or workload, such as `ctl logs deploy/NAME`";
+/// Unsupported kubectl commands and flags, as (parent command or empty for any, command or flag, hint).
 const INSTEAD: &[(&str, &str, &str)] = &[
     ("", "-k", KUSTOMIZE),
     ("", "--kustomize", KUSTOMIZE),
     ("", "kustomize", KUSTOMIZE),
-    ("", "api-versions", "`ctl api-resources` shows them"),
+    (
+        "",
+        "api-versions",
+        "`ctl api-resources` shows the API version of each kind",
+    ),
     (
         "",
         "proxy",
-        "calls are gRPC, with the certificate of the configuration",
+        "ctl uses gRPC; for the Kubernetes API, export credentials with `ctl config kubeconfig`",
     ),
-    ("", "replace", "`ctl apply -f FILE`"),
+    ("", "replace", "use `ctl apply -f FILE`"),
     (
         "config",
         "set-context",
-        "a namespace is given to each call, with -n",
+        "contexts have no default namespace; select one for each command with -n",
     ),
-    ("config", "set-cluster", "`ctl config import FILE`"),
+    ("config", "set-cluster", "use `ctl config import FILE`"),
     ("logs", "-l", SELECTOR),
     ("logs", "--selector", SELECTOR),
     (
         "",
         "--server-side",
-        "every apply is the cluster's to decide: leave it out",
+        "every apply is already server-side; omit the flag",
     ),
     (
         "",
         "--sort-by",
-        "`ctl events` has the newest last; rows: `ctl get KIND --no-headers | sort -k COLUMN`",
+        "`ctl events` lists the newest last; to sort other rows, run `ctl get KIND --no-headers | sort -k COLUMN`",
     ),
     (
         "",
         "cluster-info",
-        "`ctl cluster members` and `ctl get nodes -o wide`",
+        "use `ctl cluster members` and `ctl get nodes -o wide`",
     ),
-    ("", "help", "`ctl --help`, or `ctl VERB --help`"),
-    ("config", "view", "`ctl config get-contexts`"),
-    ("create", "pod", "`ctl run NAME --image IMAGE`"),
-    ("events", "--for", "`ctl events KIND/NAME`"),
+    ("", "help", "use `ctl --help` or `ctl COMMAND --help`"),
+    ("config", "view", "use `ctl config get-contexts`"),
+    ("create", "pod", "use `ctl run NAME --image IMAGE`"),
+    ("events", "--for", "use `ctl events KIND/NAME`"),
 ];
 
-/// What the words of a command line mean, the program's name being the first.
+/// Parses a command line. The first element is the program name.
 pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
     let by = |command| Arguments::from_arg_matches(&with_values(command).try_get_matches_from(words)?);
     // Help and errors need the command definition with all subcommands.
@@ -61,7 +65,7 @@ pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
     read.or_else(|error| match error.kind() {
         // Help shows plain flags, without the `=true` form.
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            Arguments::try_parse_from(words)
+            Arguments::from_arg_matches(&crate::command().try_get_matches_from(words)?)
         }
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {
             Err(instead(&error, words).unwrap_or(error))
@@ -70,7 +74,7 @@ pub(crate) fn read(words: &[OsString]) -> Result<Arguments, Error> {
     })
 }
 
-/// The command with only those verbs that are among the words: to make all takes as long as a call.
+/// Builds a command with only the subcommands that the arguments name. Building all of them takes as long as an API call.
 fn of_named_verbs(words: &[OsString]) -> Command {
     let words = words.iter().filter_map(|word| word.to_str());
     let named: BTreeSet<&str> = words.filter(|word| Verb::has_subcommand(word)).collect();
@@ -84,7 +88,7 @@ fn of_named_verbs(words: &[OsString]) -> Command {
         .subcommands(verbs)
 }
 
-/// Lets each flag take a value, behind `=` alone, so that `-it` and `--wait pod/web` stay what they are.
+/// Lets each boolean flag take a value. The value requires `=`, so `-it` and `--wait pod/web` keep their meaning.
 fn with_values(command: Command) -> Command {
     let command = command.mut_args(|argument| {
         if matches!(argument.get_action(), ArgAction::SetTrue) {
@@ -99,6 +103,7 @@ fn with_values(command: Command) -> Command {
     command.mut_subcommands(with_values)
 }
 
+/// Replaces clap's error for an unknown argument with a hint, if the argument is an unsupported kubectl command, flag or kind.
 fn instead(error: &Error, words: &[OsString]) -> Option<Error> {
     let unknown = error
         .get(ContextKind::InvalidArg)
@@ -168,17 +173,17 @@ mod tests {
             ("ctl replace -f web.yaml", "ctl apply -f FILE"),
             ("ctl config set-context --current --namespace=shop", "with -n"),
             ("ctl logs -l app=web", "deploy/NAME"),
-            ("ctl help apply", "ctl VERB --help"),
+            ("ctl help apply", "ctl COMMAND --help"),
             ("ctl get events --sort-by=.lastTimestamp", "newest last"),
         ] {
             let Err(error) = read(&words(line)) else {
-                panic!("{line} is read")
+                panic!("`{line}` was accepted")
             };
             assert!(error.to_string().contains(answer), "{line}: {error}");
             assert!(error.use_stderr(), "{line}");
         }
         let Err(help) = read(&words("ctl get --help")) else {
-            panic!("help is no verb")
+            panic!("--help was parsed as a command")
         };
         assert!(!help.to_string().contains("true|false"), "{help}");
     }
@@ -189,6 +194,7 @@ mod tests {
             verb.clone()
                 .about(None)
                 .long_about(None)
+                .after_help(None)
                 .render_long_help()
                 .to_string()
         };

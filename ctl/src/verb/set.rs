@@ -13,7 +13,6 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::{change, target};
 
-/// Arguments of `ctl set`.
 #[derive(clap::Args)]
 pub(crate) struct Set {
     #[command(subcommand)]
@@ -22,20 +21,20 @@ pub(crate) struct Set {
 
 #[derive(Subcommand)]
 enum What {
-    /// Set the images of containers
+    /// Set the container images of a pod or workload
     Image {
-        /// The pod or what makes pods, as deployment/web, then CONTAINER=IMAGE; * for every container
+        /// Pod or workload, such as deployment/web, followed by CONTAINER=IMAGE pairs; the name `*` selects all containers
         #[arg(required = true, value_name = "KIND/NAME CONTAINER=IMAGE")]
         words: Vec<String>,
-        /// server: let the cluster decide everything and change nothing
+        /// `server` runs all checks in the cluster but changes nothing
         #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
         dry_run: String,
     },
-    /// Set requests and limits of containers: a pod is resized while it runs, what makes pods makes new ones
+    /// Set the requests and limits of containers. A pod is resized in place; a workload replaces its pods
     Resources(resources::Resources),
 }
 
-/// Sets and says so.
+/// Runs `ctl set`.
 pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (words, dry_run) = match args.what {
         What::Image { words, dry_run } => (words, dry_run),
@@ -55,7 +54,9 @@ pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Resul
     });
     let pairs: Vec<(String, String)> = pairs.collect::<Result<_, _>>()?;
     if pairs.is_empty() {
-        return Err(CtlError::Usage("say which image: CONTAINER=IMAGE".to_owned()));
+        return Err(CtlError::Usage(
+            "specify at least one image: CONTAINER=IMAGE".to_owned(),
+        ));
     }
     let dry_run = dry_run == "server";
     let set = |object: &mut Object| images(object, &pairs);
@@ -68,8 +69,7 @@ pub(crate) async fn run(args: Set, cluster: &Cluster, out: &mut Output) -> Resul
 }
 
 fn images(object: &mut Object, pairs: &[(String, String)]) -> Result<(), CtlError> {
-    let spec =
-        pod_spec(object).ok_or_else(|| CtlError::refused("only pods, and what makes them, have images"))?;
+    let spec = pod_spec(object).ok_or_else(|| CtlError::refused("only pods and workloads have images"))?;
     for (name, image) in pairs {
         let mut found = false;
         let containers = spec.init_containers.iter_mut().chain(&mut spec.containers);

@@ -11,18 +11,17 @@ use crate::output::Output;
 use crate::selected::Selected;
 use crate::{target, waiting};
 
-/// Arguments of `ctl wait`.
 #[derive(clap::Args)]
 pub(crate) struct Wait {
-    /// KIND/NAME..., or a kind with -l or --all
+    /// Objects to wait for: KIND/NAME..., or a kind with -l or --all
     #[arg(required = true, value_name = "KIND/NAME")]
     targets: Vec<String>,
-    /// ready, create, delete, condition=NAME[=STATUS], phase=PHASE or jsonpath=PATH[=VALUE]
+    /// Condition to wait for: `ready`, `create`, `delete`, `condition=NAME[=STATUS]`, `phase=PHASE` or `jsonpath=PATH[=VALUE]`
     #[arg(long = "for", value_name = "WHAT", default_value = "ready")]
     what: String,
     #[command(flatten)]
     selected: Selected,
-    /// How long to wait for all of them
+    /// How long to wait in total
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::age::parse)]
     timeout: u64,
 }
@@ -35,7 +34,7 @@ enum Goal {
         name: String,
         status: String,
     },
-    /// A value at the path; any, if none is said.
+    /// The JSONPath has this value, or any value if `value` is empty.
     Value {
         path: Template,
         value: String,
@@ -81,7 +80,7 @@ fn template(text: &str) -> Result<Template, CtlError> {
         .map_err(|error| CtlError::Usage(format!("--for jsonpath: {error}")))
 }
 
-/// How far an object is from a goal; what is not there can come to nothing.
+/// Evaluates a predicate on an object. A missing object fails the wait.
 fn judge(object: Option<&Object>, holds: impl FnOnce(&Object) -> bool) -> Progress {
     match object {
         None => Progress::Failed("not found".to_owned()),
@@ -90,13 +89,13 @@ fn judge(object: Option<&Object>, holds: impl FnOnce(&Object) -> bool) -> Progre
     }
 }
 
-/// Waits for each in turn, all within one time.
+/// Waits for each object in turn, with one shared timeout.
 pub(crate) async fn run(args: Wait, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let goal = goal(&args.what)?;
     let began = tokio::time::Instant::now();
     let keys = args.selected.keys(&args.targets, cluster).await?;
     if keys.is_empty() && !matches!(goal, Goal::Gone) {
-        return Err(CtlError::refused("no such objects"));
+        return Err(CtlError::refused("no matching objects found"));
     }
     for key in keys {
         let left = args.timeout.saturating_sub(began.elapsed().as_secs());
@@ -112,7 +111,7 @@ pub(crate) async fn run(args: Wait, cluster: &Cluster, out: &mut Output) -> Resu
                 }
             }
             Goal::There => {
-                waiting::until(cluster, &key, "to be there", left, out, |object| match object {
+                waiting::until(cluster, &key, "to be created", left, out, |object| match object {
                     Some(_) => Progress::Reached,
                     None => Progress::Waiting(String::new()),
                 })
@@ -167,7 +166,7 @@ mod tests {
             ("jsonpath={.status.phase}", "Running", ""),
         ] {
             let Ok(Goal::Value { path, value }) = goal(text) else {
-                panic!("{text} is no value")
+                panic!("{text} was not parsed as a JSONPath goal")
             };
             let filled = path.fill(&serde_json::json!({"status": {"phase": "Running"}}));
             assert_eq!((filled.unwrap().as_str(), value.as_str()), (at, wanted), "{text}");

@@ -9,15 +9,14 @@ use super::named;
 use crate::error::CtlError;
 use crate::made::Made;
 
-/// Arguments of `ctl create quota`.
 #[derive(clap::Args)]
 pub(super) struct QuotaArgs {
-    /// Its name
+    /// Name of the ResourceQuota
     name: String,
-    /// What there may be of what, as pods=10,requests.cpu=4,limits.memory=8Gi,count/deployments.apps=5
+    /// Limits, such as pods=10,requests.cpu=4,limits.memory=8Gi,count/deployments.apps=5
     #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',')]
     hard: Vec<String>,
-    /// Count only pods of which all of these hold, as BestEffort or NotTerminating
+    /// Count only pods that match all these scopes, such as BestEffort or NotTerminating
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
     scopes: Vec<String>,
     #[command(flatten)]
@@ -25,18 +24,18 @@ pub(super) struct QuotaArgs {
 }
 
 impl QuotaArgs {
-    /// The object, without a namespace.
+    /// Builds the object, without a namespace.
     pub(super) fn object(&self) -> Result<Object, CtlError> {
         let mut hard = BTreeMap::new();
         for one in &self.hard {
             let Some((name, text)) = one.split_once('=') else {
                 return Err(CtlError::Usage(format!(
-                    "--hard {one}: write NAME=AMOUNT, as pods=10"
+                    "--hard {one}: expected NAME=AMOUNT, such as pods=10"
                 )));
             };
             let text = text.trim().to_owned();
             if hard.insert(name.trim().to_owned(), Quantity { text }).is_some() {
-                return Err(CtlError::Usage(format!("--hard says {} twice", name.trim())));
+                return Err(CtlError::Usage(format!("--hard sets {} twice", name.trim())));
             }
         }
         Ok(object::from(ResourceQuota {

@@ -9,34 +9,35 @@ use crate::error::CtlError;
 use crate::output::Output;
 use crate::{change, target};
 
-/// Arguments of `ctl set resources`.
 #[derive(clap::Args)]
 pub(super) struct Resources {
-    /// The pod, or what makes pods, as pod/web-1
+    /// Pod or workload, such as pod/web-1 or deployment/web
     #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
     target: Vec<String>,
-    /// The container or sidecar; without it each of the pod's `containers`
+    /// Container or sidecar to change [default: all containers except init containers]
     #[arg(short, long, value_name = "CONTAINER", alias = "containers")]
     container: Option<String>,
-    /// What is kept free for it, as cpu=500m,memory=256Mi
+    /// Resource requests, such as cpu=500m,memory=256Mi
     #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount, required_unless_present = "limits")]
     requests: Vec<(String, Quantity)>,
-    /// What it may use at most, likewise
+    /// Resource limits, such as cpu=1,memory=512Mi
     #[arg(long, value_name = "NAME=AMOUNT", value_delimiter = ',', value_parser = amount)]
     limits: Vec<(String, Quantity)>,
-    /// server: let the cluster decide everything and change nothing
+    /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]
     dry_run: String,
 }
 
 fn amount(word: &str) -> Result<(String, Quantity), String> {
-    let (name, text) = word.split_once('=').ok_or("write NAME=AMOUNT, as cpu=500m")?;
+    let (name, text) = word
+        .split_once('=')
+        .ok_or("expected NAME=AMOUNT, such as cpu=500m")?;
     quantity::parse(text).map_err(|error| error.to_string())?;
     let text = text.to_owned();
     Ok((name.to_owned(), Quantity { text }))
 }
 
-/// Sets and says so.
+/// Runs `ctl set resources`.
 pub(super) async fn run(args: Resources, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let key = target::one(&args.target, &cluster.namespace)?;
     let dry_run = args.dry_run == "server";
@@ -52,7 +53,7 @@ pub(super) async fn run(args: Resources, cluster: &Cluster, out: &mut Output) ->
 
 fn set(object: &mut Object, args: &Resources) -> Result<(), CtlError> {
     let spec = pod_spec(object);
-    let spec = spec.ok_or_else(|| CtlError::refused("only pods, and what makes them, have resources"))?;
+    let spec = spec.ok_or_else(|| CtlError::refused("only pods and workloads have resources"))?;
     let containers: Vec<_> = match &args.container {
         None => spec.containers.iter_mut().collect(),
         Some(name) => {
