@@ -1,10 +1,10 @@
-//! When a node is short of something, as a kubelet's `--eviction-hard` says it. Pure.
+//! Eviction thresholds in the syntax of the kubelet's `--eviction-hard`, and the pressure conditions that follow from them. Pure.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// What a node can be short of, in the order in which that is relieved: memory ends processes by itself.
+/// An eviction signal. Pressure is relieved in this order; memory is first, because the OOM killer does not wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Signal {
     Memory,
@@ -23,7 +23,7 @@ impl Signal {
         }
     }
 
-    /// What the kubelet calls that of which there is too little.
+    /// The kubelet's name for the signal's resource.
     pub(super) fn resource(self) -> &'static str {
         match self {
             Signal::Memory => "memory",
@@ -33,7 +33,7 @@ impl Signal {
     }
 }
 
-/// How much there is of something.
+/// The free and the total amount of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Supply {
     pub(super) free: u64,
@@ -46,12 +46,12 @@ enum Least {
     Percent(f64),
 }
 
-/// The least that is to be free of one thing.
+/// The minimum free amount of one resource.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Threshold {
     pub(super) signal: Signal,
     least: Least,
-    /// As it was written.
+    /// The amount as written in the flag.
     text: String,
 }
 
@@ -64,7 +64,7 @@ impl Threshold {
     }
 }
 
-/// As `memory.available is below 100Mi`.
+/// Formats as `memory.available is below 100Mi`.
 impl fmt::Display for Threshold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} is below {}", self.signal.name(), self.text)
@@ -102,20 +102,21 @@ impl FromStr for Threshold {
     }
 }
 
-/// All thresholds of a node; by default it has none.
+/// The node's eviction thresholds. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Thresholds {
-    /// In the order of their signals, each once.
+    /// Sorted by signal, with at most one threshold per signal.
     pub(super) all: Vec<Threshold>,
-    /// How long pressure is told after a threshold was last passed, so that a node near one does not take and evict pods in turn.
+    /// How long pressure is still reported after a threshold was last crossed. This keeps a node near a threshold from alternately
+    /// admitting and evicting pods.
     pub(super) lasts: Duration,
 }
 
 impl Thresholds {
-    /// Those of a kubelet. Its `imagefs.available<15%` is `garbage`'s, as images lie on the same disk.
+    /// The kubelet's defaults. `garbage` covers `imagefs.available<15%`, because images are on the same disk.
     pub const USUAL: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%";
 
-    /// With pressure that is told for so long after one was passed.
+    /// Sets how long pressure is still reported after a threshold was last crossed.
     pub fn lasting(self, lasts: Duration) -> Self {
         Self { lasts, ..self }
     }
@@ -156,7 +157,7 @@ mod tests {
             let passed = [least - 1, least].map(|free| threshold.is_passed(Supply { free, all }));
             assert_eq!(passed, [true, false], "{threshold}");
         }
-        // As btrfs says of its inodes, of which it makes as many as are needed.
+        // btrfs reports zero inodes, because it allocates them on demand.
         assert!(!inodes.is_passed(Supply { free: 0, all: 0 }));
         assert_eq!("".parse(), Ok(Thresholds::default()));
     }
