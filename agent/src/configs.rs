@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use model::Kind;
-use proto::v1::{ConfigMap, ObjectMeta, Secret};
+use proto::v1::{ConfigMap, Secret};
 
-use crate::ledger::Change;
+use crate::ledger::{Change, key_of};
 
 /// All of them, by NAMESPACE/NAME.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -173,9 +173,3 @@ impl<'a> Content<'a> {
 /// A value that is no UTF-8, or has a NUL.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NotText;
-
-/// NAMESPACE/NAME.
-pub(crate) fn key_of(meta: Option<&ObjectMeta>) -> String {
-    meta.map(|meta| format!("{}/{}", meta.namespace, meta.name))
-        .unwrap_or_default()
-}

@@ -7,9 +7,7 @@ use model::uses::{self, Used};
 use proto::v1::Pod;
 use rpc::v1::Desired;
 
-use crate::configs::key_of;
-use crate::ledger::Change;
-use crate::objects;
+use crate::ledger::{Change, ItemChanges, key_of};
 
 /// What is held when the message comes.
 #[derive(Debug, Default)]
@@ -79,7 +77,7 @@ pub(crate) fn change(held: &Held<'_>, message: Desired) -> Change {
         pullers: message.pullers_changed.then_some(pullers),
         peers: message.peers_changed.then_some(message.peers),
         leaving: leaving.collect(),
-        objects: objects::Change::default(),
+        objects: ItemChanges::default(),
     }
 }
 

@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime};
 use proto::v1::PodStatus;
 
 use crate::image::{self, ImageError};
-use crate::node::Node;
 use crate::pods::Pods;
 
 /// Time between two collections, as in the kubelet.
@@ -30,16 +29,16 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 const LOG_DEPTH_MAX: usize = 4;
 
 /// Collects garbage now and at every interval, until the task is dropped.
-pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
+pub(crate) async fn run(store: Arc<image::Store>, logs_dir: PathBuf, pods: Arc<Pods>) {
     loop {
-        let (node, pods) = (node.clone(), pods.clone());
+        let (store, logs_dir, pods) = (store.clone(), logs_dir.clone(), pods.clone());
         let work = tokio::task::spawn_blocking(move || {
-            if let Err(error) = collect_images(&node, &pods) {
+            if let Err(error) = collect_images(&store, &pods) {
                 let cause = runtime::monitor::chain(&error);
                 tracing::warn!(cause, "failed to remove unused images");
             }
             let known = pods.uids().into_iter().collect();
-            if let Err(error) = collect_logs(&node.settings.logs_dir(), &known, SystemTime::now()) {
+            if let Err(error) = collect_logs(&logs_dir, &known, SystemTime::now()) {
                 tracing::warn!(%error, "failed to remove logs of pods that are gone");
             }
         });
@@ -50,13 +49,12 @@ pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
     }
 }
 
-fn collect_images(node: &Node, pods: &Pods) -> Result<(), ImageError> {
-    let store: &image::Store = &node.images;
+fn collect_images(store: &image::Store, pods: &Pods) -> Result<(), ImageError> {
     store.collect_partial()?;
     if store.disk_used_percent()? < DISK_HIGH {
         return Ok(());
     }
-    remove_images(node, pods, || Ok(store.disk_used_percent()? <= DISK_LOW))?;
+    remove_images(store, pods, || Ok(store.disk_used_percent()? <= DISK_LOW))?;
     if store.disk_used_percent()? >= DISK_HIGH {
         tracing::warn!("the disk stays over {DISK_HIGH} percent: every image left is in use or new");
     }
@@ -65,11 +63,10 @@ fn collect_images(node: &Node, pods: &Pods) -> Result<(), ImageError> {
 
 /// Removes unused images one by one, until `is_enough` returns true.
 pub(crate) fn remove_images(
-    node: &Node,
+    store: &image::Store,
     pods: &Pods,
     is_enough: impl Fn() -> Result<bool, ImageError>,
 ) -> Result<(), ImageError> {
-    let store: &image::Store = &node.images;
     let Some(statuses) = pods.statuses() else {
         return Ok(()); // the agent has just started
     };

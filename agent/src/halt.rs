@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use tokio::process::Command;
 
+use crate::health::notify;
 use crate::pods::Pods;
-use crate::run::notify;
 
 /// Seconds that a shutdown may take beyond the longest grace period, for killed containers and their monitors to exit.
 const BEYOND_GRACE_S: u64 = 30;

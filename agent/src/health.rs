@@ -1,5 +1,6 @@
 //! The agent's own health, for metrics and for heartbeats, which assert that the agent is responsive.
 
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -102,6 +103,16 @@ impl Health {
     pub(crate) fn calls(&self) -> u64 {
         self.calls.load(Ordering::Relaxed)
     }
+}
+
+/// Notifies the service manager, if there is one.
+pub(crate) fn notify(state: &str) {
+    service::manager::notify(state).unwrap_or_else(untold);
+}
+
+/// Logs a failure to notify the service manager.
+pub(crate) fn untold(cause: io::Error) {
+    tracing::warn!(error = %cause, "failed to notify the service manager");
 }
 
 #[cfg(test)]

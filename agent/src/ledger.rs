@@ -27,13 +27,14 @@ use runtime::spec::IdRange;
 use serde::{Deserialize, Serialize};
 
 pub use allot::Want;
-pub use change::Change;
+pub(crate) use change::key_of;
+pub use change::{Change, ItemChanges};
 pub use claim::{CLAIMS, ClaimError};
 pub use integrity::Damage;
 pub use volume::VolumeNote;
 
 use self::allot::{Pool, Taken};
-use crate::node::ClusterFacts;
+use crate::cluster::ClusterFacts;
 
 /// Single values by name.
 const VALUES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("values");

@@ -4,16 +4,17 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use service::metrics::Source;
+use tokio::sync::watch;
 
 use crate::health::Health;
-use crate::node::Node;
+use crate::network::Network;
 use crate::node_status;
 use crate::pods::Pods;
 
 /// The sources of the metrics.
 #[derive(Clone)]
 pub(crate) struct Shown {
-    pub(crate) node: Arc<Node>,
+    pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
     pub(crate) pods: Arc<Pods>,
     pub(crate) health: Arc<Health>,
 }
@@ -34,7 +35,7 @@ impl Source for Shown {
 /// Returns the metrics in Prometheus' text format.
 fn metrics(shown: &Shown) -> Result<String, std::fmt::Error> {
     let pods = shown.pods.counts();
-    let network = shown.node.network.borrow().is_some();
+    let network = shown.network.borrow().is_some();
     let (connections, connections_max) = node_status::connections();
     let rows = [
         (

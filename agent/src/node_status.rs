@@ -13,8 +13,8 @@ use crate::events::now;
 use crate::huge_pages;
 use crate::image::Store;
 use crate::network::encryption;
-use crate::pressure::Pressure;
 use crate::settings::Settings;
+use crate::thresholds::Pressure;
 
 /// Most pods of a node; a kubelet's default.
 const PODS_MAX: u64 = 110;

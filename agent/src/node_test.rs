@@ -7,16 +7,18 @@ use runtime::cgroup::Layout;
 use tokio::sync::watch;
 
 use crate::account::Accounts;
+use crate::cluster::ClusterFacts;
 use crate::events::Events;
 use crate::identity::Identity;
 use crate::image::{Registries, Store};
 use crate::ledger::Ledger;
 use crate::network::{Backend, Network};
-use crate::node::{ClusterFacts, Node};
+use crate::node::Node;
+use crate::pod::NodeContext;
 use crate::settings::Settings;
 
 pub(crate) struct Light {
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<NodeContext>,
     pub(crate) facts: watch::Sender<Option<ClusterFacts>>,
     pub(crate) lease: watch::Sender<u64>,
     _network: watch::Sender<Option<Arc<Network>>>,
@@ -41,6 +43,11 @@ fn settings(top: &Path) -> Settings {
 }
 
 impl Light {
+    /// Wraps the context in a `Node`, as the session and the subsystems need it.
+    pub(crate) fn full_node(&self) -> Arc<Node> {
+        Arc::new(Node::new(self.node.clone(), Default::default()))
+    }
+
     pub(crate) fn new() -> Self {
         let top = tempfile::tempdir().unwrap();
         let settings = settings(top.path());
@@ -58,27 +65,24 @@ impl Light {
         let (facts, cluster) = watch::channel(Some(known));
         let (_network, network) = watch::channel(None);
         let (lease, leased) = watch::channel(0);
-        let node = Node {
+        let node = NodeContext {
             name: "n1".to_owned(),
             layout: Layout::V2 {
                 mount: top.path().join("cgroup"),
             },
             idmapped_mounts: true,
-            volumes: crate::volumes::Volumes::new(&settings),
+            volumes: Arc::new(crate::volumes::Volumes::new(&settings)),
             images: Arc::new(Store::open(&settings.images_dir()).unwrap()),
             registries: Registries {
                 dir: settings.registries_dir(),
             },
-            ledger,
+            ledger: Arc::new(ledger),
             events: Events::new("n1"),
             cluster,
             lease: leased,
             settled: watch::channel(0).1,
             told: watch::channel(Arc::default()).1,
             accounts: Accounts::new(watch::channel(Identity::default()).1).0,
-            entrance: watch::Sender::new(None),
-            travel: watch::Sender::default(),
-            pressure: watch::Sender::default(),
             allotments: Default::default(),
             spares: Default::default(),
             disk: Default::default(),

@@ -18,8 +18,7 @@ use proto::v1::{Ingress, Secret};
 use rpc::v1::{Desired, Item, PolicyView, SelectedPods, Selection, ServiceView, item};
 use tokio::sync::watch;
 
-use crate::configs::key_of;
-use crate::ledger::{Items, Ledger, LedgerError};
+use crate::ledger::{ItemChanges, Items, Ledger, LedgerError, key_of};
 
 /// The Services of the cluster, as this node is to serve them, and what it is to remove.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -113,24 +112,6 @@ impl Policies {
     }
 }
 
-/// What a message changes in the table.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Change {
-    /// The table is complete up to here with it; none: not yet, or nothing was said of it.
-    pub revision: Option<u64>,
-    /// New or changed ones.
-    pub items: Vec<Item>,
-    /// Keys of those that are gone.
-    pub removed: Vec<String>,
-}
-
-impl Change {
-    /// Whether nothing was said of the table.
-    pub fn is_empty(&self) -> bool {
-        self.revision.is_none() && self.items.is_empty() && self.removed.is_empty()
-    }
-}
-
 /// The table. Sessions write to it, one after the other.
 #[derive(Debug)]
 pub(crate) struct Objects {
@@ -171,8 +152,8 @@ impl Objects {
     }
 
     /// Takes out of a message what it changes here.
-    pub(crate) fn change(&self, message: &mut Desired) -> Change {
-        let mut change = Change {
+    pub(crate) fn change(&self, message: &mut Desired) -> ItemChanges {
+        let mut change = ItemChanges {
             revision: Some(message.items_revision).filter(|revision| *revision > 0),
             items: std::mem::take(&mut message.items)
                 .into_iter()
@@ -200,7 +181,7 @@ impl Objects {
 
     /// Takes over a change that is in the ledger. Subsystems are woken once it is complete: for one transaction of the kernel,
     /// not for one a part.
-    pub(crate) fn apply(&self, change: Change) {
+    pub(crate) fn apply(&self, change: ItemChanges) {
         if change.is_empty() {
             return;
         }

@@ -13,15 +13,13 @@ use rpc::v1::{Desired as Told, HeldPod, PodReport};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 
+pub(crate) use self::found::Inventory;
 use self::found::Remains;
-pub(crate) use self::found::{Inventory, names};
 use crate::configs::Configs;
 use crate::desired::{self, Held};
-use crate::ledger::{Change, LedgerError};
-use crate::network::policy::Tenant;
-use crate::node::Node;
-use crate::pod::{self, Desired, Finished, Handle, Leaving};
-use crate::wiring::tenants;
+use crate::ledger::{Change, Ledger, LedgerError};
+use crate::network::policy::{Identity, Tenant};
+use crate::pod::{self, Desired, Finished, Handle, Leaving, NodeContext};
 
 /// The pause before an actor that crashed is replaced.
 const RESPAWN_PAUSE: Duration = Duration::from_secs(5);
@@ -36,7 +34,7 @@ const REPORT_BYTES_MAX: usize = 1 << 20;
 /// The process has one instance.
 #[derive(Debug)]
 pub(crate) struct Pods {
-    node: Arc<Node>,
+    node: Arc<NodeContext>,
     /// The runtime of all actors. It is not the session's runtime, because heartbeats must not wait for actors.
     runtime: Runtime,
     inner: Mutex<Inner>,
@@ -79,7 +77,7 @@ pub(crate) struct Counts {
 
 impl Pods {
     /// Starts an actor on this runtime for every unfinished pod of the ledger, and for the remains of pods that are no longer desired.
-    pub(crate) fn adopt(node: Arc<Node>, found: Inventory) -> Result<Arc<Self>, LedgerError> {
+    pub(crate) fn adopt(node: Arc<NodeContext>, found: Inventory) -> Result<Arc<Self>, LedgerError> {
         let Inventory {
             held,
             left,
@@ -509,6 +507,29 @@ async fn first_word(mut report: watch::Receiver<PodReport>) {
         _ = report.wait_for(is_worth_it) => {} // also when its actor ends
         () = tokio::time::sleep(FIRST_WORD_MAX) => {}
     }
+}
+
+/// Returns the pods that have an address in the ledger, with their identities. The other pods have no interface yet.
+pub(crate) fn tenants<'a>(
+    ledger: &Ledger,
+    pods: impl Iterator<Item = &'a Pod>,
+) -> Result<Vec<(String, Tenant)>, LedgerError> {
+    let mut tenants = Vec::new();
+    for pod in pods {
+        let uid = desired::uid(pod);
+        let slot = match ledger.slot(uid) {
+            // The pod gets a new slot.
+            Err(LedgerError::Damaged { .. }) => None,
+            slot => slot?,
+        };
+        let Some(address) = slot.and_then(|slot| slot.address) else {
+            continue;
+        };
+        // Only the uid is known of a pod whose entry was damaged.
+        let identity = pod.spec.is_some().then(|| Identity::of(pod));
+        tenants.push((uid.to_owned(), Tenant { address, identity }));
+    }
+    Ok(tenants)
 }
 
 #[cfg(test)]

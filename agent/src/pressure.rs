@@ -5,7 +5,6 @@
 //! request are evicted first. The data of a claim is never deleted.
 
 mod claims;
-mod thresholds;
 mod victim;
 
 use std::collections::BTreeMap;
@@ -18,17 +17,16 @@ use std::time::{Duration, Instant};
 use proto::v1::Pod;
 use runtime::cgroup::Cgroup;
 use runtime::monitor::chain;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use crate::node::Node;
 use crate::node_status::meminfo;
-use crate::pod::{self, Handle};
+use crate::pod::{self, Handle, NodeContext};
 use crate::pods::Pods;
 use crate::settings::Settings;
+pub use crate::thresholds::Thresholds;
+use crate::thresholds::{Pressure, Signal, Supply, Threshold};
 use crate::volumes::Request;
-use crate::{desired, events, garbage};
-pub use thresholds::Thresholds;
-use thresholds::{Signal, Supply, Threshold};
+use crate::{desired, disk_usage, events, garbage};
 use victim::{Candidate, Victim};
 
 /// The interval between two checks, which cost two small reads. It also gives the kernel time to account for an evicted pod's
@@ -41,14 +39,6 @@ const CLEARED_MAX: Duration = Duration::from_secs(30);
 /// A pod that arrived during the pressure is not evicted for this long. It tolerates the pressure and may be a DaemonSet's immediate
 /// replacement, which would otherwise be evicted repeatedly in place of all other pods.
 const NEWCOMER_SECONDS: i64 = 60;
-
-/// The messages of the node's pressure conditions. They do not change while the pressure lasts.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pressure {
-    pub(crate) memory: Option<String>,
-    /// Covers bytes and inodes.
-    pub(crate) disk: Option<String>,
-}
 
 /// The state of one period of pressure, which lasts until a long break.
 #[derive(Debug, Default)]
@@ -63,20 +53,6 @@ struct Episode {
     is_stalemate_logged: bool,
 }
 
-impl Pressure {
-    fn of<'a>(passed: impl Iterator<Item = &'a Threshold>) -> Pressure {
-        let mut pressure = Pressure::default();
-        for threshold in passed {
-            let kind = match threshold.signal {
-                Signal::Memory => &mut pressure.memory,
-                Signal::Disk | Signal::Inodes => &mut pressure.disk,
-            };
-            kind.get_or_insert_with(|| format!("{threshold}, or was a short while ago"));
-        }
-        pressure
-    }
-}
-
 /// The pressure before the first periodic check, so that a restarting agent does not briefly report a healthy node.
 pub(crate) fn at_start(settings: &Settings) -> Pressure {
     Pressure::of(
@@ -89,7 +65,7 @@ pub(crate) fn at_start(settings: &Settings) -> Pressure {
 }
 
 /// Monitors and relieves pressure until the task is dropped.
-pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
+pub(crate) async fn run(node: Arc<NodeContext>, pods: Arc<Pods>, reported: &watch::Sender<Pressure>) {
     let short = Notify::new();
     let relief = async {
         // The current episode, and the last time at which a threshold was passed.
@@ -113,17 +89,17 @@ pub(crate) async fn run(node: Arc<Node>, pods: Arc<Pods>) {
             tokio::time::sleep(pause).await;
         }
     };
-    tokio::join!(look(&node, &short), relief);
+    tokio::join!(look(&node.settings, reported, &short), relief);
 }
 
 /// Updates the node's pressure conditions, also while an eviction is in progress.
-async fn look(node: &Node, short: &Notify) {
-    let Thresholds { all, lasts } = &node.settings.thresholds;
+async fn look(settings: &Settings, reported: &watch::Sender<Pressure>, short: &Notify) {
+    let Thresholds { all, lasts } = &settings.thresholds;
     let mut passed: Vec<Option<Instant>> = vec![None; all.len()];
     loop {
         let now = Instant::now();
         for (threshold, at) in all.iter().zip(&mut passed) {
-            if is_passed(&node.settings, threshold) {
+            if is_passed(settings, threshold) {
                 *at = Some(now);
                 short.notify_one();
             }
@@ -131,13 +107,13 @@ async fn look(node: &Node, short: &Notify) {
         let lately = all.iter().zip(&passed);
         let lately = lately.filter(|(_, at)| at.is_some_and(|at| now.duration_since(at) <= *lasts));
         let pressure = Pressure::of(lately.map(|(threshold, _)| threshold));
-        if *node.pressure.borrow() != pressure {
+        if *reported.borrow() != pressure {
             tracing::warn!(
                 memory = pressure.memory,
                 disk = pressure.disk,
                 "the node's pressure has changed"
             );
-            node.pressure.send_replace(pressure);
+            reported.send_replace(pressure);
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -168,7 +144,7 @@ fn supply(settings: &Settings, signal: Signal) -> Option<Supply> {
 }
 
 /// Frees some of the first resource that is under pressure and can be freed. Returns the time to wait before the next attempt.
-async fn relieve(node: &Arc<Node>, pods: &Arc<Pods>, episode: &Arc<Mutex<Episode>>) -> Duration {
+async fn relieve(node: &Arc<NodeContext>, pods: &Arc<Pods>, episode: &Arc<Mutex<Episode>>) -> Duration {
     let all = &node.settings.thresholds.all;
     let mut pause = INTERVAL;
     for threshold in all
@@ -263,9 +239,9 @@ fn has_logs(settings: &Settings) -> bool {
     matches!((data, logs), (Ok(data), Ok(logs)) if data.dev() == logs.dev())
 }
 
-fn remove_unused(node: &Node, pods: &Pods, threshold: &Threshold) {
+fn remove_unused(node: &NodeContext, pods: &Pods, threshold: &Threshold) {
     let is_enough = || !is_passed(&node.settings, threshold);
-    if let Err(error) = garbage::remove_images(node, pods, || Ok(is_enough())) {
+    if let Err(error) = garbage::remove_images(&node.images, pods, || Ok(is_enough())) {
         tracing::warn!(cause = chain(&error), "failed to remove unused images");
     }
     let is_needed = |uid: &str| pods.handle(uid).is_some_and(|pod| !has_ended(&pod));
@@ -277,7 +253,12 @@ fn remove_unused(node: &Node, pods: &Pods, threshold: &Threshold) {
 }
 
 /// Measures the pods and the volumes, and chooses the next pod to evict.
-fn choose_victim(node: &Node, pods: &Pods, threshold: &Threshold, episode: &mut Episode) -> Option<Victim> {
+fn choose_victim(
+    node: &NodeContext,
+    pods: &Pods,
+    threshold: &Threshold,
+    episode: &mut Episode,
+) -> Option<Victim> {
     let signal = threshold.signal;
     let candidates = candidates(node, pods, signal, episode.since);
     let overuse = match signal {
@@ -304,7 +285,7 @@ fn choose_victim(node: &Node, pods: &Pods, threshold: &Threshold, episode: &mut 
 }
 
 /// Measures the pods that may be evicted. This includes terminating pods, whose grace period may be an hour.
-fn candidates(node: &Node, pods: &Pods, signal: Signal, since: i64) -> Vec<Candidate> {
+fn candidates(node: &NodeContext, pods: &Pods, signal: Signal, since: i64) -> Vec<Candidate> {
     let now = events::now().seconds;
     let running = handles(pods).into_iter().filter(|(_, handle)| {
         let came = handle
@@ -326,7 +307,7 @@ fn candidates(node: &Node, pods: &Pods, signal: Signal, since: i64) -> Vec<Candi
     measured.collect()
 }
 
-fn candidate(node: &Node, pod: &Pod, signal: Signal) -> Result<Candidate, String> {
+fn candidate(node: &NodeContext, pod: &Pod, signal: Signal) -> Result<Candidate, String> {
     let uid = desired::uid(pod);
     let spec = pod.spec.as_ref();
     let on_disk = || on_disk(&node.settings, pod).map_err(|error| error.to_string());
@@ -353,10 +334,10 @@ fn candidate(node: &Node, pod: &Pod, signal: Signal) -> Result<Candidate, String
 }
 
 /// Writable layers, volumes of `emptyDir`, and logs.
-fn on_disk(settings: &Settings, pod: &Pod) -> io::Result<pod::Taken> {
+fn on_disk(settings: &Settings, pod: &Pod) -> io::Result<disk_usage::Taken> {
     let uid = desired::uid(pod);
     let meta = pod.metadata.as_ref().filter(|_| has_logs(settings));
     let logs = meta.map(|meta| settings.pod_log_dir(&meta.namespace, &meta.name, uid));
     let directories: Vec<_> = logs.into_iter().chain([settings.pod_dir(uid)]).collect();
-    pod::taken_by(&directories)
+    disk_usage::taken_by(&directories)
 }

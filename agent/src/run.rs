@@ -18,8 +18,9 @@ use tokio::sync::watch;
 use crate::account::{self, Accounts};
 use crate::apart::Apart;
 use crate::calls::Calls;
+use crate::cluster::ClusterFacts;
 use crate::events::Events;
-use crate::health::Health;
+use crate::health::{Health, notify, untold};
 use crate::identity::IdentityError;
 use crate::image::{ImageError, Registries, Store};
 use crate::ledger::{Ledger, LedgerError};
@@ -27,11 +28,11 @@ use crate::link::Link;
 use crate::metrics::Shown;
 use crate::network::policy::Tenant;
 use crate::network::{Network, dns};
-use crate::node::{ClusterFacts, Node};
+use crate::node::Node;
 use crate::node_status::{NodeStatuses, system_info};
 use crate::objects::Objects;
-use crate::pod::{Allotments, recover, spare};
-use crate::pods::{Inventory, Pods};
+use crate::pod::{Allotments, NodeContext, recover, spare};
+use crate::pods::{Inventory, Pods, tenants};
 use crate::session::{Reach, Session};
 use crate::settings::Settings;
 use crate::volumes::Volumes;
@@ -181,7 +182,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let told = peers.borrow().clone();
     let opened = match &known {
         Some(facts) => {
-            let tenants = wiring::tenants(&ledger, found.pods().iter())?;
+            let tenants = tenants(&ledger, found.pods().iter())?;
             first_network(&settings, facts, (found.uids(), tenants), &told, &guarding).await
         }
         None => None,
@@ -201,31 +202,29 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         "starting"
     );
     let (accounts, asked) = Accounts::new(link.changes());
-    let node = Arc::new(Node {
+    let node = Arc::new(NodeContext {
         name: identity.name.clone(),
         layout,
         idmapped_mounts,
         images,
-        volumes: Volumes::new(&settings),
+        volumes: Arc::new(Volumes::new(&settings)),
         registries: Registries {
             dir: settings.registries_dir(),
         },
-        ledger,
+        ledger: Arc::new(ledger),
         events: Events::new(&identity.name),
         cluster: cluster.clone(),
         lease,
         settled,
         told: objects.services(),
         accounts,
-        entrance: watch::Sender::new(None),
-        travel: watch::Sender::default(),
-        pressure: watch::Sender::new(pressure::at_start(&settings)),
         allotments: Allotments::default(),
         spares: Default::default(),
         disk: Default::default(),
         network,
         settings: settings.clone(),
     });
+    let shared = Arc::new(Node::new(node.clone(), pressure::at_start(&settings)));
     recover::report(&node.ledger, &node.events, recovered);
     node.volumes.find_inherited(&node.ledger);
     let cluster_state = recover::wait_for_cluster_state(node.cluster.clone(), node.told.clone(), recovered);
@@ -246,7 +245,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     };
     let health = Arc::new(Health::default());
     let reach = Reach {
-        node: node.clone(),
+        ledger: node.ledger.clone(),
         pods: pods.clone(),
         link: link.clone(),
         facts,
@@ -256,10 +255,17 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     };
     let calls = Calls::new(node.clone(), pods.clone(), health.clone());
     let statuses = NodeStatuses::new(&node.name, settings, info);
-    let session = Session::new(reach, calls, statuses, health.clone(), (reached, settled_sender));
+    let session = Session::new(
+        shared.clone(),
+        reach,
+        calls,
+        statuses,
+        health.clone(),
+        (reached, settled_sender),
+    );
     let mut session = Apart::start("session", move || session.run()).map_err(RunError::Thread)?;
     let shown = Shown {
-        node: node.clone(),
+        network: node.network_changes(),
         pods: pods.clone(),
         health: health.clone(),
     };
@@ -276,12 +282,12 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         // None of these returns.
         () = health.turn() => {}
         () = async { cluster_state.await; wiring.run(open).await } => {}
-        () = subsystems::run(node.clone(), objects.services(), reached_sender) => {}
+        () = subsystems::run(shared.clone(), objects.services(), reached_sender) => {}
         () = account::answer(link.clone(), asked) => {}
         () = renew::run(link.clone()) => {}
-        () = pressure::run(node.clone(), pods.clone()) => {}
-        () = spare::keep(node.clone()) => {}
-        () = garbage::run(node, pods) => {}
+        () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}
+        () = spare::keep(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
+        () = garbage::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
         () = service::metrics::serve(metrics_listener, shown) => {}
         never = service::manager::stay_small(sys::memory::give_back, holds) => match never {},
         never = service::manager::watchdog(untold) => match never {},
@@ -293,7 +299,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
 
 /// Resolves when the ledger refuses writes although the disk accepts them again; an earlier restart would fail. It does not resolve
 /// during a machine shutdown, because pods must terminate first.
-async fn stuck(node: Arc<Node>, pods: Arc<Pods>) {
+async fn stuck(node: Arc<NodeContext>, pods: Arc<Pods>) {
     loop {
         tokio::time::sleep(LEDGER_INTERVAL).await;
         if pods.halts() || !node.ledger.is_stuck() {
@@ -339,15 +345,6 @@ fn directory(path: &Path, mode: u32) -> Result<(), RunError> {
     })
 }
 
-/// Notifies the service manager, if there is one.
-pub(crate) fn notify(state: &str) {
-    service::manager::notify(state).unwrap_or_else(untold);
-}
-
 fn holds(cause: io::Error) {
     tracing::warn!(error = %cause, "failed to give memory back");
-}
-
-fn untold(cause: io::Error) {
-    tracing::warn!(error = %cause, "failed to tell the service manager");
 }

@@ -32,11 +32,12 @@ pub(crate) use self::deeds::Reach;
 use self::deeds::{Deed, Deeds, Done};
 use self::usage::Meter;
 use crate::calls::Calls;
+use crate::cluster::ClusterFacts;
 use crate::health::{Health, STILL_MAX};
 use crate::join::causes;
 use crate::ledger::LedgerError;
 use crate::link::{Link, random};
-use crate::node::{ClusterFacts, Node};
+use crate::node::Node;
 use crate::node_status::NodeStatuses;
 use crate::pods::Pods;
 
@@ -147,6 +148,7 @@ struct Opened {
 
 impl Session {
     pub(crate) fn new(
+        node: Arc<Node>,
         reach: Reach,
         calls: Calls,
         statuses: NodeStatuses,
@@ -156,8 +158,8 @@ impl Session {
         Self {
             reached,
             settled,
-            meter: Meter::new(reach.node.clone()),
-            node: reach.node.clone(),
+            meter: Meter::new(node.context.clone()),
+            node,
             pods: reach.pods.clone(),
             link: reach.link.clone(),
             calls,
@@ -191,7 +193,7 @@ impl Session {
                             tracing::error!(
                                 "controllers and this node do not have the same CA: if the cluster's was changed while the node \
                                  was away, join again with a token from `ctl token create --name {}`",
-                                self.node.name
+                                self.node.context.name
                             );
                         }
                         said = cause;
@@ -342,8 +344,8 @@ impl Session {
                 }
                 Ok(()) = self.reached.changed(), if hears_reached => reached_due = true,
                 () = self.pods.reported() => {}
-                () = self.node.events.filled() => events_due = true,
-                () = self.node.volumes.news() => looks.reset_immediately(),
+                () = self.node.context.events.filled() => events_due = true,
+                () = self.node.context.volumes.news() => looks.reset_immediately(),
                 // Other nodes are waiting for this node's WireGuard keys.
                 Ok(()) = travel.changed() => looks.reset_immediately(),
                 Ok(()) = pressure.changed() => looks.reset_immediately(),
@@ -368,8 +370,8 @@ impl Session {
     /// Returns the current node status.
     async fn look(&mut self) -> NodeStatus {
         let pressure = self.node.pressure.borrow().clone();
-        let mut status = self.statuses.look(&pressure, &self.node.images).await;
-        status.volumes = self.node.volumes.told();
+        let mut status = self.statuses.look(&pressure, &self.node.context.images).await;
+        status.volumes = self.node.context.volumes.told();
         status.conditions.extend(self.node.entrance.borrow().clone());
         self.node.travel.borrow().tell(&mut status);
         status
@@ -400,7 +402,7 @@ impl Session {
         if let Some(status) = node_due.take() {
             return Some(agent_message::Message::Node(status));
         }
-        let events = self.node.events.take(EVENTS_MAX);
+        let events = self.node.context.events.take(EVENTS_MAX);
         *events_due = !events.is_empty();
         (!events.is_empty()).then_some(agent_message::Message::Events(EventReports { events }))
     }
@@ -409,10 +411,10 @@ impl Session {
         Ok(Hello {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             schema_level: proto::SCHEMA_LEVEL,
-            revision: self.node.ledger.revision()?,
+            revision: self.node.context.ledger.revision()?,
             pods: self.pods.held(),
             node: Some(self.look().await),
-            address: self.node.settings.node_address.to_string(),
+            address: self.node.context.settings.node_address.to_string(),
             items_revision: self.deeds.items_revision(),
         })
     }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use crate::network::Backend;
-use crate::pressure::Thresholds;
+use crate::thresholds::Thresholds;
 
 /// The agent's directories, addresses and limits.
 #[derive(Clone, Debug)]
@@ -97,6 +97,9 @@ impl Settings {
         self.config_dir.join("registries")
     }
 }
+
+/// The file in the monitor's directory that holds the last known pod.
+pub(crate) const SEEN: &str = "pod.pb";
 
 /// Prefix of the names of pod cgroups.
 const POD_GROUP_PREFIX: &str = "pod-";

@@ -44,7 +44,14 @@ const ALL: &[(&str, Run)] = &[
         Box::pin(services::run(node, services, reached))
     }),
     ("volumes", |node, services, reached| {
-        Box::pin(volumes::run(node, services, reached))
+        let context = &node.context;
+        Box::pin(volumes::run(
+            context.name.clone(),
+            context.volumes.clone(),
+            context.ledger.clone(),
+            services,
+            reached,
+        ))
     }),
 ];
 
@@ -157,7 +164,7 @@ mod tests {
         let (sender, mut reached) = watch::channel(0);
         let running = run_these(
             &[("slow", slow), ("broken", broken)],
-            light.node.clone(),
+            light.full_node(),
             services,
             sender,
         );

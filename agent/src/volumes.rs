@@ -31,11 +31,10 @@ use proto::v1::volume::Source;
 use proto::v1::{BoundVolume, NodeVolume, Pod, PodSpec};
 use tokio::sync::{Notify, watch};
 
+use crate::fs_util::remove_tree;
 use crate::ledger::{Ledger, LedgerError, VolumeNote};
-use crate::node::Node;
 use crate::objects::Services;
-use crate::pod;
-use crate::settings::Settings;
+use crate::settings::{SEEN, Settings};
 
 use self::label::Label;
 use self::quota::Disk;
@@ -287,7 +286,7 @@ impl Volumes {
     fn users(&self, uid: &str) -> Result<Vec<(String, String)>, VolumeError> {
         let mut users = Vec::new();
         for pod in names(&self.monitors).map_err(failed("look at", &self.monitors))? {
-            let path = self.monitors.join(&pod).join(pod::SEEN);
+            let path = self.monitors.join(&pod).join(SEEN);
             let seen = match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.map_err(failed("read", &path))?,
@@ -447,7 +446,7 @@ fn make_directory(path: &Path, mode: u32) -> Result<(), VolumeError> {
 fn remove_whole(path: &Path) -> Result<(), VolumeError> {
     image::unmount(path)?;
     subvolume::remove(&path.join(DATA)).map_err(failed("remove", path))?;
-    pod::remove_tree(path).map_err(|error| failed("remove", path)(io::Error::other(error)))
+    remove_tree(path).map_err(|error| failed("remove", path)(io::Error::other(error)))
 }
 
 fn sync(directory: &Path) -> Result<(), VolumeError> {
@@ -457,25 +456,33 @@ fn sync(directory: &Path) -> Result<(), VolumeError> {
 
 /// Executes removal orders and measures the volumes until the task is dropped.
 pub(crate) async fn run(
-    node: Arc<Node>,
+    node_name: String,
+    volumes: Arc<Volumes>,
+    ledger: Arc<Ledger>,
     services: watch::Receiver<Arc<Services>>,
     reached: watch::Sender<u64>,
 ) {
     tokio::select! {
-        () = follow(node.clone(), services, reached) => {}
-        () = size::measure(node) => {}
+        () = follow(&node_name, &volumes, &ledger, services, reached) => {}
+        () = size::measure(&volumes, &ledger) => {}
     }
 }
 
 /// Acknowledges each revision at once, because Services do not depend on removals.
-async fn follow(node: Arc<Node>, mut services: watch::Receiver<Arc<Services>>, reached: watch::Sender<u64>) {
+async fn follow(
+    node_name: &str,
+    volumes: &Arc<Volumes>,
+    ledger: &Arc<Ledger>,
+    mut services: watch::Receiver<Arc<Services>>,
+    reached: watch::Sender<u64>,
+) {
     loop {
         let told = services.borrow_and_update().clone();
         reached.send_replace(told.revision);
-        let own = told.removals.values().filter(|removal| removal.node == node.name);
+        let own = told.removals.values().filter(|removal| removal.node == node_name);
         let orders: BTreeSet<String> = own.map(|removal| removal.uid.clone()).collect();
-        let node = node.clone();
-        let done = tokio::task::spawn_blocking(move || carry_out(&node, &orders)).await;
+        let (volumes, ledger) = (volumes.clone(), ledger.clone());
+        let done = tokio::task::spawn_blocking(move || carry_out(&volumes, &ledger, &orders)).await;
         let again = done.unwrap_or_else(|error| {
             tracing::error!(%error, "removing volumes failed");
             Some(AGAIN)
@@ -488,8 +495,7 @@ async fn follow(node: Arc<Node>, mut services: watch::Receiver<Arc<Services>>, r
 }
 
 /// Returns the delay before a retry, or `None` if all orders were executed.
-fn carry_out(node: &Node, orders: &BTreeSet<String>) -> Option<Duration> {
-    let volumes = &node.volumes;
+fn carry_out(volumes: &Volumes, ledger: &Ledger, orders: &BTreeSet<String>) -> Option<Duration> {
     // A withdrawn order means that the controller has recorded the removal.
     volumes.removed().retain(|uid| orders.contains(uid));
     let mut again = None;
@@ -497,7 +503,7 @@ fn carry_out(node: &Node, orders: &BTreeSet<String>) -> Option<Duration> {
     let mut kept = locked(&volumes.kept);
     kept.retain(|uid, _| orders.contains(uid));
     for uid in orders {
-        let Err(error) = volumes.remove(&node.ledger, uid) else {
+        let Err(error) = volumes.remove(ledger, uid) else {
             kept.remove(uid);
             continue;
         };
@@ -509,7 +515,7 @@ fn carry_out(node: &Node, orders: &BTreeSet<String>) -> Option<Duration> {
         again = Some(AGAIN);
     }
     drop(kept);
-    match volumes.clear(&node.ledger) {
+    match volumes.clear(ledger) {
         Ok(waits) => again.or(waits.then_some(LOOK)),
         Err(error) => {
             let cause = runtime::monitor::chain(&error);

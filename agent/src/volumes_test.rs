@@ -4,6 +4,7 @@ use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use super::*;
 use crate::ledger::Change;
 use crate::node_test::Light;
+use crate::pod::NodeContext;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000001";
 
@@ -19,11 +20,11 @@ fn orders() -> BTreeSet<String> {
     [UID.to_owned()].into()
 }
 
-fn data(node: &Node) -> PathBuf {
+fn data(node: &NodeContext) -> PathBuf {
     node.settings.volumes_dir().join(UID).join(DATA)
 }
 
-fn publish(node: &Node, made: bool) -> Result<(), VolumeError> {
+fn publish(node: &NodeContext, made: bool) -> Result<(), VolumeError> {
     node.volumes.publish(&node.ledger, "me", "shop/db", &volume(made))
 }
 
@@ -77,13 +78,16 @@ fn while_their_disk_is_away_nothing_is_made_in_its_place_and_orders_are_kept() {
         let published = node.volumes.publish(&node.ledger, "me", "shop/db", volume);
         assert!(matches!(published, Err(VolumeError::Away { .. })));
     }
-    assert_eq!(carry_out(node, &orders()), Some(LOOK));
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), Some(LOOK));
     assert_eq!(node.volumes.told().len(), 1);
     // The controller has heard of it, and the disk is back.
-    assert_eq!(carry_out(node, &BTreeSet::new()), Some(LOOK));
+    assert_eq!(
+        carry_out(&node.volumes, &node.ledger, &BTreeSet::new()),
+        Some(LOOK)
+    );
     fs::remove_dir(&there).unwrap();
     fs::rename(&elsewhere, &there).unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert!(!there.join(UID).exists());
     assert_eq!(node.ledger.volume(UID).unwrap(), None);
 }
@@ -106,7 +110,7 @@ fn a_new_disk_is_taken_when_somebody_says_so() {
         .publish(&node.ledger, "me", "shop/db", &other)
         .unwrap();
     assert_eq!(
-        carry_out(node, &orders()),
+        carry_out(&node.volumes, &node.ledger, &orders()),
         None,
         "its data are gone with the old one"
     );
@@ -125,7 +129,7 @@ fn a_directory_that_others_have_made_is_neither_made_nor_removed() {
     assert!(matches!(publish(), Err(VolumeError::NoDirectory { .. })));
     fs::create_dir(&path).unwrap();
     publish().unwrap();
-    assert_eq!(carry_out(node, &orders()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), None);
     assert!(path.exists());
 }
 
@@ -151,7 +155,7 @@ fn what_was_half_made_goes_though_nobody_asks_for_it_again() {
     let new = node.settings.volumes_dir().join(format!("{NEW}{UID}"));
     fs::create_dir_all(&new).unwrap();
     fs::write(new.join("image"), "all its room").unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert!(!new.exists());
 }
 
@@ -165,7 +169,7 @@ fn what_can_not_be_removed_keeps_nothing_else() {
         let file = File::create(stays.join("file")).unwrap();
         let flags = ioctl_getflags(&file).unwrap();
         ioctl_setflags(&file, flags | IFlags::IMMUTABLE).unwrap();
-        let again = carry_out(node, &BTreeSet::new());
+        let again = carry_out(&node.volumes, &node.ledger, &BTreeSet::new());
         ioctl_setflags(&file, flags).unwrap();
         assert_eq!((again, stays.exists(), goes.exists()), (Some(AGAIN), true, false));
     }
@@ -177,7 +181,7 @@ fn only_an_order_removes_a_volume_and_it_is_told_until_the_order_goes() {
     let node = &light.node;
     publish(node, false).unwrap();
     fs::write(data(node).join("rows"), "1").unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     let told = |removed| NodeVolume {
         uid: UID.to_owned(),
         removed,
@@ -185,14 +189,14 @@ fn only_an_order_removes_a_volume_and_it_is_told_until_the_order_goes() {
     };
     assert_eq!(node.volumes.told(), [told(false)]);
     assert!(data(node).join("rows").exists());
-    assert_eq!(carry_out(node, &orders()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), None);
     assert_eq!(node.volumes.told(), [told(true)]);
     assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
     // A second time, as after a restart: there is nothing to remove, which is told too.
     let again = Volumes::new(&node.settings);
     again.remove(&node.ledger, UID).unwrap();
     assert_eq!(again.told(), [told(true)]);
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert_eq!(node.volumes.told(), []);
 }
 
@@ -202,7 +206,7 @@ fn what_an_agent_had_begun_to_remove_is_removed_by_the_next() {
     let node = &light.node;
     let gone = node.settings.volumes_dir().join(format!("{GONE}{UID}"));
     fs::create_dir_all(gone.join(DATA).join("deep")).unwrap();
-    assert_eq!(carry_out(node, &BTreeSet::new()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &BTreeSet::new()), None);
     assert!(!gone.exists());
 }
 
@@ -233,7 +237,7 @@ fn a_pod_that_is_to_go_lets_go_first() {
     };
     let directory = node.settings.monitor_dir("other");
     fs::create_dir_all(&directory).unwrap();
-    fs::write(directory.join(pod::SEEN), other.encode_to_vec()).unwrap();
+    fs::write(directory.join(SEEN), other.encode_to_vec()).unwrap();
     let commit = |pod: &Pod| {
         let change = Change {
             pods: vec![pod.clone()],
@@ -243,7 +247,7 @@ fn a_pod_that_is_to_go_lets_go_first() {
     };
     // Nobody wants it here: it runs since before a restart.
     assert!(matches!(publish(node, true), Err(VolumeError::Held { .. })));
-    assert_eq!(carry_out(node, &orders()), Some(AGAIN));
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), Some(AGAIN));
     assert!(data(node).exists());
     commit(&other);
     publish(node, true).unwrap();
@@ -253,7 +257,7 @@ fn a_pod_that_is_to_go_lets_go_first() {
     assert!(matches!(publish(node, true), Err(VolumeError::Held { .. })));
     fs::remove_dir_all(directory).unwrap();
     publish(node, true).unwrap();
-    assert_eq!(carry_out(node, &orders()), None);
+    assert_eq!(carry_out(&node.volumes, &node.ledger, &orders()), None);
 }
 
 #[test]

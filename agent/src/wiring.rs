@@ -4,16 +4,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use proto::v1::Pod;
 use rpc::v1::Peer as Told;
 use tokio::sync::watch;
 
-use crate::desired;
-use crate::ledger::{Ledger, LedgerError};
+use crate::cluster::ClusterFacts;
 use crate::network::encryption::Said;
-use crate::network::policy::{Identity, Tenant};
+use crate::network::policy::Tenant;
 use crate::network::{Network, NetworkConfig, NetworkError, Peer};
-use crate::node::ClusterFacts;
 use crate::objects::Services;
 use crate::pods::Pods;
 use crate::settings::Settings;
@@ -41,29 +38,6 @@ pub(crate) struct Guarding {
     /// This node's name.
     pub(crate) node: String,
     pub(crate) told: watch::Receiver<Arc<Services>>,
-}
-
-/// Returns the pods that have an address in the ledger, with their identities. The other pods have no interface yet.
-pub(crate) fn tenants<'a>(
-    ledger: &Ledger,
-    pods: impl Iterator<Item = &'a Pod>,
-) -> Result<Vec<(String, Tenant)>, LedgerError> {
-    let mut tenants = Vec::new();
-    for pod in pods {
-        let uid = desired::uid(pod);
-        let slot = match ledger.slot(uid) {
-            // The pod gets a new slot.
-            Err(LedgerError::Damaged { .. }) => None,
-            slot => slot?,
-        };
-        let Some(address) = slot.and_then(|slot| slot.address) else {
-            continue;
-        };
-        // Only the uid is known of a pod whose entry was damaged.
-        let identity = pod.spec.is_some().then(|| Identity::of(pod));
-        tenants.push((uid.to_owned(), Tenant { address, identity }));
-    }
-    Ok(tenants)
 }
 
 impl Wiring {

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::{Down, Stop, Up};
 use crate::image::{Image, ImportError, RootDefaults};
-use crate::node::Node;
+use crate::pod::NodeContext;
 
 /// Largest archive. The client gets an error beyond it.
 const ARCHIVE_BYTES_MAX: u64 = 64 << 30;
@@ -19,7 +19,7 @@ const WRITE_BYTES: usize = 1 << 20;
 
 /// Imports an archive into the store. An incomplete archive is discarded.
 pub(super) async fn import(
-    node: &Arc<Node>,
+    node: &Arc<NodeContext>,
     start: ImportStart,
     up: &Up,
     down: &mut Down,
@@ -60,7 +60,7 @@ fn import_failed(error: &ImportError) -> String {
     runtime::monitor::chain(error)
 }
 
-async fn receive(node: &Arc<Node>, up: &Up, down: &mut Down) -> Result<crate::image::Spool, Stop> {
+async fn receive(node: &Arc<NodeContext>, up: &Up, down: &mut Down) -> Result<crate::image::Spool, Stop> {
     let failed = |error: String| {
         Stop::Failed(Status::unavailable(format!(
             "failed to keep the archive: {error}"
@@ -112,7 +112,7 @@ async fn receive(node: &Arc<Node>, up: &Up, down: &mut Down) -> Result<crate::im
 }
 
 async fn progress(
-    node: &Node,
+    node: &NodeContext,
     up: &Up,
     state: &str,
     message: String,
@@ -128,7 +128,7 @@ async fn progress(
 }
 
 /// Sends the list of the node's images.
-pub(super) async fn list(node: &Arc<Node>, up: &Up) -> Result<(), Stop> {
+pub(super) async fn list(node: &Arc<NodeContext>, up: &Up) -> Result<(), Stop> {
     let store = node.images.clone();
     let listed = tokio::task::spawn_blocking(move || store.list()).await;
     let listed = listed.map_err(|error| Status::internal(format!("a task of the agent failed: {error}")))?;

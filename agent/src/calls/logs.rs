@@ -15,9 +15,9 @@ use tokio::net::unix::pipe;
 use tonic::Status;
 
 use self::files::Files;
-use super::cri::{Position, Selection};
 use super::exec::no_container;
 use super::{Stop, Up};
+use crate::cri::{Position, Selection};
 use crate::pod::Handle;
 
 /// Bytes after which a frame is sent.

@@ -3,7 +3,6 @@
 //! The controller requests a call with `Open`. The agent opens a `Carry` stream and sends the call's id first. Frames flow both ways
 //! over bounded channels. A failure is sent as a final `CallError` frame. When the client disconnects, the call stops silently.
 
-pub(crate) mod cri;
 mod exec;
 mod images;
 mod logs;
@@ -24,8 +23,7 @@ use tonic::{Status, Streaming};
 
 use crate::health::Health;
 use crate::link::Link;
-use crate::node::Node;
-use crate::pod::Handle;
+use crate::pod::{Handle, NodeContext};
 use crate::pods::Pods;
 
 /// Concurrent calls; further calls are refused. Followed logs and interactive shells last long.
@@ -42,7 +40,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(60);
 /// Executes calls. Clones share the limits.
 #[derive(Clone)]
 pub(crate) struct Calls {
-    node: Arc<Node>,
+    node: Arc<NodeContext>,
     pods: Arc<Pods>,
     health: Arc<Health>,
     places: Arc<Semaphore>,
@@ -120,7 +118,7 @@ impl Down {
 
 impl Calls {
     /// Calls run on the current Tokio runtime.
-    pub(crate) fn new(node: Arc<Node>, pods: Arc<Pods>, health: Arc<Health>) -> Self {
+    pub(crate) fn new(node: Arc<NodeContext>, pods: Arc<Pods>, health: Arc<Health>) -> Self {
         Self {
             node,
             pods,

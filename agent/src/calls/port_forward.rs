@@ -10,13 +10,19 @@ use tonic::Status;
 
 use super::{Down, Stop, Up};
 use crate::network::{NetworkError, connect_here};
-use crate::node::Node;
+use crate::pod::NodeContext;
 
 /// Most bytes from the pod per frame.
 const OUTPUT_BYTES: usize = 32 << 10;
 
 /// Connects and copies bytes until both directions are closed or the client disconnects.
-pub(super) async fn run(node: &Node, pod: &Pod, port: u32, up: &Up, down: &mut Down) -> Result<(), Stop> {
+pub(super) async fn run(
+    node: &NodeContext,
+    pod: &Pod,
+    port: u32,
+    up: &Up,
+    down: &mut Down,
+) -> Result<(), Stop> {
     let port = u16::try_from(port).ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| Status::invalid_argument("a port is a number from 1 to 65535"))?;
     let mut stream = connect(node, pod, port).await?;
@@ -30,7 +36,7 @@ pub(super) async fn run(node: &Node, pod: &Pod, port: u32, up: &Up, down: &mut D
     }
 }
 
-async fn connect(node: &Node, pod: &Pod, port: u16) -> Result<TcpStream, Status> {
+async fn connect(node: &NodeContext, pod: &Pod, port: u16) -> Result<TcpStream, Status> {
     let refused = |error: NetworkError| Status::unavailable(runtime::monitor::chain(&error));
     if pod.spec.as_ref().is_some_and(|spec| spec.host_network) {
         return connect_here(node.address(), port).await.map_err(refused);

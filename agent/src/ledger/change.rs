@@ -3,16 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::Message;
-use proto::v1::{ConfigMap, Pod, Secret};
+use proto::v1::{ConfigMap, ObjectMeta, Pod, Secret};
 use redb::Durability;
-use rpc::v1::{Desired, Peer};
+use rpc::v1::{Desired, Item, Peer};
 
 use super::{
     CONFIG_MAPS, ITEMS, ITEMS_REVISION, Ledger, LedgerError, PEERS, PODS, RECORDS, REVISION, StoredRevision,
     put_value, to_json,
 };
-use crate::configs::key_of;
-use crate::objects;
 
 /// A change of the desired state, which is committed atomically.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -40,7 +38,7 @@ pub struct Change {
     /// For terminating pods that back a Service: the revision from which no node routes to the pod.
     pub leaving: BTreeMap<String, u64>,
     /// Changes of cluster-wide items, such as Services.
-    pub objects: objects::Change,
+    pub objects: ItemChanges,
 }
 
 impl Change {
@@ -110,4 +108,28 @@ impl Ledger {
         }
         Ok(transaction.commit()?)
     }
+}
+
+/// The changes of cluster-wide items in one message.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ItemChanges {
+    /// The revision that this change completes. `None` if more parts follow, or if the message has no items.
+    pub revision: Option<u64>,
+    /// New or changed items.
+    pub items: Vec<Item>,
+    /// Keys of the removed items.
+    pub removed: Vec<String>,
+}
+
+impl ItemChanges {
+    /// Whether the message changes neither items nor their revision.
+    pub fn is_empty(&self) -> bool {
+        self.revision.is_none() && self.items.is_empty() && self.removed.is_empty()
+    }
+}
+
+/// Returns the key of a ConfigMap or Secret: NAMESPACE/NAME.
+pub(crate) fn key_of(meta: Option<&ObjectMeta>) -> String {
+    meta.map(|meta| format!("{}/{}", meta.namespace, meta.name))
+        .unwrap_or_default()
 }

@@ -15,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Desired;
 use super::backoff::Backoff;
+use super::context::NodeContext;
 use super::enter::Enter;
 use super::fence::Keeper;
 use super::files::Paths;
@@ -34,7 +35,6 @@ use super::{account, evict, resize};
 use crate::configs::Configs;
 use crate::image::Image;
 use crate::ledger::Slot;
-use crate::node::Node;
 
 /// The longest wait before the wall clock is read again, because the clock may have been changed.
 pub(super) const WAIT_MS_MAX: i64 = 60_000;
@@ -113,7 +113,7 @@ const ARRIVALS_MAX: usize = 64;
 /// The state of one pod's task.
 #[derive(Debug)]
 pub(super) struct Actor {
-    pub(super) node: Arc<Node>,
+    pub(super) node: Arc<NodeContext>,
     pub(super) uid: String,
     pub(super) desired: watch::Receiver<Desired>,
     pub(super) report: watch::Sender<PodReport>,
@@ -166,7 +166,7 @@ pub(super) fn now() -> i64 {
 
 impl Actor {
     pub(super) fn new(
-        node: Arc<Node>,
+        node: Arc<NodeContext>,
         uid: String,
         desired: watch::Receiver<Desired>,
         report: watch::Sender<PodReport>,

@@ -222,7 +222,7 @@ impl Actor {
                     .max(0)
                     .unsigned_abs();
                 let watch = probe::Watch {
-                    node: Arc::clone(&self.node),
+                    events: self.node.events.clone(),
                     pod: Arc::clone(pod),
                     container: container.clone(),
                     target: probe::Target {

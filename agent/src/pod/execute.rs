@@ -14,6 +14,7 @@ use runtime::cgroup::Cgroup;
 use runtime::monitor::SPEC;
 
 use super::actor::{Actor, Monitor, Trouble};
+use super::context::NodeContext;
 use super::files;
 use super::monitor::{self, Client, MonitorError};
 use super::names::{self, PodName};
@@ -23,7 +24,6 @@ use super::{container, resources, scratch, selinux, spec};
 use crate::ledger::{Ledger, LedgerError};
 use crate::network::PodNet;
 use crate::network::policy::Identity;
-use crate::node::Node;
 use crate::{share, volumes};
 
 /// Kubernetes' event reasons.
@@ -56,7 +56,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// Sets the cgroup v2 memory protection to the pod's requests, or removes its share if `pod` is `None`. A failure is logged and only
 /// loses the protection.
-pub(super) async fn protect(node: Arc<Node>, uid: String, pod: Option<Arc<Pod>>) {
+pub(super) async fn protect(node: Arc<NodeContext>, uid: String, pod: Option<Arc<Pod>>) {
     if !node.layout.is_v2() {
         return;
     }

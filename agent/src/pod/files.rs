@@ -3,20 +3,19 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, umount2};
 use proto::v1::Pod;
 use runtime::moment;
-use rustix::fs::{Mode, OFlags, XattrFlags};
+use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::names::{self, ClusterNames, PodName};
-use crate::image::remove_entry;
-use crate::settings::Settings;
+pub(super) use crate::fs_util::{FileError, failed, is_mounted, remove_tree};
+use crate::settings::{SEEN, Settings};
 
 /// The extended attribute that SELinux reads.
 const SELINUX: &str = "security.selinux";
@@ -25,23 +24,6 @@ const SELINUX: &str = "security.selinux";
 const SMALL_BYTES: u64 = 4 << 20;
 /// The maximum size of a node's file that is copied into a pod.
 const NODE_FILE_BYTES_MAX: u64 = 64 << 10;
-
-/// The file in the monitor's directory that holds the last known pod.
-pub(crate) const SEEN: &str = "pod.pb";
-
-/// A failure to create or remove a pod's file.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to {action} {}", .path.display())]
-pub(crate) struct FileError {
-    action: &'static str,
-    path: PathBuf,
-    source: io::Error,
-}
-
-pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
-    let path = path.to_owned();
-    move |source| FileError { action, path, source }
-}
 
 /// The locations of a pod's files.
 #[derive(Clone, Debug)]
@@ -323,12 +305,6 @@ pub(super) fn read_some(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Whether something is mounted on a directory.
-pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
-    let above = path.parent().unwrap_or(path);
-    Ok(path.exists() && fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
-}
-
 /// Creates a directory and mounts a tmpfs or a hugetlbfs on it. An existing mount is kept, because containers may be using it.
 pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner) -> Result<(), FileError> {
     if is_mounted(path).map_err(failed("look at", path))? {
@@ -356,30 +332,6 @@ pub(super) fn unmount_below(directory: &Path) -> Result<(), FileError> {
         umount2(&point, MntFlags::MNT_DETACH).map_err(|error| failed("unmount", &point)(error.into()))?;
     }
     Ok(())
-}
-
-/// Removes a tree. A missing tree is not an error.
-pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
-    let name = path.file_name().unwrap_or_default();
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let parent = rustix::fs::open(path.parent().unwrap_or(path), flags, Mode::empty());
-    match parent.and_then(|parent| remove_entry(parent.as_fd(), name, 0)) {
-        Ok(()) => return Ok(()),
-        Err(Errno::NOENT) if !path.exists() => return Ok(()),
-        Err(_) => {}
-    }
-    // Containers can nest directories deeper than the agent's stack and descriptors allow. rm(1) needs few of either.
-    let status = Command::new("rm")
-        .args(["-rf", "--one-file-system", "--"])
-        .arg(path)
-        .status()
-        .map_err(failed("remove", path))?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(failed("remove", path)(io::Error::other(format!(
-            "rm ended with {status}"
-        )))),
-    }
 }
 
 /// Removes a file. A missing file is not an error.

@@ -11,13 +11,13 @@ use rpc::v1::PodReport;
 use tokio::sync::watch;
 
 use super::actor::{Actor, now};
+use super::context::NodeContext;
 use super::files::Paths;
 use super::history::{has_terminal_phase, is_terminal};
 use super::plan::{self, Observed, Sandbox, Wanted};
 use super::record::Record;
 use super::view::{ContainerHandle, View};
 use super::{Desired, Handle};
-use crate::node::Node;
 
 /// A finished pod without an actor.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl Finished {
     }
 
     /// Loads a pod from the ledger without starting its actor. Returns `None` unless the pod has finished.
-    pub(crate) fn load(node: &Arc<Node>, uid: &str, pod: &Arc<Pod>) -> Option<Self> {
+    pub(crate) fn load(node: &Arc<NodeContext>, uid: &str, pod: &Arc<Pod>) -> Option<Self> {
         if Paths::new(&node.settings, uid).exist() {
             return None;
         }
@@ -106,7 +106,7 @@ impl Finished {
     }
 
     /// Builds a handle that serves the pod's logs and termination details.
-    pub(crate) fn handle(&self, node: &Arc<Node>, uid: &str) -> Handle {
+    pub(crate) fn handle(&self, node: &Arc<NodeContext>, uid: &str) -> Handle {
         let record = node.ledger.record(uid).unwrap_or_else(|error| {
             tracing::warn!(uid, %error, "failed to read the record of a finished pod");
             None

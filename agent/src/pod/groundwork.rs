@@ -11,7 +11,7 @@ use proto::v1::Pod;
 use super::actor::Actor;
 use super::files::{self, FileError};
 use super::names::ClusterNames;
-use crate::node::ClusterFacts;
+use crate::cluster::ClusterFacts;
 
 /// The inputs from which the files were created.
 #[derive(Debug, PartialEq)]

@@ -8,8 +8,8 @@ use runtime::monitor::chain;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::backoff::Backoff;
+use super::context::NodeContext;
 use crate::image::{Credentials, Image, normalize};
-use crate::node::Node;
 
 /// Why there is no image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(super) enum Look {
 }
 
 /// Looks for an image on the node, as its pull policy wants it.
-pub(super) fn look(node: &Node, pod: &Pod, reference: &str, policy: &str) -> Look {
+pub(super) fn look(node: &NodeContext, pod: &Pod, reference: &str, policy: &str) -> Look {
     if let Err(reason) = normalize(reference) {
         return Look::Failed(ImageFailure {
             reason: "InvalidImageName",
@@ -71,7 +71,7 @@ pub(super) fn look(node: &Node, pod: &Pod, reference: &str, policy: &str) -> Loo
 
 /// Pulls an image.
 pub(super) async fn pull(
-    node: &Node,
+    node: &NodeContext,
     pod: &Pod,
     reference: &str,
     credentials: &Credentials,

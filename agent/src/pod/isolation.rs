@@ -8,10 +8,10 @@ use runtime::cgroup::Cgroup;
 use runtime::inspect::{self, InspectError, Row};
 
 use super::actor::{Actor, WAIT_MS_MAX};
+use super::context::NodeContext;
 use super::rlimits;
 use super::view::{Limited, RunningContainer, Verdict, View};
 use crate::network::{Bandwidth, NetworkError};
-use crate::node::Node;
 
 /// The interval between two checks.
 const INSPECT_EVERY_MS: i64 = 60_000;
@@ -62,7 +62,7 @@ impl Actor {
 }
 
 /// Reads the isolation of every running container. The verdict becomes part of the pod's status.
-pub(super) async fn inspect(node: &Node, view: &Arc<View>) -> Result<InspectResponse, IsolationError> {
+pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<InspectResponse, IsolationError> {
     let (layout, sandbox, running, limited) = {
         let seen = view.lock();
         (
@@ -157,7 +157,10 @@ fn now() -> Timestamp {
 }
 
 /// One row for each bandwidth limit of the pod.
-async fn network_rows(node: &Node, limited: Option<Limited>) -> Result<Vec<IsolationRow>, IsolationError> {
+async fn network_rows(
+    node: &NodeContext,
+    limited: Option<Limited>,
+) -> Result<Vec<IsolationRow>, IsolationError> {
     let Some(Limited { uid, bandwidth }) =
         limited.filter(|limited| limited.bandwidth != Bandwidth::default())
     else {

@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use super::files;
-use crate::calls::cri;
+use crate::cri;
 
 /// How much of a termination message is taken; Kubernetes' own limit.
 const MESSAGE_BYTES_MAX: u64 = 4_096;

@@ -14,6 +14,7 @@ mod actor;
 mod adopt;
 mod backoff;
 mod container;
+mod context;
 mod credentials;
 mod downward;
 mod enter;
@@ -88,16 +89,14 @@ use rpc::v1::{ContainerEnd, InspectResponse, PodReport};
 use tokio::sync::watch;
 
 use crate::configs::Configs;
-use crate::node::Node;
 
-pub(crate) use files::{SEEN, is_mounted, remove_tree};
+pub use context::NodeContext;
 pub(crate) use finished::Finished;
 pub(crate) use history::has_terminal_phase;
 pub use isolation::IsolationError;
 pub(crate) use leave::Leaving;
 pub(crate) use size::{Allotments, requested};
 pub use view::ContainerHandle;
-pub(crate) use volume::usage::{Taken, bytes_in, taken_by};
 
 /// The mounts of a container other than its volumes: the default mounts, devices, one per cgroup controller, and the pod's files.
 const OWN_MOUNTS_MAX: usize = 64;
@@ -127,7 +126,7 @@ pub struct Desired {
 /// A handle to a pod on this node. Clones refer to the same pod.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    node: Arc<Node>,
+    node: Arc<NodeContext>,
     report: watch::Receiver<PodReport>,
     view: Arc<view::View>,
     ended: watch::Receiver<bool>,
@@ -135,7 +134,7 @@ pub struct Handle {
 
 /// Starts the actor of a pod, which adopts an existing monitor or cleans up after a crash. The actor exits when the pod is removed or
 /// has stopped for a machine shutdown. It also exits, without touching the pod, when the sender of `desired` is dropped.
-pub fn spawn(node: Arc<Node>, uid: String, desired: watch::Receiver<Desired>) -> Handle {
+pub fn spawn(node: Arc<NodeContext>, uid: String, desired: watch::Receiver<Desired>) -> Handle {
     let (report_sender, report) = watch::channel(PodReport {
         uid: uid.clone(),
         status: None,

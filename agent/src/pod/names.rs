@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use proto::v1::{Pod, PodSpec};
 
+use crate::cluster::ClusterFacts;
 use crate::network::gateway;
-use crate::node::ClusterFacts;
 use crate::resolv_conf::ResolvConf;
 
 /// Longest label that a host name is cut to (RFC 1123, section 2.1).

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use ask::Answer;
 pub(super) use ask::{Target, call};
 
-use crate::node::Node;
+use crate::events::Events;
 
 /// The first retry delay of a probe that fails right after the start, because a program opens its port a few milliseconds late. The
 /// delay doubles up to the probe's period. These failures are not counted (Kubernetes, "Configure Liveness, Readiness and Startup
@@ -94,7 +94,7 @@ fn is_early(again: Duration, since_first: Duration, period: Duration) -> bool {
 
 /// Executes the probes of one run until it is dropped.
 pub(super) struct Watch {
-    pub(super) node: Arc<Node>,
+    pub(super) events: Events,
     pub(super) pod: Arc<Pod>,
     pub(super) container: Container,
     pub(super) target: Target,
@@ -143,7 +143,7 @@ impl Watch {
             Answer::Failed(message) => ("Unhealthy", format!("{kind} probe failed: {message}")),
             Answer::Unasked(message) => ("Unhealthy", format!("{kind} probe errored: {message}")),
         };
-        self.node.events.record(&self.pod, "Warning", reason, message);
+        self.events.record(&self.pod, "Warning", reason, message);
     }
 
     /// Executes one probe periodically. Returns when a startup probe has a verdict or the container must be stopped.

@@ -17,15 +17,16 @@ use runtime::monitor::frame::Stream;
 use runtime::monitor::protocol::Request;
 use tokio::sync::watch;
 
+use super::context::NodeContext;
 use super::monitor::Client;
 use super::{Desired, Handle, image_test, spawn};
 use crate::account::Accounts;
+use crate::cluster::ClusterFacts;
 use crate::configs::Configs;
 use crate::identity::Identity;
 use crate::image::{Registries, Store};
 use crate::ledger::Ledger;
 use crate::network::{Backend, Network, NetworkConfig};
-use crate::node::{ClusterFacts, Node};
 use crate::settings::Settings;
 
 /// How long a condition may take to come true on a busy machine.
@@ -46,7 +47,7 @@ fn program() -> Option<PathBuf> {
 
 /// A node with an image and a network, in directories of its own.
 pub(super) struct Ground {
-    pub(super) node: Arc<Node>,
+    pub(super) node: Arc<NodeContext>,
     top: PathBuf,
     temp: tempfile::TempDir,
     _cluster: watch::Sender<Option<ClusterFacts>>,
@@ -107,25 +108,22 @@ impl Ground {
         let (cluster_sender, cluster) = watch::channel(Some(facts));
         let (network_sender, network) = watch::channel(Some(network));
         let (lease_sender, lease) = watch::channel(0);
-        let node = Node {
+        let node = NodeContext {
             name: "n1".into(),
             layout: runtime::cgroup::Layout::detect().unwrap(),
             idmapped_mounts: true,
-            volumes: crate::volumes::Volumes::new(&settings),
+            volumes: Arc::new(crate::volumes::Volumes::new(&settings)),
             images: Arc::new(store),
             registries: Registries {
                 dir: settings.registries_dir(),
             },
-            ledger,
+            ledger: Arc::new(ledger),
             events: crate::events::Events::new("n1"),
             cluster,
             lease,
             settled: watch::channel(0).1,
             told: watch::channel(Arc::default()).1,
             accounts: Accounts::new(watch::channel(Identity::default()).1).0,
-            entrance: watch::Sender::new(None),
-            travel: watch::Sender::default(),
-            pressure: watch::Sender::default(),
             allotments: Default::default(),
             spares: Default::default(),
             disk: Default::default(),

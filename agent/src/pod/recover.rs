@@ -28,12 +28,12 @@ use tokio::sync::watch;
 use super::actor::{Actor, Monitor};
 use super::files::Paths;
 use super::record::Record;
+use crate::cluster::ClusterFacts;
 use crate::events::Events;
 use crate::ledger::{Ledger, LedgerError, Slot, VolumeNote};
-use crate::node::ClusterFacts;
 use crate::objects::Services;
 use crate::settings::Settings;
-use crate::{network, pods};
+use crate::{fs_util, network};
 
 /// The file in a monitor's directory that holds a [`Checkpoint`].
 const CHECKPOINT: &str = "checkpoint.json";
@@ -89,13 +89,13 @@ pub(crate) fn rebuild_ledger(ledger: &Ledger, settings: &Settings) -> Result<usi
     let addresses = read(Path::new(NEIGHBOURS)).map(|table| pod_addresses(&String::from_utf8_lossy(&table)));
     let addresses = addresses.unwrap_or_default();
     let mut recovered = 0;
-    for uid in pods::names(&settings.monitors_dir()) {
+    for uid in fs_util::names(&settings.monitors_dir()) {
         let address = addresses.get(&network::pod_interface(&uid)).copied();
         recovered += usize::from(rebuild_pod(ledger, &uid, &Paths::new(settings, &uid), address)?);
     }
     if ledger.damage().is_some() || recovered > 0 {
         // The volumes belong to this cluster. Without a note they would be offered for reattachment.
-        for uid in pods::names(&settings.volumes_dir())
+        for uid in fs_util::names(&settings.volumes_dir())
             .iter()
             .filter(|name| !name.starts_with('.'))
         {

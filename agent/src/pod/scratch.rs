@@ -15,7 +15,7 @@ use proto::v1::{Container, EmptyDirVolumeSource, PodSpec, Quantity};
 
 use super::files::{self, FileError, Paths};
 use super::spec;
-use super::volume::usage::{self, Usage};
+use crate::disk_usage::{self, Usage};
 use crate::volumes::quota::{self, Disk};
 
 /// A quota is a tenth above its limit, so that a pod can exceed the limit and is evicted, as in Kubernetes. This is the minimum
@@ -63,11 +63,11 @@ impl Limit {
             }
         }
         let found = match self.bytes.checked_sub(counted) {
-            Some(left) => usage::measure(&others, left)?,
+            Some(left) => disk_usage::measure(&others, left)?,
             None => Usage::Above,
         };
         match found {
-            Usage::Above if self.shares && counted > 0 => usage::measure(&self.paths, self.bytes),
+            Usage::Above if self.shares && counted > 0 => disk_usage::measure(&self.paths, self.bytes),
             found => Ok(found),
         }
     }

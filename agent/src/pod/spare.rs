@@ -7,17 +7,17 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use runtime::cgroup::Cgroup;
+use runtime::cgroup::{Cgroup, Layout};
 use runtime::monitor::spare::{NAME_BYTES_MAX, VERB};
 use runtime::spec::{IdRange, SandboxSpec, WarmSpec};
 use tokio::process::Child;
 use tokio::sync::Notify;
 
 use super::{files, monitor, spec};
-use crate::node::Node;
+use crate::ledger::Ledger;
 use crate::settings::Settings;
 
 /// The delay from the last sandbox start until a spare is created. That pod is running by then.
@@ -101,29 +101,31 @@ fn file(path: &Path) -> io::Result<(u64, u64)> {
 
 /// Ensures that a spare with free ids and its cgroups exist. After a failure, pods start without a spare, and the next start triggers
 /// a retry.
-pub(super) fn renew(node: &Node) -> Result<(), Box<dyn std::error::Error>> {
-    let had = node.spares.ids();
-    let ids = node.ledger.next_ids(had)?;
+pub(super) fn renew(
+    spares: &Spares,
+    ledger: &Ledger,
+    settings: &Settings,
+    layout: &Layout,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let had = spares.ids();
+    let ids = ledger.next_ids(had)?;
     if had != Some(ids) {
-        files::make_dir(&files::seccomp_cache(&node.settings), 0o700)?;
-        *node.spares.kept() = Some(Spare::start(&node.settings, spec::warm(ids))?);
+        files::make_dir(&files::seccomp_cache(settings), 0o700)?;
+        *spares.kept() = Some(Spare::start(settings, spec::warm(ids))?);
     }
-    Ok(Cgroup::open(&node.layout, &node.settings.cgroup_parent)?.make_ahead()?)
+    Ok(Cgroup::open(layout, &settings.cgroup_parent)?.make_ahead()?)
 }
 
 /// Maintains a spare. Never returns.
-pub(crate) async fn keep(node: Arc<Node>) {
+pub(crate) async fn keep(spares: &Spares, ledger: &Ledger, settings: &Settings, layout: &Layout) {
     loop {
-        while tokio::time::timeout(QUIET, node.spares.asked.notified())
-            .await
-            .is_ok()
-        {}
-        if let Err(error) = renew(&node) {
+        while tokio::time::timeout(QUIET, spares.asked.notified()).await.is_ok() {}
+        if let Err(error) = renew(spares, ledger, settings, layout) {
             tracing::warn!(
                 cause = runtime::monitor::chain(&*error),
                 "no sandbox is kept warm"
             );
         }
-        node.spares.asked.notified().await;
+        spares.asked.notified().await;
     }
 }

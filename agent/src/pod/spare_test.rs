@@ -21,7 +21,8 @@ fn sleeper() -> Pod {
 }
 
 fn new_spare(ground: &Ground) -> i32 {
-    spare::renew(&ground.node).unwrap();
+    let node = &ground.node;
+    spare::renew(&node.spares, &node.ledger, &node.settings, &node.layout).unwrap();
     ground.node.spares.pid().unwrap()
 }
 

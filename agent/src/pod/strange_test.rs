@@ -11,8 +11,8 @@ use proto::v1::{
 use runtime::monitor::CONTAINERS_MAX;
 use tokio::sync::watch;
 
+use super::context::NodeContext;
 use super::{Desired, spawn};
-use crate::node::Node;
 use crate::node_test::Light;
 
 /// Between two turns of somebody else on a busy machine; a heartbeat has longer.
@@ -121,7 +121,7 @@ fn live(pods: Vec<Pod>, turns: mpsc::Sender<()>) -> std::thread::JoinHandle<()> 
     })
 }
 
-async fn life(node: Arc<Node>, uid: String, mut pod: Pod) {
+async fn life(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
     pod.metadata.as_mut().unwrap().uid.clone_from(&uid);
     let spec = pod.spec.clone().unwrap_or_default();
     let (sender, desired) = watch::channel(Desired {

@@ -1,14 +1,13 @@
 //! The pods that the agent finds in the ledger and on the machine when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::Path;
 
 use proto::v1::Pod;
 use runtime::cgroup::Layout;
 
 use crate::desired;
+use crate::fs_util::names;
 use crate::ledger::{Ledger, LedgerError};
 use crate::settings::Settings;
 
@@ -102,27 +101,10 @@ fn leftovers(settings: &Settings, layout: &Layout) -> BTreeSet<String> {
     uids
 }
 
-/// Names of the directories in a directory that may be absent.
-pub(crate) fn names(directory: &Path) -> BTreeSet<String> {
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) => {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, "failed to list {}", directory.display());
-            }
-            return BTreeSet::new();
-        }
-    };
-    let directories = entries
-        .flatten()
-        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    directories
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

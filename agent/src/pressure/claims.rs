@@ -9,10 +9,10 @@ use std::sync::Arc;
 use proto::v1::volume::Source;
 use proto::v1::{Pod, PodSpec};
 
-use super::thresholds::Signal;
 use super::victim::Overuse;
+use crate::thresholds::Signal;
 use crate::volumes::{self, Request, Volumes, quota};
-use crate::{desired, pod};
+use crate::{desired, disk_usage};
 
 /// Measures the volumes on the file system of `data_dir`. `requests` accumulates the requests of pods' volumes, because a volume
 /// without a stored request still fills the disk after its pod was evicted.
@@ -35,7 +35,7 @@ pub(super) fn overuse(
     let disk = device(data_dir);
     requests.retain(|_, request| disk.is_some() && device(&request.data) == disk);
     let oversized = requests.iter().filter_map(|(uid, request)| {
-        let taken = pod::taken_by(&[&request.data]);
+        let taken = disk_usage::taken_by(&[&request.data]);
         let taken = taken.inspect_err(|error| tracing::warn!(uid, %error, "failed to measure a volume"));
         let taken = taken.ok()?;
         volumes.record_size(uid, taken.bytes);

@@ -12,10 +12,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{SessionError, facts};
+use crate::cluster::ClusterFacts;
 use crate::health::STILL_MAX;
-use crate::ledger::Change;
+use crate::ledger::{Change, Ledger};
 use crate::link::Link;
-use crate::node::{ClusterFacts, Node};
 use crate::objects::Objects;
 use crate::pods::Pods;
 
@@ -49,7 +49,7 @@ impl Deed {
 
 /// Where deeds go.
 pub(crate) struct Reach {
-    pub(crate) node: Arc<Node>,
+    pub(crate) ledger: Arc<Ledger>,
     pub(crate) pods: Arc<Pods>,
     pub(crate) link: Arc<Link>,
     pub(crate) facts: watch::Sender<Option<ClusterFacts>>,
@@ -156,10 +156,10 @@ impl Reach {
     async fn welcome(&self, welcome: Welcome) -> Result<(), SessionError> {
         let facts = facts(&welcome).map_err(SessionError::Facts)?;
         if self.facts.borrow().as_ref() != Some(&facts) {
-            let node = self.node.clone();
+            let ledger = self.ledger.clone();
             let kept = facts.clone();
             // In the ledger first: addresses are handed out from there.
-            tokio::task::spawn_blocking(move || node.ledger.put_facts(&kept)).await??;
+            tokio::task::spawn_blocking(move || ledger.put_facts(&kept)).await??;
             self.facts.send_replace(Some(facts));
         }
         if !welcome.endpoints.is_empty() {
@@ -192,9 +192,9 @@ impl Reach {
             items = change.objects.items.len(),
             "a change of what is desired"
         );
-        let node = self.node.clone();
+        let ledger = self.ledger.clone();
         let mut change =
-            tokio::task::spawn_blocking(move || node.ledger.commit(&change).map(|()| change)).await??;
+            tokio::task::spawn_blocking(move || ledger.commit(&change).map(|()| change)).await??;
         self.objects.certify(&change.secrets, &change.removed_secrets);
         self.objects.apply(std::mem::take(&mut change.objects));
         if let Some(peers) = &change.peers {

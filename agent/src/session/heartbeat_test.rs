@@ -183,7 +183,7 @@ impl Ground {
         let found = Inventory::take(&node.ledger, &node.settings, &node.layout).unwrap();
         let pods = Pods::adopt(node.clone(), found).unwrap();
         let reach = Reach {
-            node: node.clone(),
+            ledger: node.ledger.clone(),
             pods: pods.clone(),
             link: Arc::new(Link::load(node.settings.config_dir.clone()).unwrap()),
             facts: light.facts.clone(),
@@ -195,6 +195,7 @@ impl Ground {
         let statuses = NodeStatuses::new("n1", node.settings.clone(), NodeSystemInfo::default());
         Self {
             session: Session::new(
+                light.full_node(),
                 reach,
                 calls,
                 statuses,

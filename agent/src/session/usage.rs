@@ -9,9 +9,9 @@ use runtime::cgroup::Cgroup;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::node::Node;
+use crate::fs_util::names;
 use crate::node_status;
-use crate::pods::names;
+use crate::pod::NodeContext;
 use crate::settings::Settings;
 
 /// Time between two samples, as in the kubelet.
@@ -21,7 +21,7 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Takes samples only while `next` is being awaited.
 pub(super) struct Meter {
-    node: Arc<Node>,
+    node: Arc<NodeContext>,
     /// The time of the next sample.
     due: Instant,
     looking: Option<JoinHandle<Look>>,
@@ -31,7 +31,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn new(node: Arc<Node>) -> Self {
+    pub(super) fn new(node: Arc<NodeContext>) -> Self {
         Self {
             node,
             due: Instant::now(),
@@ -91,7 +91,7 @@ struct Look {
 }
 
 impl Look {
-    fn now(node: &Node) -> Look {
+    fn now(node: &NodeContext) -> Look {
         let group = Cgroup::open(&node.layout, &node.settings.cgroup_parent).ok();
         let below = group.and_then(|group| group.controller("memory"));
         let groups = below.as_deref().map(names).unwrap_or_default();

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use super::*;
 use crate::node_test::Light;
+use crate::pod::NodeContext;
 use crate::skip::skip;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
@@ -25,7 +26,7 @@ fn has_own_mounts() -> bool {
         && sh("mount --make-rprivate /; test -e /dev/loop-control").is_some()
 }
 
-fn publish(node: &Node, size: i64, image: bool) -> Result<PathBuf, VolumeError> {
+fn publish(node: &NodeContext, size: i64, image: bool) -> Result<PathBuf, VolumeError> {
     let volume = BoundVolume {
         uid: UID.to_owned(),
         size,
@@ -43,8 +44,11 @@ fn write(file: &Path, mib: usize) -> io::Result<()> {
     file.sync_all()
 }
 
-fn remove(node: &Node) {
-    assert_eq!(carry_out(node, &[UID.to_owned()].into()), None);
+fn remove(node: &NodeContext) {
+    assert_eq!(
+        carry_out(&node.volumes, &node.ledger, &[UID.to_owned()].into()),
+        None
+    );
     assert_eq!(names(&node.settings.volumes_dir()).unwrap(), [DISK]);
 }
 

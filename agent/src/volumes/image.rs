@@ -21,7 +21,7 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 use sys::image::{self, BLOCK_BYTES};
 
 use super::{DATA, VolumeError, failed, make_directory, names};
-use crate::pod::is_mounted;
+use crate::fs_util::is_mounted;
 
 const IMAGE: &str = "image";
 const MOUNT: &str = "mount";

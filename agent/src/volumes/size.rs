@@ -10,8 +10,8 @@ use proto::v1::BoundVolume;
 
 use super::label::Label;
 use super::{DATA, VolumeError, Volumes, failed, image, is_uid, locked, names, quota, request, subvolume};
-use crate::node::Node;
-use crate::pod::bytes_in;
+use crate::disk_usage::bytes_in;
+use crate::ledger::Ledger;
 
 /// The interval between two measurements.
 const MEASURE: Duration = Duration::from_secs(60);
@@ -30,13 +30,13 @@ pub(super) struct Size {
 }
 
 /// Measures the volumes periodically until the task is dropped.
-pub(super) async fn measure(node: Arc<Node>) {
+pub(super) async fn measure(volumes: &Arc<Volumes>, ledger: &Arc<Ledger>) {
     loop {
         let began = Instant::now();
-        let looked = node.clone();
+        let (volumes, ledger) = (volumes.clone(), ledger.clone());
         let work = tokio::task::spawn_blocking(move || {
-            looked.volumes.find_inherited(&looked.ledger); // the volumes' disk may have been mounted since
-            looked.volumes.measure();
+            volumes.find_inherited(&ledger); // the volumes' disk may have been mounted since
+            volumes.measure();
         });
         if let Err(error) = work.await {
             tracing::error!(%error, "measuring volumes failed");

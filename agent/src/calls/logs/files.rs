@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use runtime::monitor::log::rotated;
 
-use crate::calls::cri::{LINE_BYTES_MAX, Place};
+use crate::cri::{LINE_BYTES_MAX, Place};
 
 /// Bytes of a file read at once.
 const READ_BYTES: usize = 64 << 10;

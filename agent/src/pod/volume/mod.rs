@@ -6,7 +6,6 @@ mod host_path;
 pub(super) mod projected;
 mod propagation;
 mod sub_path;
-pub(super) mod usage;
 
 use std::fs;
 use std::os::fd::OwnedFd;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Longest line of the file that is parsed: a piece of 16 KiB and its prefix, with a margin for other writers.
-pub(super) const LINE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 /// Most buffered bytes of an unfinished line, per stream and call. Ordinary lines are far shorter.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
@@ -16,9 +16,9 @@ const HELD_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Line<'a> {
     /// As written in the file.
-    pub(super) time: &'a str,
+    pub(crate) time: &'a str,
     /// 0 for stdout, 1 for stderr.
-    pub(super) stream: usize,
+    pub(crate) stream: usize,
     /// The last piece: the container's line ends here.
     pub(crate) whole: bool,
     pub(crate) text: &'a [u8],
@@ -53,15 +53,15 @@ pub(crate) fn parse(line: &[u8]) -> Option<Line<'_>> {
 
 /// A position between two lines of a log's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(crate) struct Place {
     /// The time of the file's first line. It identifies the file, because rotation changes names and inodes are reused.
-    pub(super) file: String,
-    pub(super) offset: u64,
+    pub(crate) file: String,
+    pub(crate) offset: u64,
 }
 
 /// Filters and formats lines, and tracks the progress.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     since: Option<Timestamp>,
     /// Lines to skip before the first line of output.
     skip: u64,
@@ -71,7 +71,7 @@ pub(super) struct Selection {
     /// The stream whose line is partly output, and whether that line is being skipped.
     begun: Option<(usize, bool)>,
     /// Lines that were output or skipped.
-    pub(super) lines: u64,
+    pub(crate) lines: u64,
 }
 
 /// One of the container's streams.
@@ -113,16 +113,16 @@ enum Mark {
 
 /// The position at which a client resumes after the output so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Position {
+pub(crate) struct Position {
     /// Reading restarts here.
-    pub(super) place: Place,
+    pub(crate) place: Place,
     /// For each stream, the number of pieces after `place` that were already output, and its state.
     streams: [(u64, Mark); 2],
     begun: Option<usize>,
 }
 
 impl Selection {
-    pub(super) fn new(since: Option<Timestamp>, skip: u64, timestamps: bool) -> Self {
+    pub(crate) fn new(since: Option<Timestamp>, skip: u64, timestamps: bool) -> Self {
         Self {
             since,
             skip,
@@ -133,7 +133,7 @@ impl Selection {
     }
 
     /// Resumes at `position`. `None` means that its file was removed, so reading starts at the oldest file.
-    pub(super) fn resume(since: Option<Timestamp>, timestamps: bool, position: Option<&Position>) -> Self {
+    pub(crate) fn resume(since: Option<Timestamp>, timestamps: bool, position: Option<&Position>) -> Self {
         let mut selection = Self::new(since, 0, timestamps);
         if let Some(position) = position {
             selection.begun = position.begun.map(|stream| (stream, false));
@@ -145,7 +145,7 @@ impl Selection {
     }
 
     /// Processes one line of the file, which is at `place`, and appends the resulting output to `into`.
-    pub(super) fn take(&mut self, line: &[u8], place: impl FnOnce() -> Place, into: &mut Vec<u8>) {
+    pub(crate) fn take(&mut self, line: &[u8], place: impl FnOnce() -> Place, into: &mut Vec<u8>) {
         let Some(line) = parse(line) else {
             return;
         };
@@ -193,7 +193,7 @@ impl Selection {
     }
 
     /// Outputs the buffered parts of unfinished lines, when no more input is expected soon.
-    pub(super) fn rest(&mut self, into: &mut Vec<u8>) {
+    pub(crate) fn rest(&mut self, into: &mut Vec<u8>) {
         for stream in 0..self.streams.len() {
             if self.streams[stream].from.is_some() {
                 self.show(stream, false, into);
@@ -225,12 +225,12 @@ impl Selection {
     }
 
     /// Returns the number of unfinished lines of which nothing was output.
-    pub(super) fn held(&self) -> u64 {
+    pub(crate) fn held(&self) -> u64 {
         self.streams.iter().filter(|stream| stream.from.is_some()).count() as u64
     }
 
     /// Returns the position for resuming after the output so far. `here` is the position after the last line that was read.
-    pub(super) fn position(&self, here: Place) -> Position {
+    pub(crate) fn position(&self, here: Place) -> Position {
         let mut position = Position {
             place: here,
             streams: self.streams.each_ref().map(|stream| (0, stream.mark)),

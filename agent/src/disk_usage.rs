@@ -22,7 +22,7 @@ const PENDING_BYTES_MAX: usize = 8 << 20;
 
 /// The usage relative to a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::pod) enum Usage {
+pub(crate) enum Usage {
     Within,
     Above,
     /// The files are too many or too deep to count. The counted ones are within the limit.
@@ -42,7 +42,7 @@ const BOUNDS: Bounds = Bounds {
 };
 
 /// Checks whether the directories together use more than `limit` bytes. A missing directory counts as empty.
-pub(in crate::pod) fn measure(directories: &[impl AsRef<Path>], limit: u64) -> io::Result<Usage> {
+pub(crate) fn measure(directories: &[impl AsRef<Path>], limit: u64) -> io::Result<Usage> {
     let mut left = limit;
     for directory in directories {
         let root = match File::open(directory) {

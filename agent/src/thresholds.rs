@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// An eviction signal. Pressure is relieved in this order; memory is first, because the OOM killer does not wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Signal {
+pub(crate) enum Signal {
     Memory,
     Disk,
     Inodes,
@@ -24,7 +24,7 @@ impl Signal {
     }
 
     /// The kubelet's name for the signal's resource.
-    pub(super) fn resource(self) -> &'static str {
+    pub(crate) fn resource(self) -> &'static str {
         match self {
             Signal::Memory => "memory",
             Signal::Disk => "ephemeral-storage",
@@ -35,9 +35,9 @@ impl Signal {
 
 /// The free and the total amount of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Supply {
-    pub(super) free: u64,
-    pub(super) all: u64,
+pub(crate) struct Supply {
+    pub(crate) free: u64,
+    pub(crate) all: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -48,15 +48,15 @@ enum Least {
 
 /// The minimum free amount of one resource.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Threshold {
-    pub(super) signal: Signal,
+pub(crate) struct Threshold {
+    pub(crate) signal: Signal,
     least: Least,
     /// The amount as written in the flag.
     text: String,
 }
 
 impl Threshold {
-    pub(super) fn is_passed(&self, supply: Supply) -> bool {
+    pub(crate) fn is_passed(&self, supply: Supply) -> bool {
         match self.least {
             Least::Amount(least) => supply.free < least,
             Least::Percent(least) => (supply.free as f64) < supply.all as f64 * least / 100.0,
@@ -106,10 +106,10 @@ impl FromStr for Threshold {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Thresholds {
     /// Sorted by signal, with at most one threshold per signal.
-    pub(super) all: Vec<Threshold>,
+    pub(crate) all: Vec<Threshold>,
     /// How long pressure is still reported after a threshold was last crossed. This keeps a node near a threshold from alternately
     /// admitting and evicting pods.
-    pub(super) lasts: Duration,
+    pub(crate) lasts: Duration,
 }
 
 impl Thresholds {
@@ -136,6 +136,29 @@ impl FromStr for Thresholds {
                 lasts: Duration::ZERO,
             }),
         }
+    }
+}
+
+/// The messages of the node's pressure conditions. They do not change while the pressure lasts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pressure {
+    pub(crate) memory: Option<String>,
+    /// Covers bytes and inodes.
+    pub(crate) disk: Option<String>,
+}
+
+impl Pressure {
+    /// Builds the conditions for the thresholds that are crossed.
+    pub(crate) fn of<'a>(passed: impl Iterator<Item = &'a Threshold>) -> Pressure {
+        let mut pressure = Pressure::default();
+        for threshold in passed {
+            let kind = match threshold.signal {
+                Signal::Memory => &mut pressure.memory,
+                Signal::Disk | Signal::Inodes => &mut pressure.disk,
+            };
+            kind.get_or_insert_with(|| format!("{threshold}, or was a short while ago"));
+        }
+        pressure
     }
 }
 

@@ -1,0 +1,77 @@
+//! File system helpers that pods and volumes share.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use crate::image::remove_entry;
+
+/// A failure to create or remove a pod's file.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to {action} {}", .path.display())]
+pub(crate) struct FileError {
+    action: &'static str,
+    path: PathBuf,
+    source: io::Error,
+}
+
+pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
+    let path = path.to_owned();
+    move |source| FileError { action, path, source }
+}
+
+/// Whether something is mounted on a directory.
+pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
+    let above = path.parent().unwrap_or(path);
+    Ok(path.exists() && fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
+}
+
+/// Removes a tree. A missing tree is not an error.
+pub(crate) fn remove_tree(path: &Path) -> Result<(), FileError> {
+    let name = path.file_name().unwrap_or_default();
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let parent = rustix::fs::open(path.parent().unwrap_or(path), flags, Mode::empty());
+    match parent.and_then(|parent| remove_entry(parent.as_fd(), name, 0)) {
+        Ok(()) => return Ok(()),
+        Err(Errno::NOENT) if !path.exists() => return Ok(()),
+        Err(_) => {}
+    }
+    // Containers can nest directories deeper than the agent's stack and descriptors allow. rm(1) needs few of either.
+    let status = Command::new("rm")
+        .args(["-rf", "--one-file-system", "--"])
+        .arg(path)
+        .status()
+        .map_err(failed("remove", path))?;
+    match status.success() {
+        true => Ok(()),
+        false => Err(failed("remove", path)(io::Error::other(format!(
+            "rm ended with {status}"
+        )))),
+    }
+}
+
+/// Lists the subdirectories of a directory. A missing directory is empty.
+pub(crate) fn names(directory: &Path) -> BTreeSet<String> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) => {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "failed to list {}", directory.display());
+            }
+            return BTreeSet::new();
+        }
+    };
+    let directories = entries
+        .flatten()
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    directories
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect()
+}
